@@ -92,7 +92,11 @@ class Conversation(Agent, sleeps_while_waiting=True):
     def _on_delete_chat(self, ctx: Context, delete: DeleteChat) -> None:
         # Any client may send this, while deleting other agents takes an operator.
         lines = self._saved_lines()
-        if lines and not any(line.input.startswith(CHAT_PREFIX) for line in lines):
+        if self.unfinished and self.unfinished.transcript:
+            lines = [*lines, *self.unfinished.transcript.lines()]
+        if not lines:
+            return  # there is no chat, and any other state, such as that of a graph without messages, must stay
+        if not any(line.input.startswith(CHAT_PREFIX) for line in lines):
             raise Rejected(f"{ctx.self_id} has no message from a chat endpoint. An operator can forget it")
         ctx.forget()
 

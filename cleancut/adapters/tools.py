@@ -30,6 +30,7 @@ from cleancut.adapters.messages import Say
 from cleancut.adapters.models import noted_failure
 from cleancut.adapters.resumable_tools import SafeSection, record, record_blocking
 from cleancut.adapters.tool_code import MADE_OF_STEPS, Analysis, read
+from cleancut.adapters.tool_errors import HANDLED_ERRORS, is_definite_failure
 from cleancut.adapters.turns import Work, awaited, in_turn, setting
 from participant import CallFailed, CallTimeout, Codec, NotDone, Rejected, current
 from participant.agents.calls.errors import repairable
@@ -200,9 +201,12 @@ class _Call(Work):
         self._rules = rules or _RULES.get() or ToolRules()
         self.spec.limit = tool_limit(name, self._rules.limited.get(name))
         self.spec.no_files = self._rules.read_only.get(name, False)
+        self._handled_errors: list[BaseException] = []
         if TOOL_RUNS.get() is not None and (call := OPEN_CALL.get()) is not None:
-            _, read_result = call
-            self.spec.is_failure = lambda value: (result := read_result(value)) is not None and result.failed
+            entry, self._read_result = call
+            has_rule = not isinstance(cut_off, _DefaultRule)
+            self._is_declared_effect = has_rule or entry.needed_approval or bool(ANSWERS.get())
+            self.spec.is_failure = self._has_failed
         self._stretch = SafeSection(name, getattr(cut_off, "reading", None))
         _load_adapters()
 
@@ -213,6 +217,17 @@ class _Call(Work):
             return None
         return earlier.result_for(self._name, arguments, is_repeatable=self._cut_off == "repeat")
 
+    def _has_failed(self, outcome: object) -> bool:
+        errors = self._handled_errors
+        if isinstance(outcome, BaseException):
+            errors = [outcome]
+        elif not errors or (result := self._read_result(outcome)) is None or not result.failed:
+            return False
+        if not self._is_declared_effect:
+            return all(map(is_definite_failure, errors))
+        # The program has declared a side effect, so only the tool itself can say that nothing has happened.
+        return all(isinstance(error, NotDone) for error in errors)
+
     def settings(self, unknown: object, codec: Codec | None) -> dict[str, Any]:
         settings = step_options(self._name, self._cut_off, unknown, codec)
         if self._cut_off != "repeat":
@@ -220,14 +235,14 @@ class _Call(Work):
         return settings
 
     def blocking(self, *_: object) -> Any:
-        with setting(_RULES, self._rules), self._stretch.entered():
+        with setting(_RULES, self._rules), setting(HANDLED_ERRORS, self._handled_errors), self._stretch.entered():
             record_blocking(self._stretch.first_step())
             with tracked(runs_to_end=self._cut_off != "repeat") as returned:
                 returned.set_result(super().blocking())
             return returned.result()
 
     async def awaiting(self, *_: object) -> Any:
-        with setting(_RULES, self._rules), self._stretch.entered():
+        with setting(_RULES, self._rules), setting(HANDLED_ERRORS, self._handled_errors), self._stretch.entered():
             await record(self._stretch.first_step())
             with tracked(runs_to_end=self._cut_off != "repeat") as returned:
                 returned.set_result(await super().awaiting())

@@ -58,6 +58,7 @@ class Call(Struct):
     declined: bool = False
     shown: ToolResult | None = None
     """The result for a page. An empty text stands for `result`. It is set only once no hook can redact it."""
+    needed_approval: bool = False
 
     @property
     def acted(self) -> bool:
@@ -125,6 +126,13 @@ class Transcript(Struct):
     """It is the conversation's own transcript, and not that of a nested run."""
     taken: dict[str, int] = {}
     """How many lines of each role `take_settled` has removed."""
+
+    def note_approval(self) -> None:
+        """A person has answered a question that may be about any of the calls that have not started."""
+        for entry in self.entries:
+            if isinstance(entry, Answer):
+                for call in entry.calls:
+                    call.needed_approval |= not call.begun
 
     def said(self, message: Say | str) -> None:
         """Add a message of the user."""

@@ -17,14 +17,14 @@ if TYPE_CHECKING:
     from cleancut.adapters.messages import DeleteChat as DeleteChat
     from cleancut.chat.ag_ui_app import ag_ui as ag_ui
     from cleancut.chat.ai_sdk_app import ai_sdk as ai_sdk
-    from cleancut.chat.lists import HOSTS as HOSTS
+    from cleancut.chat.lists import chats_of as chats_of
 else:
     __getattr__, __dir__, __all__ = lazy_exports(
         __name__,
         {
             "cleancut.chat.ag_ui_app": ("ag_ui",),
             "cleancut.chat.ai_sdk_app": ("ai_sdk",),
-            "cleancut.chat.lists": ("HOSTS",),
+            "cleancut.chat.lists": ("chats_of",),
             "cleancut.adapters.messages": ("DeleteChat",),
         },
     )

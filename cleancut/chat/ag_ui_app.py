@@ -94,6 +94,8 @@ class _AgUi(Endpoint):
         if not all(map(_QUESTION_ID.fullmatch, answers)):
             return respond(session, None, _UnknownInterrupt(body, lambda _: []), {})
         await session.read()
+        if not heads:
+            await session.load_plain_history()
         was_idle = not session.pending
         before = session.latest()
         if not was_idle and user is None and any(head.role == "tool" for head in heads):
@@ -114,7 +116,7 @@ class _AgUi(Endpoint):
 
         def history(current: Exchange | None) -> list[Event]:
             """The saved exchanges, and only the user's message of the current one."""
-            if session.is_plain:  # only the page has the history
+            if session.is_plain and heads:  # without owner=, only the page has the history
                 end = max((index + 1 for index, head in enumerate(heads) if head.role == "user"), default=0)
                 return [decode(message, Event) for message in body.messages[:end]]
             messages = []

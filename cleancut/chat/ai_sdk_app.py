@@ -51,7 +51,7 @@ def ai_sdk(kind: str, client: Client, *, conversation: ConversationOf, **options
             ``context(request, page)`` returns settings from the page's context and state, and ``browser_tools`` names
             the page's tools that the model may call; by default, nothing. ``labels(request)`` returns a message's
             labels. ``owner(request)`` returns the user, whose chats can then be listed and deleted.
-            ``show_reasoning`` is true by default, unless there is a ``show_tool``.
+            ``show_reasoning`` is true by default, unless there is a ``show_tool`` or a ``may_answer``.
     """
     endpoint = _AiSdk(kind, client, conversation, options)
     return endpoint.app({"/{chat}/stream": endpoint.resume})
@@ -123,6 +123,7 @@ class _AiSdk(Endpoint):
         """Replay the newest reply, even a finished one: it may have ended just after the page read the history."""
         session = await self.session(request, request.path_params["chat"])
         await session.read()
+        await session.load_plain_history()
         latest = session.latest()
         if latest is None:
             return Response(status_code=204)

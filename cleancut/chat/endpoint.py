@@ -22,7 +22,7 @@ from cleancut.adapters import Attachment, Say, SayWith, tried_with
 from cleancut.adapters.browser_tools import SETTING, BrowserTool
 from cleancut.chat.errors import RequestError
 from cleancut.chat.exchanges import Event, Exchange
-from cleancut.chat.lists import TITLE_CHARS, ChatSummary, ListChats, NoteChat, RemoveChat, list_of
+from cleancut.chat.lists import TITLE_CHARS, ChatSummary, ListChats, NoteChat, RemoveChat, history_of, list_of
 from cleancut.chat.session import Session
 from participant import CallFailed, CallTimeout, Client, Question, TranscriptItem
 from protocol import IllegalName, LimitExceeded, SnapshotError, Unsavable
@@ -204,13 +204,15 @@ class Endpoint:
             raise RequestError(400, "This chat id cannot be used.") from None
         may_answer = self._options.get("may_answer", lambda _: True)
         show_tool: Callable[[str], bool] = self._options.get("show_tool", lambda _: True)
+        hides_something = "show_tool" in self._options or "may_answer" in self._options
         return Session(
             self._client,
             agent,
             may_answer,
             lambda tool: tool in self._options.get("browser_tools", ()) or show_tool(tool),
             revert_files=self._options.get("revert_files"),
-            show_reasoning=self._options.get("show_reasoning", "show_tool" not in self._options),
+            show_reasoning=self._options.get("show_reasoning", not hides_something),
+            history_agent=history_of(self._kind, name) if "owner" in self._options else "",
         )
 
     async def message(
@@ -268,7 +270,7 @@ class Endpoint:
         try:
             return await self._client.call(agent, message, answer=answer)
         except SnapshotError:
-            log.warning("owner= needs *cleancut.chat.HOSTS in hosts=, and an access token for the kind chat-list")
+            log.warning("owner= needs cleancut.chat.chats_of(%r) in hosts=, and access to %s", self._kind, agent)
             raise
 
     async def _list(self, request: Request) -> Response:
@@ -312,6 +314,7 @@ class Endpoint:
         session = await self.session(request, chat)
         await session.read()
         await session.catch_up()
+        await session.load_plain_history()
         return JSONResponse(self.messages(session.exchanges, base_of(request, chat)), headers=_PRIVATE)
 
     async def _stop(self, request: Request) -> Response:

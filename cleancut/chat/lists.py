@@ -1,12 +1,18 @@
-"""The agent that lists one user's chats. Listing the agents themselves would take an operator's access token."""
+"""The agents that keep each user's list of chats, and the history of chats with a plain agent.
+
+Listing the chats' own agents would take an operator's access token.
+"""
 
 from __future__ import annotations
 
 import hashlib
+import types
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
+from cleancut.adapters.messages import DeleteChat
 from participant import Agent, Context, handler, keyed, message
 
 TITLE_CHARS: Final = 80
@@ -43,10 +49,36 @@ class ListChats(Struct, frozen=True):
     limit: int
 
 
-class ChatList(Agent, kind="chat-list", history=False):
-    """One user's chats with one kind. It has no history, in which a deleted chat's title would stay."""
+@message("chat-list.exchange")
+class PlainExchange(Struct, frozen=True):
+    """A user's message to a plain agent, and the reply if it is known."""
+
+    id: str
+    input: str
+    text: str
+    reply: list[tuple[str, str]] | None = None
+    """The id and the text of each part."""
+    number: int = 0
+
+
+@message("chat-list.reply")
+class NoteReply(Struct, frozen=True):
+    """A plain agent has answered the message with this id."""
+
+    id: str
+    reply: list[tuple[str, str]]
+
+
+@message("chat-list.exchanges")
+class ListExchanges(Struct, frozen=True):
+    """Asks for the history of a chat with a plain agent."""
+
+
+class Chats(Agent):
+    """Either one user's chats, or one chat's exchanges."""
 
     chats = keyed(str, ChatSummary)
+    exchanges = keyed(str, PlainExchange)
 
     @handler
     def on_note(self, ctx: Context, note: NoteChat) -> None:
@@ -65,11 +97,46 @@ class ChatList(Agent, kind="chat-list", history=False):
         chats = sorted(self.chats.values(), key=lambda chat: -chat.updated)
         return chats[page.offset : page.offset + page.limit]
 
+    @handler
+    def on_exchange(self, ctx: Context, exchange: PlainExchange) -> None:
+        """Add a message. Another attempt at a failed one keeps its place."""
+        old = self.exchanges.get(exchange.id)
+        self.exchanges[exchange.id] = replace(exchange, number=old.number if old else len(self.exchanges))
+
+    @handler
+    def on_reply(self, ctx: Context, note: NoteReply) -> None:
+        """Add a reply, unless its chat has been deleted meanwhile."""
+        if note.id in self.exchanges:
+            self.exchanges[note.id] = replace(self.exchanges[note.id], reply=note.reply)
+
+    @handler(read_only=True)
+    def on_exchanges(self, ctx: Context, request: ListExchanges) -> list[PlainExchange]:
+        """Return the exchanges, oldest first."""
+        return sorted(self.exchanges.values(), key=lambda exchange: exchange.number)
+
+    @handler
+    def on_delete(self, ctx: Context, delete: DeleteChat) -> None:
+        """Delete the exchanges."""
+        ctx.forget()
+
+
+def chats_of(kind: str) -> type[Agent]:
+    """Return the kind ``KIND-chats``. Add it to ``hosts=`` if an endpoint of `kind` has ``owner=``."""
+    # With one kind for all lists, an access token for one endpoint could read the titles of every other.
+    # A history would keep the text of deleted chats.
+    options = {"kind": f"{kind}-chats", "history": False}
+    return types.new_class("Chats", (Chats,), options, lambda namespace: namespace.update(__module__=__name__))
+
 
 def list_of(kind: str, owner: str) -> str:
     """The id of a user's list. An owner may be any text, which an agent's name may not."""
-    return f"chat-list/{hashlib.sha256(f'{kind}/{owner}'.encode()).hexdigest()[:32]}"
+    return f"{kind}-chats/user-{_digest(owner)}"
 
 
-HOSTS: Final = (ChatList,)
-"""Add these to ``hosts=`` if an endpoint has ``owner=``."""
+def history_of(kind: str, name: str) -> str:
+    """The id of the agent that has the exchanges of a plain agent."""
+    return f"{kind}-chats/chat-{_digest(name)}"
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:32]

@@ -21,7 +21,8 @@ from cleancut.adapters.messages import DeleteChat
 from cleancut.chat.answers import answer_for
 from cleancut.chat.errors import RequestError
 from cleancut.chat.exchanges import Exchange, Part, exchanges_of, parsed, wants_browser
-from participant import Question, Rejected
+from cleancut.chat.lists import ListExchanges, NoteReply, PlainExchange
+from participant import Question, Rejected, TranscriptItem
 from protocol import Refused, Unsavable
 from protocol.calls import ANSWERED, CANCELLED, CHAT_PREFIX, PENDING, chat_message_id
 from protocol.following import Follow, item_id
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
 
     from cleancut.adapters import Say
     from cleancut.chat.page_history import PageHistory
-    from participant import Client, TranscriptItem, TranscriptUpdate
+    from participant import Client, TranscriptUpdate
 
 log = logging.getLogger("cleancut.chat")
 
@@ -59,7 +60,11 @@ class Session:
         *,
         revert_files: bool | None = None,
         show_reasoning: bool = True,
+        history_agent: str = "",
     ) -> None:
+        self._history_agent = history_agent
+        self._plain_history: dict[str, Exchange] = {}
+        """By input token."""
         self._show_reasoning = show_reasoning
         self._client = client
         self._agent = agent
@@ -72,7 +77,7 @@ class Session:
         self.labels: Mapping[str, str] | None = None
         """Those of the message that `say` sends."""
         self.is_plain = False
-        """The agent is not a conversation, so it has no history, and its reply is its handler's return value."""
+        """The agent is not a conversation, so it has no transcript, and its reply is its handler's return value."""
         self.has_sent = False
         self.has_rewound = False
         self.pending: tuple[str, ...] = ()
@@ -92,7 +97,29 @@ class Session:
         self._position = update.position
         self.pending = update.pending
         self.is_plain = update.live_only
+        self._group()
+
+    def _group(self) -> None:
         self.exchanges = exchanges_of(self._items, self._show_tool, self._is_visible)
+        if self._plain_history:
+            merged = dict(self._plain_history)
+            for live in self.exchanges:
+                merged[live.input] = replace(merged.get(live.input, live), parts=live.parts)
+            self.exchanges = [*merged.values()]
+
+    async def load_plain_history(self) -> None:
+        """Add a plain agent's earlier exchanges to the copy, if the endpoint keeps them."""
+        if not (self.is_plain and self._history_agent):
+            return
+        for saved in await self._client.call(self._history_agent, ListExchanges(), answer=list[PlainExchange]):
+            exchange = Exchange(saved.input, saved.id, parts=[Part(*part) for part in saved.reply or ()])
+            if saved.reply is None and saved.input not in self.pending:
+                await self.read()  # it may have been sent since the last read
+                if saved.input not in self.pending:  # it has failed, or no page was open at its end
+                    exchange = await self._ended_plain(saved.input, [])
+            exchange.user = TranscriptItem(item_id(saved.input), "user", saved.text, saved.input)
+            self._plain_history[saved.input] = exchange
+        self._group()
 
     async def read(self, until: Callable[[], bool] = lambda: True) -> None:
         """Bring the copy up to date, and keep it so until the condition holds."""
@@ -202,6 +229,8 @@ class Session:
         if replaces and (state or not has_failed):
             raise RequestError(409, _NOT_EDITABLE)
         if state != ANSWERED and token not in self.pending:
+            if self._history_agent:
+                await self._client.call(self._history_agent, PlainExchange(message_id, token, say.text))
             await self._send(say, token)
         return self._exchange(token)
 
@@ -211,6 +240,8 @@ class Session:
 
     async def _ended_plain(self, token: str, streamed: list[Part]) -> Exchange:
         """The exchange of a plain agent's finished message."""
+        if (saved := self._plain_history.get(token)) is not None and saved.parts:
+            return saved
         while (reply := await self._reply_to(token))["state"] == PENDING:  # noqa: ASYNC110 - another process has it
             await asyncio.sleep(_DURABLE_SECONDS)
         exchange = Exchange(token, chat_message_id(token), parts=streamed)
@@ -219,8 +250,13 @@ class Session:
         value = reply["streamed"] if reply["reply"] is None else reply["reply"]
         text = value if isinstance(value, str) else json.dumps(value)
         if streamed and text.startswith(streamed[-1].text):
-            return replace(exchange, parts=[*streamed[:-1], replace(streamed[-1], text=text)])
-        return replace(exchange, parts=[*streamed, Part(item_id(token, "reply"), text)]) if text else exchange
+            exchange.parts = [*streamed[:-1], replace(streamed[-1], text=text)]
+        elif text:
+            exchange.parts = [*streamed, Part(item_id(token, "reply"), text)]
+        if self._history_agent:  # the cluster keeps a reply only for a while
+            parts = [(part.id, part.text) for part in exchange.parts]
+            await self._client.call(self._history_agent, NoteReply(exchange.id, parts))
+        return exchange
 
     async def _send(self, say: Say, token: str) -> bool:
         # A stock stop button only closes the connection, so the next message ends the reply. It must not cancel work
@@ -324,6 +360,8 @@ class Session:
         except Rejected as error:
             log.warning("a chat cannot be deleted: %s", error)
             raise RequestError(409, "This chat cannot be deleted.") from None
+        if self.is_plain and self._history_agent:
+            await self._client.call(self._history_agent, DeleteChat())
 
     async def watch(self, token: str) -> AsyncGenerator[Exchange, None]:
         """Yield an exchange at each change, and now and then without one, until it ends or needs an answer."""

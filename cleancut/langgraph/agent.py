@@ -58,7 +58,7 @@ from cleancut.langgraph.memory import ANSWERED, MESSAGES, Part, Writes, closed, 
 from cleancut.langgraph.output import Output
 from cleancut.langgraph.pinned import achannels_from_checkpoint, keys, merge_configs, only_writes
 from cleancut.langgraph.recent import Recent
-from cleancut.langgraph.running import BROWSER_TOOLS, RUNNING, PageTools, Running
+from cleancut.langgraph.running import BROWSER_TOOLS, RUNNING, Running
 from cleancut.langgraph.saver import Local
 from cleancut.langgraph.threads import Find, Key, Rows, Saved, Thread, Write
 from cleancut.langgraph.tuples import with_lists
@@ -349,6 +349,9 @@ class GraphAgent(Conversation):
         saver.run.input_is_noted = said is not None
         if begun and begun.rejected:
             raise Rejected(begun.rejected)
+        browser_tools = browser_tools_of(said)
+        if browser_tools and not resuming:
+            self._require_browser_middleware(ctx)
 
         async def remember(answers: list[Answer] | None) -> None:
             writes = [*saver.run.part.done()]
@@ -383,17 +386,23 @@ class GraphAgent(Conversation):
                 saver.prune_checkpoints(*begun.checkpoint)
             saver.begin_superstep()
             given = saver.resumption() if resuming else _without_random_ids(input)
-            page = PageTools(browser_tools_of(said), were_offered=resuming)
-            with setting(BROWSER_TOOLS, page):
+            with setting(BROWSER_TOOLS, browser_tools):
                 output = await self._invoke(
                     saver.run, given, merge_configs(config, self._config(saver, **configurable)), context
                 )
-            if page.tools and not page.were_offered:
-                warn_once("no model got the page's tools. Add cleancut.langgraph.browser.BrowserTools() to middleware=")
             last = [entry for entry in saver.written.entries if isinstance(entry, Answer)][-1:]
             self.open_calls = {call.id: call.tool for answer in last for call in answer.calls if call.result is None}
         self.begun = None
         return output
+
+    def _require_browser_middleware(self, ctx: Context) -> None:
+        graphs = [self.graph, *(graph for _, graph in self.graph.get_subgraphs(recurse=True))]
+        if not any("cleancut_browser_tools" in getattr(graph, "channels", ()) for graph in graphs):
+            raise repairable(
+                f"the graph of {ctx.self_id} cannot call the page's tools. Add "
+                "cleancut.langgraph.browser.BrowserTools() to the middleware= of its create_agent or of a subgraph's, "
+                "or remove browser_tools= from the endpoint"
+            )
 
     def _take_over(self, written: Transcript) -> None:
         """Move open calls that an old release wrote to `lines` into the transcript, where they can get results."""

@@ -38,6 +38,7 @@ LANGGRAPH: Final = Framework(
         },
         "langchain_core.tools:BaseTool._to_args_and_kwargs": ("tool_input", "tool_call_id"),
         "langchain_core.tools:BaseTool._filter_injected_args": ("tool_input",),
+        "langchain_core.tools.base:_handle_tool_error": (),
         "langchain_core.tools.base:_format_output": ("content", "artifact", "tool_call_id", "name", "status"),
         f"{_MODEL}._generate_with_cache": ("messages", "run_manager"),
         f"{_MODEL}._agenerate_with_cache": ("messages", "run_manager"),

@@ -30,7 +30,7 @@ Writes: TypeAlias = list[tuple[str, Any]]
 Notes: TypeAlias = list[list[Any]]
 MESSAGES: Final = ("messages", "__root__")
 ANSWERED: Final = ["answered", "", ""]
-"""A note that is not for the transcript: a person has answered an ``interrupt()``."""
+"""The note that a person has answered an ``interrupt()``."""
 _RESULT_CHARS_MAX: Final = 10_000
 """The longest tool result that is recorded together with a node's error."""
 
@@ -245,6 +245,8 @@ def add_notes(notes: Notes) -> Notes:
             call.shown = replace(call.shown or ToolResult(), text=text, is_json=True)
         elif note_type == "outcome" and (call := transcript.find(key)) is not None:
             call.shown = replace(call.shown or ToolResult(), failed=more[0], events=tuple(more[1]))
+        elif note_type == "answered":
+            transcript.note_approval()
         elif note_type == "declined":
             transcript.declined(key)
         elif note_type == "made" and (call := transcript.find(key)) is not None:

@@ -29,6 +29,7 @@ from langgraph.pregel._write import ChannelWrite
 from langgraph.types import Command
 
 from cleancut.adapters.patches import patch
+from cleancut.adapters.tool_errors import note_handled
 
 __all__ = [
     "achannels_from_checkpoint",
@@ -155,6 +156,16 @@ def without_injected(tool: BaseTool, tool_input: Any) -> Any:
 def wrap_tool_output(wrapper: Callable[..., Any]) -> None:
     """Wrap the function that turns the value of a tool's function into a message."""
     patch(tools_module, "_format_output", wrapper)
+
+
+def watch_tool_errors() -> None:
+    """Note each error that ``handle_tool_error`` turns into a message."""
+
+    def noting(original: Callable[..., Any], error: Exception, *more: Any, **named: Any) -> Any:
+        note_handled(error)
+        return original(error, *more, **named)
+
+    patch(tools_module, "_handle_tool_error", noting)
 
 
 def tool_output(tool: BaseTool, result: Any, call_id: str | None) -> Any:

@@ -70,15 +70,8 @@ class Running:
         return self.loop is not None and running_loop() is self.loop
 
 
-@dataclasses.dataclass
-class PageTools:
-    """The browser tools that a message has brought."""
-
-    tools: Sequence[BrowserTool] = ()
-    were_offered: bool = False
-
-
-BROWSER_TOOLS: ContextVar[PageTools] = ContextVar("cleancut browser tools")
+BROWSER_TOOLS: ContextVar[Sequence[BrowserTool]] = ContextVar("cleancut browser tools", default=())
+"""The tools that the running message has brought."""
 RUNNING: ContextVar[Running | None] = ContextVar("cleancut graph")
 """None inside a blocking call on the event loop."""
 

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, Final
 
 from cleancut.adapters.patches import patch
+from cleancut.adapters.tool_errors import note_handled
 from cleancut.adapters.versions import Framework
 
 _ACTIONS: Final = {
@@ -35,6 +36,7 @@ FRAMEWORK: Final = Framework(
         f"agents.run_internal.tool_execution:{_INVOKE}": ("function_tool", "context", "arguments"),
         f"agents.run_internal.tool_execution:{_FORMAT_FAILURE}": ("function_tool", "context", "error"),
         "agents.run_internal.tool_execution:format_shell_error": (),
+        f"agents.tool:{_FORMAT_FAILURE}": ("error",),
         "agents.tool:_FunctionToolInvocationResult": ("output", "is_sdk_generated_error"),
         "openai._models:construct_type": ("type_", "value"),
         **{f"agents.run_internal.tool_actions:{action}.execute": ("call", "context_wrapper") for action in _ACTIONS},
@@ -68,6 +70,11 @@ def agent_behind(target: object) -> Any:
     return target if isinstance(target, agents.Agent) else None
 
 
+def _note_failure(original: Callable[..., Any], *more: Any, error: BaseException, **named: Any) -> Any:
+    note_handled(error)
+    return original(*more, error=error, **named)
+
+
 def install(
     *,
     run: Callable[..., Any],
@@ -84,6 +91,7 @@ def install(
     patch(run_loop, "get_model", get_model)
     patch(tool_execution, _INVOKE, function_tool)
     patch(tool_execution, _FORMAT_FAILURE, tool_failure)
+    patch(agents.tool, _FORMAT_FAILURE, _note_failure)
     for action, field in _ACTIONS.items():
         patch(getattr(tool_actions, action), "execute", partial(built_in_tool, field))
     # This one only speeds up long conversations, so a release without it still works.

@@ -256,6 +256,7 @@ async def _approval(run: Run, call: agents.ToolApprovalItem) -> adapters.Approva
     call_id = call.call_id or ""
     editable = run.open.get(call_id) == call.name and is_editable(call)
     decision = await adapters.approval(call.name or "", call_id, arguments, metadata=metadata, editable=editable)
+    current_transcript().note_approval()
     if decision.arguments is not None:
         run.edits[call_id, call.arguments or ""] = corrected = json.dumps(decision.arguments)
         if (entry := current_transcript().find(call_id)) is not None:

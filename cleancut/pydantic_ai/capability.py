@@ -249,6 +249,7 @@ class Cleancut(pinned.InProcessDurability):
             setting(CALL, (call, rest["tool_def"], self._rules)),
             calling(call.tool_call_id, call.tool_name, call.args_as_json_str(), read) as entry,
         ):
+            entry.needed_approval = ctx.tool_call_approved
             try:
                 result = await super().wrap_tool_execute(ctx, call=call, **rest)
             except exceptions.ApprovalRequired:

@@ -6,13 +6,15 @@ from __future__ import annotations
 
 import functools
 import inspect
+import sys
 from abc import abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakValueDictionary
 
 from cleancut.adapters.patches import patch
 from cleancut.adapters.pinned import INFERRED_NAME
+from cleancut.adapters.tool_errors import note_handled
 from cleancut.adapters.values import is_user_defined
 from cleancut.adapters.versions import Framework
 from participant.state.warn_once import warn_once
@@ -88,6 +90,26 @@ def wrap_run(wrapper: Callable[..., Any]) -> None:
 
     AbstractAgent.run = run  # type: ignore[method-assign]
     AbstractAgent._infer_name = note_inferred_name  # type: ignore[method-assign]
+
+
+def watch_tool_errors() -> None:
+    """Note each error, such as a ``ModelRetry``, that becomes the result of a tool's step."""
+
+    async def noting(call: Awaitable[Any]) -> Any:
+        try:
+            return await call
+        except Exception as error:
+            note_handled(error)
+            raise
+
+    def wrapped(original: Callable[..., Any], call: Awaitable[Any], *more: Any, **named: Any) -> Any:
+        return original(noting(call), *more, **named)
+
+    # Which module calls it depends on the version. Without it, a regenerated reply reuses the recorded error.
+    for name in ("_toolset", "_base"):
+        module = sys.modules.get(f"pydantic_ai.durable_exec.{name}")
+        if hasattr(module, "wrap_tool_call_result"):
+            patch(module, "wrap_tool_call_result", wrapped)
 
 
 def legacy_name(agent: Agent[Any, Any]) -> str | None:

@@ -215,6 +215,7 @@ def _prepare_direct(original: Callable[..., Model], *arguments: Any, **keywords:
 
 
 pinned.wrap_direct_model(_prepare_direct)
+pinned.watch_tool_errors()
 
 
 def _asked(sent: Sequence[messages.ModelMessage]) -> str:

@@ -40,6 +40,8 @@ REPORTS_FAILURE: Final = "its result reports a failure"
 REUSED: Final = "result of the undone step "
 ANSWERED_BY: Final = "answered by "
 """Prefixes of the notes that a successful step or question stores in `reason`, one per line."""
+NO_EFFECT: Final = " (a regenerated reply calls it again)"
+"""Ends the `reason` of a step whose error says that nothing was done."""
 
 
 class FinishedStep(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):

@@ -15,7 +15,7 @@ from langchain.agents.middleware import HumanInTheLoopMiddleware
 from langchain_core.tools import StructuredTool, ToolException
 from pydantic_ai.capabilities import AbstractCapability
 
-from cleancut import Participant, chat, current, langgraph, openai_agents
+from cleancut import NotDone, Participant, chat, current, langgraph, openai_agents
 from cleancut import pydantic_ai as pydantic_adapter
 from cleancut.adapters import late_results
 from cleancut.langgraph.browser import BrowserTools
@@ -80,6 +80,8 @@ class Shop:
         def refund(amount: int) -> str:
             """Needs an approval."""
             self.calls.append(amount)
+            if self.errors:
+                raise self.errors.pop()
             return "refunded"
 
         tools = [weather, postcode, charge, book, confirm]
@@ -87,8 +89,9 @@ class Shop:
             self.error_for_model = pydantic_ai.ModelRetry("no")
             tools.append(pydantic_ai.Tool(refund, requires_approval=True))
             hooks = [Redact()] if self.framework == "pydantic with a hook" else []
+            rules = {"charge": "doubt"} if self.framework == "pydantic with a rule" else {}
             return pydantic_adapter.kind(
-                "shop", pydantic_ai.Agent("openai-chat:any", tools=tools, capabilities=hooks), undo=9
+                "shop", pydantic_ai.Agent("openai-chat:any", tools=tools, capabilities=hooks), undo=9, cut_off=rules
             )
         if self.framework == "openai":
             self.error_for_model = ValueError("no")
@@ -99,6 +102,8 @@ class Shop:
         self.error_for_model = ToolException("no")
         tools = [StructuredTool.from_function(coroutine=tool, handle_tool_error=True) for tool in tools]
         middleware = [HumanInTheLoopMiddleware({"refund": True}), BrowserTools()]
+        if self.framework == "langgraph without middleware":
+            middleware = []
         return langgraph.kind("shop", create_agent("openai:any", [*tools, refund], middleware=middleware), undo=9)
 
     def connect(self, client):
@@ -207,15 +212,47 @@ async def test_a_correction_and_a_browser_call_survive_restarts(shop):
     assert refund.endswith("refunded")  # LangChain puts a note on the edit before it
 
 
-@pytest.mark.parametrize("shop", ["pydantic"], indirect=True)
-async def test_regenerate_does_not_repeat_a_call_that_has_timed_out(shop):
-    shop.errors.append(TimeoutError("the bank may still pay"))
+@pytest.mark.parametrize("is_fatal", [False, True])
+async def test_regenerate_does_not_repeat_a_call_whose_response_was_lost(shop, is_fatal):
+    error = RuntimeError("no") if is_fatal else shop.error_for_model
+    error.__context__ = ConnectionResetError()
+    shop.errors.append(error)
+    assert await charges_after_regenerate(shop) == 1
+
+
+@pytest.mark.parametrize("shop", ["pydantic with a rule"], indirect=True)
+@pytest.mark.parametrize("error", [ValueError, pydantic_ai.ModelRetry])
+async def test_regenerate_does_not_repeat_a_declared_side_effect(shop, error):
+    shop.errors.append(error("no"))
+    assert await charges_after_regenerate(shop) == 1
+
+
+@pytest.mark.parametrize("shop", ["langgraph without middleware"], indirect=True)
+async def test_a_graph_that_cannot_call_browser_tools_fails_before_it_acts(shop, caplog):
+    assert of_type(await shop.say("charge", tools={"dim": {}}), "error")
+    assert "Add cleancut.langgraph.browser.BrowserTools()" in caplog.text
+    assert not shop.model.calls
+
+
+@pytest.mark.parametrize(("error", "calls"), [(RuntimeError, [500]), (NotDone, [500, 500])])
+async def test_regenerate_repeats_an_approved_call_only_if_it_was_not_done(shop, error, calls):
+    shop.errors.append(error("no receipt"))
+    for trigger in ("submit-message", "regenerate-message"):
+        (request,) = of_type(await shop.say("refund", trigger=trigger), "tool-approval-request")
+        reply = asyncio.create_task(shop.say(messages=await shop.history(), answers={request["approvalId"]: True}))
+        await until(lambda reply=reply: shop.host.parked or reply.done())
+    await shop.ai.post("/c/stop", json={})
+    await reply
+    assert shop.calls == calls
+
+
+async def charges_after_regenerate(shop):
     await shop.say("charge")
     reply = asyncio.create_task(shop.say("charge", trigger="regenerate-message"))
     await until(lambda: shop.host.parked or reply.done())
     await shop.ai.post("/c/stop", json={})
     await reply
-    assert shop.calls == ["charge"]
+    return len(shop.calls)
 
 
 async def test_messages_during_a_tool_lose_neither_its_result_nor_each_other(shop):

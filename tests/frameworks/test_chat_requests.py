@@ -3,8 +3,11 @@
 import httpx
 import pytest
 
-from cleancut import Agent, Client, Context, Participant, Rejected, Say, SayWith, chat, handler
+from cleancut import Agent, Client, Context, Participant, Refused, Rejected, Say, SayWith, chat, handler, value
+from cleancut.adapters import Conversation
 from tests.chat_desk import HEARD, OUTAGES, Desk, body, events_of, of_type, of_user, visitor
+from tests.operator_world import shop
+from tests.waiting import until
 
 both = pytest.mark.parametrize("protocol", ["ag_ui", "ai_sdk"])
 ASSISTANT_UI = {"id": "__LOCALID_1", "tools": {}, "metadata": {}}
@@ -21,12 +24,26 @@ class Plain(Agent, kind="chat-plain"):
         ctx.stream("Hel")
         return None if say.text == "stream" else "Hello"
 
+    @handler
+    def on_delete(self, ctx: Context, delete: chat.DeleteChat) -> None:
+        ctx.forget()
+
+
+class Counter(Conversation, kind="chat-counter"):
+    count = value(int, default=0)
+
+    @handler
+    def on_say(self, ctx: Context, say: Say) -> int:
+        self.count += 1
+        return self.count
+
 
 @pytest.fixture
 async def team(tmp_path):
     HEARD.clear()
     OUTAGES.clear()
-    async with Participant(hosts=[Desk, Plain, *chat.HOSTS], folder=tmp_path), Client(folder=tmp_path) as client:
+    hosts = [Desk, Plain, Counter, *map(chat.chats_of, ("chat-desk", "chat-plain"))]
+    async with Participant(hosts=hosts, folder=tmp_path), Client(folder=tmp_path) as client:
         yield client
 
 
@@ -132,3 +149,63 @@ async def test_a_user_lists_and_deletes_only_their_own_chats(team, protocol):
 
     await team.call("chat-desk/ann:staff", Say("not from a page"))
     assert (await ann.post("/staff/delete", json={})).status_code == 409
+
+
+async def test_a_client_cannot_delete_state_that_is_not_a_chat(team):
+    await team.call("chat-counter/x", Say("count"))
+    await team.call("chat-counter/x", chat.DeleteChat())
+    assert await team.call("chat-counter/x", Say("count")) == 2
+
+
+async def test_a_bound_token_lists_and_deletes_only_the_chats_of_its_agents(tmp_path):
+    async with shop(tmp_path, durability="turn") as world:
+        lists = map(chat.chats_of, ("chat-desk", "chat-plain"))
+        await world.join("p1", hosts=[Desk, Plain, *lists], durability="turn")
+
+        async def connect(name, **scope):
+            _, issued, _ = await world.made.call("POST", "/v1/keys", {"name": name, "role": "client", **scope})
+            return Client(coordinators=world.made.c1.url, token=issued["token"])
+
+        async with await connect("desk", kinds=["chat-desk", "chat-desk-chats"]) as own:
+            ann = visitor(own, owner=lambda _: "ann")
+            await ann.post("/", json=body("secret"))
+            scopes = {"plain": {"kinds": ["chat-plain", "chat-plain-chats"]}, "bob": {"agent": "chat-desk/bob:c"}}
+            for name, scope in scopes.items():
+                async with await connect(name, **scope) as other:
+                    assert (await visitor(other, owner=lambda _: "ann").get("/chats")).status_code == 503
+                    with pytest.raises(Refused) as refusal:
+                        await other.call("chat-desk/ann:c", chat.DeleteChat())
+                    assert refusal.value.code == "wrong-agent"
+            for path in ("/chats", "/c/messages"):
+                assert "secret" in (await ann.get(path)).text
+            assert (await ann.post("/c/delete", json={})).status_code == 204
+            assert (await ann.get("/c/messages")).json() == []
+
+
+@both
+async def test_a_plain_agent_has_its_history_after_a_reload(team, protocol):
+    app = getattr(chat, protocol)("chat-plain", team, conversation=of_user, owner=lambda _: "ann")
+    http = httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://127.0.0.1", headers={"user": "ann"})
+
+    async def history():
+        messages = (await http.get("/c/messages")).json()
+        return [message.get("content") or message["parts"][-1].get("text") for message in messages]
+
+    async def has_reply():
+        return await history() == ["hi", "Hello", "ask", "Got True"]
+
+    OUTAGES.append("down")
+    for run in ("r1", "r2", "r3"):
+        await http.post("/", json=body("hi", run))
+    await http.post("/", json=body("ask", name="a2"))
+    assert (await history())[:3] == ["hi", "Hello", "ask"]
+    (question,) = await team.questions()
+    await team.answer(question.token, True)  # no page is open
+    await until(has_reply)
+    if protocol == "ag_ui":
+        reloaded = await http.post("/", json=body())
+        assert all(f'"{text}"' in reloaded.text for text in await history())
+    else:
+        assert text_of(await http.get("/c/stream")) == "Got True"
+    await http.post("/c/delete", json={})
+    assert await history() == []

@@ -103,6 +103,7 @@ def install() -> None:
             _wrap(decisions.BaseDecisionModel, f"{prefix}invoke", decide)
     follow_pools()
     pinned.wrap_tool_output(note_returned)
+    pinned.watch_tool_errors()
     follow_templates()
     pinned.before_each_run(_before_run)
     pinned.after_each_task_call(_mark_task)

@@ -15,6 +15,7 @@ from cleancut.langgraph import pinned
 from cleancut.langgraph.memory import (
     ANSWERED,
     Part,
+    add_notes,
 )
 from cleancut.langgraph.pinned import keys, recast_checkpoint_ns
 from cleancut.langgraph.saver import Local
@@ -86,7 +87,7 @@ class Interrupts:
             self._question = payload
             self._refused = []
         self._answers.append(await self._caller.ask(self._question))
-        self._part.notes.append(ANSWERED)
+        self._part.notes.extend(add_notes([ANSWERED]))
         self._part.answers += 1
 
 

@@ -46,7 +46,7 @@ class StepSpec(msgspec.Struct, kw_only=True):
     equal_by: tuple[object, ...] | None = None
     """What identifies the step after an undo, in place of its arguments."""
     is_failure: Callable[[Any], bool] | None = None
-    """Whether a returned value reports an error. After an undo, such a call is made again."""
+    """Whether a returned value or a raised error says that nothing was done. After an undo, the call is made again."""
     earlier_arguments: Callable[[], list[tuple[object, ...]]] | None = None
     """Returns the step's arguments as releases 0.3.0 and 0.4.0 recorded them, where they differ."""
     earlier_name: str = ""

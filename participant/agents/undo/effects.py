@@ -29,7 +29,6 @@ if TYPE_CHECKING:
 
     from participant.agents.replay.history import RecordedCall
     from protocol.epochs.journal import FinishedStep, Position
-    from protocol.history.records import Step
     from protocol.undo.records import Record
 
 
@@ -54,12 +53,6 @@ def is_effect(call: RecordedCall) -> bool:
     """Whether a call must not be repeated after an undo. A step with a key finds its result without help."""
     kind, _, _, key = call.position
     return kind == Kind.STEP and not (key or call.traits.harmless or call.traits.repeatable)
-
-
-def is_failed_tool(step: Step) -> bool:
-    """Whether a tool has raised, so that a chat's regenerate tries it again. After a timeout it may still succeed."""
-    has_timed_out = "timeout" in step.reason.partition(":")[0].lower()
-    return step.state == "failed" and plain_name(step.name).startswith("tool ") and not has_timed_out
 
 
 def effects_of(

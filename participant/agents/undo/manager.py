@@ -17,12 +17,12 @@ from participant.agents.persistence.history import redactor_of
 from participant.agents.persistence.logged_state import committed_state
 from participant.agents.replay.history import RecordedCall, calls_in, failed_calls_in
 from participant.agents.scheduling import timers as timing
-from participant.agents.undo.effects import best_match, effect_of, effects_of, is_effect, is_failed_tool, is_same
+from participant.agents.undo.effects import best_match, effect_of, effects_of, is_effect, is_same
 from participant.agents.undo.stack import UndoStack
 from participant.agents.undo.values import reverse_changes
-from protocol.calls import CALL, CHAT_PREFIX, MOVE_TYPE, UNDO_PREFIX, decode_note, encode
+from protocol.calls import CALL, MOVE_TYPE, UNDO_PREFIX, decode_note, encode
 from protocol.envelope import MIGRATION_TYPE, START_TYPE, Envelope, Timer
-from protocol.epochs.journal import ROUND
+from protocol.epochs.journal import NO_EFFECT, ROUND
 from protocol.headers import RETRY_OF
 from protocol.ids import AgentId
 from protocol.limits import UNDO_RESULTS_BYTES_MAX
@@ -193,7 +193,7 @@ class UndoManager:
         for position, step in unended.items():
             if counted and step.course is not None:
                 started[position] = bool(step.course.token or step.course.runs or not step.course.exact)
-            if message.origin.startswith(CHAT_PREFIX) and is_failed_tool(step):
+            if step.state == "failed" and step.reason.endswith(NO_EFFECT):
                 del started[position]
         effects = effects_of(
             self._calls(message, steps, calls),

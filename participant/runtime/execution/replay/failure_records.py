@@ -11,12 +11,14 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from participant.agents.steps.courses import at_end
-from participant.agents.steps.rules import Parking, finished_of
+from participant.agents.steps.rules import Parking, StepCall, finished_of
+from participant.agents.steps.spec import spec_of
 from participant.effects.entries import WITHDRAWN, Kind
 from protocol.calls import CALL, CANCELLED
 from protocol.control.alerts import one_line
 from protocol.envelope import Envelope
 from protocol.epochs.course import GIVEN_UP, IN_DOUBT, Course
+from protocol.epochs.journal import NO_EFFECT
 from protocol.errors import describe
 from protocol.history.records import Step, left_out, merge_step, step_of
 from protocol.limits import REASON_CHARS_MAX
@@ -25,7 +27,7 @@ from protocol.system.uptime import read_clocks
 if TYPE_CHECKING:
     import asyncio
 
-    from participant.agents.steps.rules import Call, StepCall
+    from participant.agents.steps.rules import Call
     from participant.effects.ledger import Known
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.run import HandlerRun
@@ -74,6 +76,10 @@ def record_error(run: HandlerRun, call: Call | Envelope | None, error: BaseExcep
     """Record the error of a step attempt or agent call. `again` means it is replayed, and probably recorded already."""
     if call is not None and not (again and _find_record(run, call)):
         reason = one_line(describe(error), REASON_CHARS_MAX)
+        if isinstance(call, StepCall) and not again:  # a replayed error has lost its causes
+            is_failure = spec_of(call.function).is_failure
+            if is_failure is not None and is_failure(error):
+                reason = reason[: REASON_CHARS_MAX - len(NO_EFFECT)] + NO_EFFECT
         _record(run, call, "failed", 0 if again else read_clocks().wall, reason)
 
 
