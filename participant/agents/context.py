@@ -51,6 +51,7 @@ from participant.agents.steps.rules import (
 )
 from participant.agents.steps.signatures import with_checked_arguments
 from participant.state.encoding.message_id import PrintedId
+from participant.state.in_step import STEP_WATCH
 from participant.state.warn_once import warn_once
 from protocol.control.tasks import TaskStatus
 from protocol.envelope import BY_HANDLER, BY_START, OUTSIDE, START_TYPE, Envelope, Timer, priority_of
@@ -1222,14 +1223,17 @@ class Context:
             )
 
     def _check_outside_step(self, method: str) -> None:
-        """Raise if the turn is over, and warn if this is the function of a step."""
+        """Raise if the turn is over. In the function of a step, raise under ``strict``, and warn otherwise."""
         self.check_open()
         if step := IN_STEP.get():
-            warn_once(
+            mistake = (
                 f"step {step} of an agent {self.self_id.partition('/')[0]} has called {method}. "
                 "A finished step does not run again, so the call is lost if its turn runs again. "
                 "Return what is needed from the step, and call it in the handler"
             )
+            if (watch := STEP_WATCH.get()) is not None and watch.refuses_changes:
+                raise LocalProtocolError(mistake)
+            warn_once(mistake)
 
     def _envelope(
         self, target: AgentId, content: tuple[str, int, bytes], timer: Timer | None = None

@@ -228,7 +228,7 @@ class AgentState:
         self.touched.clear()
 
     def check_write(self, cell: Cell) -> None:
-        """Refuse a write outside of a turn, and warn of one inside a step."""
+        """Refuse a write outside of a turn, and report one inside a step to its watcher."""
         context = TURN_CONTEXT.get()
         # `in_turn` is inlined because this runs on every write.
         if not self.open or (context is not None and context.closed and self.adopted):

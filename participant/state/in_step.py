@@ -7,6 +7,8 @@ before and after the handler receives another step's outcome.
 
 An agent with its own ``capture`` has no working copies, and that method must not be called during a turn, so the
 attributes that it references are checked instead. These and arrays are expensive, and are only sampled.
+
+Under ``strict`` an assignment raises instead. An in-place change never does, because it is found only afterwards.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ import msgspec
 
 from participant.state.long.watch import NEAR_MAX, Watch, is_sampled, quick_watch
 from participant.state.warn_once import warn_once
+from protocol.errors import LocalProtocolError
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Iterable, Iterator
@@ -33,6 +36,11 @@ T = TypeVar("T")
 
 STEP_WATCH: Final[ContextVar[StepWatch | None]] = ContextVar("cleancut step watch", default=None)
 """The watcher of the step that started the running code."""
+
+_CAUSE_AND_REMEDY: Final = (
+    "A finished step does not run again, so the change is lost if its turn runs again. Return the value from the "
+    "step, and change the state in the handler"
+)
 
 
 class HandlerActivity(Protocol):
@@ -106,15 +114,21 @@ class ChangeDetector:
 class StepWatch:
     """Watches an agent's state during one call of a step's function."""
 
-    __slots__ = ("_detector", "_finished", "_handler", "_sampled", "_state", "name")
+    __slots__ = ("_detector", "_finished", "_handler", "_sampled", "_state", "_strict", "name")
 
-    def __init__(self, state: AgentState, name: str, handler: HandlerActivity) -> None:
+    def __init__(self, state: AgentState, name: str, handler: HandlerActivity, *, strict: bool) -> None:
+        self._strict = strict
         self._state = state
         self.name = name
         self._handler = handler
         self._detector: ChangeDetector | None = None
         """None: the turn has no working copy, as far as this step knows."""
         self._sampled = self._finished = False
+
+    @property
+    def refuses_changes(self) -> bool:
+        """Whether a change raises. A task that outlives the step may work for the handler, so it is only warned."""
+        return self._strict and not self._finished
 
     def read(self, cell: Cell, value: object) -> None:
         """Record that the step has read a working copy."""
@@ -126,9 +140,15 @@ class StepWatch:
                 seen.step = self.name
 
     def wrote(self, cell: Cell) -> None:
-        """The step has assigned to a field."""
-        if cell.state is self._state:  # otherwise the step is constructing another agent
-            _warn(self.name, self._state, cell.name, cell.spec)
+        """The step is about to assign to a field. Raise or warn."""
+        if cell.state is not self._state:  # the step is constructing another agent
+            return
+        if self.refuses_changes:
+            # Failing the turn later would not help: its retry would skip the finished step, and lose the change.
+            raise LocalProtocolError(
+                f"agent {self._state.agent_id}: step {self.name} cannot change self.{cell.name}. {_CAUSE_AND_REMEDY}"
+            )
+        _warn(self.name, self._state, cell.name, cell.spec)
 
     async def around(self, call: Callable[[], Awaitable[T]], arguments: Iterable[object]) -> T:
         """Run the step's function with this watcher active."""
@@ -209,8 +229,6 @@ def _captured(cls: Any) -> frozenset[str]:  # noqa: ANN401 - an agent's class
 
 def _warn(step: str, state: AgentState, field: str, about: object) -> None:
     warn_once(
-        f"step {step} has changed self.{field} of an agent {state.agent_id.partition('/')[0]}. A finished step does "
-        "not run again, so the change is lost if its turn runs again. Return the value from the step, and change the "
-        "state in the handler",
+        f"step {step} has changed self.{field} of an agent {state.agent_id.partition('/')[0]}. {_CAUSE_AND_REMEDY}",
         about,
     )

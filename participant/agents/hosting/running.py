@@ -65,8 +65,8 @@ def current() -> Context:
 def watched(
     step: str, call: Callable[[], Coroutine[Any, Any, T]], arguments: Iterable[object]
 ) -> Coroutine[Any, Any, T]:
-    """Call a step's function, and warn if it changes the agent's state."""
+    """Call a step's function, and detect if it changes the agent's state."""
     context = TURN_CONTEXT.get()
     if not isinstance(context, Context) or context.run is None:
         return call()
-    return StepWatch(context.host.state, step, context.run.sequencer).around(call, arguments)
+    return StepWatch(context.host.state, step, context.run.sequencer, strict=context.strict).around(call, arguments)

@@ -13,6 +13,7 @@ from typing import Any, Final, TypeVar, cast
 import msgspec
 
 from participant.agents.steps.demand import Limited, checked_tokens
+from participant.agents.steps.rules import IN_STEP
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
 from protocol.control.permits import (
@@ -24,6 +25,7 @@ from protocol.control.permits import (
     checked_quota,
     parse_rate,
 )
+from protocol.errors import LocalProtocolError
 from protocol.limits import COMMAND_BYTES_MAX
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -199,11 +201,11 @@ def limited(limit: Limit | Sequence[Limit], *more: Limit, tokens: float | Callab
 
         # The mark goes on a wrapper, since the function may be a library's, or be used under another limit elsewhere.
         def plain(*arguments: object, **keywords: object) -> object:
-            _warn_if_bypassed(function)
+            _check_permit(function)
             return function(*arguments, **keywords)
 
         async def awaiting(*arguments: object, **keywords: object) -> object:
-            _warn_if_bypassed(function)
+            _check_permit(function)
             return await function(*arguments, **keywords)
 
         wrapper = functools.wraps(function)(awaiting if inspect.iscoroutinefunction(function) else plain)
@@ -213,7 +215,13 @@ def limited(limit: Limit | Sequence[Limit], *more: Limit, tokens: float | Callab
     return decorate
 
 
-def _warn_if_bypassed(function: Callable[..., Any]) -> None:
-    if not HAS_PERMIT.get() and TURN_CONTEXT.get() is not None:
-        name = function.__name__
-        warn_once(f"{name} was called directly, so its limit does not apply. Run it with ctx.step({name}, ...)")
+def _check_permit(function: Callable[..., Any]) -> None:
+    context = TURN_CONTEXT.get()
+    if HAS_PERMIT.get() or context is None:
+        return
+    name = function.__name__
+    mistake = f"{name} was called directly, so its limit does not apply. Run it with ctx.step({name}, ...)"
+    # Resolvers, most steps and reads (whose context is closed) cannot take a step, so they are only warned.
+    if not IN_STEP.get() and not context.closed and getattr(context, "strict", False):
+        raise LocalProtocolError(mistake)
+    warn_once(mistake)

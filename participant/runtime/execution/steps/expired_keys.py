@@ -32,7 +32,7 @@ class ExpiredKeys:
         if not (is_earlier_use and context.origin and now_ns - entry.claimed_at >= self._lifetime_ns):
             return
         step = plain_name(entry.name)
-        if self._rejects:
+        if self._rejects or context.strict:
             raise repairable(
                 f"token {context.origin!a} was used for an earlier input, whose step {step} is still recorded. "
                 "The token has expired, so its reply is gone. If this is a new request, send it with a new token"
