@@ -106,12 +106,16 @@ class Handovers:
         """Whether commands that place loaded agents are on their way to the ledger."""
         return bool(self._attempts) and any(map(self._proposed, self._attempts))
 
+    @property
+    def has_arrivals(self) -> bool:
+        """Whether a member is loading agents, or is about to."""
+        return bool(self._attempts or (self._awaited and self._context.ledger.state.suspended))
+
     def wants_epoch(self, now: Instant) -> bool:
         """Whether agents have moved, and no further moves are in progress that the same epoch could cover."""
         if self._epoch_by is None:
             return False
-        more_follow = self._attempts or (self._awaited and self._context.ledger.state.suspended)
-        return not more_follow or now >= self._epoch_by
+        return not self.has_arrivals or now >= self._epoch_by
 
     def last_error(self, part: SuspendedPart) -> str:
         """Why a member could not load agents of this part; "" if none has failed."""

@@ -245,6 +245,11 @@ class Leader:
         """This coordinator leads, and its `LeadCommand` is applied: it speaks for the group."""
         return self._active
 
+    @property
+    def moves_agents(self) -> bool:
+        """Whether agents are on their way to a member, so that no member may report them yet."""
+        return self._handovers.has_arrivals or not self._context.leases.all_ready
+
     def waits_for(self, now: Instant) -> str:
         """Explain what is blocking the next epoch, or return "" if only the policy is."""
         return self._start_blocker(now)[1]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
@@ -33,6 +34,7 @@ _WAIT_SECONDS: Final = 60.0
 """The limit for reading the history, and for an epoch."""
 _NO_PROGRESS_SECONDS: Final = 300.0
 """Cancelled tasks end together at an epoch, and a busy worker may first have to wake thousands of agents."""
+_HANDOVER_SECONDS: Final = 20.0
 _POLL_SECONDS: Final = 0.2
 
 
@@ -49,6 +51,7 @@ class BulkActions:
     async def run(self, action: TaskAction, selection: TaskSelection, by: str) -> BulkResult:
         """Cancel the selected tasks that are unfinished, or retry those that have something to retry."""
         result = BulkResult(dry_run=selection.dry_run)
+        await self.wait_for_handovers()
         tokens = await self._select(selection, result)
         result.matched = len(tokens)
         table = self._ledger.state.tasks
@@ -69,6 +72,13 @@ class BulkActions:
         result.tasks.sort()
         result.unanswered = list(dict.fromkeys(result.unanswered))
         return result
+
+    async def wait_for_handovers(self) -> None:
+        """Let moving agents arrive. A retry usually follows the deploy that corrects the mistake."""
+        with suppress(TimeoutError):  # the result then says that some agents had no host
+            async with asyncio.timeout(_HANDOVER_SECONDS):
+                while self._coordinator.leader.moves_agents:  # noqa: ASYNC110 - rare
+                    await asyncio.sleep(_POLL_SECONDS)
 
     async def _select(self, selection: TaskSelection, result: BulkResult) -> list[str]:
         if selection.tokens is not None:

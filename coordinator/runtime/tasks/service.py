@@ -271,6 +271,7 @@ class TaskService:
         if control is not None and control.cancels_all:
             raise Refused("task-cancelled", f"task {token!a} is cancelled; start it again with a new token")
         result = BulkResult()
+        await self.bulk.wait_for_handovers()
         await self.bulk.retry((token,), by, result)
         status = self._status(await self._progress(token))
         status.retried = result.retried

@@ -40,7 +40,8 @@ def _all_classes() -> Iterator[type]:
     pending: list[type] = [object]
     seen: set[int] = set()  # a metaclass may make its classes unhashable
     while pending:
-        for cls in type.__subclasses__(pending.pop()):
+        subclasses: list[type] = type.__subclasses__(pending.pop())
+        for cls in subclasses:
             if id(cls) not in seen:
                 seen.add(id(cls))
                 pending.append(cls)
