@@ -413,7 +413,7 @@ class Sleepers(Part):
 
     def _is_settled(self, now: int) -> bool:
         """Whether a test clock may skip scans. Its days may pass before the epoch that idle agents wait for."""
-        if not getattr(self._core.clock, "skips_idle_scans", False):
+        if not getattr(self._core.clock, "skips_idle_scans", False) or self._core.machine.open_epochs:
             return False
         return all(now - since > 2 * self._idle_ns for _, since in self._seen.values())
 
