@@ -157,7 +157,7 @@ def test_anthropics_compaction_counts_once():
     message = {"input_tokens": 20, "output_tokens": 5}
     compaction = {"type": "compaction", "input_tokens": 900, "cache_read_input_tokens": 100, "output_tokens": 70}
     event = {"type": "message_delta", "usage": message | {"iterations": [compaction, message]}}
-    assert answers.read("text/event-stream", stream_of(event, event, {"type": "message_stop"})) == (True, 1020, 75)
+    assert answers.read("text/event-stream", stream_of(event, event, {"type": "message_stop"})) == (True, 1020, 75, 100)
 
 
 def with_langgraph(client):

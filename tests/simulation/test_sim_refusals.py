@@ -28,8 +28,8 @@ HANDLERS = {
     events.ForgetRequested: Operations.forget,
 }
 OF_ALL_ROUTES = {"busy", "unknown"}
-OF_THE_INPUT_CHECK = {"input-missing"}
-"""The route refuses this before the leader, whose refusals the oracle checks, gets the request."""
+OF_THE_RESTORE_CHECK = {"input-missing", "incompatible"}
+"""The route refuses these before the leader, whose refusals the oracle checks, gets the request."""
 OF_A_BACKUP = {"epoch-committed"}
 """No simulated store is restored from a copy."""
 
@@ -40,7 +40,7 @@ def test_the_oracle_and_the_manual_list_the_same_refusals():
         documented = sections(handler)[1].get("Refusals", {})
         assert (
             LISTED[request].keys() - OF_ALL_ROUTES
-            == documented.keys() - OF_ALL_ROUTES - OF_A_BACKUP - OF_THE_INPUT_CHECK
+            == documented.keys() - OF_ALL_ROUTES - OF_A_BACKUP - OF_THE_RESTORE_CHECK
         ), request
         assert [sentence for sentence in documented.values() if sentence not in MANUAL] == []
     explained = set(re.findall(r"^\| `([a-z-]+)` \| \d{3}", MANUAL, re.MULTILINE))
