@@ -366,6 +366,9 @@ class Members:
             command = msgspec.structs.replace(command, unfit=unfit)
         if context.in_database and agents:
             command = msgspec.structs.replace(command, shares=True)
+        former = context.ledger.state.participants.get(message.former_id or "")
+        if former is not None and former.cordoned:
+            command = msgspec.structs.replace(command, cordoned=True)
         if context.ledger.state.leap is not None:
             command = msgspec.structs.replace(command, wrote_as=message.written.session)
         command = _with_catalog(command, message.catalog)

@@ -203,6 +203,8 @@ class RegisterCommand(CommandBase, frozen=True, kw_only=True, tag="register"):
     """The user-defined rules that it hosts -> whether each holds back outputs."""
     shares: bool | msgspec.UnsetType = msgspec.UNSET
     """Others may declare the same agents. Each stays with the participant that has it."""
+    cordoned: bool | msgspec.UnsetType = msgspec.UNSET
+    """The process was cordoned under its former id."""
     catalog: Annotated[str, msgspec.Meta(max_length=CATALOG_CHARS_MAX)] | msgspec.UnsetType = msgspec.UNSET
     """The message and state types that its version of the application can read."""
 

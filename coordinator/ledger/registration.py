@@ -189,8 +189,7 @@ class Registration:
             fresh=self._next_id_seed(known, session),
             ended=None if known is None or not self._rollback_decides(known) else known.ended,
         )
-        if known is not None:
-            record.cordoned = known.cordoned
+        record.cordoned = command.cordoned if known is None else known.cordoned
         if resumption is not None:
             assert known is not None
             # It is a member as before. No topology has the new session yet; the next one has it.

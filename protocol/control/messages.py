@@ -95,6 +95,8 @@ class Register(Control, frozen=True, kw_only=True, tag="register"):
     """Its log is in a database, so other hosts can recover from it."""
     stands_in: str = ""
     """For a recovery worker (`StandIn`): the host it runs in, whose token it may use. Otherwise empty."""
+    former_id: str | msgspec.UnsetType = msgspec.UNSET
+    """For a worker that was replaced and joins again: its last id."""
     rules: dict[str, bool] = {}
     """The rules of its program -> whether they hold outputs back."""
     catalog: str = ""

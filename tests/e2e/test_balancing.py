@@ -46,7 +46,7 @@ def test_agents_move_for_maintenance_and_for_load(tmp_path, capsys, mode):
 
         def column(name):
             time.sleep(0.5)  # each poll opens a connection, which is costly
-            return [row[name] for row in command("--json")["participants"]]
+            return [row[name] for row in command("--json")["participants"] if row["state"] == "member"]
 
         def agents_at(host):
             """Call each agent, and check that it has kept its state."""
@@ -67,8 +67,18 @@ def test_agents_move_for_maintenance_and_for_load(tmp_path, capsys, mode):
             start(name)
         assert not agents_at("w1")
         assert "member, drained" in command("")
+        if mode == "database":
+            # A worker that is replaced while frozen joins again under a new id.
+            frozen = column("id")[0]
+            assert run(["policy", "set", "--silence-timeout=4s", f"--database={place}"]) == 0
+            cluster.running["w1"].send_signal(signal.SIGSTOP)
+            block_until(lambda: frozen not in column("id"))
+            assert run(["policy", "set", "--silence-timeout=15s", f"--database={place}"]) == 0
+            cluster.running["w1"].send_signal(signal.SIGCONT)
+            block_until(lambda: column("drained") == [True, False])
+            assert not agents_at("w1")
 
-        command("undrain w1")
+        command(f"undrain {column('id')[0]}")
         block_until(lambda: column("shards") == [{"clerk": 512}] * 2)
         busy = agents_at("w1")
         for agent in busy:

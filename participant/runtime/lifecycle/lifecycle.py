@@ -187,6 +187,8 @@ class Lifecycle:
         """Reopen everything under a new id, after this worker was fenced."""
         assert self._open_database is not None, "only a worker joins again"
         await self._open_database.close()
+        if (previous := self._running()).machine.session or not self._program.former_id:
+            self._program.former_id = previous.id
         self._boot_id = secrets.token_hex(16) + NOTED
         await self._start()
 

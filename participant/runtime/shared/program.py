@@ -106,6 +106,8 @@ class Program:
         self.roster = Roster(AgentHost(agent, self.registry, self.cut_clock) for agent in agents)
         self.stands_in = ""
         """In a recovery worker, the id of the participant that runs it. Otherwise empty."""
+        self.former_id = ""
+        """If this process was replaced: the id under which it was last registered, or else its first."""
         self.alone = False
         """Whether this is the only participant of a folder, so that no other process could run its agents."""
         self.has_all_kinds = False

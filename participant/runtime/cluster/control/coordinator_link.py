@@ -200,6 +200,7 @@ class CoordinatorLink:
             unfit=unfit,
             shared_log=self._shared_log is not None,
             stands_in=program.stands_in,
+            former_id=program.former_id or msgspec.UNSET,
             catalog=program.versions.catalog,
             rules={rule.name: rule.otherwise == "hold" for rule in program.rules},
         )
