@@ -266,9 +266,11 @@ def test_participants_and_clients_take_the_same_arguments():
 
     methods = {name for name in vars(Client) if not name.startswith("_")} - {"close"}
     assert len(methods) >= 7
+    # A participant offers these methods, and the typed form of the others, through `Participant.client`.
+    bulk = {"cancel_tasks", "retry_tasks", "forget_agents", "erase_agents"}
+    client_only = {"follow", "tasks", "start", "workflow", "workflows", *bulk}
     for method in methods:
-        # A participant offers these two methods, and the typed form of the others, through `Participant.client`.
-        if method not in {"follow", "tasks"}:
+        if method not in client_only:
             assert arguments(Participant, method) == arguments(Client, method), method
         assert (
             inspect.signature(getattr(Client, method)).parameters
