@@ -488,7 +488,7 @@ class Client(UndoMethods):
     ) -> AsyncIterator[WorkflowHandle[T]]:
         """Iterate over the runs that have a task of their own, as `tasks` does. `status` is that of ``set_status``."""
         definition = definition_of(workflow)
-        filters = {"state": state, "status": status, "kind": definition.kind}
+        filters = {"state": state, "workflow_status": status, "kind": definition.kind}
         async for row in self._task_rows(filters, labels, timeout, partial=partial):
             if row["agent"].startswith(f"{definition.kind}/") and definition.is_input(row["type"]):
                 yield WorkflowHandle(self, definition, row["agent"], token=row["token"])

@@ -19,7 +19,7 @@ from protocol.task_counts import TaskCounts
 from protocol.task_selection import TaskSelection
 
 _LABEL: Final = "label."
-_NAMES: Final = ("state", "status", "kind", "prefix", "since_ms", "until_ms", "before", "limit", "progress")
+_NAMES: Final = ("state", "workflow_status", "kind", "prefix", "since_ms", "until_ms", "before", "limit", "progress")
 _LISTED_STATES: Final = (*STATES, "paused")
 _REASON_CHARS_MAX: Final = 500
 
@@ -100,7 +100,7 @@ def parse_task_query(query: Mapping[str, str]) -> TaskQuery:
         raise ConfigError("since", "must not be later than until")
     return TaskQuery(
         state=state,
-        status=query.get("status", ""),
+        status=query.get("workflow_status", ""),
         kind=kind,
         prefix=query.get("prefix", ""),
         labels=labels_in(tuple(labels.items())),

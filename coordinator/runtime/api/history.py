@@ -118,7 +118,7 @@ class HistoryRoutes:
         Query:
             state: ``running``, ``waiting`` for a person, ``paused``, ``failed``, ``cancelled`` or ``done``.
             kind: Only those that have reached an agent of this kind.
-            status: Only workflows whose latest status is this text.
+            workflow_status: Only workflows whose latest status is this text.
             prefix: Only those whose token starts with this.
             since_ms: Only those with a turn that ended or started waiting at or after this time.
             until_ms: Likewise, at or before this time.

@@ -50,7 +50,7 @@ def task() -> None:
     help="Only tasks in this state. `waiting` means that it needs an answer or a decision.",
 )
 @click.option("--kind", metavar="KIND", help="Only tasks that have reached an agent of this kind.")
-@click.option("--status", metavar="TEXT", help="Only workflows whose latest `ctx.set_status` is this text.")
+@click.option("--workflow-status", metavar="TEXT", help="Only workflows whose latest `ctx.set_status` is this text.")
 @click.option("--prefix", metavar="TEXT", help="Only tasks whose token starts with this text.")
 @click.option("--label", "labels", multiple=True, metavar="NAME=VALUE", help="Only tasks with this label. Repeatable.")
 @click.option(
