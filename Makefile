@@ -79,7 +79,7 @@ QUICK := $(addprefix tests/,smoke unit paper conformance golden)
 
 # Use more workers than cores, because cluster tests mostly wait. tests/scheduling.py distributes the files.
 .PHONY: test
-test: $(QUICK_STAMP) ## quick tests: about 6.5 minutes including the first install (a subset: PYTEST_ARGS="tests/unit -k frame")
+test: $(QUICK_STAMP) ## quick tests: 2 to 3 minutes including the first install (a subset: PYTEST_ARGS="tests/unit -k frame")
 	$(PY) -m pytest -q -n 3 -o testpaths="$(QUICK)" $(PYTEST_ARGS)
 
 .PHONY: test-all
