@@ -212,7 +212,8 @@ def test_a_slow_backup_keeps_its_epoch_and_a_cluster_that_runs_goes_back_to_it(s
     work("e")
     assert "removed by retention" in str(cleancut(f"epoch restore {saved} --yes", code=6))
 
-    cleancut("policy set --kind manual --keep-all")  # a collection would delete the copied epoch again
+    cleancut("policy set --kind manual")
+    cleancut("epoch trigger")  # a periodic epoch that is still open must not commit into the replaced store
     for kind in ("epochs", "snapshots", "packs"):
         shutil.rmtree(f"shop/store/shop/{kind}")
     cleancut("store copy copy/store shop/store")
