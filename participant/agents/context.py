@@ -52,6 +52,7 @@ from participant.agents.steps.rules import (
 from participant.agents.steps.signatures import with_checked_arguments
 from participant.state.encoding.message_id import PrintedId
 from participant.state.in_step import STEP_WATCH
+from participant.state.strict import StrictError
 from participant.state.warn_once import warn_once
 from protocol.control.tasks import TaskStatus
 from protocol.envelope import BY_HANDLER, BY_START, OUTSIDE, START_TYPE, Envelope, Timer, priority_of
@@ -408,6 +409,22 @@ class Context:
         """Internal: whether the participant has ``strict=True``."""
         steps = self.host.steps
         return steps is not None and steps.strict
+
+    def warn_or_fail(self, mistake: str, about: object = None) -> None:
+        """Internal: warn once of a mistake. Under ``strict``, raise, and fail the turn even if that is caught."""
+        if self.closed or not self.strict:
+            warn_once(mistake, about)
+            return
+        raise self.fail_turn(mistake)
+
+    def fail_turn(self, mistake: str) -> StrictError:
+        """Internal: make sure that the running turn does not commit, and return its error."""
+        assert self.host.turn is not None, "the context is open"
+        handler_context = self.host.turn.context
+        error = StrictError(mistake)
+        calls = handler_context.calls = handler_context.calls or TurnSteps()
+        calls.broken = calls.broken or error
+        return error
 
     @property
     def keeps_repairable(self) -> bool:

@@ -10,6 +10,7 @@ from participant.agents.context import Context
 from participant.agents.steps.rules import IN_STEP, INNER
 from participant.state.fields import TURN_CONTEXT
 from participant.state.in_step import StepWatch
+from participant.state.warn_once import warn_once
 from protocol.errors import LocalProtocolError
 
 if TYPE_CHECKING:
@@ -60,6 +61,15 @@ def current() -> Context:
         return cast("Context", _OnlyStreams(context, step))
     context.check_open()
     return cast("Context", IN_THREAD.get() or context)
+
+
+def warn_or_fail(mistake: str, about: object = None) -> None:
+    """Like `Context.warn_or_fail`, for the turn that has called this code. Outside a turn, it only warns."""
+    context = TURN_CONTEXT.get()
+    if isinstance(context, Context):
+        context.warn_or_fail(mistake, about)
+    else:
+        warn_once(mistake, about)
 
 
 def watched(

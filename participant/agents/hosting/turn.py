@@ -50,6 +50,7 @@ from participant.agents.scheduling import timers as timing
 from participant.agents.steps.rules import Parking
 from participant.effects.parked import Parked
 from participant.state.held import commit_and_keep
+from participant.state.strict import StrictError
 from protocol.calls import UNDO_FIELD
 from protocol.envelope import Envelope
 from protocol.epochs.journal import REPLAY_HISTORY, FinishedStep
@@ -313,7 +314,7 @@ class Turn(msgspec.Struct, eq=False):
         policy = host.agent.failure
         if host.must_succeed:
             policy = until_it_succeeds(policy, self.context.attempt)
-        elif isinstance(policy, Retry) and is_repairable(error):
+        elif isinstance(policy, Retry) and (is_repairable(error) or isinstance(error, StrictError)):
             policy = policy.then  # it would fail in the same way until somebody fixes the cause
         outcome = decide(
             policy,
