@@ -1,12 +1,17 @@
-"""Settings of one participant."""
+"""Settings of one participant.
+
+A field of `ParticipantConfig` is a setting's only definition: its default, its reader and its description.
+`Participant` passes on each of its arguments that has the name of a field.
+"""
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 from dataclasses import dataclass, field, fields
+from typing import TypeVar
 from urllib.parse import urlsplit
 
+from participant import setting_readers as read
 from participant.effects.backend import EffectBackend
 from protocol.errors import ConfigError
 from protocol.ids import ClusterName, ParticipantId, cluster_name, participant_id
@@ -20,22 +25,12 @@ from protocol.limits import (
     STEPS_MAX,
 )
 from protocol.ports import ObjectStore
-from protocol.postgres_url import names_postgres
 from protocol.settings import (
-    address_text,
-    bare,
-    read_address,
-    read_api_address,
-    read_duration_ms,
-    read_location,
-    read_path,
-    read_pem_path,
-    read_setting,
-    read_size,
+    read_bool,
 )
 from protocol.snapshot.topology import check_targets
 
-TRANSPORTS = ("websocket", "memory", "mqtt://host:port", "mqtts://host:port")
+_T = TypeVar("_T")
 
 
 def check_interpreter(*, assertions: bool = __debug__) -> None:
@@ -46,6 +41,11 @@ def check_interpreter(*, assertions: bool = __debug__) -> None:
     """
     if not assertions:
         raise ConfigError("python -O", "assertions are part of a participant's safety; start it without -O")
+
+
+def _setting(reader: read.Reader, *, default: _T, secret: bool = False) -> _T:
+    """Declare a setting. A `secret` one may contain a password, and stays out of ``repr``."""
+    return field(default=default, repr=not secret, metadata={"reader": reader})
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,104 +60,97 @@ class ParticipantConfig:
     """Name of this participant. It stays the same over restarts, and nobody else in the cluster has it."""
     cluster: str
     """Name of the cluster."""
-    database: str = field(default="", repr=False)
+    database: str = _setting(read.text, default="", secret=True)
     """``postgresql://user:password@host:port/database``, in place of `folder`: all processes with this URL are one
     cluster, and need nothing else. Without it: the variable ``CLEANCUT_DATABASE``, which also replaces a `folder`
     without data. "" ignores the variable. Requires ``pip install 'psycopg[binary]'``."""
-    coordinators: Sequence[str] = ()
+    coordinators: Sequence[str] = _setting(read.api_addresses, default=())
     """``host:port`` or ``https://host:port`` of each coordinator's API. One reachable address is enough."""
-    transport: str = field(default="websocket", repr=False)
+    transport: str = _setting(read.transport, default="websocket", secret=True)
     """How participants reach each other: ``websocket`` (directly), ``mqtt[s]://[user:password@]host:port`` (through a
     broker) or ``memory`` (all in one process)."""
-    mqtt_ca_file: str | None = None
+    mqtt_ca_file: str | None = _setting(read.pem_path, default=None)
     """Authority that has signed the certificate of an ``mqtts://`` broker. Without it: what this machine trusts."""
-    mqtt_cert_file: str | None = None
+    mqtt_cert_file: str | None = _setting(read.pem_path, default=None)
     """Certificate of this participant, for an ``mqtts://`` broker that asks for one. Needs `mqtt_key_file`."""
-    mqtt_key_file: str | None = None
+    mqtt_key_file: str | None = _setting(read.pem_path, default=None)
     """Its private key."""
-    store: str | ObjectStore = field(default="", repr=False)
+    store: str | ObjectStore = _setting(read.location, default="", secret=True)
     """Where epochs are kept: ``file:/path``, ``/path``, a URL such as ``s3://bucket/prefix``, ``memory:name``, or an
     object. Required; all participants and coordinators share one."""
-    local: str | None = None
+    local: str | None = _setting(read.path, default=None)
     """Folder on the local disk for the logs of input, steps and turns, which must survive restarts. Several
     participants may share it. Without one, external input is lost when the work that it caused is rolled back."""
-    log: str = field(default="", repr=False)
+    log: str = _setting(read.postgres_url, default="", secret=True)
     """``postgresql://user:password@host:port/database``: keep the log of input, steps and turns there, and not in
     `local`. A process with the same id can then resume on any host. Requires ``pip install 'psycopg[binary]'``."""
-    durability: str = "epoch"
+    durability: str = _setting(read.durability, default="epoch")
     """How a crash is recovered. ``epoch``: the whole cluster rolls back to the newest epoch. ``turn``: only this
     participant recovers, from its turn log, which requires `local` or `log`. Defaults to the cluster's mode, which is
     fetched from the coordinators at startup."""
-    effects: str | EffectBackend = field(default="", repr=False)
+    effects: str | EffectBackend = _setting(read.redis_url, default="", secret=True)
     """Where steps and questions are recorded: ``redis://[user:password@]host:port`` (``rediss://``), or by default a
     log in `local`. With `log`, the default is that database. Use a database or Redis if agents move between
     participants: a local log lacks the steps done elsewhere, so those are resolved again or reported in doubt."""
-    settled_ledgers: Sequence[str] = ()
+    settled_ledgers: Sequence[str] = _setting(read.ledgers, default=())
     """Effect ledgers of lost disks and former hosts to disregard, named as in the reason of a step in doubt. List one
     after reconciling its steps. Until then, the affected agents' steps are resolved again or reported in doubt."""
-    ca_file: str | None = None
+    ca_file: str | None = _setting(read.pem_path, default=None)
     """CA certificate for the coordinators' ``https://`` addresses: ``tls/ca.pem`` from ``cleancut keys init``.
     Defaults to the system trust store."""
-    secret_file: str | None = None
+    secret_file: str | None = _setting(read.path, default=None)
     """File with the cluster's secret. Either this or `secret`."""
-    secret: bytes | None = field(default=None, repr=False)
+    secret: bytes | None = _setting(read.text, default=None, secret=True)
     """The secret itself."""
-    listen: str = ""
+    listen: str = _setting(read.address, default="")
     """``host:port`` where other participants connect, with the transport ``websocket``. Defaults to a free port on the
     interface that reaches the coordinators. That is loopback if they are on loopback. Port 0 picks a free port."""
-    advertise: str = ""
+    advertise: str = _setting(read.address, default="")
     """``host:port`` at which others reach `listen`, if that differs. ``0.0.0.0`` is replaced by the address from which
     this machine reaches the coordinators."""
-    targets: Sequence[str] | None = None
+    targets: Sequence[str] | None = _setting(read.names, default=None)
     """Participants that agents here send to. Without it: all. Fewer channels make epochs of large clusters cheaper."""
-    expire_keys: bool = False
+    expire_keys: bool = _setting(read_bool, default=False)
     """Forget the key of a step when its last use is older than the oldest kept epoch. If the key is used again, the
     step runs again. By default, keys are kept forever."""
-    keep_tokens: float | None = None
+    keep_tokens: float | None = _setting(read.retention_seconds, default=None)
     """How long an input's token (its idempotency key) and its reply are kept: seconds, or a duration such as ``30d``.
     By default they are kept for 7 days, and after that for as long as they are among the newest."""
-    allow_cloudpickle: bool = False
+    allow_cloudpickle: bool = _setting(read_bool, default=False)
     """Let agents keep state that only cloudpickle can save. It is loaded only from epochs with a valid signature."""
-    max_concurrent_epochs: int = CONCURRENT_EPOCHS_MAX
+    max_concurrent_epochs: int = _setting(read.count, default=CONCURRENT_EPOCHS_MAX)
     """Epochs that may be open here at the same time. The cluster's policy has a limit of its own."""
-    recording_bytes_max: int = RECORDING_BYTES_MAX
+    recording_bytes_max: int = _setting(read.size, default=RECORDING_BYTES_MAX)
     """Bytes in flight that one epoch may record here. An epoch that needs more aborts."""
-    in_flight_bytes_max: int = IN_FLIGHT_BYTES_MAX
+    in_flight_bytes_max: int = _setting(read.size, default=IN_FLIGHT_BYTES_MAX)
     """Bytes in mailboxes and outgoing channels. Beyond it outside input is refused."""
-    input_log_bytes_max: int = INPUT_LOG_BYTES_MAX
+    input_log_bytes_max: int = _setting(read.size, default=INPUT_LOG_BYTES_MAX)
     """Bytes of outside input that are kept in `local`. Beyond it more is refused."""
-    max_steps: int = STEPS_MAX
+    max_steps: int = _setting(read.count, default=STEPS_MAX)
     """Steps that may run here at the same time. Further work waits as messages."""
-    strict: bool = False
+    strict: bool = _setting(read_bool, default=False)
     """Stop with an error where a program is probably wrong, and might be right. Set it in new programs."""
-    strict_await: bool = False
+    strict_await: bool = _setting(read_bool, default=False)
     """Part of `strict`: fail a turn that uses a step, call or question as a condition, and runs another first."""
-    idle_after: float | None = IDLE_AFTER_SECONDS
+    idle_after: float | None = _setting(read.idle_seconds, default=IDLE_AFTER_SECONDS)
     """Idle time after which on-demand agents are evicted from memory: seconds, or a duration such as ``10m``. None or
     ``never`` disables eviction."""
-    own_checkpoints: int = OWN_CHECKPOINT_BYTES
+    own_checkpoints: int = _setting(read.checkpoint_bytes, default=OWN_CHECKPOINT_BYTES)
     """With durability ``turn``: request an epoch when the turn log has grown by this size, such as ``8MiB``. A restart
     replays only the turns after the newest epoch. False or ``off`` means 256 MiB, which is also the maximum."""
-    allow_lost_input: bool = False
+    allow_lost_input: bool = _setting(read_bool, default=False)
     """Allow restoring an old epoch even if input acknowledged after it is no longer retained. Otherwise such a restore
     is refused with a description of what is missing."""
 
     def __post_init__(self) -> None:
         for setting in fields(self):
-            object.__setattr__(self, setting.name, _read(setting.name, getattr(self, setting.name), setting.default))
+            reader = setting.metadata.get("reader", read.text)
+            object.__setattr__(self, setting.name, reader(setting.name, getattr(self, setting.name)))
         cluster_name(self.cluster)
         participant_id(self.id)
-        for name in ("coordinators", "targets"):
-            text = getattr(self, name)
-            if isinstance(text, str):
-                raise ConfigError(name, f"expected a list, got the string {text!a}; use [{text!a}]")
         check_targets(self.id, self.targets)
         for target in self.targets or ():
             participant_id(target)
-        if self.transport not in {"websocket", "memory"} and not self.transport.startswith(("mqtt://", "mqtts://")):
-            raise ConfigError(
-                "transport", f"{_without_password(self.transport)!a} is not one of {', '.join(TRANSPORTS)}"
-            )
         for name in ("mqtt_ca_file", "mqtt_cert_file", "mqtt_key_file"):
             if getattr(self, name) is not None and not self.transport.startswith("mqtts://"):
                 raise ConfigError(name, "is for a transport of mqtts://host:port only")
@@ -169,26 +162,8 @@ class ParticipantConfig:
             raise ConfigError("secret_file", "missing: the file with the cluster's secret")
         if not self.store and not self.database:
             raise ConfigError("store", "missing: file:/path, the same for all parts of the cluster")
-        if isinstance(self.effects, str) and self.effects and not self.effects.startswith(("redis://", "rediss://")):
-            raise ConfigError("effects", f"{_without_password(self.effects)!a} is not a redis://host:port URL")
-        if not isinstance(self.settled_ledgers, tuple | list):
-            raise ConfigError("settled_ledgers", f"{self.settled_ledgers!a} is not a tuple of names")
-        if self.durability not in ("epoch", "turn"):
-            raise ConfigError("durability", f"{self.durability!a} is not one of epoch, turn")
-        if self.log and not names_postgres(str(self.log)):
-            # Do not quote the value, which may contain a password.
-            raise ConfigError("log", "must have the form postgresql://user:password@host:port/database")
         if self.durability == "turn" and self.local is None and not self.log:
             raise ConfigError("local", "missing: durability 'turn' needs a folder on the local disk for its turn log")
-        for name in (
-            "max_concurrent_epochs",
-            "recording_bytes_max",
-            "in_flight_bytes_max",
-            "input_log_bytes_max",
-            "max_steps",
-        ):
-            if getattr(self, name) < 1:
-                raise ConfigError(name, f"{getattr(self, name)} is not positive")
 
     @property
     def cluster_name(self) -> ClusterName:
@@ -208,64 +183,3 @@ class ParticipantConfig:
     def participant_id(self) -> ParticipantId:
         """`id`, checked."""
         return participant_id(self.id)
-
-
-def _read(name: str, value: object, default: object) -> object:
-    """Normalize a setting. Programs often pass strings straight from environment variables."""
-    if name == "idle_after":
-        return read_idle_after(value)
-    if name == "keep_tokens":
-        return _keep_tokens(value)
-    if name == "own_checkpoints":
-        return _own_checkpoints(value)
-    if name == "log" and value is None:
-        return ""
-    if isinstance(default, int):
-        return read_setting(name, value, type(default))
-    if name == "coordinators" and isinstance(value, list | tuple):
-        addresses = [read_api_address(name, address) for address in value]
-        return type(value)(("https://" if tls else "") + address_text(host, port) for host, port, tls in addresses)
-    if not value or not isinstance(value, str | os.PathLike):
-        return value
-    if name.endswith(("ca_file", "cert_file", "key_file")):
-        return str(read_pem_path(name, value))
-    if name == "local" or name.endswith("_file"):
-        return str(read_path(name, value))
-    if name in {"listen", "advertise"}:
-        return address_text(*read_address(name, value))
-    text = bare(str(value))
-    if name == "store" or (name in {"transport", "effects"} and "://" in text):
-        return read_location(name, value)
-    return text.lower() if name in {"transport", "durability"} else text
-
-
-def read_idle_after(value: object) -> float | None:
-    """The setting ``idle_after`` in seconds. Raises `ConfigError`."""
-    if bare(str(value)).lower() in {"none", "never", "off", "inf"}:
-        return None
-    if milliseconds := read_duration_ms("idle_after", value, unit="s"):
-        return milliseconds / 1000
-    raise ConfigError("idle_after", "is 0: specify a time such as '1s', or None for agents that stay in memory")
-
-
-def _keep_tokens(value: object) -> float | None:
-    if value is None or value == "":
-        return None
-    milliseconds = read_duration_ms("keep_tokens", value, unit="s")
-    if milliseconds < 1000:
-        raise ConfigError(
-            "keep_tokens", "must be at least 1s: specify the longest time for which senders retry, such as '3d'"
-        )
-    return milliseconds / 1000
-
-
-def _own_checkpoints(value: object) -> int:
-    word = bare(str(value)).lower()
-    if word in {"none", "never", "off", "false", "no"}:
-        return 0
-    return OWN_CHECKPOINT_BYTES if word in {"true", "on", "yes", "1"} else read_size("own_checkpoints", value)
-
-
-def _without_password(url: str) -> str:
-    scheme, separator, rest = url.partition("://")
-    return f"{scheme}{separator}{rest.rpartition('@')[2]}"

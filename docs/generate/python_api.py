@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import cleancut
 from docs.generate.text import GENERATED_NOTICE, anchor, plain, sections, table
+from participant.config import ParticipantConfig
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -87,12 +88,13 @@ FOR_THE_PARTICIPANT: Final = {
     "Backoff": {"wait_ns"},
     "Question": {"of"},
     "Simulated": {"add"},
+    "ParticipantConfig": {"cluster_name", "hosts", "participant_id"},
 }
 """Members that have no underscore only because other parts of Cleancut use them."""
 ONLY: Final[dict[str, set[str]]] = {
     "KeyedState": {"scan"},
     "WorkflowContext": {"name", "receive", "set_status", "start", "call_workflow"},
-    **{name: set() for name in ("ParticipantConfig", "FilesystemStore", "MemoryStore")},
+    **{name: set() for name in ("FilesystemStore", "MemoryStore")},
     **{name: set() for name in ("FileSink", "HttpSink", "SqlSink")},
     "MemorySink": {"values"},
 }
@@ -316,6 +318,8 @@ def _signature(name: str, node: Function, module: str) -> str:
 
 def _default(node: ast.expr, module: str) -> str:
     """Render a default, showing a constant's value instead of its name. ``...`` stands for "not given"."""
+    if isinstance(node, ast.Attribute) and ast.unparse(node.value) == "ParticipantConfig":
+        return repr(getattr(ParticipantConfig, node.attr))
     if not isinstance(node, ast.Name):
         return ast.unparse(node)
     value = vars(sys.modules[module]).get(node.id)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import os
 import secrets
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, nullcontext
+from dataclasses import fields
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, Never, Self, TypeVar, overload
@@ -64,15 +66,8 @@ from protocol.control.tasks import BulkResult, TaskAction, TaskStatus
 from protocol.errors import ConfigError, Overloaded, Refused
 from protocol.ids import agent_id
 from protocol.limits import (
-    CONCURRENT_EPOCHS_MAX,
     DECISION_SECONDS,
-    IDLE_AFTER_SECONDS,
-    IN_FLIGHT_BYTES_MAX,
-    INPUT_LOG_BYTES_MAX,
     LEAVE_SECONDS,
-    OWN_CHECKPOINT_BYTES,
-    RECORDING_BYTES_MAX,
-    STEPS_MAX,
 )
 from protocol.ports import ObjectStore, Transport
 from protocol.settings import bare
@@ -98,7 +93,8 @@ class Participant(Lifecycle, UndoMethods):
                 ...
 
     Most programs need at most eight parameters: `agents` or `hosts` for what runs, `folder` or `database` for where it
-    is stored, `strict`, `http`, `sources` and `sinks`. `ParticipantConfig` describes each setting in more detail.
+    is stored, `strict`, `http`, `sources` and `sinks`. `ParticipantConfig` describes `database`, `strict` and the
+    other settings that are not listed here.
 
     Args:
         agents: Hosted here; their ids are unique in the cluster.
@@ -106,9 +102,6 @@ class Participant(Lifecycle, UndoMethods):
             the coordinator in its own process. A folder of ``cleancut keys init`` has the settings of that cluster.
             The default `id` is ``main``. The default `durability` is ``turn`` for a program in folder mode.
             Tests may give a `LocalFolder`, which replaces only the folder that `local` names.
-        database: ``postgresql://user:password@host:port/database``, in place of `folder`: all processes with this URL
-            are one cluster, and need nothing else. Without it: the variable ``CLEANCUT_DATABASE``, which also replaces
-            a `folder` without data. "" ignores the variable.
         http: ``host:port`` where a program in folder mode, or one with a `database`, serves the HTTP API, such as
             ``127.0.0.1:7400``. Clients on the same machine do not need it.
         http_hosts: Host names that the API accepts, besides ``localhost`` and IP addresses.
@@ -123,52 +116,6 @@ class Participant(Lifecycle, UndoMethods):
         sources: Streams that feed agents: see `cleancut.streams`. Participants with the same source share its splits.
         hooks: Context managers that wrap each turn and step, for traces and metrics: see `Hook`.
         rules: Invariants over all agents of the cluster, evaluated here on each committed epoch: see `rule`.
-        id: Name of this participant.
-        cluster: Name of the cluster.
-        coordinators: ``host:port`` or ``https://host:port`` of each coordinator's API.
-        transport: How participants reach each other: ``websocket`` (directly), ``mqtt[s]://[user:password@]host:port``
-            (through a broker) or ``memory`` (all in one process).
-        mqtt_ca_file: Authority that has signed the certificate of an ``mqtts://`` broker.
-        mqtt_cert_file: Certificate of this participant, for an ``mqtts://`` broker that asks for one.
-        mqtt_key_file: Its private key.
-        store: Where epochs are kept: ``file:/path``, ``/path``, a URL such as ``s3://bucket/prefix``, ``memory:name``,
-            or an object.
-        local: Folder on the local disk for the logs of input, steps and turns, which must survive restarts.
-        log: ``postgresql://user:password@host:port/database``: keep the log of input, steps and turns there, and not in
-            `local`. A process with the same id can then resume on any host.
-        durability: How a crash is recovered. ``epoch``: the whole cluster rolls back to the newest epoch. ``turn``:
-            only this participant recovers, from its turn log, which requires `local` or `log`. Defaults to the
-            cluster's mode, which is fetched from the coordinators at startup.
-        effects: Where steps and questions are recorded: ``redis://[user:password@]host:port`` (``rediss://``), or by
-            default a log in `local`.
-        settled_ledgers: Effect ledgers of lost disks and former hosts to disregard, named as in the reason of a step
-            in doubt.
-        ca_file: CA certificate for the coordinators' ``https://`` addresses: ``tls/ca.pem`` from
-            ``cleancut keys init``.
-        secret_file: File with the cluster's secret.
-        secret: The secret itself.
-        listen: ``host:port`` where other participants connect, with the transport ``websocket``. Defaults to a free
-            port on the interface that reaches the coordinators.
-        advertise: ``host:port`` at which others reach `listen`, if that differs.
-        targets: Participants that agents here send to.
-        expire_keys: Forget the key of a step when its last use is older than the oldest kept epoch.
-        keep_tokens: How long an input's token (its idempotency key) and its reply are kept: seconds, or a duration
-            such as ``30d``. By default they are kept for 7 days, and after that for as long as they are among the
-            newest.
-        allow_cloudpickle: Let agents keep state that only cloudpickle can save.
-        max_concurrent_epochs: Epochs that may be open here at the same time.
-        recording_bytes_max: Bytes in flight that one epoch may record here.
-        in_flight_bytes_max: Bytes in mailboxes and outgoing channels.
-        input_log_bytes_max: Bytes of outside input that are kept in `local`.
-        max_steps: Steps that may run here at the same time. Further work waits as messages.
-        strict: Stop with an error where a program is probably wrong, and might be right. Set it in new programs.
-        strict_await: Part of `strict`: fail a turn that uses a step, call or question as a condition, and runs
-            another first.
-        idle_after: Idle time after which on-demand agents are evicted from memory: seconds, or a duration such as
-            ``10m``. None or ``never`` disables eviction.
-        own_checkpoints: With durability ``turn``: request an epoch when the turn log has grown by this size, such as
-            ``8MiB``.
-        allow_lost_input: Allow restoring an old epoch even if input acknowledged after it is no longer retained.
         control: In place of a connection to `coordinators`; for tests.
         wire: In place of the transport that `transport` names; for tests.
         clock: In place of the loop's time; for tests.
@@ -182,94 +129,63 @@ class Participant(Lifecycle, UndoMethods):
     def __init__(
         self,
         *agents: Agent,
+        hosts: Iterable[type[Agent]] | Mapping[type[Agent], Callable[[str], Agent]] = (),
+        folder: str | os.PathLike[str] | LocalFolder | None = None,
+        database: str | None = None,
+        strict: bool = ParticipantConfig.strict,
+        http: str = "",
+        sources: Iterable[Source] = (),
+        sinks: Iterable[Sink] = (),
         id: str = "",  # noqa: A002 - the word that users know
         cluster: str = "",
-        coordinators: Sequence[str] = (),
-        transport: str = "websocket",
-        mqtt_ca_file: str | None = None,
-        mqtt_cert_file: str | None = None,
-        mqtt_key_file: str | None = None,
-        store: str | ObjectStore = "",
-        local: str | None = None,
-        log: str | None = "",
+        coordinators: Sequence[str] = ParticipantConfig.coordinators,
+        transport: str = ParticipantConfig.transport,
+        mqtt_ca_file: str | None = ParticipantConfig.mqtt_ca_file,
+        mqtt_cert_file: str | None = ParticipantConfig.mqtt_cert_file,
+        mqtt_key_file: str | None = ParticipantConfig.mqtt_key_file,
+        store: str | ObjectStore = ParticipantConfig.store,
+        local: str | None = ParticipantConfig.local,
+        log: str | None = ParticipantConfig.log,
         durability: Literal["", "epoch", "turn"] = "",
-        effects: str | EffectBackend = "",
-        settled_ledgers: Sequence[str] = (),
-        ca_file: str | None = None,
-        secret_file: str | None = None,
-        secret: bytes | None = None,
-        listen: str = "",
-        advertise: str = "",
-        targets: Sequence[str] | None = None,
-        expire_keys: bool = False,
-        keep_tokens: float | str | None = None,
-        allow_cloudpickle: bool = False,
-        max_concurrent_epochs: int = CONCURRENT_EPOCHS_MAX,
-        recording_bytes_max: int = RECORDING_BYTES_MAX,
-        in_flight_bytes_max: int = IN_FLIGHT_BYTES_MAX,
-        input_log_bytes_max: int = INPUT_LOG_BYTES_MAX,
-        max_steps: int = STEPS_MAX,
-        strict: bool = False,
-        strict_await: bool = False,
-        idle_after: float | str | timedelta | None = IDLE_AFTER_SECONDS,
-        own_checkpoints: int | str | bool | None = OWN_CHECKPOINT_BYTES,
-        allow_lost_input: bool = False,
-        http: str = "",
+        effects: str | EffectBackend = ParticipantConfig.effects,
+        settled_ledgers: Sequence[str] = ParticipantConfig.settled_ledgers,
+        ca_file: str | None = ParticipantConfig.ca_file,
+        secret_file: str | None = ParticipantConfig.secret_file,
+        secret: bytes | None = ParticipantConfig.secret,
+        listen: str = ParticipantConfig.listen,
+        advertise: str = ParticipantConfig.advertise,
+        targets: Sequence[str] | None = ParticipantConfig.targets,
+        expire_keys: bool = ParticipantConfig.expire_keys,
+        keep_tokens: float | str | None = ParticipantConfig.keep_tokens,
+        allow_cloudpickle: bool = ParticipantConfig.allow_cloudpickle,
+        max_concurrent_epochs: int = ParticipantConfig.max_concurrent_epochs,
+        recording_bytes_max: int = ParticipantConfig.recording_bytes_max,
+        in_flight_bytes_max: int = ParticipantConfig.in_flight_bytes_max,
+        input_log_bytes_max: int = ParticipantConfig.input_log_bytes_max,
+        max_steps: int = ParticipantConfig.max_steps,
+        strict_await: bool = ParticipantConfig.strict_await,
+        idle_after: float | str | timedelta | None = ParticipantConfig.idle_after,
+        own_checkpoints: int | str | bool | None = ParticipantConfig.own_checkpoints,
+        allow_lost_input: bool = ParticipantConfig.allow_lost_input,
         http_hosts: Sequence[str] = (),
         allow_plain_http: bool = False,
         messages: Iterable[type] = (),
         takes: Iterable[type[Agent]] | Mapping[str, Callable[[str], Agent]] = (),
-        hosts: Iterable[type[Agent]] | Mapping[type[Agent], Callable[[str], Agent]] = (),
-        sinks: Iterable[Sink] = (),
-        sources: Iterable[Source] = (),
         hooks: Iterable[Hook] = (),
         rules: Iterable[Rule] = (),
         control: Control | None = None,
         wire: Transport | None = None,
         clock: Clock | None = None,
-        folder: str | os.PathLike[str] | LocalFolder | None = None,
-        database: str | None = None,
         boot_id: str = "",
         observer: Observer | None = None,
         **unknown: Never,  # so type checkers refuse a misspelt setting, and the error here names the right one
     ) -> None:
+        arguments = dict(locals())
         check_interpreter()
         if unknown:
             raise _no_setting(next(iter(unknown)))
-        settings: dict[str, Any] = {
-            "id": id,
-            "cluster": cluster,
-            "coordinators": coordinators,
-            "transport": transport,
-            "mqtt_ca_file": mqtt_ca_file,
-            "mqtt_cert_file": mqtt_cert_file,
-            "mqtt_key_file": mqtt_key_file,
-            "store": store,
-            "local": local,
-            "log": log,
-            "durability": durability,
-            "effects": effects,
-            "settled_ledgers": settled_ledgers,
-            "ca_file": ca_file,
-            "secret_file": secret_file,
-            "secret": secret,
-            "listen": listen,
-            "advertise": advertise,
-            "targets": targets,
-            "expire_keys": expire_keys,
-            "keep_tokens": keep_tokens,
-            "allow_cloudpickle": allow_cloudpickle,
-            "max_concurrent_epochs": max_concurrent_epochs,
-            "recording_bytes_max": recording_bytes_max,
-            "in_flight_bytes_max": in_flight_bytes_max,
-            "input_log_bytes_max": input_log_bytes_max,
-            "max_steps": max_steps,
-            "strict": strict,
-            "strict_await": strict_await,
-            "idle_after": idle_after,
-            "own_checkpoints": own_checkpoints,
-            "allow_lost_input": allow_lost_input,
-        }
+        settings = {setting.name: arguments[setting.name] for setting in fields(ParticipantConfig)}
+        del settings["database"]  # It may come from the environment, and is resolved below.
         own_folder: OpenFolder | None = None
         port = ApiPort.of(http, http_hosts, allow_plain=allow_plain_http) if http else None
         own_database: OpenDatabase | None = None
@@ -969,12 +885,9 @@ async def _within(seconds: float | None, operation: str) -> AsyncIterator[None]:
 
 
 def _no_setting(name: str) -> ConfigError:
-    from dataclasses import fields
     from difflib import get_close_matches
 
-    known = [field.name for field in fields(ParticipantConfig)]
-    close = get_close_matches(
-        name, [*known, "messages", "takes", "hosts", "sinks", "sources", "hooks", "folder", "http"], n=1, cutoff=0.7
-    )
+    known = inspect.getfullargspec(Participant.__init__).kwonlyargs
+    close = get_close_matches(name, known, n=1, cutoff=0.7)
     close = ["folder"] if name in {"dir", "directory", "path"} else close
     return ConfigError(name, f"is not a setting of a participant{f'; did you mean {close[0]}?' if close else ''}")

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 from participant import Agent, Context, value
 from participant.agents.messaging.message_types import is_message_type
 from participant.agents.messaging.messages import MessageRegistry
-from participant.config import read_idle_after
 from participant.runtime.shared.program import hosted_classes
+from participant.setting_readers import idle_seconds
 from participant.sources import idle_readers, listed_sources
 from participant.workflows.definition import Workflow
 from protocol.errors import ConfigError
@@ -76,7 +76,7 @@ class HostingPlan(UserPlan):
                 raise ConfigError("sources", f"{source.name} needs a real broker: give a MemorySource with its route")
         self.makers = {cls.kind: make for cls, make in self.hosted.items()}
         self.draws_idle = idle_after == "any"
-        self.idle_after = None if self.draws_idle else read_idle_after(idle_after)
+        self.idle_after = None if self.draws_idle else idle_seconds("idle_after", idle_after)
         start = tuple((agent, self._as_message(agent, given)) for agent, given in start)
         super().__init__(make_agents, start=start, **others)
         if self.topology != "mesh":

@@ -75,13 +75,10 @@ def test_each_setting_is_an_argument_with_its_type_and_default() -> None:
         assert taken[name].kind is inspect.Parameter.KEYWORD_ONLY
 
 
-def test_each_argument_has_a_sentence_and_a_setting_s_is_that_of_the_configuration() -> None:
-    said, wanted = sections(Participant)[1]["Args"], described(ParticipantConfig)
-    assert {*said, "unknown"} == set(inspect.signature(Participant).parameters)
-    assert set(wanted) == set(SETTINGS)
-    for name, text in wanted.items():
-        assert said[name].endswith("."), name
-        assert text.startswith(said[name]), name
+def test_each_argument_is_described_exactly_once() -> None:
+    arguments, settings = sections(Participant)[1]["Args"], described(ParticipantConfig)
+    assert sorted([*arguments, *settings, "unknown"]) == sorted(inspect.signature(Participant).parameters)
+    assert all(settings.values())
 
 
 def test_each_setting_reaches_the_configuration() -> None:
