@@ -1,12 +1,11 @@
 """Decides whether a chat's regenerate may call a failed tool again. No I/O.
 
-A tool that says "no such order" has failed. One that has lost the bank's response, or cannot read it, may have paid.
+The type of an error does not show whether the tool has acted: even a refused connection may be that of the receipt,
+after the payment. So only the tool itself can allow another call, with `NotDone` or pydantic-ai's ``ModelRetry``.
 """
 
 from __future__ import annotations
 
-import re
-import socket
 from contextvars import ContextVar
 from typing import Final
 
@@ -15,21 +14,6 @@ from participant import NotDone
 HANDLED_ERRORS: Final[ContextVar[list[BaseException] | None]] = ContextVar("cleancut tool errors", default=None)
 """The errors of the running tool that its framework has turned into a result for the model."""
 
-# HTTP, RPC and database clients share no base classes, so their errors are recognized by name.
-_NEVER_CONNECTED: Final = re.compile(r"Connect(or)?(Error|Timeout)|PoolTimeout|NewConnectionError")
-_TRANSPORT: Final = re.compile(r"[Cc]onnect|Transport|Network|Retry(Error|Exceeded)|Operational|Interface|Rpc|URLError")
-_RESPONSE_LOST: Final = re.compile(
-    r"Time(d?O|o)ut|Deadline|Cancelled|Reset|Aborted|BrokenPipe|Disconnected|Closed|EOF|Incomplete|ReadError|WriteError"
-    r"|Protocol|SSL|Payload|Chunked|BadStatusLine|Decod|Parse|ValidationError|CalledProcess"
-)
-_RESPONSE_LOST_TEXT: Final = re.compile(
-    r"timed?.?out|deadline|disconnect|broken pipe|hung up|no response|connection.{0,12}(reset|closed|lost|abort|drop)",
-    re.IGNORECASE,
-)
-_BUGS: Final = (KeyError, IndexError, TypeError, AttributeError, NameError, ArithmeticError, AssertionError)
-"""These are not a tool's verdict on its work, and can come from the line after a payment."""
-_UNCERTAIN_STATUSES: Final = frozenset(range(500, 600)) - {501, 503}
-
 
 def note_handled(error: BaseException) -> None:
     """A framework is about to turn this error of the running tool into a result."""
@@ -37,40 +21,17 @@ def note_handled(error: BaseException) -> None:
         errors.append(error)
 
 
-def is_definite_failure(error: BaseException) -> bool:
-    """Whether neither an error nor one of its causes suggests that the tool's request has taken effect."""
-    pending = [error]
-    seen: set[int] = set()
-    while pending:
-        cause = pending.pop()
-        if id(cause) in seen or _was_not_sent(cause):
-            continue
-        seen.add(id(cause))
-        names = " ".join(cls.__name__ for cls in type(cause).__mro__)
-        if isinstance(cause, _BUGS) or _RESPONSE_LOST.search(names) or _RESPONSE_LOST_TEXT.search(str(cause)):
-            return False
-        if (status := _status_of(cause)) in _UNCERTAIN_STATUSES:
-            return False
-        # `raise ... from None` hides a cause from the traceback, but does not change what has happened.
-        inner = cause.__cause__ or cause.__context__
-        if inner is not None:
-            pending.append(inner)
-        elif status is None and _TRANSPORT.search(names):
-            return False
-        if isinstance(cause, BaseExceptionGroup):
-            pending += cause.exceptions
-    return True
+def allows_another_call(error: BaseException, *, is_declared_effect: bool) -> bool:
+    """Whether a tool that raised this error may be called again.
 
-
-def _was_not_sent(error: BaseException) -> bool:
-    if isinstance(error, NotDone | ConnectionRefusedError | socket.gaierror):
+    Args:
+        error: What the tool raised.
+        is_declared_effect: The call needed an approval, or the tool has the rule ``doubt`` or ``tell``.
+    """
+    if isinstance(error, NotDone):
         return True
-    return _NEVER_CONNECTED.search(type(error).__name__) is not None
-
-
-def _status_of(error: BaseException) -> int | None:
-    for holder in (error, getattr(error, "response", None)):
-        for name in ("status_code", "status", "http_status"):
-            if isinstance(status := getattr(holder, name, None), int):
-                return status
-    return None
+    # It is matched by name, since pydantic-ai is optional.
+    asks_for_retry = any(cls.__name__ == "ModelRetry" for cls in type(error).__mro__)
+    # pydantic-ai also turns timeouts and the errors of MCP servers into a ModelRetry. Those have a cause.
+    has_cause = error.__cause__ is not None or error.__context__ is not None
+    return asks_for_retry and not has_cause and not is_declared_effect

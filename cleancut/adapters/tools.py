@@ -30,7 +30,7 @@ from cleancut.adapters.messages import Say
 from cleancut.adapters.models import noted_failure
 from cleancut.adapters.resumable_tools import SafeSection, record, record_blocking
 from cleancut.adapters.tool_code import MADE_OF_STEPS, Analysis, read
-from cleancut.adapters.tool_errors import HANDLED_ERRORS, is_definite_failure
+from cleancut.adapters.tool_errors import HANDLED_ERRORS, allows_another_call
 from cleancut.adapters.turns import Work, awaited, in_turn, setting
 from participant import CallFailed, CallTimeout, Codec, NotDone, Rejected, current
 from participant.agents.calls.errors import repairable
@@ -223,10 +223,7 @@ class _Call(Work):
             errors = [outcome]
         elif not errors or (result := self._read_result(outcome)) is None or not result.failed:
             return False
-        if not self._is_declared_effect:
-            return all(map(is_definite_failure, errors))
-        # The program has declared a side effect, so only the tool itself can say that nothing has happened.
-        return all(isinstance(error, NotDone) for error in errors)
+        return all(allows_another_call(error, is_declared_effect=self._is_declared_effect) for error in errors)
 
     def settings(self, unknown: object, codec: Codec | None) -> dict[str, Any]:
         settings = step_options(self._name, self._cut_off, unknown, codec)

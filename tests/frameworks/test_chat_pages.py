@@ -286,9 +286,19 @@ async def test_a_tool_that_cannot_finish_does_not_block_a_stopped_chat(shop, sta
     assert await shop.outputs() == ["output-error"]
 
 
-@pytest.mark.parametrize("is_fatal", [False, True])
-async def test_regenerate_tries_only_the_failed_tool_again(shop, is_fatal):
-    shop.errors.append(OSError("down") if is_fatal else shop.error_for_model)
+@pytest.mark.parametrize("error", [RuntimeError, ConnectionRefusedError, ToolException])
+async def test_regenerate_does_not_repeat_a_tool_that_paid_and_then_raised(shop, error):
+    shop.errors.append(error("cannot send the receipt"))
+    assert await charges_after_regenerate(shop) == 1
+
+
+@pytest.mark.parametrize(
+    ("shop", "error"),
+    [("pydantic", NotDone), ("pydantic", pydantic_ai.ModelRetry), ("openai", NotDone), ("langgraph", NotDone)],
+    indirect=["shop"],
+)
+async def test_regenerate_tries_only_the_failed_tool_again(shop, error):
+    shop.errors.append(error("the bank is closed"))
     await shop.say("postcode;charge")
     for _ in range(2):
         await shop.say("postcode;charge", trigger="regenerate-message")
