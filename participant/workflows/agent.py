@@ -24,7 +24,7 @@ from participant.agents.calls.errors import Rejected, is_repairable
 from participant.agents.context import Context
 from participant.agents.exchanges.status import status_in, status_of
 from participant.agents.failures.policies import Unhandled
-from participant.agents.hosting.cancelling import MARK
+from participant.agents.hosting.cancelling import CANCELLATION
 from participant.agents.hosting.host import decode_envelope
 from participant.agents.messaging.messages import encode_envelope
 from participant.agents.steps.errors import encode_error
@@ -144,7 +144,7 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
             if letter.steps:
                 return Outcome(FAILED, task=letter.message.origin, reason=letter.reason)
         others = (journal for turn_id, journal in host.journals.items() if turn_id != ctx.turn_id)
-        return Outcome(RUNNING) if any(journal.keys() - {MARK} for journal in others) else None
+        return Outcome(RUNNING) if any(journal.keys() - {CANCELLATION} for journal in others) else None
 
     # --- other messages -----------------------------------------------------------------------------------------------
 

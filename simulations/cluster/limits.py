@@ -24,7 +24,6 @@ import participant.runtime.cluster.hosting.scrubber as scrubber
 import participant.runtime.cluster.operators.failures as failures
 import participant.runtime.execution.history as history
 import participant.runtime.execution.replay.failure_records as failure_records
-import participant.runtime.execution.replay.run as replay_run
 import participant.runtime.execution.steps.ledger_client as ledger_client
 import participant.runtime.execution.turn_log.file as turn_logger
 import participant.runtime.execution.turn_log.log as turn_keeper
@@ -42,6 +41,7 @@ from coordinator.runtime.logs import refusals
 from participant.agents.steps.fresh import Now
 from participant.machine.machine import ParticipantMachine
 from participant.machine.peers import ChannelLimits
+from participant.runtime.execution.replay import call_executor
 from participant.runtime.execution.replay import clocks as handler_clocks
 from participant.snapshots.packing import PACK_BYTES_MIN, EncodingLimits
 from protocol.limits import LOG_BATCH_TARGET_BYTES, MIB, SCRUB_AT_REST, SCRUB_NS, SLEEPERS_FILED_AT
@@ -170,7 +170,7 @@ class Limits:
             (scrubber, "STORE_SECONDS_MAX", 2 * self.store_seconds),
             *(
                 (module, "read_clocks", clocks)
-                for module in (listeners, failures, arrival, failure_records, replay_run)
+                for module in (listeners, failures, arrival, failure_records, call_executor)
             ),
             (handler_clocks, "read_now", lambda: Now(clocks().wall / 1e9)),
             (driver, "STORE_SECONDS_MAX", self.store_seconds),

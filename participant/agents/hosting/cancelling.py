@@ -41,7 +41,7 @@ WhenBusy: TypeAlias = Literal["wait", "cancel", "refuse"]
 CancelTarget: TypeAlias = tuple[bytes, int]
 """A message to cancel: its id, and how many times it is known to have committed."""
 
-MARK: Final[Position] = (CANCEL, "order", 0, b"")
+CANCELLATION: Final[Position] = (CANCEL, "order", 0, b"")
 """The position of the mark in a journal, and of the cancellation in a replay history."""
 
 CLEANUP_SUFFIX: Final = " tidying"
@@ -69,7 +69,7 @@ def apply_cancellation(host: MailboxHost, request: Envelope) -> None:
             turn = identity if message is None else message.turn_id
             put_mark(host, turn, new_mark(turn, commits, requester))
     turns = {message.turn_id for message in pending.values()}
-    early = [turn for turn, journal in host.journals.items() if turn not in turns and MARK in journal]
+    early = [turn for turn, journal in host.journals.items() if turn not in turns and CANCELLATION in journal]
     for turn in early[:-EARLY_CANCELS_MAX]:
         del host.journals[turn]
     host.touch()
@@ -77,18 +77,18 @@ def apply_cancellation(host: MailboxHost, request: Envelope) -> None:
 
 def new_mark(turn: bytes, commits: int, by: str) -> FinishedStep:
     """Create the mark for a message that is known to have committed `commits` times."""
-    return FinishedStep(turn, CANCEL, MARK[1], 0, "done", msgspec.msgpack.encode(commits), _ORDERED, b"", by)
+    return FinishedStep(turn, CANCEL, CANCELLATION[1], 0, "done", msgspec.msgpack.encode(commits), _ORDERED, b"", by)
 
 
 def put_mark(host: MailboxHost, turn: bytes, mark: FinishedStep | None) -> None:
     """Write a mark into a turn's journal, unless it has one. At a commit, the next turn inherits the mark."""
     if mark is not None:
-        host.journals.setdefault(turn, {}).setdefault(MARK, msgspec.structs.replace(mark, message_id=turn))
+        host.journals.setdefault(turn, {}).setdefault(CANCELLATION, msgspec.structs.replace(mark, message_id=turn))
 
 
 def cleaned_up_mark(turn: bytes) -> FinishedStep:
     """Create the mark for a message whose handler cleaned up in the commit that ends this turn."""
-    return FinishedStep(turn, CANCEL, MARK[1], 0, "done", msgspec.msgpack.encode(0), _CLEANED_UP, b"", "")
+    return FinishedStep(turn, CANCEL, CANCELLATION[1], 0, "done", msgspec.msgpack.encode(0), _CLEANED_UP, b"", "")
 
 
 def has_cleaned_up(host: MailboxHost, message: Envelope) -> bool:
@@ -102,7 +102,7 @@ def has_cleaned_up(host: MailboxHost, message: Envelope) -> bool:
 
 def mark_of(host: MailboxHost, message: Envelope) -> FinishedStep | None:
     """The message's cancellation mark, if any. An undo cannot be cancelled: other agents may have followed it."""
-    mark = host.journals.get(message.turn_id, {}).get(MARK) if host.journals else None
+    mark = host.journals.get(message.turn_id, {}).get(CANCELLATION) if host.journals else None
     return None if mark is None or message.type.startswith(UNDO_PREFIX) else mark
 
 

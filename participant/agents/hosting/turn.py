@@ -14,6 +14,12 @@ The new state with the message would book the payment twice, and the old state w
 `Turn.commit` never awaits, and makes all its checks before it commits the state. A commit is not yet durable:
 `participant.runtime.execution.turns.commit_batch` explains why nothing leaves the process before it is.
 
+A turn that does not commit loses its drafts. What happens to its message and its journal depends on the cause:
+    * It is *abandoned* when the runtime interrupts it. Both stay, and no attempt is counted.
+    * It is *parked* when a step needs a decision, such as a payment in doubt. Both stay, and the agent waits.
+    * Otherwise it has failed, and the agent's failure policy decides. The message is retried later, or becomes a dead
+      letter with a copy of the journal, or stays at the head of a stopped agent's mailbox.
+
 Rules for a message with several turns:
     * It stays at the head of its mailbox, and counts its commits (`Envelope.commits`). So snapshots, the log and dead
       letters keep the count with the message.
@@ -65,6 +71,7 @@ if TYPE_CHECKING:
 
 
 _CAUSES_MAX: Final = 16
+"""How far a chain of exceptions is followed. It may be a cycle."""
 
 
 class TurnResult(Plain, frozen=True):
@@ -84,15 +91,16 @@ class TurnResult(Plain, frozen=True):
     """Changes of the agent's state; empty unless turns are logged."""
     steps: Sequence[FinishedStep] = ()
     """Finished steps, in the order in which they ended; empty unless turns are logged or recorded."""
-    past: int = 0
+    history_digest: int = 0
     """The agent's `AgentHost.history_digest` after the turn; 0 unless turns are logged."""
-    freed: int = 0
+    freed_bytes: int = 0
     """Bytes of the messages of cancelled timers that have left the mailbox."""
     only_sends: bool = False
     """The turn is not logged, and has at most changed state and sent messages."""
     version: int = 0
+    """The agent's ``state_version``; 0 unless turns are logged."""
     state: bytes = b""
-    """See `participant.logs.turns.records.TurnRecord`."""
+    """The state to which `changes` apply, if log replay could not rebuild it otherwise."""
 
 
 class _OnlySends(TurnResult, frozen=True):
@@ -112,15 +120,17 @@ class Turn(msgspec.Struct, eq=False):
     _host: AgentHost
     _handler: Handler
     message: Any
+    """The decoded body, which the handler gets."""
     envelope: Envelope
     data: bytes
+    """The encoded envelope."""
     context: Context
     failed_before: int = 0
     """Failed attempts that still count although a commit followed them (see `begin_next`)."""
     task: Any = None
-    """The task in which the driver awaits the handler."""
+    """The task in which the driver awaits the handler. Only drivers may import its type."""
     began: int = 0
-    """Driver time."""
+    """When this turn began, in driver time."""
     handler_began: int | None = None
     """After a commit: when the handler's first turn began."""
     dead_letter_error: BaseException | None = None
@@ -160,6 +170,7 @@ class Turn(msgspec.Struct, eq=False):
         if result is None:
             return None
         if handler.never_awaits:
+            # An ``async def`` without an ``await`` runs to its end here, which saves a task.
             for _ in result.__await__():  # unlike `send`, this ends without an exception
                 raise LocalProtocolError(f"{handler.name} awaited, although it was classified as never awaiting")
             return None
@@ -167,12 +178,14 @@ class Turn(msgspec.Struct, eq=False):
             return result  # type: ignore[no-any-return]  # a handler may also be a plain function that returns an awaitable
         return None
 
-    def commit(self, now: int, *, so_far: bool = False) -> TurnResult:
+    def commit(self, now: int, *, handler_continues: bool = False) -> TurnResult:
         """Make state, sends and timers take effect together. Pass any error to `rollback`.
+
+        Every message passes through here, so the phases are written inline.
 
         Args:
             now: Driver time, nanoseconds. Timers run from here.
-            so_far: This is a `Context.commit`: the handler continues, and its message stays at the head.
+            handler_continues: This is a `Context.commit`, so the message stays at the head.
 
         Raises:
             Unsavable: A value was changed in place into something that cannot be saved.
@@ -184,8 +197,10 @@ class Turn(msgspec.Struct, eq=False):
         context = self.context
         calls = context.calls
         state = host.state
-        if calls is None and not (so_far or state.logged or host.may_step or context.commit_count or context.timers):
-            # Fast path: the same as the code below, without the rare cases.
+        if calls is None and not (
+            handler_continues or state.logged or host.may_step or context.commit_count or context.timers
+        ):
+            # Fast path: the phases below, for a turn without calls, timers or a log.
             state.commit()
             context.closed = True
             host.turn = None
@@ -196,6 +211,8 @@ class Turn(msgspec.Struct, eq=False):
             if context.outputs or context.epoch_requests or context.forgets:
                 return TurnResult(context.sends, None, context.epoch_requests, context.outputs)
             return _OnlySends(context.sends) if context.sends else _ONLY_STATE
+
+        # Phase 1: check and prepare. An error here still rolls the whole turn back.
         if calls is not None:
             run = context.run
             if run is not None and run.postponed:
@@ -204,11 +221,13 @@ class Turn(msgspec.Struct, eq=False):
                 )
             # A handler may have swallowed `Parking`, or left a payment running. Committing would drop the message, and
             # with it the only turn that can still learn the outcome.
-            calls.check_over(host.id, run.abandoned_calls() if run is not None and calls.running else 0)
-        used_state = (host.may_step and bool(state.touched)) or so_far or context.commit_count
+            abandoned = run.executor.count_abandoned() if run is not None and calls.running else 0
+            calls.check_over(host.id, abandoned)
+        # Read these now: the commit clears `touched`, and replaces the state to which the logged changes apply.
+        used_state = (host.may_step and bool(state.touched)) or handler_continues or context.commit_count
         # While a migration runs, the agent's state is still in that turn's message.
-        logs_state = state.logged and not host.state_is_logged and not (so_far and host.migrating)
-        base_state = committed_state(host.agent) if logs_state else b""
+        logs_base_state = state.logged and not host.state_is_logged and not (handler_continues and host.migrating)
+        base_state = committed_state(host.agent) if logs_base_state else b""
         if host.agent.__cleancut_retry_points__ and state.cells[UNDO_FIELD].data:
             from participant.agents.calls import retry_point
 
@@ -216,11 +235,15 @@ class Turn(msgspec.Struct, eq=False):
         # The undo record is part of the state, so it must be written before the state commits.
         if host.undo is not None:
             host.undo.commits(self)
-        if so_far:
-            commit_and_keep(state)
+
+        # Phase 2: commit the state. Once that has succeeded, the turn cannot be rolled back.
+        if handler_continues:
+            commit_and_keep(state)  # the handler's variables still refer to the working copies
         else:
             state.commit()
             context.closed = True
+
+        # Phase 3: drop the journal and the message, so that they agree with the new state.
         steps: Sequence[FinishedStep] = ()
         if calls is not None:
             # Copy the steps before `end_calls` drops the journal. From them, recovery learns that their ledger entries
@@ -234,47 +257,48 @@ class Turn(msgspec.Struct, eq=False):
         # Nor must the turns around a workflow: its function cannot see their state.
         if used_state and not self.envelope.type.startswith(RESERVED_PREFIX) and not host.agent.__cleancut_fallback__:
             host.history_digest = next_history_digest(host.history_digest, self.envelope)
-        if not so_far:
+        if not handler_continues:
             host.turn = None
             host.mailbox.popleft()
         if host.undone_effects is not None:
             host.undone_effects.turn_over(context.turn_id)
         host.turns += 1
-        timers, freed = timing.commit(host, context, now) if context.timers else ((), 0)
+
+        # Phase 4: start the timers, and hand the other drafts to the driver.
+        timers, freed_bytes = timing.commit(host, context, now) if context.timers else ((), 0)
         if host.undo is not None:
             host.undo.committed(self)
-        due = host.timers[0][0] if timers and host.timers else None
-        sends = context.sends
-        requests = context.epoch_requests
-        outputs = context.outputs
-        if not state.logged:
-            return TurnResult(sends, due, requests, outputs, timers, (), steps, 0, freed)
-        host.state_is_logged |= logs_state
-        changes = state.changes
-        version = host.agent.state_version
+        timer_due = host.timers[0][0] if timers and host.timers else None
+        changes: Sequence[Change] = ()
+        history_digest = version = 0
+        if state.logged:
+            host.state_is_logged |= logs_base_state
+            changes = state.changes
+            history_digest = host.history_digest
+            version = host.agent.state_version
         return TurnResult(
-            sends,
-            due,
-            requests,
-            outputs,
+            context.sends,
+            timer_due,
+            context.epoch_requests,
+            context.outputs,
             timers,
             changes,
             steps,
-            host.history_digest,
-            freed,
+            history_digest,
+            freed_bytes,
             version=version,
             state=base_state,
         )
 
     def steps_for_log(self) -> tuple[FinishedStep, ...]:
         """See `TurnResult.steps`."""
-        message = self.context.turn_id
+        turn_id = self.context.turn_id
         run = self.context.run
-        steps = tuple(step for step in self._host.journals.get(message, {}).values() if step.kind != REPLAY_HISTORY)
+        steps = tuple(step for step in self._host.journals.get(turn_id, {}).values() if step.kind != REPLAY_HISTORY)
         if steps or run is None or not run.store.in_ledger:
             return steps
         # Log a placeholder step, so that recovery knows that this turn's effect ledger entries were not rolled back.
-        return (FinishedStep(message, REPLAY_HISTORY, "", 0, "done", b"", "", b"", ""),)
+        return (FinishedStep(turn_id, REPLAY_HISTORY, "", 0, "done", b"", "", b"", ""),)
 
     def rollback(self, error: BaseException, now: int) -> FailureOutcome | Parked:
         """Undo the turn. The failure policy decides what becomes of its message.
@@ -288,21 +312,15 @@ class Turn(msgspec.Struct, eq=False):
         calls = self.context.calls
         try:
             host.state.rollback()
-        except Exception as broken:  # noqa: BLE001 - a user's restore() raised, so the state is unknown
-            self.context.closed = True
-            host.end_calls(self.context, done=False)
-            host.state.abandon()
-            host.turn = None
-            host.stopped = True
-            reason = f"{describe(error)}; then its restore() failed: {describe(broken)}"
-            return Stopped(agent=host.id, message=self.envelope, reason=reason, attempts=self.context.attempt, at=now)
+        except Exception as restore_error:  # noqa: BLE001 - a user's restore() may raise anything
+            return self._stop_with_unknown_state(error, restore_error, now)
         self.context.closed = True
         host.turn = None
         if hasattr(self.context, "transcript"):
             host.failed_transcript = (self.envelope.turn_id, self.context.transcript)
         if calls is not None:
             calls.failed = True
-            calls.timed_out = _took_too_long(error)
+            calls.timed_out = _is_caused_by_timeout(error)
         # Parking precedes the failure policy, whatever the handler raised instead. Otherwise retries would use up their
         # attempts on a payment in doubt, and later messages would run on a state that lacks it.
         parking = calls.parking if calls is not None else None
@@ -311,54 +329,13 @@ class Turn(msgspec.Struct, eq=False):
         if parking is not None:
             host.end_calls(self.context, done=False)
             return self._park(parking, now)
-        policy = host.agent.failure
-        if host.must_succeed:
-            policy = until_it_succeeds(policy, self.context.attempt)
-        elif isinstance(policy, Retry) and (is_repairable(error) or isinstance(error, StrictError)):
-            policy = policy.then  # it would fail in the same way until somebody fixes the cause
-        outcome = decide(
-            policy,
-            agent=host.id,
-            message=self.envelope,
-            data=self.data,
-            error=error,
-            attempt=self.context.attempt + self.failed_before,
-            now=now,
-        )
-        # Complete the journal before a dead letter copies it. Its retry may come after the ledger has pruned these
-        # steps, and then only that copy shows what was paid.
-        if (run := self.context.run) is not None:
-            run.failed(error, permanent=type(outcome) is not RetryAfter)
-            run.store.write_to_journal()
-        journal = host.journals.get(self.envelope.turn_id)
-        if journal and (type(outcome) is not RetryAfter or host.in_lifecycle_turn):
-            reset_failed_steps(journal, error)
-            if type(outcome) is DeadLettered:
-                outcome = msgspec.structs.replace(outcome, steps=tuple(journal.values()))
-        host.end_calls(self.context, done=type(outcome) is DeadLettered)
-        if type(outcome) is RetryAfter:
-            self._count(outcome.attempt)
-            host.hold(outcome)
-        elif type(outcome) is DeadLettered:
-            host.mailbox.popleft()
-            if host.undone_effects is not None:
-                host.undone_effects.turn_over(self.envelope.turn_id)
-        else:
-            host.stopped = True
-            # Reset the count, so that the message gets all its attempts when the agent is resumed.
-            self._count(0)
+        outcome = self._consult_policy(error, now)
+        outcome = self._close_journal(error, outcome)
+        self._settle_message(outcome)
         return outcome
 
-    def _count(self, attempts: int) -> None:
-        """Write into the message at the head how often it has failed."""
-        self.envelope = msgspec.structs.replace(self.envelope, attempts=attempts)
-        self.data = encode_envelope(self.envelope)
-        mailbox = self._host.mailbox
-        counted = (self.envelope, self.data)
-        mailbox[0] = Fired(*counted) if type(mailbox[0]) is Fired else counted
-
     def abandon(self) -> None:
-        """End the turn without an outcome, because the participant stops. The message stays at the head."""
+        """End the turn without an outcome, as when the participant stops. The message stays at the head."""
         host = self._host
         # Close first. `end_calls` cancels the handler's waits, and its `except` blocks must not be able to start a
         # refund: the journal stays, so the next run will continue from the payment.
@@ -367,15 +344,73 @@ class Turn(msgspec.Struct, eq=False):
         host.state.abandon()
         host.turn = None
 
-    def _park(self, parking: Parking, now: int) -> Parked:
+    def _stop_with_unknown_state(self, error: BaseException, restore_error: Exception, now: int) -> Stopped:
+        """Stop the agent whatever its policy says, because the next turn would see a partly restored state."""
+        self.abandon()
+        self._host.stopped = True
+        reason = f"{describe(error)}; then its restore() failed: {describe(restore_error)}"
+        return Stopped(agent=self._host.id, message=self.envelope, reason=reason, attempts=self.context.attempt, at=now)
+
+    def _consult_policy(self, error: BaseException, now: int) -> FailureOutcome:
         host = self._host
-        token, resolver_failures = host.resolver_failures
-        if not parking.passing:
-            resolver_failures = 0
-        elif token == parking.token:
-            resolver_failures += 1
+        policy = host.agent.failure
+        if host.must_succeed:
+            policy = until_it_succeeds(policy, self.context.attempt)
+        elif isinstance(policy, Retry) and (is_repairable(error) or isinstance(error, StrictError)):
+            policy = policy.then  # it would fail in the same way until somebody fixes the cause
+        attempt = self.context.attempt + self.failed_before
+        return decide(
+            policy, agent=host.id, message=self.envelope, data=self.data, error=error, attempt=attempt, now=now
+        )
+
+    def _close_journal(self, error: BaseException, outcome: FailureOutcome) -> FailureOutcome:
+        """Prepare the journal for the next attempt. Return the outcome, with the journal if it is a dead letter."""
+        host = self._host
+        is_permanent = type(outcome) is not RetryAfter
+        # Complete the journal before a dead letter copies it. Its retry may come after the ledger has pruned these
+        # steps, and then only that copy shows what was paid.
+        if (run := self.context.run) is not None:
+            run.failed(error, permanent=is_permanent)
+            run.store.write_to_journal()
+        journal = host.journals.get(self.envelope.turn_id)
+        if journal and (is_permanent or host.in_lifecycle_turn):
+            reset_failed_steps(journal, error)  # or a retry would replay the failure after its cause was fixed
+            if type(outcome) is DeadLettered:
+                outcome = msgspec.structs.replace(outcome, steps=tuple(journal.values()))
+        host.end_calls(self.context, done=type(outcome) is DeadLettered)
+        return outcome
+
+    def _settle_message(self, outcome: FailureOutcome) -> None:
+        """Hold the failed message for its retry, remove it, or stop the agent in front of it."""
+        host = self._host
+        if type(outcome) is RetryAfter:
+            self._set_failed_attempts(outcome.attempt)
+            host.hold(outcome)
+        elif type(outcome) is DeadLettered:
+            host.mailbox.popleft()
+            if host.undone_effects is not None:
+                host.undone_effects.turn_over(self.envelope.turn_id)
         else:
-            resolver_failures = 1
+            host.stopped = True
+            # Reset the count, so that the message gets all its attempts when the agent is resumed.
+            self._set_failed_attempts(0)
+
+    def _set_failed_attempts(self, attempts: int) -> None:
+        """Write into the message at the head how often it has failed, so that snapshots keep the count."""
+        self.envelope = msgspec.structs.replace(self.envelope, attempts=attempts)
+        self.data = encode_envelope(self.envelope)
+        mailbox = self._host.mailbox
+        counted = (self.envelope, self.data)
+        mailbox[0] = Fired(*counted) if type(mailbox[0]) is Fired else counted
+
+    def _park(self, parking: Parking, now: int) -> Parked:
+        """Block the agent until a step is decided. If the step's resolver raised, it is asked again after a backoff."""
+        host = self._host
+        resolver_failures = retry_at = 0
+        if parking.passing:
+            previous_step_id, previous_failures = host.resolver_failures
+            resolver_failures = previous_failures + 1 if previous_step_id == parking.token else 1
+            retry_at = now + RESOLVER_BACKOFF.wait_ns(resolver_failures, self.envelope.id)
         host.resolver_failures = parking.token, resolver_failures
         host.parked = Parked(
             agent=host.id,
@@ -390,17 +425,17 @@ class Turn(msgspec.Struct, eq=False):
             call=parking.call,
             at=now,
             asked=resolver_failures,
-            again_at=now + RESOLVER_BACKOFF.wait_ns(resolver_failures, self.envelope.id) if parking.passing else 0,
+            again_at=retry_at,
         )
         return host.parked
 
 
-def _took_too_long(error: BaseException | None) -> bool:
+def _is_caused_by_timeout(error: BaseException | None) -> bool:
     """Whether a turn failed because of a time limit, also if its handler raised another error from that one."""
-    seen = 0
-    while error is not None and not isinstance(error, TimeoutError) and seen < _CAUSES_MAX:
+    for _ in range(_CAUSES_MAX):
+        if error is None or isinstance(error, TimeoutError):
+            break
         error = error.__cause__ or error.__context__
-        seen = seen + 1
     return isinstance(error, TimeoutError)
 
 
@@ -413,7 +448,7 @@ def count_commit(host: AgentHost) -> tuple[Envelope, bytes]:
 
 
 def begin_next(host: AgentHost, turn: Turn, *, progress: bool) -> None:
-    """Begin the next turn, after ``turn.commit(now, so_far=True)``.
+    """Begin the next turn, after ``turn.commit(now, handler_continues=True)``.
 
     Args:
         host: The turn's host.

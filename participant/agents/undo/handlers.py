@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from participant.agents.agent import Handler
 from participant.agents.calls.errors import CallFailed
-from participant.agents.hosting.cancelling import MARK
+from participant.agents.hosting.cancelling import CANCELLATION
 from participant.agents.hosting.files import FileResult
 from participant.agents.scheduling.schedules import CANCEL_TIMER_TYPE
 from participant.agents.undo.queries import add_conflicts, summary, timer_rows, without_declared
@@ -169,7 +169,7 @@ class _CommandTurn:
     def _is_outdated(self, stamp: bytes) -> bool:
         # The stamp does not reflect everything that can delay a move: `on_restored` leaves it unchanged, and after a
         # rollback a plan may name exactly the stamp that the agent has after the intervening turns.
-        held_up = MARK in self._host.journals.get(self._ctx.turn_id, ())
+        held_up = CANCELLATION in self._host.journals.get(self._ctx.turn_id, ())
         return (held_up or stamp != self._stack.head.stamp or bool(self._host.retries)) and not self._manager.is_bound()
 
     async def move(self, move: Move) -> list[AgentChange]:

@@ -22,7 +22,7 @@ import msgspec
 
 from participant.agents.calls import journal as call_journal
 from participant.agents.failures import dead_letters
-from participant.agents.hosting.cancelling import MARK, mark_of, put_mark
+from participant.agents.hosting.cancelling import CANCELLATION, mark_of, put_mark
 from participant.agents.hosting.host import decode_envelope
 from participant.agents.hosting.placeholder import NO_STATE
 from participant.agents.hosting.turn import count_commit
@@ -365,7 +365,7 @@ class Replay:
         self._put_first(agent, _turn_id(agent.host, record.message))
         if agent.mailbox and agent.mailbox[0][0].id == record.message:
             # The cancellation mark records whether the handler has already run its cleanup.
-            logged = (step for step in record.steps if step.position == MARK)
+            logged = (step for step in record.steps if step.position == CANCELLATION)
             mark = next(logged, mark_of(agent.host, agent.mailbox[0][0]))
             changed = (step for step in record.steps if step.position == before_commit.BEFORE_COMMIT)
             effects = next(changed, before_commit.entry_of(agent.host, agent.mailbox[0][0].turn_id))
@@ -582,7 +582,7 @@ class Replay:
         if record.entry is not None:
             agent = self._agent(record.agent)
             call_journal.record_call(agent.host, record.entry)
-            if record.entry.position != MARK:  # a marked move still waits behind the running turn
+            if record.entry.position != CANCELLATION:  # a marked move still waits behind the running turn
                 self._put_first(agent, record.entry.message_id)
             if record.entry.kind == RECEIVE:
                 call_journal.remove_message(agent.host, record.entry.key)

@@ -230,7 +230,7 @@ class Rehearsal:
             # A node that is replayed has no run of its own until its first step.
             if isinstance(node, StepCall) and node.claim and not node.has_steps and _hides_records(context, node):
                 return f"what is recorded inside of the step {plain_name(node.name)}"
-        for inner in run.inner:
+        for inner in run.step_runs:
             if unseen := self._unseen_records(host, inner.context):
                 return unseen
         for kind, name, *_ in run.records.matcher.unmatched:

@@ -58,7 +58,7 @@ class TaskWaits:
         def start() -> Coroutine[Any, Any, TaskStatus]:
             # For replay this is a durable sleep: it has no effect, and ends at some later time.
             operation = run.matching.begin_other(("sleep", lane.name, lane.count("sleep"), token.encode()))
-            return run.execute(operation, partial(self._recorded_wait, context, operation, token, timeout_ns))
+            return run.executor.execute(operation, partial(self._recorded_wait, context, operation, token, timeout_ns))
 
         if run.restarted is None:
             return start()

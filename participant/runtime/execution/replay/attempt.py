@@ -59,7 +59,7 @@ class Attempt:
             self._may_retry.add(position)
 
     def drop_filter(
-        self, error: BaseException, history: ReplayHistory, calls: int, *, again: bool, behind: bool
+        self, error: BaseException, history: ReplayHistory, calls: int, *, is_stuck: bool, has_steps_left: bool
     ) -> Callable[[ReplayEvent], bool]:
         """Return a predicate that selects the replay events to drop.
 
@@ -67,9 +67,9 @@ class Attempt:
             error: The error that ended the attempt.
             history: The replay history, positioned where the run stopped.
             calls: The number of calls that the run started.
-            again: The same failure happened before, or there will be no automatic retry. The handler may have converted
-                a caught error into its own, so all errors after its last call are dropped.
-            behind: The run has not reached all steps of an earlier run, which depend on the events so far.
+            is_stuck: The same failure happened before, or there will be no automatic retry. The handler may have
+                converted a caught error into its own, so all errors after its last call are dropped.
+            has_steps_left: The run has not reached all steps of an earlier run, which depend on the events so far.
         """
         raised = {id(exception): position for exception, position in self.raised}
         causes = list(_causes(error, raised, _CAUSES_MAX))
@@ -87,15 +87,15 @@ class Attempt:
         def should_drop(event: ReplayEvent) -> bool:
             after_last_call = event.begun >= calls and not history.ahead
             is_fatal = event.of in fatal
-            unpinned = after_last_call or (event.begun >= pinned and not (behind or history.ahead))
+            unpinned = after_last_call or (event.begun >= pinned and not (has_steps_left or history.ahead))
             if waits_again and event.of in self.task_waits:
                 return is_fatal or unpinned or (event.begun >= last_action and not history.ahead)
             if event.of[0] == CALL:
                 # A handler that has compensated for a call's error, say with a refund, must not succeed later.
-                return bool(event.error) and after_last_call and (is_fatal or again)
+                return bool(event.error) and after_last_call and (is_fatal or is_stuck)
             if event.of[0] in {PAUSE, LIMIT}:
-                return is_fatal or (unpinned and (event.of[0] == LIMIT or not event.raced or again))
-            retryable = (unpinned and event.of in self._may_retry) or (after_last_call and again)
+                return is_fatal or (unpinned and (event.of[0] == LIMIT or not event.raced or is_stuck))
+            retryable = (unpinned and event.of in self._may_retry) or (after_last_call and is_stuck)
             return is_fatal or (bool(event.error) and retryable)
 
         return should_drop

@@ -85,7 +85,7 @@ class CallMatching:
             self._key_uses[call.position] += 1
         operation.number = self._run.sequencer.begin()
         if self._run.sequencer.history is None and self._run.store.load() is None:
-            operation.placed = self._run.sequencer.loop.create_future()
+            operation.position_assigned = self._run.sequencer.loop.create_future()
             self._waiting_for_history.append(operation)
         elif not self._records.exist and not call.key:
             operation.position = call.position
@@ -115,7 +115,7 @@ class CallMatching:
             self._records.matcher.match_by_position(operation.call, among=())
             self._matched(operation)
         else:
-            operation.placed = operation.placed or self._run.sequencer.loop.create_future()
+            operation.position_assigned = operation.position_assigned or self._run.sequencer.loop.create_future()
             equal = partial(self._match_equal, operation)
             alike = partial(self._match_similar, operation)
             self._run.sequencer.unmatched.append(
@@ -159,17 +159,17 @@ class CallMatching:
     def _stop_if_lent(self, operation: Operation, call: Call) -> bool:
         """End the run if it has given this call's result to another call. Return whether it has ended."""
         record = self._records.matcher.lent_record(call)
-        if record is None or operation.placed is None or operation.placed.done():
+        if record is None or operation.position_assigned is None or operation.position_assigned.done():
             return False
         if call.harmless and (self._context.within or not _is_own_harmless_step(call)):
             return False  # a restart would interrupt the enclosing step. This call can run again instead
         self._run.history.calls.append(replace(record, traits=replace(record.traits, needs_equal_call=True)))
         if call.harmless:
             self._run.postpone()
-            operation.placed.cancel()
+            operation.position_assigned.cancel()
         else:
             parking = wrongly_lent(self._host.id, call, self._records.step_id_of(record))
-            operation.placed.set_exception(parking)
+            operation.position_assigned.set_exception(parking)
             self._run.park(parking)
         return True
 
@@ -188,20 +188,20 @@ class CallMatching:
         contested_step = is_contested_step(self._context, operation.call, self.disputes)
         if (
             (operation.call.matches_by_input or contested_step)
-            and operation.placed is not None
-            and not operation.placed.done()
+            and operation.position_assigned is not None
+            and not operation.position_assigned.done()
         ):
             self.disputes = self.disputes or Disputes(self._context, self._matched)
             if contested_step or self.disputes.queue or is_contested(self._context, operation.call):
                 self.disputes.deferred.append(operation)
-                operation.placed.set_result(None)
+                operation.position_assigned.set_result(None)
                 return
 
         if not operation.call.matches_by_input:
             self._records.matcher.match_by_position(operation.call)
         elif (error := place_by_input(self._context, operation.call)) is not None:
-            if operation.placed is not None and not operation.placed.done():
-                operation.placed.set_exception(error)
+            if operation.position_assigned is not None and not operation.position_assigned.done():
+                operation.position_assigned.set_exception(error)
             return
         self._matched(operation)
 
@@ -284,9 +284,9 @@ class CallMatching:
         if is_new and self._run.history.ahead and _is_own_harmless_step(call) and self._records.has_other_code:
             operation.added = True
             self._run.history.count_added_call()
-        if operation.placed is not None and not operation.placed.done():
-            operation.placed.set_result(None)
-        elif operation.placed is not None:
+        if operation.position_assigned is not None and not operation.position_assigned.done():
+            operation.position_assigned.set_result(None)
+        elif operation.position_assigned is not None:
             self.give_back(operation)
 
     def give_back(self, operation: Operation) -> None:

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, TypeGuard
 
-from participant.agents.hosting.cancelling import MARK, later_turns
+from participant.agents.hosting.cancelling import CANCELLATION, later_turns
 from participant.agents.steps.rules import (
     StepCall,
 )
@@ -53,7 +53,7 @@ class Cancellation(Wait):
     __slots__ = ("_calls_at_delivery", "_interrupt", "_sequencer", "came_late", "seen", "was_seen")
 
     def __init__(self, sequencer: Sequencer, interrupt: Callable[[], None], *, seen: bool) -> None:
-        super().__init__(MARK)
+        super().__init__(CANCELLATION)
         self._sequencer = sequencer
         self._interrupt = interrupt
         self._calls_at_delivery = 0
@@ -122,10 +122,10 @@ class RunCancelling:
             if is_question and operation.task is not None and run.cancelling.is_unaware(operation):
                 operation.task.cancel()
         # The cancellation needs several loop iterations to reach step functions, which must start nothing meanwhile.
-        runs = [*self._run.inner]
+        runs = [*self._run.step_runs]
         for inner in runs:
             inner.sequencer.children.cancelled(*filter(None, [inner.handler]))
-            runs += inner.inner
+            runs += inner.step_runs
 
     def _unseen(self) -> set[Position]:
         """Return the recorded positions that replay must reach before the cancellation is delivered."""
@@ -144,7 +144,7 @@ class RunCancelling:
         """Whether an earlier run committed this turn and continued, possibly with its cleanup, before a rollback."""
         turn = self._host.turn
         ledger = self._run.store.ledger
-        if MARK in self._run.history.ahead or ledger is None or turn is None or self._run.cancelled:
+        if CANCELLATION in self._run.history.ahead or ledger is None or turn is None or self._run.cancelled:
             return False
         if self._has_later_turns is None:
             later = (ledger.earlier(self._host, turn_id) for turn_id in later_turns(self._host, turn.envelope))
@@ -153,7 +153,8 @@ class RunCancelling:
 
     def _may_commit(self) -> bool:
         if any(
-            event.of == MARK and event.begun <= self._run.sequencer.calls_started for event in self._run.history.batch()
+            event.of == CANCELLATION and event.begun <= self._run.sequencer.calls_started
+            for event in self._run.history.batch()
         ):
             return False  # originally cancelled here, so the unreached steps belong to its cleanup
         # A run that is behind has restarted the handler and is still replaying.
@@ -205,7 +206,7 @@ class RunCancelling:
     def is_cancelled_in(self, operation: Operation) -> bool:
         """Whether a finished step must be replayed, because the history has the cancellation instead of its outcome."""
         return (
-            MARK in self._run.history.ahead
+            CANCELLATION in self._run.history.ahead
             and operation.position not in self._run.history.ahead
             and self._catches_up(operation.call)
         )
@@ -217,7 +218,7 @@ class RunCancelling:
                 self._run.sequencer.reset_stuck_timer()  # it waits only for the effect ledger
                 return True
             if self._catches_up(operation.call):
-                run = next((inner for inner in outer.inner if inner.step is operation.call), None)
+                run = next((inner for inner in outer.step_runs if inner.step is operation.call), None)
                 if run is None or run.sequencer.history is None or not run.sequencer.is_idle():
                     return True
                 if run.sequencer.unmatched:  # the nested run's own timeout applies
@@ -254,7 +255,7 @@ class RunCancelling:
         return (
             operation.call is not None
             or self._context.cancelled
-            or MARK in self._run.history.ahead
+            or CANCELLATION in self._run.history.ahead
             or not self._run.sequencer.unseen()
         )
 
@@ -288,14 +289,14 @@ class RunCancelling:
         history = self._run.sequencer.history
         if history is None or self._run.cancelled:
             return False
-        return MARK in history.ahead or (
+        return CANCELLATION in history.ahead or (
             history.failures >= self._context.attempt and bool(self._run.sequencer.unseen())
         )
 
     def cancel_earlier(self) -> bool:
         """Make the next run receive the cancellation at this run's last wait. Return False if that is not possible."""
         history = self._run.sequencer.history
-        if history is None or not history.at or MARK in history.ahead or self._run.calls.parking is not None:
+        if history is None or not history.at or CANCELLATION in history.ahead or self._run.calls.parking is not None:
             return False
-        history.replace_last(MARK)
+        history.replace_last(CANCELLATION)
         return True

@@ -120,7 +120,7 @@ def record_abandoned(run: HandlerRun, operation: Operation) -> None:
 
 def collect_records(top: HandlerRun, *, over: bool) -> dict[Position, Step]:
     """Return a turn's records by position. If the turn is `over`, its pending calls count as abandoned."""
-    if over and (top.sequencer.calls or top.inner):
+    if over and (top.sequencer.calls or top.step_runs):
         for run, operation in top.open_calls():
             record_abandoned(run, operation)
     records = {} if top.sequencer.history is None else {**top.sequencer.history.failed_calls}

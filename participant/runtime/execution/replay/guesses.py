@@ -152,7 +152,7 @@ class Disputes:
                 await self._match_by_input(call)
             else:
                 await self._match_step(call)
-            operation.placed = None
+            operation.position_assigned = None
             self._on_placed(operation)
         except BaseException:
             release()

@@ -160,7 +160,7 @@ class HistoryStore:
 
     def write_to_journal(self) -> None:
         """Write the replay histories of this run and its nested runs to the journal."""
-        for inner in self._run.inner:
+        for inner in self._run.step_runs:
             inner.store.write_to_journal()
         history = self._run.sequencer.history
         message = self._context.turn_id

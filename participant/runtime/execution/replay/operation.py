@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 class Operation(Wait):
     """One operation, from its start until its outcome is delivered to the handler."""
 
-    __slots__ = ("call", "number", "placed", "request", "sent")
+    __slots__ = ("call", "number", "position_assigned", "request", "sent")
 
     def __init__(self, of: Position, call: Call | None) -> None:
         super().__init__(of)
@@ -27,7 +27,7 @@ class Operation(Wait):
         """The request, if this is a call to another agent."""
         self.sent = False
         """Whether an earlier run of the turn already sent the request."""
-        self.placed: asyncio.Future[None] | None = None
+        self.position_assigned: asyncio.Future[None] | None = None
         """If set, resolves once the operation has been assigned its position in the replay history."""
         self.number = 0
         """The operation's sequence number within its run, from 1."""

@@ -1,7 +1,7 @@
 """Delivers call outcomes and timer expirations to a handler, in the order of its replay history.
 
 A *call* is a step, question, agent call or durable sleep, identified by its *position*. A timer is an asyncio sleep
-(`PAUSE`) or timeout (`LIMIT`). `MARK` is the position of the turn's cancellation. A *lane* is the handler or one of its
+(`PAUSE`) or timeout (`LIMIT`). The turn's cancellation has a position too. A *lane* is the handler or one of its
 tasks, named the same in every run. See `participant.agents.replay.history` for the history itself.
 
 Rules:
@@ -29,7 +29,7 @@ from functools import partial
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from participant.agents.hosting.cancelling import MARK
+from participant.agents.hosting.cancelling import CANCELLATION
 from participant.agents.replay.history import LIMIT, PAUSE, ReplayEvent
 from participant.runtime.base.asyncio_internals import awaited_future
 from participant.runtime.execution.replay.children import Children, waits_for_io
@@ -313,7 +313,7 @@ class Sequencer:
         self.has_steps_left = bool
         self.unreached = {}
         self._pauses.clear()
-        self._ready.pop(MARK, None)
+        self._ready.pop(CANCELLATION, None)
         self._deliver_all()
 
     def _deliver_all(self) -> None:
@@ -364,9 +364,13 @@ class Sequencer:
         """Deliver the next batch or unblock a call. Return whether to keep polling."""
         if self._unstall(condition=True):
             return True
-        if MARK in self._ready and self.steps_are_behind():
+        if CANCELLATION in self._ready and self.steps_are_behind():
             return self._when_stuck(history, self._leave_steps_behind, expects=True)
-        if self.on_idle and not (self.calls or self.unmatched) and (MARK not in self._ready or self.may_commit()):
+        if (
+            self.on_idle
+            and not (self.calls or self.unmatched)
+            and (CANCELLATION not in self._ready or self.may_commit())
+        ):
             callback = self.on_idle
             self.on_idle = None
             callback()
@@ -384,7 +388,7 @@ class Sequencer:
         if self.unmatched:
             return self._when_stuck(history, self.assign_positions)
         if self._ready:
-            return self._deliver_cancellation(history) if MARK in self._ready else self._deliver_next(history)
+            return self._deliver_cancellation(history) if CANCELLATION in self._ready else self._deliver_next(history)
         return bool(self.stalled) and self._when_stuck(history, partial(self._unstall, condition=False))
 
     def _leave_steps_behind(self) -> bool:
@@ -428,11 +432,11 @@ class Sequencer:
 
     def _deliver_cancellation(self, history: ReplayHistory) -> bool:
         """Deliver the cancellation, after any recorded outcomes that the handler has yet to receive."""
-        cancel = partial(self._deliver_new, [self._ready[MARK]])
+        cancel = partial(self._deliver_new, [self._ready[CANCELLATION]])
         unseen = self.unseen()
         if not unseen:
             return cancel()
-        if others := [wait for wait in self._ready.values() if wait.position != MARK]:
+        if others := [wait for wait in self._ready.values() if wait.position != CANCELLATION]:
             return self._deliver_new(others)
         expects = any(position in unseen or wait.racy for position, wait in self.calls.items() if not wait.parks)
         return self._when_stuck(history, cancel, expects=expects)
@@ -598,7 +602,7 @@ class Sequencer:
                 # A sleeping lane may reach its next step sooner in another run.
                 raced = (
                     raced
-                    or wait.position is MARK
+                    or wait.position is CANCELLATION
                     or (bool(self.timers) and any(position[0] == PAUSE for position in self.timers))
                 )
             event = ReplayEvent(wait.position, self.calls_started, raced, same_batch, wait.error, wait.seconds)
@@ -606,7 +610,7 @@ class Sequencer:
             same_batch = True
             if raced:
                 raced_events.append(event)
-        if raced_events and not self.calls_started and raced_events[0].of is not MARK:
+        if raced_events and not self.calls_started and raced_events[0].of is not CANCELLATION:
             # Most such turns never make a call, so defer persisting the race until `begin`.
             self.history.due = due
             self._raced_early = True

@@ -285,7 +285,7 @@ class Dispatcher:
             await run.store.persist(durable=False)  # the copied result depends on the replay history, like a claim
         elif source is Source.LEFT_OVER:
             behind, step = run.matching.overtaking(call) or (run, call)
-            await behind.stall(state.operation, lambda: not behind.matching.passes_steps(step))
+            await behind.executor.stall(state.operation, lambda: not behind.matching.passes_steps(step))
             unmatched = list(behind.matching.unmatched_steps(step))
             facts.left_over = await self._unmatched_entries(host, behind.context, call, unmatched)
         elif not facts.token and call.position in run.records.step_ids:
@@ -452,7 +452,7 @@ class Dispatcher:
                         permit.release()
                     if too_early:
                         # A paused step leaves the gate so that its turn can be cancelled, not in order to start.
-                        await run.top.stall(state.operation, lambda: context.cancelled)
+                        await run.top.executor.stall(state.operation, lambda: context.cancelled)
                         run.cancel_if_over()
                     state.facts = state.facts or self._new_facts(state)
                     return

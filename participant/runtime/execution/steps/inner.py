@@ -82,7 +82,7 @@ class InnerSteps:
                 run_of(context).failed(calls.broken, permanent=False)
                 raise calls.broken
             if calls is not None and (error is None or calls.parking is not None):
-                calls.check_over(context.self_id, run_of(context).abandoned_calls())
+                calls.check_over(context.self_id, run_of(context).executor.count_abandoned())
             elif calls is not None and isinstance(error, Exception):
                 run_of(context).failed(error, permanent=False)
         finally:
@@ -90,7 +90,7 @@ class InnerSteps:
 
     def notes(self, usage: dict[str, Any]) -> str:
         """Return the notes to store with the step's result: its last agent call and its model usage."""
-        last = run_of(self.context).last_call if self.used else b""
+        last = run_of(self.context).last_request_id if self.used else b""
         journals = self.context.host.journals if self.used else {}
         journal = journals.get(self._call.turn_id, {}).values()
         return notes_with_usage(f"{LAST_CALL}{last.hex()}" if last else "", usage, self._call.nesting_id, journal)
@@ -115,7 +115,7 @@ class InnerSteps:
         run.handler = self._task
         run.step = self._call
         self._running[self._token] = self
-        run_of(outer).inner[run] = self.interrupt
+        run_of(outer).step_runs[run] = self.interrupt
         if self._call.predates_cancellation:
             # The cancellation is still on its way to this function, and found no run to mark.
             run.sequencer.children.cancelled(*filter(None, [self._task]))
@@ -124,12 +124,12 @@ class InnerSteps:
         context = self.context
         outer = self.context.outer
         context.end()
-        if not self.used or context.run not in run_of(outer).inner:
+        if not self.used or context.run not in run_of(outer).step_runs:
             return
         run_of(context.top).nested.step_ended(context.within)
         if self._running.get(self._token) is self:
             del self._running[self._token]
-        del run_of(outer).inner[run_of(context)]
+        del run_of(outer).step_runs[run_of(context)]
         context.host.end_calls(context, done=False)
         if context.calls is not None and outer.calls is not None:
             outer.calls.tokens.update(context.calls.tokens)
@@ -176,7 +176,7 @@ def misses_calls(context: Context, finished: FinishedStep, *, taken_over: bool) 
     """Whether a rollback undid a finished step's agent calls. `taken_over` means a rolled-back turn ran the step."""
     if finished.state != State.DONE or not finished.reason.startswith(LAST_CALL):
         return False
-    last = run_of(context).last_call = bytes.fromhex(note_in(finished.reason, LAST_CALL))
+    last = run_of(context).last_request_id = bytes.fromhex(note_in(finished.reason, LAST_CALL))
     journal = context.host.journals.get(context.turn_id, {})
     if finished.position in journal or not (taken_over or finished.message_id == context.turn_id):
         return False
@@ -189,4 +189,6 @@ def only_waits(context: Context) -> bool:
     run = run_of(context)
     if calls is None or not run.sequencer.calls or is_busy(context):
         return False
-    return all(only_waits(inner.context) for inner in run.inner) and calls.running <= calls.waiting + len(run.inner)
+    return all(only_waits(inner.context) for inner in run.step_runs) and calls.running <= calls.waiting + len(
+        run.step_runs
+    )

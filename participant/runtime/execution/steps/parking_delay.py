@@ -61,6 +61,6 @@ def _is_working(run: HandlerRun, operation: Operation) -> bool:
     """Whether a step is doing work, as opposed to waiting for a person, an agent or a sleep, which may take days."""
     if operation.parks or not isinstance(operation.call, StepCall):
         return False
-    inner = (nested for nested in run.inner if nested.step is operation.call)
+    inner = (nested for nested in run.step_runs if nested.step is operation.call)
     calls = [(nested, call) for nested in inner for owner, call in nested.open_calls() if owner is nested]
     return not calls or any(_is_working(*nested_call) for nested_call in calls)

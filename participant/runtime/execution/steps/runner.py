@@ -215,7 +215,7 @@ class StepRunner(Part):
 
     def _start(self, run: HandlerRun, calls: TurnSteps, call: Call) -> Coroutine[Any, Any, Any]:
         operation = run.matching.begin(call)
-        return run.execute(
+        return run.executor.execute(
             operation, functools.partial(self.dispatcher.dispatch, run.context, calls, run, operation, call)
         )
 

@@ -576,7 +576,7 @@ class TurnLog(Part):
                 attempt=attempt,
                 at=clocks.wall,
                 uptime=clocks.uptime,
-                past=result.past,
+                past=result.history_digest,
                 so_far=so_far,
                 version=result.version,
                 state=result.state,

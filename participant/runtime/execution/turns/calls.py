@@ -329,7 +329,7 @@ class CallRunner:
         operation.request = envelope
         operation.sent = call.is_sent
         operation.limited = settings.timeout_ns is not None and settings.timeout_ns < _CALL_NS
-        return run.execute(operation, partial(self._await_reply, caller, context, operation, call, settings))
+        return run.executor.execute(operation, partial(self._await_reply, caller, context, operation, call, settings))
 
     def now(self, context: Context) -> int:
         """Return the wall-clock time, or the recorded time during replay."""
@@ -363,7 +363,7 @@ class CallRunner:
             remaining_ns = min(ns, max(0, deadline - self.time_of_day()))
             await self.wait_until(context, future, self._clock.now() + remaining_ns)
 
-        return run.execute(operation, until_deadline)
+        return run.executor.execute(operation, until_deadline)
 
     async def wait_until(self, context: Context, future: asyncio.Future[None], deadline: int | None) -> None:
         """Await a future, and resolve it at the deadline. The turn counts as waiting meanwhile."""
@@ -481,7 +481,7 @@ class CallRunner:
             # The request is still sent: the callee may have started on it before a rollback, and may need to clean up.
             self._cancel_calls(caller.host, calls_to_cancel([caller.entry(name, request_id)]))
             await run.cancelling.hold(operation)
-        run.last_call = request_id
+        run.last_request_id = request_id
         # Errors of undo requests are not replayed: after a rollback the callee may be able to undo after all.
         if (recorded := run.records.error_of(operation)) is not None and name != MOVE_TYPE:
             operation.error = recorded

@@ -16,7 +16,14 @@ from msgspec.structs import replace
 
 from participant.agents.calls.answers import rejection, rejection_in, signal
 from participant.agents.calls.errors import REPAIRABLE, UNTOUCHED, is_repairable
-from participant.agents.hosting.cancelling import MARK, has_cleaned_up, is_due, later_turns, mark_of, why_left_out
+from participant.agents.hosting.cancelling import (
+    CANCELLATION,
+    has_cleaned_up,
+    is_due,
+    later_turns,
+    mark_of,
+    why_left_out,
+)
 from participant.agents.hosting.turn import TurnResult
 from participant.agents.replay.before_commit import BEFORE_COMMIT, entry_of
 from participant.logs.turns.writer import Committed
@@ -134,7 +141,7 @@ class Canceller:
         turn = message.turn_id
         has_question = any(question.message_id == turn for question in host.questions.values())
         has_committed = message.commits and not has_cleaned_up(host, message)
-        has_records = bool(host.journals[turn].keys() - {MARK, BEFORE_COMMIT})
+        has_records = bool(host.journals[turn].keys() - {CANCELLATION, BEFORE_COMMIT})
         if has_question or has_records or has_committed or not is_due(host, message):
             return True
         if self._steps is None:
@@ -290,7 +297,9 @@ class Canceller:
         if host.history is not None:
             outcome, reason = (CANCELLED, skip_reason) if rejected is None else (REJECTED, describe(rejected))
             host.history.ended(host, message, outcome, reason, message.attempts + 1, steps)
-        result = TurnResult(sends, None, (), steps=steps, past=host.history_digest, version=host.agent.state_version)
+        result = TurnResult(
+            sends, None, (), steps=steps, history_digest=host.history_digest, version=host.agent.state_version
+        )
         if host.undo is not None and first:
             result = host.undo.ends(message, result)
         if retry_steps is not None:

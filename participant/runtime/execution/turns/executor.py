@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from participant.agents.failures.deaths import verdict
-from participant.agents.hosting.cancelling import MARK, cleaned_up_mark, mark_of, put_mark
+from participant.agents.hosting.cancelling import CANCELLATION, cleaned_up_mark, mark_of, put_mark
 from participant.agents.hosting.turn import Turn, begin_next
 from participant.agents.replay import before_commit
 from participant.logs.turns.writer import Committed
@@ -280,20 +280,25 @@ class TurnExecutor:
         effects = entry_after_commit(run, inherited)
         run.is_committing = True
         try:
-            result = turn.commit(self._clock.now(), so_far=True)
+            result = turn.commit(self._clock.now(), handler_continues=True)
         finally:
             run.is_committing = False
         if run.cancelled:
             # The mark is logged in the same record as the commit. If a crash could separate them, the handler would
             # restart in a new turn, whose steps have new ids, and would refund a second time.
             mark = cleaned_up_mark(turn.envelope.turn_id)
-            result = replace(result, steps=(*(step for step in result.steps if step.position != MARK), mark))
+            result = replace(result, steps=(*(step for step in result.steps if step.position != CANCELLATION), mark))
         if effects is not None and effects is not inherited:
             result = replace(result, steps=(*result.steps, effects))  # in the commit's record, for the same reason
         run.after_commit()
         self.turns += 1
         # Record the turn before `begin_next`, which reuses the object and gives it the id of the next turn.
-        self._committed(self._queue.agents[host.id], turn, replace(result, past=host.history_digest), so_far=True)
+        self._committed(
+            self._queue.agents[host.id],
+            turn,
+            replace(result, history_digest=host.history_digest),
+            handler_continues=True,
+        )
         begin_next(host, turn, progress=progress)
         turn.began = self._clock.now()
         before_commit.pass_on(host, turn.envelope.turn_id, effects)
@@ -305,21 +310,23 @@ class TurnExecutor:
         self._context.copy().run(self._batch.flush)
         self._listener.wake()
 
-    def _committed(self, scheduled: ScheduledAgent, turn: Turn, result: TurnResult, *, so_far: bool = False) -> None:
+    def _committed(
+        self, scheduled: ScheduledAgent, turn: Turn, result: TurnResult, *, handler_continues: bool = False
+    ) -> None:
         if (streams := self._calls.streams) is not None and streams.followed:
             streams.changed(scheduled.host.id, saved=True)
         if scheduled.host.history is not None:
             scheduled.host.history.turn_committed(scheduled.host, turn, result)
         if self._batch.log is not None:
-            self._batch.unlogged.append(Committed(turn.envelope, turn.context.attempt, result, so_far))
+            self._batch.unlogged.append(Committed(turn.envelope, turn.context.attempt, result, handler_continues))
         if result.sends:
             self._batch.sends += result.sends
             if self.pace is not None:
                 self.pace(turn.envelope, result.sends)
-        if self._breaker.stalls and not so_far:
+        if self._breaker.stalls and not handler_continues:
             self._admission.committed(scheduled.host, turn.envelope)
-        if result.freed:
-            self._queue.mailbox_bytes -= result.freed
+        if result.freed_bytes:
+            self._queue.mailbox_bytes -= result.freed_bytes
         if result.outputs:
             self._listener.outputs_emitted(scheduled.host, result.outputs)
         if result.timer_due is not None:

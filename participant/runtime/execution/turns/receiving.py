@@ -92,7 +92,9 @@ class Receiver:
 
     async def _receive(self, operation: Operation, slot: str, types: _Types, timeout_ns: int | None) -> object:
         try:
-            message = await self._run.execute(operation, partial(self._wait, operation, slot, types, timeout_ns))
+            message = await self._run.executor.execute(
+                operation, partial(self._wait, operation, slot, types, timeout_ns)
+            )
         finally:
             if self._reserved.pop(slot, None) is not None:
                 self.notify()  # if this wait was cancelled, another may take its message

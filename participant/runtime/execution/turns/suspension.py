@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, cast
 import msgspec
 
 from participant.agents.exchanges.status import status_of
-from participant.agents.hosting.cancelling import MARK
+from participant.agents.hosting.cancelling import CANCELLATION
 from participant.runtime.execution.replay.run import is_busy, run_of
 from participant.snapshots.sleepers import without_bodies
 from participant.state.encoding.json_schema import json_schema
@@ -75,7 +75,7 @@ def waits_of(
     if host.turn is None or host.turn.context.run is None or not may_be_suspended(host, throttled=throttled):
         return None
     contexts = list(_contexts(host.turn.context))
-    if any(MARK in journal for journal in host.journals.values()):
+    if any(CANCELLATION in journal for journal in host.journals.values()):
         return None  # a message is cancelled
     if not all(_is_idle(context, calls, throttled=throttled) for context in contexts):
         return None
@@ -138,7 +138,7 @@ def may_be_interrupted(step: StepCall) -> bool:
 def _contexts(context: Context) -> Iterator[Context]:
     """Yield a handler's context, and those of its running steps that have nested steps."""
     yield context
-    for inner in run_of(context).inner:
+    for inner in run_of(context).step_runs:
         yield from _contexts(inner.context)
 
 
@@ -151,7 +151,7 @@ def waits_for_limit(host: AgentHost) -> bool:
     for context in _contexts(host.turn.context):
         run = run_of(context)
         queued = 0 if context.calls is None else context.calls.queued
-        if not 0 < len(run.sequencer.calls) <= queued + len(run.inner):
+        if not 0 < len(run.sequencer.calls) <= queued + len(run.step_runs):
             return False
     return True
 
@@ -182,7 +182,7 @@ def _is_idle(context: Context, calls: CallRunner, *, throttled: bool) -> bool:
     permit = cast("InnerContext", context).permit if context.within else None
     if (steps.queued and not throttled) or (permit is not None and permit.is_granted):
         return False  # permits and their queue exist only in memory
-    waiting = steps.waiting + len(run.inner) + len(calls.sleep_deadlines(context))
+    waiting = steps.waiting + len(run.step_runs) + len(calls.sleep_deadlines(context))
     if waiting != sum(position[0] != CALL for position in sequencer.calls):
         return False
     return sequencer.is_idle() and not sequencer.children.any_waits_for_io(list(sequencer.tasks))

@@ -1,0 +1,274 @@
+"""Takes each call of a handler (a step, question, agent call or sleep) from its start to its outcome.
+
+The caller supplies the call's *work*, which either performs it or returns its recorded result. Around that work, every
+call passes through the same stages:
+    1. It waits for its position in the turn, which decides which record is its own.
+    2. It is opened in the sequencer, and its work runs.
+    3. Its outcome is noted, so that a retry of the turn knows what may already have happened.
+    4. It waits until the sequencer delivers that outcome. Recorded results are available at once, so without this
+       wait a replay would see them in the order of the calls, and not in the order in which they first finished.
+
+A call is *abandoned* if its task is cancelled at any stage, for example because it has lost a race.
+`participant.runtime.execution.replay.run` describes runs and their records.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeAlias, cast
+
+import msgspec
+
+from participant.agents.calls.errors import CallFailed
+from participant.agents.replay.lanes import LANE, NO_LANE
+from participant.agents.steps.errors import encode_error
+from participant.agents.steps.nested import release_threads, without_permits
+from participant.agents.steps.rules import (
+    Parking,
+    QuestionExpired,
+    StepCall,
+    StepFailed,
+)
+from participant.runtime.execution.replay import failure_records
+from participant.runtime.execution.replay.sequencer import Sequencer
+from participant.runtime.execution.replay.supervision import watch_child
+from participant.runtime.shared.user_code.hooks import WAITS
+from participant.state.warn_once import warn_once
+from protocol.errors import LocalProtocolError, SnapshotError
+from protocol.system.uptime import read_clocks
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine
+
+    from participant.runtime.execution.replay.operation import Operation
+    from participant.runtime.execution.replay.run import HandlerRun  # noqa: TC004 - an executor is never decoded
+    from participant.runtime.execution.turns.sending import Sender
+
+    Work: TypeAlias = Callable[[], Coroutine[Any, Any, Any]]
+
+
+class CallExecutor(msgspec.Struct, eq=False):
+    """Executes the calls of one run."""
+
+    _run: HandlerRun
+    _abandoned_tasks: set[asyncio.Task[Any]] = msgspec.field(default_factory=set)
+    """Tasks of abandoned steps and questions that have not finished yet."""
+
+    async def execute(self, operation: Operation, work: Work) -> Any:  # noqa: ANN401 - the call's own
+        """Execute a call, then return its result or raise its error when the sequencer delivers it.
+
+        Every step passes through here, so the common case is written inline.
+        """
+        run = self._run
+        host = run.context.host
+        sequencer = run.sequencer
+        task = asyncio.current_task(sequencer.loop)
+        if sequencer.closed:
+            self._refuse_late_call()
+        if run.follows_commit and operation.number == 1 and run.cancelled:
+            self._warn_of_cleanup_after_commit()
+        # The sequencer delivers once all of its tasks are idle. One that awaits a call need not be polled.
+        sequencer.tasks.pop(task, None)  # type: ignore[arg-type]  # None is never there
+        # Tasks and timers that the runtime creates for the call must not enter the handler's replay history.
+        previous_lane = LANE.set(NO_LANE)
+        value = None
+        error = None
+        try:
+            # Stage 1: the position.
+            if sequencer.history is None or operation.position_assigned is not None:
+                await self._wait_for_position(operation)
+                if run.matching.disputes is not None:
+                    work = await run.matching.disputes.place(operation, work)
+
+            # Stage 2: the work. Each wrapper encloses the earlier ones, so the user's hooks see the whole wait.
+            sequencer.open(operation)
+            if run.sender is not None and run.sender.is_busy:
+                work = partial(_after_sends, run.sender, work)
+            if run.step is not None and not isinstance(operation.call, StepCall):
+                # What the enclosing step waits for may itself need that step's thread or permit.
+                release_threads(run.context)
+                if operation.call is not None or operation.request is not None:  # not a sleep
+                    work = without_permits(run.context, work)
+            operation.task = task
+            if host.history is not None:
+                position = operation.position if operation.call is None else operation.call.position
+                run.records.start_times.setdefault(position, read_clocks().wall)
+            if host.files is not None and not isinstance(operation.call, StepCall):
+                work = partial(host.files.manager.steps.wait, run.context, operation.position, work)
+            if (hooks := WAITS.get()) is not None:
+                work = partial(hooks.wait, host.id, operation, work, again=run.records.reached_before(operation))
+            may_lose_race = sequencer.tasks or sequencer.timers
+            try:
+                if may_lose_race and run.store.ledger is not None and run.store.ledger.remote:
+                    value = await self._in_own_task(operation, work)
+                else:
+                    value = await work()
+            except Exception as raised:  # noqa: BLE001 - it is raised again when it is delivered
+                error = raised
+                self._record_error(operation, raised)
+
+            # Stage 3: the outcome. It counts from now on, even if the turn fails before it is delivered.
+            if error is None and operation.call is not None:
+                run.attempt.pin(operation.number)
+            else:
+                self.note_possible_effect(operation, error)
+            operation.task = None
+
+            # Stage 4: the delivery.
+            operation.parks = isinstance(error, Parking)
+            if operation.parks or not sequencer.try_fast_path(operation):
+                await self._wait_for_delivery(operation, error)
+        except GeneratorExit:
+            task = None  # the garbage collector runs this in any context, where the lane cannot be reset
+            raise
+        except BaseException:
+            self._abandon(operation, sequencer)
+            raise
+        finally:
+            if task is not None:
+                LANE.reset(previous_lane)
+                sequencer.add_task(task)
+        if error is None:
+            return value
+        run.attempt.raised.append((error, operation.position))
+        self._supervise(task)
+        raise error
+
+    async def stall(self, operation: Operation, until: Callable[[], bool]) -> None:
+        """Block a call until a condition holds, or the turn has nothing else to do."""
+        run = self._run
+        future: asyncio.Future[None] = run.sequencer.loop.create_future()
+        run.calls.futures.append(future)  # the end of the turn cancels these
+        run.sequencer.stalled[future] = until
+        operation.parks = True
+        run.sequencer.changed()
+        try:
+            await future
+        finally:
+            run.sequencer.stalled.pop(future, None)
+            operation.parks = False
+
+    def note_possible_effect(self, operation: Operation, error: Exception | None) -> None:
+        """Record whether the next attempt may omit a call that produced no step or question result."""
+        run = self._run
+        call = operation.call
+        if isinstance(call, StepCall):
+            call.has_steps = call.has_steps or call.position_id in run.nested.parent_ids
+            run.attempt.record_no_result(call, operation.position, operation.number, error)
+        elif call is not None or operation.request is not None:
+            run.attempt.pin(operation.number)  # a person or another agent may have acted on it
+
+    def count_abandoned(self) -> int:
+        """Count the steps and questions that are still in progress but no longer wanted."""
+        run = self._run
+        count = len(self._abandoned_tasks)
+        for wait in run.sequencer.calls.values():
+            if cast("Operation", wait).call is None or wait.task is None:
+                continue
+            if wait.task.cancelling() or (run.cancelled and run.sequencer.children.is_unaware(wait.task)):
+                count += 1
+        return count
+
+    def _refuse_late_call(self) -> None:
+        run = self._run
+        if run.context.run is not run:
+            raise LocalProtocolError(
+                f"agent {run.context.host.id}: a step, question or call was made before ctx.commit() and awaited after "
+                "it. It belongs to the turn that has ended; make it after the commit, or await it before"
+            )
+        run.raise_if_stopped()
+
+    def _warn_of_cleanup_after_commit(self) -> None:
+        kind = self._run.context.host.id.partition("/")[0]
+        warn_once(
+            f"an agent of kind {kind} continues its cleanup after ctx.commit(). That "
+            "commit marks the cancelled turn as cleaned up, so a crash just after it skips the rest. Commit last"
+        )
+
+    async def _wait_for_position(self, operation: Operation) -> None:
+        run = self._run
+        await run.store.wait_until_loaded()
+        if operation.position_assigned is not None:
+            run.calls.futures.append(operation.position_assigned)
+            await operation.position_assigned
+            run.cancel_if_over()  # the turn may have ended meanwhile, and must then start no work
+
+    async def _in_own_task(self, operation: Operation, work: Work) -> Any:  # noqa: ANN401 - the call's own
+        """Run a call in its own task.
+
+        The ledger's network client may swallow a cancellation, which would keep a lost race alive.
+        """
+        task = self._run.sequencer.loop.create_task(work())
+        try:
+            return await asyncio.shield(task)
+        finally:
+            if task.cancel() and operation.call is not None:
+                self._abandoned_tasks.add(task)
+                task.add_done_callback(self._abandoned_tasks.discard)
+
+    def _record_error(self, operation: Operation, error: Exception) -> None:
+        """Keep an error for replay, because a handler that catches it must take the same branch in the next run."""
+        is_replayed = bool(operation.error)
+        if is_replayed or _is_replayable(error):
+            failure_records.record_error(self._run, operation.call or operation.request, error, again=is_replayed)
+            operation.error = operation.error or encode_error(error)
+
+    async def _wait_for_delivery(self, operation: Operation, error: Exception | None) -> None:
+        run = self._run
+        delivered: asyncio.Future[None] = run.sequencer.loop.create_future()
+        # The closure must not capture the operation: the reference cycle would keep the call's arguments alive.
+        call = operation.call
+
+        def deliver() -> None:
+            # Park only now: an event that is delivered earlier may still make the handler abandon this call.
+            if isinstance(error, Parking) and not run.context.closed:
+                failure_records.record_parked(run, call)
+                run.park(error)
+            if not delivered.done():
+                delivered.set_result(None)
+
+        if run.sequencer.closed:
+            deliver()
+        else:
+            operation.deliver = deliver
+            run.sequencer.ready(operation)
+        await delivered
+        # A closed sequencer records nothing, so the handler must not act on this outcome.
+        if run.sequencer.closed and error is not run.calls.parking:
+            run.raise_if_stopped()
+        if run.context.closed:
+            raise asyncio.CancelledError
+
+    def _abandon(self, operation: Operation, sequencer: Sequencer) -> None:
+        """Withdraw a call from the sequencer in which it started. A commit may have replaced the run's since."""
+        was_working = operation.task is not None
+        if was_working:
+            self.note_possible_effect(operation, None)
+        if was_working or operation.parks:
+            failure_records.record_abandoned(self._run, operation)
+        self._run.matching.give_back(operation)
+        sequencer.drop(operation)
+        sequencer.changed()
+
+    def _supervise(self, task: asyncio.Task[Any] | None) -> None:
+        """Watch a child task that gets an error. If it dies unnoticed, the handler might wait for it forever."""
+        if task is not None and task is not self._run.handler_task():
+            task.remove_done_callback(self._child_ended)  # it may have caught an earlier error
+            task.add_done_callback(self._child_ended)
+
+    def _child_ended(self, task: asyncio.Task[Any]) -> None:
+        watch_child(self._run.context, self._run.handler_task(), task)
+
+
+async def _after_sends(sender: Sender, work: Work) -> object:
+    """Keep a workflow's calls and steps from overtaking its sends."""
+    await sender.flush()
+    return await work()
+
+
+def _is_replayable(error: Exception) -> bool:
+    """Whether an error belongs in the replay history. Failed steps have their own records; runtime errors get none."""
+    if isinstance(error, StepFailed | QuestionExpired):
+        return False
+    return isinstance(error, CallFailed) or not isinstance(error, SnapshotError)
