@@ -8,7 +8,7 @@ import pytest
 
 from participant import Agent, Context, Participant, handler, value
 from participant.agents.hosting.host import AgentHost
-from participant.runtime.execution.turns.scheduler import TurnScheduler
+from participant.runtime.execution.turns.mailboxes import Mailboxes
 from participant.snapshots.capture import Capturer
 from participant.snapshots.packing import ChunkWriter
 from protocol.errors import ConfigError
@@ -196,11 +196,11 @@ def test_a_sum_of_waiting_messages_that_drifts_is_seen(patcher, way):
     def careless(deliver):
         def more(self, deliveries, **options):
             deliver(self, deliveries, **options)
-            self.queue.mailbox_bytes -= 1
+            self._queue.mailbox_bytes -= 1
 
         return more
 
-    patcher.method(TurnScheduler, way, careless)
+    patcher.method(Mailboxes, way, careless)
     outcome = caught(world("hot-spot"))
     assert outcome.invariant == "I33", outcome.text
     assert "in mailboxes" in outcome.text

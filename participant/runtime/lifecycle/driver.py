@@ -270,7 +270,7 @@ class Driver(Wiring):
         try:
             if self.activity.on:
                 self.activity.received((delivery,))
-            self.scheduler.deliver_one(delivery)
+            self.scheduler.mailboxes.deliver_one(delivery)
         except Exception as error:  # noqa: BLE001 - as in `feed`
             self._crashed(error)
 
@@ -411,7 +411,7 @@ class Driver(Wiring):
             self.activity.received(effect.deliveries)
         if self.replies.after_recover:
             self.replies.delivered(effect.deliveries)
-        self.scheduler.deliver(effect.deliveries)
+        self.scheduler.mailboxes.deliver(effect.deliveries)
 
     def _enter_topology(self, effect: EnterTopology) -> None:
         for part in self._parts:

@@ -10,7 +10,7 @@ from participant.runtime.api.ingress.reads import Reads
 from participant.runtime.api.ingress.replies import Replies
 from participant.runtime.execution.turn_log.log import TurnLog
 from participant.runtime.execution.turns.calls import CallRunner
-from participant.runtime.execution.turns.scheduler import TurnScheduler
+from participant.runtime.execution.turns.mailboxes import Mailboxes
 from participant.runtime.persistence.epochs import loader
 from participant.snapshots.keys.loading import KeyLoader
 from participant.snapshots.keys.runs import EMPTY_BLOCK, Block
@@ -36,7 +36,7 @@ def unlogged(patcher: Patcher) -> None:
 
 def answer_in_flight_ignored(patcher: Patcher) -> None:
     """An answer that was in flight at the cut does not reach its call."""
-    patcher.method(TurnScheduler, "_take_signals", lambda _: lambda self, host: None)
+    patcher.method(Mailboxes, "take_signals", lambda _: lambda self, host: None)
 
 
 def read_taken_as_input(patcher: Patcher) -> None:

@@ -214,7 +214,7 @@ async def test_a_replay_gives_an_answer_to_a_turn_that_was_put_away_and_had_not_
     await desk.do(ANN, "call sleep")
     await desk.advance(10)
     driver = desk.host._driver
-    driver.scheduler.suspend([driver.roster.get(ANN)])
+    driver.scheduler.suspender.suspend([driver.roster.get(ANN)])
     await desk.epoch()
     await desk.says(3)
     await desk.restart()

@@ -114,7 +114,7 @@ class Backpressure:
                 or host.hold_reason
                 or host.retries
                 or (self._scheduler.controls is not None and host.id in self._scheduler.controls.blocked)
-                or host.id in self._scheduler.held
+                or host.id in self._scheduler.blocker.held
             ):
                 messages = host.unhandled()
                 held[host.id] = sum(len(data) for _, data in messages)

@@ -439,7 +439,7 @@ class Reads(Part):
                 async with asyncio.timeout(2 * READ_SECONDS):
                     answer = await self.answer(request)
                 # A departing participant or shard must send nothing after its final cut.
-                sends = scheduler.running and not scheduler.paused and agent not in scheduler.held
+                sends = scheduler.running and not scheduler.paused and agent not in scheduler.blocker.held
                 if answer is not None and sends and halts == self._halts and self._core.machine.router.is_here(agent):
                     scheduler.calls.send_signal(agent, request.source, ANSWER_TYPE, answer)
         finally:

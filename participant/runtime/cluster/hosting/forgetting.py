@@ -72,7 +72,7 @@ class Forgetting(Part):
             log.warning("agent %s was forgotten, which discarded its %d dead letters", host.id, len(host.dead_letters))
         self._replies.forgotten(host, ())
         self._end(host.id, host, dropped=None)
-        self._scheduler.deliver(waiting, may_defer=False)
+        self._scheduler.mailboxes.deliver(waiting, may_defer=False)
         if (new := self._core.roster.get(host.id)) is not None:
             pass_journals(host, new)
 

@@ -121,7 +121,7 @@ class ShardRelease(Part):
 
     def _end_pause(self) -> None:
         self._pause = 0.0
-        if not self._scheduler.held:
+        if not self._scheduler.blocker.held:
             self._cancel()
 
     def _start(self) -> None:
@@ -135,7 +135,7 @@ class ShardRelease(Part):
 
     def halt(self) -> None:
         self._cancel()
-        self._scheduler.held = NO_SHARDS
+        self._scheduler.blocker.held = NO_SHARDS
         self._pause = 0.0
 
     def stop(self) -> None:

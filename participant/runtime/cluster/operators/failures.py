@@ -320,7 +320,7 @@ class Failures(Part):
             # The turn after the commit will not run again, so it must not keep its task failed.
             host.history.decided(host, dead.message, COMMITTED, by)
             host.history.decided(host, point.message, RETRIED, by)
-        self._scheduler.deliver((dead_letters.retry_rejected(host, letter),))
+        self._scheduler.mailboxes.deliver((dead_letters.retry_rejected(host, letter),))
         return True
 
     def _retry(self, host: AgentHost, identity: bytes) -> None:
@@ -328,7 +328,7 @@ class Failures(Part):
         assert delivery is not None, "it was found just now"
         if delivery[0].target == host.id:
             # Bypass the router, which would drop input with an idempotency key as a duplicate.
-            self._scheduler.deliver((delivery,))
+            self._scheduler.mailboxes.deliver((delivery,))
         else:
             self._core.feed(MessageIngested(delivery))
 
@@ -340,14 +340,14 @@ class Failures(Part):
         if point is None or point.message.id != request or point.message.target != host.id:
             return False
         machine = self._core.machine
-        if not self._running or machine.leaving or machine.suspending or host.id in self._scheduler.held:
+        if not self._running or machine.leaving or machine.suspending or host.id in self._scheduler.blocker.held:
             return False
         letter = Letter(point.message, reason="", attempts=0, at=0, steps=point.steps)
         self._log(DecidedRecord(host.id, request, retried=True, rejected=letter))
         if host.history is not None:
             host.history.decided(host, point.message, RETRIED, "", "its caller has repeated the token")
         machine.inputs.remove_reply(request, host.id)
-        self._scheduler.deliver((dead_letters.retry_rejected(host, letter),))
+        self._scheduler.mailboxes.deliver((dead_letters.retry_rejected(host, letter),))
         if self._turn_log is None:
             self._want_epoch()
         self._core.wake()
@@ -422,7 +422,7 @@ class Failures(Part):
             raise Refused("not-running", f"the agents of {self._core.id} are not running")
 
     def _require_not_moving(self, agent: str) -> None:
-        if agent in self._scheduler.held:
+        if agent in self._scheduler.blocker.held:
             raise Refused("not-running", f"{agent} is moving to another host; try again in a moment")
 
     def _require_not_leaving(self) -> None:

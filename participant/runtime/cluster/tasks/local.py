@@ -186,13 +186,17 @@ class LocalTasks:
             if self._controls.table[token].covers(entry.agent)
         )
         for agent in (*with_timers, *islice(in_turns, _WOKEN_MAX)):
-            if agent in self._sleepers.asleep and not self._scheduler.paused and agent not in self._scheduler.held:
+            if (
+                agent in self._sleepers.asleep
+                and not self._scheduler.paused
+                and agent not in self._scheduler.blocker.held
+            ):
                 self._sleepers.wake(agent)
 
     def _may_change(self, host: AgentHost) -> bool:
         """Whether an agent is loaded, and is not being handed over. Its last cut may already have been taken then."""
         is_here = self._scheduler.running and self._core.roster.get(host.id) is host
-        is_leaving = self._scheduler.paused or host.id in self._scheduler.held
+        is_leaving = self._scheduler.paused or host.id in self._scheduler.blocker.held
         return is_here and host.stored_snapshot is None and not host.lacks_code and not is_leaving
 
     def _sweep(self, host: AgentHost) -> None:
@@ -201,7 +205,7 @@ class LocalTasks:
         for timer in [timer for timer in host.timers if controls.mode_of(timer[2]) == CANCELLED][:_SWEPT_MAX]:
             timers.remove(host, timer)
             timers.note_fired(host, timer[2])
-            self._scheduler.deliver([Fired(*timer[2:])])
+            self._scheduler.mailboxes.deliver([Fired(*timer[2:])])
         marked = (message for message, _ in host.unhandled() if controls.mark(host, message))
         if list(islice(marked, _SWEPT_MAX)):
             self._scheduler.cancel_marked(host)
@@ -213,7 +217,11 @@ class LocalTasks:
             self._sweep(host)
 
     async def _is_settled(self, agent: str, token: str) -> bool:
-        if self._turn_log is None or not self._core.machine.router.is_here(agent) or agent in self._scheduler.held:
+        if (
+            self._turn_log is None
+            or not self._core.machine.router.is_here(agent)
+            or agent in self._scheduler.blocker.held
+        ):
             return False
         host = self._core.roster.get(agent)
         messages = [*self._sleepers.messages_of(agent)]

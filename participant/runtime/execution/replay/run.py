@@ -170,7 +170,7 @@ class HandlerRun:
             return turn.task
         return self.handler
 
-    # The life cycle, in order.
+    # --- the life cycle, in order -------------------------------------------------------------------------------------
 
     def start_replay(self, journal: dict[Position, FinishedStep], entries: list[Entry]) -> None:
         """Take the turn's records, now that they are loaded, and let the waiting calls proceed."""
@@ -316,7 +316,7 @@ class HandlerRun:
         if len(self.sequencer.timers) > 1:
             self.store.load()
 
-    # Queries about the calls.
+    # --- queries about the calls --------------------------------------------------------------------------------------
 
     def open_calls(self) -> Iterator[tuple[HandlerRun, Operation]]:
         """Yield the calls in progress with their runs, including calls nested in steps."""

@@ -181,7 +181,7 @@ class Sleepers(Part):
         roster = self._core.roster
         if agent in roster.backlog:
             # Delivering the messages wakes or creates the agent.
-            self._scheduler.deliver(roster.backlog.take(agent), may_defer=False)
+            self._scheduler.mailboxes.deliver(roster.backlog.take(agent), may_defer=False)
             return roster.get(agent)
         record = self.record(agent) if agent in self.asleep.recent else self.asleep.filed.take(agent)
         if record is None:
@@ -331,7 +331,7 @@ class Sleepers(Part):
     async def file_all(self) -> None:
         """File the records of all idle agents before a handover, so that the next host need not load them."""
         if self._idle_ns and self._scheduler.running:
-            self._scheduler.suspend(self._core.roster.hosts)
+            self._scheduler.suspender.suspend(self._core.roster.hosts)
         for waited in range(_LAST_EPOCHS + 1):
             hosts = self._evictable()
             for start in range(0, len(hosts), _SCAN_BATCH):
@@ -356,7 +356,7 @@ class Sleepers(Part):
     def _evictable(self, hosts: list[AgentHost] | None = None) -> list[AgentHost]:
         """Return the agents that are eligible to sleep now."""
         roster = self._core.roster
-        held = self._scheduler.held
+        held = self._scheduler.blocker.held
         if not (self._idle_ns and self._scheduler.running):
             return []
         resident = roster.hosts if hosts is None else [host for host in hosts if roster.get(host.id) is host]
@@ -399,7 +399,7 @@ class Sleepers(Part):
                     self._may_wait.add(host)
                 in_batch = (many_wait or host in self._leaving) if host.mailbox else host in self._from_backlog
                 idle_ns = self._batch_idle_ns if in_batch else self._idle_ns
-                if now - since >= idle_ns and host.id not in self._scheduler.held:
+                if now - since >= idle_ns and host.id not in self._scheduler.blocker.held:
                     idle.append(host)
         del hosts[-count:]
         if hosts:
@@ -430,7 +430,7 @@ class Sleepers(Part):
 
     def _put_to_sleep(self, idle: list[AgentHost], now: int) -> None:
         if waiting := [host for host in idle if host.turn is not None]:
-            self._scheduler.suspend(waiting)
+            self._scheduler.suspender.suspend(waiting)
             if self._many_wait:
                 self._leaving.update(host for host in waiting if host.suspended_turn is not None)
             self._seen.update((host, (progress_of(host), self._seen[host][1])) for host in waiting)
@@ -528,7 +528,7 @@ class Sleepers(Part):
         scheduler = self._scheduler
         if scheduler.running:
             # Do not disturb a handover, and give priority to agents that are waking for a message.
-            if not (scheduler.held or scheduler.paused) and self._waker.reading < WAKE_READERS_MAX:
+            if not (scheduler.blocker.held or scheduler.paused) and self._waker.reading < WAKE_READERS_MAX:
                 for agent in self._outdated.take():
                     self.wake(agent)
             self._plan_catch_up()

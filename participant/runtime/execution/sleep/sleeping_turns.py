@@ -171,7 +171,7 @@ class SleepingTurns(Part, Sleeping):
         if turn is None or turn.question(token) is None:
             return False
         if self._scheduler.running and (host := self._core.roster.get(agent) or self._sleepers.wake(agent)):
-            self._scheduler.resume_suspended(host)
+            self._scheduler.suspender.resume(host)
         return True
 
     def entered(self, effect: EnterTopology) -> None:

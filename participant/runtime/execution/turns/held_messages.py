@@ -53,7 +53,7 @@ class HeldMessages(Part):
         if expiry is not None:
             self._timer = self._clock.call_at(Instant(expiry), self._expire)
         self._logged_types.clear()
-        self._scheduler.check_version = self._check if self._versions.mixed else None
+        self._scheduler.bursts.check_version = self._check if self._versions.mixed else None
         for host in self._scheduler.needing_attention():
             if host.version_hold is not None:
                 host.version_hold = None

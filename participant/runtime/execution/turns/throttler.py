@@ -66,7 +66,7 @@ class Throttler:
                 self._flows.remove(step)
         if not surplus:
             return
-        self._scheduler.suspend(surplus, throttled=True)
+        self._scheduler.suspender.suspend(surplus, throttled=True)
         for host, line in surplus.items():
             if host.suspended_turn is not None and host.suspended_turn.throttled:
                 throttle.suspend(replace(host.mailbox[0][0], body=b""), line)
@@ -93,4 +93,4 @@ class Throttler:
                 if host is not None and host.suspended_turn is not None:
                     host.admitted = True
                     self._throttle.keep(agent, line)
-                    self._scheduler.resume_suspended(host)
+                    self._scheduler.suspender.resume(host)
