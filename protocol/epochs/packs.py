@@ -38,6 +38,7 @@ from collections import OrderedDict
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
+from weakref import WeakValueDictionary
 
 from blake3 import blake3
 
@@ -284,6 +285,17 @@ def remember_index(store: ObjectStore, name: str, data: bytes) -> None:
         remote.remember(name, len(data), data[_FOOTER.unpack(data[-_FOOTER.size :])[1] :])
 
 
+class _Index(dict[Digest, PackEntry]):
+    """A decoded index, which is never changed. A plain dict cannot be referenced weakly."""
+
+
+_open_indexes: Final[WeakValueDictionary[tuple[bytes, int], _Index]] = WeakValueDictionary()
+"""The indexes that some reader holds, by their verified digest and offset.
+
+Each thread that wakes agents has its own reader, and decoding an index costs far more than reading one small agent.
+"""
+
+
 class PackReader:
     """Reads single chunks of one pack.
 
@@ -451,11 +463,14 @@ class PackReader:
         if header not in (_HEADER.pack(_MAGIC, PACK_VERSION), _REPACKED):
             raise self._corrupt(f"expected header {_MAGIC!r} version {PACK_VERSION}, found {header!r}")
         self._payloads_end = start
-        entries: dict[Digest, PackEntry] = {}
+        if (shared := _open_indexes.get((check, start))) is not None:
+            return shared
+        entries = _Index()
         for raw, offset, stored, length, method in _ENTRY.iter_unpack(index):
             entry = PackEntry(Digest(DIGEST_PREFIX + raw.hex()), offset, stored, length, method)
             self._check_entry(entry, start)
             entries[entry.digest] = entry
+        _open_indexes[check, start] = entries
         return entries
 
     def _check_entry(self, entry: PackEntry, payloads_end: int) -> None:

@@ -57,6 +57,18 @@ def test_chunks_come_back_by_their_digest():
     assert digest(b"other") not in reader
 
 
+def test_readers_share_a_decoded_index_but_each_verifies_its_own_copy():
+    data, _, _ = packed(TEXT, b"shared")
+    first = PackReader.from_bytes(data)
+    assert PackReader.from_bytes(data).entries[0] is first.entries[0]
+    damaged = data.replace(bytes.fromhex(digest(TEXT)[3:]), bytes(32))
+    with pytest.raises(ObjectCorrupt, match="index: expected digest"):
+        PackReader.from_bytes(damaged)
+    entry = first.entries[0]
+    del first
+    assert PackReader.from_bytes(data).entries[0] is not entry
+
+
 def test_what_shrinks_is_compressed_and_what_does_not_is_stored():
     noise = os.urandom(5000)
     _, _, (small, text, random) = packed(b"x" * 20, TEXT, noise)
