@@ -20,7 +20,7 @@ from protocol.limits import KEY_RUN_ROWS_MAX
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator, Sequence
 
-    from participant.snapshots.keys.runs import Block, Run
+    from participant.snapshots.keys.runs import Block, SortedRun
     from participant.snapshots.keys.table import KeyTable
     from participant.snapshots.packing import EncodingLimits
     from participant.snapshots.scratch import NewScratch
@@ -83,7 +83,7 @@ class Compactor:
             if changed and not self._table.replace((segment,), Segment(run, counts=counts)):
                 return
 
-    def _rewrite(self, scan: _Scan, *, thorough: bool = False) -> Generator[Block | None, bytes | None, Run]:
+    def _rewrite(self, scan: _Scan, *, thorough: bool = False) -> Generator[Block | None, bytes | None, SortedRun]:
         live_bytes: Counter[int] = Counter()
         for row in scan.rows():
             if row is None:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from participant.snapshots.keys.runs import Batch, Block, ReplyLocation, Run, RunWriter, is_small
+from participant.snapshots.keys.runs import Batch, Block, ReplyLocation, RunWriter, SortedRun, is_small
 from participant.snapshots.keys.table import KeyTable, Segment
 from participant.snapshots.packing import run_to_completion
 from protocol.calls import encode
@@ -87,7 +87,7 @@ class KeyLoader:
         return filter(self._in_shards, stored.header.forgotten)
 
     def _copy(self, stored: StoredRun, blocks: list[Block]) -> Segment:
-        run = Run(self._new_scratch())
+        run = SortedRun(self._new_scratch())
         for ref in stored.index:
             run.append(self._reader.read(ref))
         run.blocks = blocks

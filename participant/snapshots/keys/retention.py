@@ -21,7 +21,7 @@ from protocol.limits import REPLIES_BYTES_MAX, REPLIES_MAX
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator, Sequence
 
-    from participant.snapshots.keys.runs import Run
+    from participant.snapshots.keys.runs import SortedRun
     from protocol.epochs.key_runs import Row
 
 _REPLIES_MIN: Final = 16
@@ -35,7 +35,9 @@ def by_age(cutoff: int) -> Callable[[Row], bool]:
     return lambda row: row.at >= cutoff
 
 
-def by_age_and_count(runs: Sequence[Run], cutoff: int, displacing: int) -> Generator[None, None, Callable[[Row], bool]]:
+def by_age_and_count(
+    runs: Sequence[SortedRun], cutoff: int, displacing: int
+) -> Generator[None, None, Callable[[Row], bool]]:
     """Compute the default rule, under which an old key expires with `displacing` followers. Yields after each step."""
     # There may be millions of agents, so first find the hash buckets in which one can be over its budget.
     buckets: Counter[bytes] = Counter()
@@ -65,7 +67,7 @@ def by_age_and_count(runs: Sequence[Run], cutoff: int, displacing: int) -> Gener
     return keeps
 
 
-def _older(runs: Sequence[Run], cutoff: int) -> Iterator[Row | None]:
+def _older(runs: Sequence[SortedRun], cutoff: int) -> Iterator[Row | None]:
     for run in runs:
         for number, row in enumerate(run.rows() if run.oldest < cutoff else (), 1):
             if row.at < cutoff:

@@ -1,4 +1,4 @@
-"""The two kinds of data in a key table: a `Batch` of changes in memory, and the immutable sorted `Run` that it becomes.
+"""The two kinds of data in a key table: a `Batch` of changes in memory, and the immutable `SortedRun` that it becomes.
 
 A run's rows are in a local temporary file, because the router must recognize a duplicate without waiting. Its replies
 are in `Block`s, which stay in the store until a caller asks for one. `protocol.epochs.key_runs` has the format.
@@ -77,7 +77,7 @@ class ReplyLocation(msgspec.Struct, frozen=True, gc=False):
         return agent, decode_answer(reply)
 
 
-class Run:
+class SortedRun:
     """Rows sorted by message id. It is filled once, with `append`, and never changes afterwards."""
 
     def __init__(self, scratch: Scratch) -> None:
@@ -168,7 +168,7 @@ class RunWriter:
     """Builds a run. With `spill`, large blocks wait for their epoch in a temporary file instead of in memory."""
 
     def __init__(self, new_scratch: NewScratch, limits: EncodingLimits, *, spill: bool = False) -> None:
-        self._run = Run(new_scratch())
+        self._run = SortedRun(new_scratch())
         self._limits = limits
         self._spill = new_scratch() if spill else None
         self._page = bytearray()
@@ -201,7 +201,7 @@ class RunWriter:
             self._end_block()
         return location
 
-    def finish(self) -> Run:
+    def finish(self) -> SortedRun:
         """Return the run."""
         self._end_page()
         self._end_block()
@@ -239,7 +239,7 @@ class Batch:
         """Owner -> message id -> (row, encoded ``[agent, reply]``). An empty entry deletes an older reply."""
         self.at = 0
         """The `Row.at` of all its rows; 0 until a cut includes it."""
-        self.run: Run | None = None
+        self.run: SortedRun | None = None
         """The result of `build`."""
 
     @property
@@ -249,7 +249,7 @@ class Batch:
 
     @property
     def has_replies(self) -> bool:
-        """See `Run.has_replies`."""
+        """See `SortedRun.has_replies`."""
         return bool(self.replies)
 
     def set_reply(self, row: Row, agent: str, reply: bytes) -> None:
@@ -258,19 +258,19 @@ class Batch:
         self.replies.setdefault(row.owner, {})[row.message] = row, entry
 
     def keys(self, message: bytes) -> list[Row]:
-        """See `Run.keys`."""
+        """See `SortedRun.keys`."""
         row = self.received.get(message)
         return [] if row is None else [row]
 
     def reply(self, message: bytes, owner: bytes) -> tuple[bool, ReplyLocation | None]:
-        """See `Run.reply`."""
+        """See `SortedRun.reply`."""
         change = self.replies.get(owner, {}).get(message)
         if change is None:
             return message in self.received and self.received[message].owner == owner, None
         entry = change[1]
         return True, ReplyLocation(Block(len(entry), entry), 0, len(entry)) if entry else None
 
-    def build(self, writer: RunWriter) -> Generator[None, None, Run]:
+    def build(self, writer: RunWriter) -> Generator[None, None, SortedRun]:
         """Write the batch, which must not change any more, as a run. Yields after each small step."""
         rows: dict[bytes, tuple[Row, ReplyLocation | None]] = {}
         for number, row in enumerate(self.received.values(), 1):

@@ -14,7 +14,7 @@ from protocol.epochs.key_runs import Header
 if TYPE_CHECKING:
     from collections.abc import Generator, Sequence
 
-    from participant.snapshots.keys.runs import Run
+    from participant.snapshots.keys.runs import SortedRun
     from participant.snapshots.keys.table import Segment
     from participant.snapshots.packing import ChunkWriter, EncodingLimits
     from participant.snapshots.scratch import NewScratch
@@ -30,7 +30,7 @@ class SavedKeys:
         self._segments = segments
         self.count = len(segments)
         self._new_scratch = new_scratch
-        self._new: dict[Segment, tuple[Run, list[Chunk | ChunkRef]]] = {}
+        self._new: dict[Segment, tuple[SortedRun, list[Chunk | ChunkRef]]] = {}
         self._stored: list[tuple[tuple[ChunkRef, ...], bytes]] = []
         """`Segment.refs` and `Segment.record` of each segment in this epoch."""
 
@@ -83,7 +83,9 @@ class SavedKeys:
         self._new = {}
 
 
-def _write_index(run: Run, writer: ChunkWriter, damaged: set[str]) -> Generator[None, None, list[Chunk | ChunkRef]]:
+def _write_index(
+    run: SortedRun, writer: ChunkWriter, damaged: set[str]
+) -> Generator[None, None, list[Chunk | ChunkRef]]:
     if run.index and not any(ref.pack in damaged for ref in run.index):
         return list(run.index)
     chunks: list[Chunk | ChunkRef] = []
@@ -94,7 +96,9 @@ def _write_index(run: Run, writer: ChunkWriter, damaged: set[str]) -> Generator[
     return chunks
 
 
-def _write_blocks(run: Run, writer: ChunkWriter, damaged: set[str]) -> Generator[None, None, list[Chunk | ChunkRef]]:
+def _write_blocks(
+    run: SortedRun, writer: ChunkWriter, damaged: set[str]
+) -> Generator[None, None, list[Chunk | ChunkRef]]:
     chunks: list[Chunk | ChunkRef] = []
     for block in run.blocks:
         is_intact = block.ref is not None and block.ref.pack not in damaged

@@ -3,11 +3,25 @@
 The table is part of the participant's state, like the agents: each epoch stores it, the turn log replays its changes, a
 rollback restores it, and a handover gives each agent's rows to the next host. So it needs no write or sync of its own.
 
-It is a log-structured merge tree. Changes collect in a `Batch` in memory, which the next epoch turns into a sorted
-`Run` on disk. Each is one *segment* of the table, and the newest segment with a row for an input decides. `compaction`
-merges runs, `retention` expires rows, `saving` writes the table into an epoch, and `loading` reads it back.
+A *row* has an input's message id, its digest, its *owner* (a hash of the agent's id) and possibly a reply. A client
+that repeats a call is recognized by that id, and gets the stored reply instead of a second turn.
 
-An *owner* is the hash by which a row names its agent.
+Structure. It is a log-structured merge tree. Changes collect in a `Batch` in memory, which the next epoch turns into a
+`SortedRun` on disk. Each is one *segment* of the table, and the newest segment with a row for an input decides.
+`compaction` merges runs, `retention` expires rows, `saving` writes the table into an epoch, and `loading` reads it.
+
+Deletion. A run never changes, so a deleted reply is only hidden until compaction drops it. Its key always stays.
+    * One reply is hidden by a newer row without a reply.
+    * All replies of a forgotten agent are hidden by `Segment.forgotten` of a newer segment.
+    * The replies of shards that have moved away are hidden by `Segment.departed` of their own segment.
+
+Cuts. An epoch must have exactly the keys of the messages that it includes: an extra key would make a client's retry
+look like a duplicate, and a missing one would let it run twice. Likewise, it must have exactly the replies of the turns
+that it includes. The state machine adds keys, but agents reply later, while the driver executes the machine's effects.
+So a cut has two phases:
+    1. `KeyTable.cut`, when the machine decides to cut. Later keys go into a new batch, but replies still go into the
+       old one.
+    2. `KeyCut.freeze`, when the driver freezes the agents. Later replies go into the new batch too.
 """
 
 from __future__ import annotations
@@ -15,7 +29,7 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from participant.snapshots.keys.runs import Batch, Run
+from participant.snapshots.keys.runs import Batch, SortedRun
 from protocol.calls import encode
 from protocol.epochs.key_runs import (
     DEPARTED_OWNER,
@@ -54,7 +68,7 @@ class Segment:
 
     def __init__(
         self,
-        data: Batch | Run,
+        data: Batch | SortedRun,
         forgotten: Iterable[bytes] = (),
         departed: Shards = NO_SHARDS,
         counts: KeyCounts = NO_KEYS,
@@ -70,9 +84,9 @@ class Segment:
         """`refs`, encoded. Cached so that an unchanged segment costs an epoch nothing."""
 
     @property
-    def run(self) -> Run:
+    def run(self) -> SortedRun:
         """`data`, which must be a run."""
-        assert isinstance(self.data, Run), "an epoch has built it"
+        assert isinstance(self.data, SortedRun), "an epoch has built it"
         return self.data
 
     @property
@@ -92,7 +106,7 @@ class KeyCut(NamedTuple):
         self.table.close_cut()
         for segment in self.segments:
             if isinstance(segment.data, Batch) and not segment.data.at:
-                segment.data.at = max(1, now)
+                segment.data.at = max(1, now)  # 0 means that no cut has included it
         return tuple(segment for segment in self.segments if not segment.is_empty)
 
 
@@ -109,7 +123,8 @@ class KeyTable:
         self.segments = [segment for segment in segments if not segment.is_empty]
         """Oldest first. The last one receives new keys."""
         self._open_cuts: deque[tuple[Batch, set[bytes]]] = deque()
-        self._absent = b""
+        """For each cut that is not frozen yet, oldest first: its last batch, and that one's `Segment.forgotten`."""
+        self._last_miss = b""
         """The last id that was not found. Each new input is looked up several times in a row."""
         self._start_batch()
 
@@ -122,27 +137,34 @@ class KeyTable:
 
     def digest(self, message: bytes) -> bytes | None:
         """Return a received input's digest, `NO_DIGEST` if that is unknown, or None if it was not received."""
-        row = None if message == self._absent else self._newest_row(message)
+        if message == self._last_miss:
+            return None
+        row = self._newest_row(message)
         return None if row is None else row.digest
 
     def direct_followers(self, message: bytes) -> int | None:
         """Return how many keys have followed an input (see `retention`), or None if it is unknown or was forwarded."""
         if (recent := self._batch.received.get(message)) is not None:
             return None if recent.forwarded else 0
-        for segment in () if message == self._absent else reversed(self.segments):
+        if message == self._last_miss:
+            return None
+        for segment in reversed(self.segments):
             for row in segment.data.keys(message):
-                return None if row.forwarded else row.followers + self.counts.direct - segment.counts.direct
+                if row.forwarded:
+                    return None
+                received_since = self.counts.direct - segment.counts.direct
+                return row.followers + received_since
         return None
 
     def _newest_row(self, message: bytes) -> Row | None:
         if (recent := self._batch.received.get(message)) is not None:
             return recent
         if not _has_key(message):
-            return None
+            return None  # input without an idempotency key is not worth a read from disk
         for segment in reversed(self.segments):
             for row in segment.data.keys(message):
                 return row
-        self._absent = message
+        self._last_miss = message
         return None
 
     def add(self, message: bytes, agent: str, digest: bytes, *, forwarded: bool = False) -> None:
@@ -150,9 +172,12 @@ class KeyTable:
         if len(self._batch.received) >= BATCH_KEYS_MAX:
             self._start_batch()
         self._batch.received[message] = Row(message, owner_of(agent), digest, forwarded=forwarded)
-        self.counts = KeyCounts(self.counts.direct + (not forwarded), self.counts.forwarded + forwarded)
+        if forwarded:
+            self.counts = KeyCounts(self.counts.direct, self.counts.forwarded + 1)
+        else:
+            self.counts = KeyCounts(self.counts.direct + 1, self.counts.forwarded)
         self.segments[-1].counts = self.counts
-        self._absent = b""
+        self._last_miss = b""
 
     def owner(self, message: bytes) -> bytes | None:
         """Return the owner of an input that a local agent has received, which may be `UNKNOWN_OWNER`; else None."""
@@ -160,7 +185,7 @@ class KeyTable:
         for segment in reversed(self.segments):
             for row in segment.data.keys(message):
                 if row.owner == UNKNOWN_OWNER:
-                    owner = row.owner
+                    owner = UNKNOWN_OWNER  # unless an older row names it
                 elif row.owner != DEPARTED_OWNER and not segment.has_departed(row.owner):
                     return row.owner
         return owner
@@ -173,6 +198,7 @@ class KeyTable:
             has_row, location = segment.data.reply(message, owner)
             if has_row and not (segment.departed and segment.has_departed(owner)):
                 return location
+            # Check this second: an agent that was created again may have replied in the segment that forgot it.
             if owner in segment.forgotten:
                 break
         return None
@@ -180,38 +206,43 @@ class KeyTable:
     def recent_calls(self, agent: str) -> list[bytes]:
         """Return the ids of an agent's calls whose replies are still in memory. Some may have been removed."""
         messages: list[bytes] = []
-        name = encode(agent)
+        encoded_agent = encode(agent)
         for segment in self.segments:
             if isinstance(segment.data, Batch):
                 messages += segment.data.replies.get(owner_of(agent), ())
             elif segment.data.count < BATCH_KEYS_MAX:  # larger runs are old
                 for block in segment.data.blocks:
-                    replies = decode_block(block.data, "memory") if block.data and name in block.data else ()
-                    messages += (reply.request for replier, reply in replies if replier == agent)
+                    if block.data and encoded_agent in block.data:  # searching bytes is cheaper than decoding
+                        replies = decode_block(block.data, "memory")
+                        messages += (reply.request for replier, reply in replies if replier == agent)
         return messages
 
     def set_reply(self, message: bytes, agent: str, reply: bytes) -> None:
         """Keep an encoded `Answer`. The key's lifetime restarts, so that a late reply is kept for the full time."""
-        batch, _ = self._for_agents()
+        batch, _ = self._reply_target()
         row = Row(message, owner_of(agent), NO_DIGEST)
         if known := self._newest_row(message):
+            # The new row hides the old one, so it must repeat what that says about the input.
             row.digest = known.digest
             row.forwarded = known.forwarded
         batch.set_reply(row, agent, reply)
 
     def remove_reply(self, message: bytes, agent: str) -> None:
         """Delete a reply. The key stays."""
-        batch, _ = self._for_agents()
+        batch, _ = self._reply_target()
         owner = owner_of(agent)
         unsaved = batch.replies.get(owner, {})
-        if _has_key(message) or unsaved.pop(message, None) is None:
-            self.set_reply(message, agent, b"")
-        elif not unsaved:
-            del batch.replies[owner]  # a call without a key usually leaves no trace
+        if _has_key(message) or message not in unsaved:
+            self.set_reply(message, agent, b"")  # hides the reply in older segments
+            return
+        # A call without a key leaves no trace if its reply is removed before the next cut.
+        del unsaved[message]
+        if not unsaved:
+            del batch.replies[owner]
 
     def forget(self, agent: str) -> None:
         """Delete all replies of an agent. Its keys stay, so that a late duplicate does not create it again."""
-        batch, forgotten = self._for_agents()
+        batch, forgotten = self._reply_target()
         owner = owner_of(agent)
         batch.replies.pop(owner, None)
         if any(segment.data.has_replies and segment.data is not batch for segment in self.segments):
@@ -221,22 +252,22 @@ class KeyTable:
 
     def adopt(self, arrived: KeyTable) -> None:
         """Add the rows of agents that have moved here."""
-        if segments := [segment for segment in arrived.segments if not segment.is_empty]:
-            # Translate their counters to ours, so that each row keeps its number of followers.
-            lead = arrived.counts.minus(self.counts)
-            self.segments += (
-                Segment(old.data, old.forgotten, old.departed, old.counts.minus(lead)) for old in segments
-            )
-            self._absent = b""
-            self._start_batch()
+        segments = [segment for segment in arrived.segments if not segment.is_empty]
+        if not segments:
+            return
+        # Translate their counters to ours, so that each row keeps its number of followers.
+        offset = arrived.counts.minus(self.counts)
+        self.segments += (Segment(old.data, old.forgotten, old.departed, old.counts.minus(offset)) for old in segments)
+        self._last_miss = b""
+        self._start_batch()  # later changes must be newer than the adopted rows
 
     def release(self, shards: Shards) -> None:
         """Record that shards have left. Their keys are still recognized here, but only their next host replies."""
         for number, old in enumerate(self.segments):
             # Create a new segment, because an open epoch may still have to store the old one.
             self.segments[number] = new = Segment(old.data, (), old.departed | shards, old.counts)
-            new.forgotten = old.forgotten
-        self._start_batch()
+            new.forgotten = old.forgotten  # shared, because an open cut may still add to it
+        self._start_batch()  # the shards may return, and their new replies must not be hidden
 
     # --- epochs and compaction ----------------------------------------------------------------------------------------
 
@@ -250,7 +281,7 @@ class KeyTable:
     def close_cut(self) -> None:
         """Exclude later replies from the oldest open cut, too."""
         self._open_cuts.popleft()
-        if not self._open_cuts:
+        if not self._open_cuts:  # otherwise an empty batch may still receive replies
             self.segments[:-1] = [segment for segment in self.segments[:-1] if not segment.is_empty]
 
     def settle(self) -> list[Segment]:
@@ -261,7 +292,7 @@ class KeyTable:
                 if segment.data.run is None:
                     break
                 segment.data = segment.data.run
-                self._absent = b""
+                self._last_miss = b""
             runs.append(segment)
         return runs
 
@@ -273,13 +304,11 @@ class KeyTable:
         self.segments[start : start + len(old)] = [] if new.is_empty else [new]
         return True
 
-    def _for_agents(self) -> tuple[Batch, set[bytes]]:
-        """Return the batch and the `Segment.forgotten` for changes that agents make.
-
-        The machine adds keys while it handles an event, but agents act while the driver executes the resulting effects.
-        A reply made by an effect that precedes the cut's own effect therefore still belongs to that cut.
-        """
-        return self._open_cuts[0] if self._open_cuts else (self._batch, self.segments[-1].forgotten)
+    def _reply_target(self) -> tuple[Batch, set[bytes]]:
+        """Return the batch and the `Segment.forgotten` for changes to replies. See "Cuts" in the module's docstring."""
+        if self._open_cuts:
+            return self._open_cuts[0]
+        return self._batch, self.segments[-1].forgotten
 
     def _start_batch(self) -> None:
         self._batch = Batch()
@@ -287,4 +316,5 @@ class KeyTable:
 
 
 def _has_key(message: bytes) -> bool:
+    """Whether a message id was derived from an idempotency key."""
     return bool(message and message[0] & KEY_BIT)
