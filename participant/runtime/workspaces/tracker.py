@@ -30,7 +30,7 @@ from protocol.epochs.manifest import FileChange
 from protocol.ids import Digest
 from protocol.trees import journal, merge
 from protocol.trees.git import GIT
-from protocol.trees.journal import CHECKOUT, COMMIT, FAILED, HANDLER, IN_LINE, INTERRUPTED, OUTSIDE, STEP, Entangled
+from protocol.trees.journal import CHECKOUT, COMMIT, FAILED, HANDLER, IN_SYNC, INTERRUPTED, OUTSIDE, STEP, Entangled
 from protocol.trees.merge import ChangeSet
 from protocol.trees.nodes import EMPTY, below, find
 from protocol.trees.revert import Change, Reverted, revert_safely
@@ -133,7 +133,7 @@ class ChangeTracker:
         # A restore that leaves out the input of an interrupted turn finds no checkpoint after its changes.
         abandoned = [change for change in changes if journal.by_agent(change) and change.turn not in open_turns]
         was_requested = any(change.incarnation < self._last_restore() for change in (*checkpoints, *abandoned))
-        is_restore = was_requested or any(change.kind == IN_LINE or change.turn != turn for change in checkpoints)
+        is_restore = was_requested or any(change.kind == IN_SYNC or change.turn != turn for change in checkpoints)
         is_open = copy.note.turn in open_turns and (copy.note.wait or any(map(journal.by_agent, changes)))
         if is_open and not turn and not is_restore:
             # The turn is waiting, perhaps for a decision about a step, so operators must be able to see its files.
@@ -148,7 +148,7 @@ class ChangeTracker:
             copy.roll_back(committed, rollback, "" if resumes else "an interrupted turn")
         # A checkpoint would hide the kept changes from a later restore. Only an undo needs one, in case it fails.
         if not keeps_lost_turns or (turn and idle):
-            self._checkpoint(IN_LINE, committed, turn)
+            self._checkpoint(IN_SYNC, committed, turn)
         self._new_run()
         if not (idle or copy.shared):
             self._run.unfinished = copy.journal.unfinished_steps(message, turn)
@@ -219,7 +219,7 @@ class ChangeTracker:
         turn = copy.note.turn
         if not copy.shared or any(change.place == _UNDO for change in copy.journal.after(self._run.start)):
             copy.roll_back(self._committed, copy.journal.rollback(self._committed, turn), "a turn that did not commit")
-        self._checkpoint(IN_LINE, self._committed, turn)
+        self._checkpoint(IN_SYNC, self._committed, turn)
         copy.write_note(idle=True, steps=(), since=(), durably=True)
 
     # --- waits --------------------------------------------------------------------------------------------------------

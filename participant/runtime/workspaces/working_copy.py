@@ -45,7 +45,7 @@ from protocol.trees.journal import (
     CHECKOUT,
     HANDLER,
     HIDDEN,
-    IN_LINE,
+    IN_SYNC,
     INTERRUPTED,
     OUTSIDE,
     ROLLBACK,
@@ -443,7 +443,7 @@ class WorkingCopy:
             with suppress(*LOST):
                 tree = merge.apply(self.store, (edit.before, edit.after), tree, overwrite=True).tree
         self._recorded = Save(tree)
-        return self.record(IN_LINE, token=committed)
+        return self.record(IN_SYNC, token=committed)
 
     def _restore_saved_files(self, head: FileChange) -> None:
         """Bring the saved files into a private folder of unknown history, such as one from a container image."""
