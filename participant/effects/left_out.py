@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from participant.effects.entries import Entry
-    from participant.effects.undone import RecoveryHistory
+    from participant.effects.recovery_history import RecoveryHistory
 
 
 def orphaned_questions(entries: Iterable[Entry], history: RecoveryHistory) -> Iterator[str]:
@@ -25,6 +25,6 @@ def orphaned_questions(entries: Iterable[Entry], history: RecoveryHistory) -> It
     named = {name for rule in rules for name in rule.named}
     before = max((rule.incarnation for rule in rules if not rule.named), default=0)
     for entry in entries:
-        undone = entry.kind is Kind.QUESTION and history.place(entry) is None
+        undone = entry.kind is Kind.QUESTION and history.owner_of(entry) is None
         if undone and (entry.assignments[-1].incarnation < before or token_digest(entry.origin) in named):
             yield entry.token

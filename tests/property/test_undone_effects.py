@@ -13,7 +13,8 @@ from hypothesis import strategies as st
 
 from participant.effects.entries import Entry, Kind, Place, State, effect_token, intent_digest
 from participant.effects.ledger import Claimed, EffectLedger
-from participant.effects.undone import RecoveryHistory, StepRequest, UndoneEffects
+from participant.effects.recovery_history import RecoveryHistory
+from participant.effects.undone import StepRequest, UndoneEffects
 from protocol.outputs.output import FencingToken
 from protocol.restore.ancestry import Ancestry
 

@@ -117,9 +117,9 @@ def undone_of_any_arguments(patcher: Patcher) -> None:
     from participant.effects.undone import UndoneEffects
 
     def make(match: Any) -> Any:  # noqa: ANN401 - the patched method
-        def mutated(self: Any, wanted: Any, *, again: bool) -> Any:  # noqa: ANN401 - mirrors the patched method
-            found = [entry for entry in self._unassigned.values() if entry.name == wanted.name and entry.ended]
-            return (found[0], "") if found and again else match(self, wanted, again=again)
+        def mutated(self: Any, wanted: Any, *, repeats_work: bool) -> Any:  # noqa: ANN401 - mirrors the patched method
+            found = [entry for entry in self._unassigned.by_id.values() if entry.name == wanted.name and entry.ended]
+            return (found[0], "") if found and repeats_work else match(self, wanted, repeats_work=repeats_work)
 
         return mutated
 

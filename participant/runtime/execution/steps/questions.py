@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
     from participant.agents.steps.rules import AskCall, TurnSteps
     from participant.effects.entries import Entry
-    from participant.effects.undone import RecoveryHistory
+    from participant.effects.recovery_history import RecoveryHistory
     from participant.runtime.base.clock import Clock
     from participant.runtime.execution.steps.ledger_client import LedgerClient
     from participant.runtime.execution.steps.running import Runner

@@ -24,7 +24,7 @@ from participant.agents.replay.history import decode_page, is_dormant
 from participant.agents.steps.drain import is_portable
 from participant.agents.steps.rules import DoubtfulStep, encode_given, finished_of
 from participant.effects.entries import Kind, State, declined, effect_token, intent_digest, round_token, step_around
-from participant.effects.undone import RecoveryHistory
+from participant.effects.recovery_history import RecoveryHistory
 from participant.runtime.base.part import Part
 from participant.runtime.execution.replay import clocks
 from participant.runtime.execution.replay.identities import identify

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
     from participant.agents.steps.rules import Call
     from participant.effects.entries import Entry, Place
-    from participant.effects.undone import RecoveryHistory
+    from participant.effects.recovery_history import RecoveryHistory
     from participant.runtime.execution.steps.ledger_client import LedgerClient
     from participant.runtime.persistence.ledgers.view import LedgerView
     from protocol.shards import Shards
@@ -143,7 +143,7 @@ class TokenLookup:
             self._partial = history
         for host, effects in undone.hosts.items():
             effects.learn(by_agent.pop(host.id, ()), history, partial=partial, running=host.journals)
-            if effects.over and host.undone_effects is effects:
+            if effects.is_obsolete and host.undone_effects is effects:
                 host.undone_effects = None
         if undone in self._expected:
             self._expected.remove(undone)
@@ -240,18 +240,18 @@ class TokenLookup:
                 call.name, call.intent, digest, lambda entry: canonical_digest(identity_in(entry.traits))
             )
         wanted = StepRequest(
-            place=call.position_id,
+            position_id=call.position_id,
             message_id=context.turn_id,
             kind=call.kind,
             name=call.name,
             key=call.key,
             intent=call.intent,
             arguments=call.arguments_digest,
-            tells=call.has_distinct_arguments,
-            again=context.taken_in < self._ledger.fence().incarnation,
-            replays=call.diverged == "replay",
+            has_distinct_arguments=call.has_distinct_arguments,
+            repeats_work=context.taken_in < self._ledger.fence().incarnation,
+            accepts_other_arguments=call.diverged == "replay",
             is_retry=round_of(host.journals.get(context.turn_id, {}), call.position) > 0,
-            is_another=lambda entry: is_another(owner_in(entry.traits), call.owner),
+            is_other_function=lambda entry: is_another(owner_in(entry.traits), call.owner),
             objects=call.objects_digest,
             objects_of=lambda entry: objects_in(entry.traits),
             harmless=call.harmless,
@@ -260,9 +260,9 @@ class TokenLookup:
         if undone.partial:
             await self._read(host.id, undone, wanted)
         undone.mark_reached(wanted)
-        matches = undone.matches(wanted)
-        known = matches and await self._is_known(call.position_id)
-        if undone.partial and matches:
+        has_candidates = undone.has_candidates(wanted)
+        known = has_candidates and await self._is_known(call.position_id)
+        if undone.partial and has_candidates:
             await self._read(host.id, undone, wanted)  # an identical concurrent step may have taken what was read
         match = undone.find(wanted, known=known)
         if match.entry is not None:
@@ -271,7 +271,7 @@ class TokenLookup:
             # Record the new position before using the step, so that another crash finds the same match.
             await self._record_positions(match.token, self._unrecorded[match.token])
             self._unrecorded.pop(match.token, None)
-        if undone.asks(call.position_id):
+        if undone.is_unclear(call.position_id):
             await self._apply_decision(undone, match.token, self._ledger.place(host.id, context, call))
         return match.token, match.unclear
 
@@ -326,8 +326,8 @@ class UndoneReader:
     def read_for(self, undone: UndoneEffects, wanted: StepRequest) -> None:
         """Load every candidate that `UndoneEffects.find` may choose for this call."""
         self.read_turn(undone, wanted.message_id)
-        undone.add(self._ours(self._archive.loose_at(wanted.place)))
-        token = wanted.place
+        undone.add(self._ours(self._archive.loose_at(wanted.position_id)))
+        token = wanted.position_id
         while (entry := self._view.get(token)) is not None:
             undone.add(self._ours([entry]))
             token = next_token(token)

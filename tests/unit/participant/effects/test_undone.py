@@ -8,7 +8,8 @@ import msgspec
 import pytest
 
 from participant.effects.entries import DONE_BUT, PLACES_MAX, UNKNOWN_ARGUMENTS, Entry, Kind, Place, State
-from participant.effects.undone import Assignment, RecoveryHistory, StepRequest, UndoneEffects
+from participant.effects.recovery_history import RecoveryHistory
+from participant.effects.undone import Assignment, StepRequest, UndoneEffects
 from protocol.restore.ancestry import Ancestry
 
 BACK_TO_3 = RecoveryHistory(Ancestry(incarnation=2, through=((1, 3),)))
@@ -41,8 +42,16 @@ def done(token: str, message: str, **more: Any) -> Entry:
 
 
 def wanted(place: str, message: str = "other", **more: Any) -> StepRequest:
-    given = {"key": b"", "intent": b"five", "arguments": b"", "tells": True, "again": True, "replays": False, **more}
-    return StepRequest(place=place, message_id=message.encode(), kind=Kind.STEP, name="act", **given)
+    given = {
+        "key": b"",
+        "intent": b"five",
+        "arguments": b"",
+        "has_distinct_arguments": True,
+        "repeats_work": True,
+        "accepts_other_arguments": False,
+        **more,
+    }
+    return StepRequest(position_id=place, message_id=message.encode(), kind=Kind.STEP, name="act", **given)
 
 
 def undone(*entries: Entry, over: tuple[str, ...] = (), history: RecoveryHistory = BACK_TO_3) -> UndoneEffects:
@@ -58,7 +67,7 @@ def test_what_was_done_before_the_cut_or_did_not_happen_is_not_given():
     assert kept.find(wanted("new"), known=False) == Assignment("new")
     for message in (b"m1", b"other"):
         kept.turn_over(message)
-    assert kept.over, "no turn is looked up any more"
+    assert kept.is_obsolete, "no turn is looked up any more"
 
 
 def test_among_equal_steps_the_one_nobody_will_request_is_used_first():
@@ -80,21 +89,21 @@ def test_differing_results_of_finished_turns_need_an_operator():
 
 
 def test_arguments_that_are_not_known_to_be_the_same_are_for_a_person_too():
-    for theirs, ours, tells, unclear in (
+    for theirs, ours, has_distinct_arguments, unclear in (
         (b"x", b"y", True, True),
         (b"x", b"y", False, False),
         (UNKNOWN_ARGUMENTS, UNKNOWN_ARGUMENTS, False, True),
         (b"", UNKNOWN_ARGUMENTS, False, True),
     ):
         left = undone(done("t1", "m1", arguments=theirs), over=("m1",))
-        found = left.find(wanted("new", arguments=ours, tells=tells), known=False)
+        found = left.find(wanted("new", arguments=ours, has_distinct_arguments=has_distinct_arguments), known=False)
         assert (found.token, bool(found.unclear)) == ("new", unclear)
 
 
 def test_a_keyed_result_matches_only_that_key():
     left = undone(done("t1", "m1", key=b"k"), over=("m1",))
     assert left.find(wanted("new"), known=False) == Assignment("new")
-    assert left.find(wanted("t1", "m3", key=b"k", again=False), known=True).token == "t1"
+    assert left.find(wanted("t1", "m3", key=b"k", repeats_work=False), known=True).token == "t1"
 
 
 def test_a_step_that_got_a_key_since_finds_what_was_done_without_one():
