@@ -139,12 +139,12 @@ def read_duration_ms(name: str, value: object, *, unit: str | None = None) -> in
     total = sum((_exact(number) or 0) * _MILLISECONDS[word] for number, word in parts)
     if 0 < total < 1:
         raise _invalid(name, value, "is shorter than 1ms")
-    if isinstance(value, str) and (doubt := _other_meaning(typed)):
+    if isinstance(value, str) and (doubt := other_meaning(typed)):
         warn_ambiguous(f"{name}: {typed!r} is read as {doubt}")
     return round(total)
 
 
-def _other_meaning(duration: str) -> str:
+def other_meaning(duration: str) -> str:
     """Describe how an ambiguous duration is interpreted; "" if it is unambiguous."""
     if re.search(r"[0-9.]\s*M(?![A-Za-z])", duration) and not re.search(r"[0-9.]\s*[HS]", duration):
         return "minutes, and not as months: write m for minutes, or days such as 30d"

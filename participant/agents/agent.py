@@ -61,7 +61,7 @@ from protocol.restore.plan import AgentCode
 from protocol.values.pickles import THIS_PYTHON
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
     from participant.agents.failures.policies import FailurePolicy
     from participant.agents.steps.interruptions import Interruptions
@@ -497,7 +497,13 @@ class NotSaved(UserWarning):
 
 
 def warn_of_unsaved(cls: type, *, stacklevel: int) -> None:
-    """Warn about annotated class attributes that look like saved state, and suggest the field declaration.
+    """Warn about each of a class's `unsaved_attributes`."""
+    for _, mistake in unsaved_attributes(cls):
+        warnings.warn(mistake, NotSaved, stacklevel=stacklevel + 1)
+
+
+def unsaved_attributes(cls: type) -> Iterator[tuple[str, str]]:
+    """Yield the annotated class attributes that look like saved state, each with the declaration that it needs.
 
     Constants (``ClassVar``, ``Final``, upper case) and names that start with ``_`` (caches, connections) are exempt.
     """
@@ -510,13 +516,12 @@ def warn_of_unsaved(cls: type, *, stacklevel: int) -> None:
             continue
         if not is_plain(default) and not isinstance(default, tuple | set | frozenset):
             continue
-        warnings.warn(
+        mistake = (
             f"{cls.__qualname__}.{name} is not saved: a restart or a rollback sets it back to {default!r:.40}. Write "
             f"{name} = value({shown}, default={default!r:.40}); "
-            f"if it never changes, {name}: ClassVar[{shown}] = {default!r:.40}",
-            NotSaved,
-            stacklevel=stacklevel + 1,
+            f"if it never changes, {name}: ClassVar[{shown}] = {default!r:.40}"
         )
+        yield name, mistake
 
 
 _NOTHING: Final = object()

@@ -28,12 +28,14 @@ from participant.agents.persistence.code_digest import start_digest
 from participant.agents.replay.lanes import LANE, Lane, Lanes
 from participant.agents.scheduling.schedules import (
     CANCEL_TIMER_TYPE,
+    ambiguity_of,
     checked_key,
     duration_ns,
     moment_ns,
     next_time,
     read_schedule,
 )
+from participant.agents.scheduling.timers import has_schedule
 from participant.agents.steps.options import ask_call, limit_ns, step_call
 from participant.agents.steps.rules import (
     BY_PLACE,
@@ -407,8 +409,12 @@ class Context:
     @property
     def strict(self) -> bool:
         """Internal: whether the participant has ``strict=True``."""
-        steps = self.host.steps
-        return steps is not None and steps.strict
+        return self.host.state.mistakes.strict
+
+    @property
+    def is_conversation(self) -> bool:
+        """Internal: whether a framework adapter runs this turn."""
+        return hasattr(self, "transcript")
 
     def warn_or_fail(self, mistake: str, about: object = None) -> None:
         """Internal: warn once of a mistake. Under ``strict``, raise, and fail the turn even if that is caught."""
@@ -762,9 +768,15 @@ class Context:
             ValueError: The schedule or the time zone is invalid.
         """
         rule = read_schedule(schedule, zone)
+        if self.strict and (ambiguity := ambiguity_of(schedule, rule)):
+            self.warn_or_fail(ambiguity)
         content = self.host.registry.encode(message, self.host.id)
         if key is None:
             key = f"every {blake3(msgspec.msgpack.encode((rule, content))).hexdigest(length=8)}"
+        if self.host.restoring and has_schedule(self.host, self.timers, self._own_key(key), rule, content):
+            # Setting it again would drop the time for which the agent has woken, or one that it has missed.
+            self._envelope(self.host.id, content)  # later messages get the same ids either way
+            return key
         now = self.wall()
         at_start = self._message.type == START_TYPE
         cls: type = type(self.host.agent)

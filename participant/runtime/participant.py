@@ -226,6 +226,7 @@ class Participant(Lifecycle, UndoMethods):
             hooks=hooks,
             rules=rules,
             allow_cloudpickle=config.allow_cloudpickle,
+            strict=config.strict,
         )
         program.check_durability(config.durability)
         super().__init__(
@@ -286,7 +287,7 @@ class Participant(Lifecycle, UndoMethods):
         self._own_loop = OwnLoop()
         # Not earlier: a web server may fork one worker after the other from a process that has made this object.
         self._boot_id = self._boot_id or secrets.token_hex(16) + NOTED
-        redefinition.starts(self, self._program.classes)
+        redefinition.starts(self, self._program.classes, strict=self._program.mistakes.strict)
         keep_logs_plain()
         try:
             await self._start()

@@ -297,11 +297,13 @@ class WholeCell(Cell):
             return
         if hash(self._try_capture()) != baseline:
             self.warned = True
-            log.warning(
-                "agent %s: what its capture() returns has changed outside a turn. Such a change is lost unless a later "
-                "turn commits. Make it in a handler, by sending the agent a message, or omit it from capture()",
-                self.state.agent_id,
+            agent = self.state.agent_id
+            mistake = (
+                f"agent {agent}: what its capture() returns has changed outside a turn. Such a change is lost unless a "
+                "later turn commits. Make it in a handler, by sending the agent a message, or omit it from capture()"
             )
+            log.warning("%s", mistake)
+            self.state.mistakes.report(agent, "outside change", mistake)
 
     def capture_before_turn(self) -> None:
         """Capture the state for a rollback, and for cuts taken during the turn.
@@ -343,6 +345,7 @@ class WholeCell(Cell):
         Raises:
             RecoveryError: `restore` ignored some state, a loss that the next epoch would make permanent. With `own`
                 this is only a warning, since an agent may deliberately keep something such as a failure count.
+                Under ``strict``, any part that it ignores is an error.
         """
         before = self._plain_state(self._try_capture())
         state = self.form.load(stored)
@@ -357,6 +360,8 @@ class WholeCell(Cell):
             raise RecoveryError(f"agent {self.state.agent_id}: its restore() does not restore {lost} {hint}")
         if lost or other:
             unrestored = " and ".join(filter(None, (lost, other)))
+            if self.state.mistakes.strict:
+                raise RecoveryError(f"agent {self.state.agent_id}: its restore() does not restore {unrestored} {hint}")
             log.warning("agent %s: its restore() does not restore %s %s", self.state.agent_id, unrestored, hint)
 
     def _try_capture(self) -> Any:  # noqa: ANN401 - a committed form

@@ -6,7 +6,7 @@ decodes a private copy on each read, and never sees the uncommitted changes of a
 
 from __future__ import annotations
 
-from collections.abc import Iterator, MutableMapping
+from collections.abc import Callable, Iterator, MutableMapping
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from participant.state.cells import ObjectCell, PlainCell
@@ -33,6 +33,9 @@ class CommittedState:
         self._reader = reader
         self._copies: list[tuple[Any, Any, Any]] = []
         """(Cell, committed form, decoded copy) for each mutable value that was read."""
+        self._strict = state.mistakes.strict
+        self._opaque: list[tuple[Any, Callable[[], object], bytes]] = []
+        """(Cell, function that returns its copy, first encoding of that copy) for pickled and captured state."""
         self.cells: dict[str, Any] = {}
         for name, cell in state.cells.items():
             if isinstance(cell, KeyedState):
@@ -43,15 +46,30 @@ class CommittedState:
     def load(self, cell: ObjectCell | KeyedState[Any, Any], stored: object) -> Any:  # noqa: ANN401 - of the declared type
         """A copy of a committed value."""
         value = _loaded(cell, stored)
-        # Pickles cannot be checked for changes, because an unchanged object may pickle differently each time.
-        if cell.mutable and cell.serializer != "cloudpickle":
+        if cell.mutable and cell.serializer == "cloudpickle":
+            self.watch_opaque(cell, lambda: value)
+        elif cell.mutable:
             self._copies.append((cell, stored, value))
         return value
+
+    def watch_opaque(self, cell: Any, read: Callable[[], object]) -> None:  # noqa: ANN401 - a cell with a form
+        """Under ``strict``, watch a copy of pickled or captured state.
+
+        A copy may encode differently from its original, so it is compared with itself. Filling a cache inside it counts
+        as a change, which is why other participants do not check.
+        """
+        if self._strict:
+            self._opaque.append((cell, read, cell.form.save(read(), self._reader, cell.name)))
 
     def check_unchanged(self) -> None:
         """Raise if the handler modified a copy in place, since the change would be silently discarded."""
         for cell, stored, value in self._copies:
             if not _is_unchanged(cell, stored, value):
+                self.refuse(cell.name)
+        for cell, read, before in self._opaque:
+            after = cell.form.save(read(), self._reader, cell.name)
+            # A pickle also depends on reference counts, which are equal again in two fresh copies.
+            if after != before and _reencoded(cell, after) != _reencoded(cell, before):
                 self.refuse(cell.name)
 
     def refuse(self, field: str) -> NoReturn:
@@ -63,6 +81,10 @@ class CommittedState:
 
 def _loaded(cell: Any, stored: object) -> Any:  # noqa: ANN401 - a cell with a form, and its value
     return cell.spec.schema.decode(joined(stored)) if type(stored) is Split else cell.form.load(stored)
+
+
+def _reencoded(cell: Any, data: bytes) -> object:  # noqa: ANN401 - a cell with a form
+    return cell.form.save(cell.form.load(data), "", "")
 
 
 def _is_unchanged(cell: Any, stored: object, value: object) -> bool:  # noqa: ANN401 - a cell with a form

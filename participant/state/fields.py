@@ -36,6 +36,7 @@ from participant.state.in_step import STEP_WATCH
 from participant.state.keyed_state import KeyedState
 from participant.state.long.values import LongCell
 from participant.state.retained_references import RetainedReferences
+from participant.state.strict import NOT_STRICT
 from protocol.errors import LocalProtocolError, Unsavable
 
 if TYPE_CHECKING:
@@ -94,6 +95,7 @@ class AgentState:
         "kept",
         "known_defaults",
         "logged",
+        "mistakes",
         "open",
         "record_extras",
         "touched",
@@ -111,6 +113,8 @@ class AgentState:
         """Epochs hold the fields as JSON."""
         self.touched: list[Cell] = []
         self.kept = RetainedReferences()
+        self.mistakes = NOT_STRICT
+        """Those of the participant that has adopted the agent."""
         self.logged = False
         """Turn commits go into a write-ahead log."""
         self.changes: list[Change] = []
@@ -175,6 +179,9 @@ class AgentState:
                 turn stays open.
         """
         touched = self.touched
+        references = self.kept.references
+        if references and self.mistakes.strict:
+            self.kept.refuse_lost_changes()
         if len(touched) == 1 and not self.logged and self.record_extras is None:
             # Most turns write one field, and the loops below would cost more than its change.
             cell = touched[0]
@@ -194,7 +201,7 @@ class AgentState:
             touched.clear()
         elif self.logged:
             self.changes = []
-        if self.kept.references:
+        if references:
             self.kept.committed()
         self.open = False
 

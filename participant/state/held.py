@@ -25,6 +25,7 @@ from participant.state.history import DELETED, MISSING
 from participant.state.keyed_state import KeyedState
 from participant.state.long.values import LongCell
 from participant.state.refcounts import UNSHARED, reference_counts
+from participant.state.strict import StrictError
 from participant.state.warn_once import warn_once
 from protocol.limits import HELD_VALUES_MAX
 
@@ -36,6 +37,8 @@ _NO_STATE: Final = (str, bytes, int, float, type(None), type, enum.Enum, Functio
 
 def commit_and_keep(state: AgentState) -> None:
     """As `AgentState.commit`. Then open the next turn, with the working copies that the handler may hold."""
+    if state.mistakes.strict:
+        _refuse_lost_changes(state)
     for cell in state.touched:
         cell.prepare()
     if state.record_extras is not None:
@@ -81,16 +84,10 @@ def _apply_keyed(cell: KeyedState[Any, Any]) -> None:
         cell.data = dict(cell.data)  # an active iterator references the old dict
     writes = cell.writes
     live = cell.live
-    keys = [key for key in writes if writes[key] is not DELETED] if cell.mutable else []
-    keys = [key for key in keys if _is_held([writes[key]], own=1 + (live.get(key) is writes[key]))]
+    keys = _held_keys(cell)
     if len(keys) > HELD_VALUES_MAX:
         del keys[HELD_VALUES_MAX // 2 : -HELD_VALUES_MAX // 2]
-        warn_once(
-            f"an agent {cell.state.agent_id.partition('/')[0]} holds more than {HELD_VALUES_MAX} values of "
-            f"self.{cell.name} across ctx.commit(). A change through such a reference may not be saved; "
-            f"read self.{cell.name}[key] again",
-            cell.spec,
-        )
+        warn_once(_too_many_held(cell), cell.spec)
     held = {key: writes[key] for key in keys}
     for key in held:
         writes[key] = None
@@ -99,6 +96,31 @@ def _apply_keyed(cell: KeyedState[Any, Any]) -> None:
     if held:
         cell.writes.update(held)
         cell.touch()
+
+
+def _refuse_lost_changes(state: AgentState) -> None:
+    state.kept.refuse_lost_changes()
+    for cell in state.touched:
+        if not isinstance(cell, KeyedState) or len(cell.writes) <= HELD_VALUES_MAX:
+            continue
+        if len(_held_keys(cell)) > HELD_VALUES_MAX:
+            raise StrictError(_too_many_held(cell))
+
+
+def _held_keys(cell: KeyedState[Any, Any]) -> list[Any]:
+    if not cell.mutable:
+        return []
+    writes = cell.writes
+    keys = [key for key in writes if writes[key] is not DELETED]
+    return [key for key in keys if _is_held([writes[key]], own=1 + (cell.live.get(key) is writes[key]))]
+
+
+def _too_many_held(cell: KeyedState[Any, Any]) -> str:
+    return (
+        f"an agent {cell.state.agent_id.partition('/')[0]} holds more than {HELD_VALUES_MAX} values of "
+        f"self.{cell.name} across ctx.commit(). A change through such a reference may not be saved; "
+        f"keep only the keys, and read self.{cell.name}[key] again"
+    )
 
 
 def _is_held(level: list[Any], *, own: int) -> bool:

@@ -8,7 +8,8 @@ before and after the handler receives another step's outcome.
 An agent with its own ``capture`` has no working copies, and that method must not be called during a turn, so the
 attributes that it references are checked instead. These and arrays are expensive, and are only sampled.
 
-Under ``strict`` an assignment raises instead. An in-place change never does, because it is found only afterwards.
+Under ``strict`` an assignment raises instead. An in-place change is found only afterwards, when the step may have paid.
+So the step finishes, and its turn fails (`participant.agents.hosting.running`).
 """
 
 from __future__ import annotations
@@ -109,15 +110,23 @@ class ChangeDetector:
             if watched.step or not self._handler.waits_outside():
                 names = sorted({step.name for step in tuple(self.steps)})[:3]
                 _warn(watched.step or " or ".join(names), self._state, watched.name, watched.about)
+                for step in tuple(self.steps):
+                    if step.on_change is not None:
+                        step.on_change(watched.step or " or ".join(names), watched.name)
 
 
 class StepWatch:
-    """Watches an agent's state during one call of a step's function."""
+    """Watches an agent's state during one call of a step's function.
 
-    __slots__ = ("_detector", "_finished", "_handler", "_sampled", "_state", "_strict", "name")
+    `on_change` is given under ``strict``. It gets the names of the step and the field for each in-place change.
+    """
 
-    def __init__(self, state: AgentState, name: str, handler: HandlerActivity, *, strict: bool) -> None:
-        self._strict = strict
+    __slots__ = ("_detector", "_finished", "_handler", "_sampled", "_state", "name", "on_change")
+
+    def __init__(
+        self, state: AgentState, name: str, handler: HandlerActivity, on_change: Callable[[str, str], None] | None
+    ) -> None:
+        self.on_change = on_change
         self._state = state
         self.name = name
         self._handler = handler
@@ -128,7 +137,7 @@ class StepWatch:
     @property
     def refuses_changes(self) -> bool:
         """Whether a change raises. A task that outlives the step may work for the handler, so it is only warned."""
-        return self._strict and not self._finished
+        return self.on_change is not None and not self._finished
 
     def read(self, cell: Cell, value: object) -> None:
         """Record that the step has read a working copy."""
@@ -227,8 +236,10 @@ def _captured(cls: Any) -> frozenset[str]:  # noqa: ANN401 - an agent's class
     return frozenset(names)
 
 
+def describe_change(step: str, agent: str, field: str) -> str:
+    """The cause and the remedy of a change that a step has made."""
+    return f"step {step} has changed self.{field} of an agent {agent.partition('/')[0]}. {_CAUSE_AND_REMEDY}"
+
+
 def _warn(step: str, state: AgentState, field: str, about: object) -> None:
-    warn_once(
-        f"step {step} has changed self.{field} of an agent {state.agent_id.partition('/')[0]}. {_CAUSE_AND_REMEDY}",
-        about,
-    )
+    warn_once(describe_change(step, state.agent_id, field), about)

@@ -10,8 +10,8 @@ Theory of operation:
       it. If so, the field discards that copy, so that such writes never work by accident.
     * Most references end with the turn. Any that remain when the next turn starts are watched until released.
     * A turn that changes a watched object but not its field gets the warning. A turn that changes both has probably
-      copied one into the other.
-    * A task that outlives its turn reads copies of fields. If it changes one, the next turn warns.
+      copied one into the other. Under ``strict``, the check precedes the commit, and fails the turn.
+    * A task that outlives its turn reads copies of fields. If it changes one, the next turn reports that.
 
 Nested objects and array elements cost several microseconds to check, so they are sampled with decreasing frequency.
 """
@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from participant.state.long.watch import NEAR_MAX, Watch, inner_holders, is_sampled, quick_watch
 from participant.state.refcounts import UNSHARED, reference_counts
+from participant.state.strict import StrictError
 from participant.state.warn_once import warn_once
 
 if TYPE_CHECKING:
@@ -60,6 +61,26 @@ class _Reference:
             self.own += reference_counts(self.objects)[0] - count
         self.stored = self.cell.committed_form(self.key)
         return True
+
+    def may_be_saved(self) -> bool:
+        """Whether the open turn has assigned this object to its field, or has changed the field in another way."""
+        cell = self.cell
+        if not cell.touched:
+            return False
+        if any(value is self.objects[0] for value in cell.working_copies()):
+            return True
+        cell.prepare()
+        return cell.change() is not None
+
+    def describe_loss(self) -> str:
+        """The cause and the remedy of a change that its field lacks."""
+        kind = self.cell.state.agent_id.partition("/")[0]
+        field = f"self.{self.cell.name}"
+        return (
+            f"an agent {kind} has changed a {type(self.objects[0]).__name__} that it kept from {field} in an earlier "
+            f"turn. That is not saved, since each turn has its own copy. Read {field} in each turn, or assign the "
+            "changed value to it; if the change should not be saved, keep a copy instead"
+        )
 
     def forget_parts(self) -> None:
         """Take a new baseline when the next turn starts."""
@@ -126,12 +147,22 @@ class RetainedReferences:
     def _drop(self, object_id: int) -> None:
         reference = self.references.pop(object_id)
         if reference.late and reference.watch is not None and not reference.watch.unchanged():
-            warn_once(
-                f"a task of an agent {reference.cell.state.agent_id.partition('/')[0]} has changed "
+            state = reference.cell.state
+            mistake = (
+                f"a task of an agent {state.agent_id.partition('/')[0]} has changed "
                 f"self.{reference.cell.name} after the end of the turn that started it. That is not saved. "
-                "Await the task in the handler, or let it send the agent a message with participant.ingest",
-                reference.cell.spec,
+                "Await the task in the handler, or let it send the agent a message with participant.ingest"
             )
+            warn_once(mistake, reference.cell.spec)
+            state.mistakes.report(state.agent_id, "late task", mistake)
+
+    def refuse_lost_changes(self) -> None:
+        """Before a commit, raise `StrictError` if a retained object has changed while its field has not."""
+        for reference in [*self.references.values()]:
+            if reference.watch is None or reference.late:
+                continue
+            if not reference.watch.unchanged() and not reference.may_be_saved():
+                raise StrictError(reference.describe_loss())
 
     def committed(self) -> None:
         """After a commit, warn about retained objects that changed while their field did not."""
@@ -149,14 +180,7 @@ class RetainedReferences:
                 continue
             reference.forget_parts()
             if same_field:
-                kind = cell.state.agent_id.partition("/")[0]
-                warn_once(
-                    f"an agent {kind} has changed a {type(reference.objects[0]).__name__} that it kept from "
-                    f"self.{cell.name} in an earlier turn. That is not saved, since each turn has its own copy. "
-                    f"Read self.{cell.name} in each turn, or assign the changed value to it; "
-                    "if the change should not be saved, keep a copy instead",
-                    cell.spec,
-                )
+                warn_once(reference.describe_loss(), cell.spec)
 
     def rolled_back(self) -> None:
         """Reset the baselines after a failed turn, whose changes were not meant to be saved."""

@@ -1,6 +1,8 @@
-"""The error of the checks that ``strict=True`` turns on."""
+"""How ``strict=True`` reports a program's mistakes: with an error in a turn, and with an alert outside of one."""
 
 from __future__ import annotations
+
+from typing import Final
 
 from protocol.errors import LocalProtocolError
 
@@ -11,3 +13,20 @@ class StrictError(LocalProtocolError):
     Its message skips its remaining attempts. A retry would make the same mistake, or would get past it by replaying a
     finished step.
     """
+
+
+class Mistakes:
+    """Whether a participant is strict, and the mistakes that it has found when there was no turn to fail."""
+
+    def __init__(self, *, strict: bool) -> None:
+        self.strict = strict
+        self.found: dict[tuple[str, str], str] = {}
+        """Descriptions, by kind of agent and by check. So the program bounds their number, and not its agents."""
+
+    def report(self, agent_or_kind: str, check: str, description: str) -> None:
+        """Under ``strict``, raise an alert. It lasts until the process ends, since the remedy is other code."""
+        if self.strict:
+            self.found.setdefault((agent_or_kind.partition("/")[0], check), description)
+
+
+NOT_STRICT: Final = Mistakes(strict=False)

@@ -61,6 +61,8 @@ SOURCE_UNAVAILABLE: Final = "source-unavailable"
 """A source cannot be read."""
 UNDONE_CALLS: Final = "undone-calls"
 """A recent rollback undid calls that had already been answered."""
+PROGRAM_MISTAKE: Final = "program-mistake"
+"""A participant with ``strict=True`` has found a mistake outside any turn."""
 HELD_MESSAGE: Final = "held-message"
 """An agent's next message needs another version of the application."""
 RETRYING: Final = "retrying"
@@ -101,6 +103,7 @@ KINDS: Final = (
     HELD_MESSAGE,
     PAUSED_LIMIT,
     MAX_STEPS,
+    PROGRAM_MISTAKE,
     UNSAVED_FILES,
     INCOMPLETE_HISTORY,
     SAVEPOINT_INPUT,

@@ -188,7 +188,8 @@ def simulate(
             or ``...``. Without it, such a turn stays parked and is listed in `Cut.put_aside`.
         reset: Called before each run, to clear state that the test keeps outside the agents, such as a fake bank.
         durability: As for `Participant`, or ``any``: one seed in three uses ``turn``.
-        strict: As for `Participant`. A kind in `faults` that never happens is then a `ConfigError`.
+        strict: As for `Participant`. A kind in `faults` that never happens is then a `ConfigError`, and so is a
+            handler that never succeeds.
 
     Returns:
         The outcomes and statistics of all runs.
@@ -259,6 +260,9 @@ def simulate(
         result.add(run, reported.outcome, reported.cuts)
         result.outputs[run.options.seed] = plan.outside.delivered()
     result.only_failed = plan.handlers.only_failed()
+    if strict and result.only_failed and only is None and stored is None and replay is None:
+        failures = "; ".join(result.only_failed.values())
+        raise ConfigError("strict", f"{failures}. Correct the handler, or add a message to start= that it can handle")
     for sentence in result.only_failed.values():
         warnings.warn(f"simulate: {sentence}", RuntimeWarning, stacklevel=2)
     if plan.invariants and not result.cuts and chosen and only is None and stored is None:

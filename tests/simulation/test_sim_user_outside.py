@@ -205,6 +205,8 @@ def test_only_a_handler_that_never_succeeds_causes_a_warning():
     assert said[0].filename == __file__
     assert list(found.only_failed) == ["Planner.on_trip"]
     assert not plan(work, start=[("planner/main", Trip(city)) for city in CITIES]).only_failed
+    with pytest.raises(ConfigError, match=r"on_trip never succeeded.*Correct the handler"):
+        plan(work, strict=True)
 
 
 @pytest.mark.parametrize(

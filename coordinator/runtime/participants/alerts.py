@@ -28,6 +28,7 @@ from protocol.control.alerts import (
     NOT_JOINED,
     OUTPUT_IN_DOUBT,
     PAUSED_LIMIT,
+    PROGRAM_MISTAKE,
     RECORDS_GONE,
     RETRYING,
     RULE_BROKEN,
@@ -198,6 +199,9 @@ _TEXTS: Final = {
         "participants have been at max_steps for over a minute",
         "look for steps that hang with `cleancut steps list`; otherwise raise max_steps=, or add workers",
     ),
+    PROGRAM_MISTAKE: AlertText(
+        "mistake in the program", "mistakes in the program", "correct the code as described, and restart {participant}"
+    ),
     UNSAVED_FILES: AlertText(
         "agent has files that are not saved",
         "agents have files that are not saved",
@@ -257,7 +261,7 @@ def alert(participant: str, reported: Alert) -> dict[str, Any]:
         name=shlex.quote(reported.detail.partition(" ")[0]),  # of a rule or a limit
     )
     return {
-        # disk-full, database-away, blocked-loop, unreachable-peer, not-joined, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, dead-letters, output-in-doubt, records-gone, source-unavailable, gap, lost-input, undone-calls, deadlock, suspended, missing-agent, held-message, paused-limit, max-steps, unsaved-files, incomplete-history, savepoint-input, async-standby or retrying  # noqa: E501, RUF100 - the docs generator reads one line
+        # disk-full, database-away, blocked-loop, unreachable-peer, not-joined, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, dead-letters, output-in-doubt, records-gone, source-unavailable, gap, lost-input, undone-calls, deadlock, suspended, missing-agent, held-message, paused-limit, max-steps, program-mistake, unsaved-files, incomplete-history, savepoint-input, async-standby or retrying  # noqa: E501, RUF100 - the docs generator reads one line
         "kind": reported.kind,
         "participant": participant,  # the reporting participant
         "agent": reported.agent or None,  # the affected agent, if any

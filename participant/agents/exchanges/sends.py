@@ -12,6 +12,8 @@ Rules:
     * A record is lent only between the same two waits, and on the same error path. "Paid" must not pass for a notice
       that the deploy has removed, or for an earlier attempt's "failed".
     * Unchanged code that addresses another agent has diverged. It would start a second child for each replay.
+    * Under ``strict``, so has unchanged code that sends other content. It would continue with a value, such as a
+      one-time password, that the receiver has never seen.
 
 A *lane* is the handler or one of its asyncio tasks, with a name that stays the same on replay.
 """
@@ -25,6 +27,7 @@ from typing import TYPE_CHECKING, Final
 from blake3 import blake3
 
 from participant.agents.steps.identity import Identity, Match, compare, decode_identity
+from participant.state.strict import StrictError
 from protocol.errors import LocalProtocolError
 from protocol.ids import MESSAGE_ID_BYTES
 
@@ -54,11 +57,18 @@ class SendMatcher:
         turn: Identifies the agent and its turn.
         records: The sends of earlier runs by id, oldest first.
         has_same_input: Whether a record was made after the same messages and replies that this run has received.
+        strict: The participant's setting.
     """
 
     def __init__(
-        self, turn: bytes, records: Mapping[bytes, RecordedRequest], has_same_input: Callable[[RecordedRequest], bool]
+        self,
+        turn: bytes,
+        records: Mapping[bytes, RecordedRequest],
+        has_same_input: Callable[[RecordedRequest], bool],
+        *,
+        strict: bool = False,
     ) -> None:
+        self._strict = strict
         self._turn = turn
         self._records = dict(records)
         self._has_same_input = has_same_input
@@ -111,6 +121,11 @@ class SendMatcher:
                 raise LocalProtocolError(
                     f"the {request.name} to {request.target} has diverged: an earlier attempt sent it to "
                     f"{record.target}. Build names from the workflow's arguments, ctx.uuid() or the result of a step"
+                )
+            if is_same_code and self._strict:
+                raise StrictError(
+                    f"the {request.name} to {request.target} has diverged: an earlier run sent other content. Build it "
+                    "from the workflow's arguments, ctx.now(), ctx.random or the result of a step"
                 )
             del free[send_id]
             self._borrowers[send_id] = send

@@ -230,6 +230,7 @@ class AgentHost:
         self.state = agent._cc_state  # noqa: SLF001 - the agent's state is ours
         self.state.adopt(clock)
         self.state.known_defaults = registry.state_defaults
+        self.state.mistakes = registry.mistakes
         self.state_is_logged = False
         """Log replay can rebuild this state without this code (`participant.agents.persistence.logged_state`)."""
         self.unmigrated_state: OldState | None = None

@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 import inspect
 from asyncio import to_thread  # noqa: TID251 - only a driver runs the coroutine that uses it
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import wraps
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
@@ -90,7 +90,12 @@ def reading(function: Callable[..., Any], *, waits: bool, blocking: bool) -> Cal
         context = ReadContext(reader, agent.id, request)
         before = TURN_CONTEXT.set(context)
         try:
-            yield _create_proxy(agent, state), context
+            proxy = _create_proxy(agent, state)
+            if agent.__cleancut_captures__:
+                # An agent that has not started may have nothing to capture yet.
+                with suppress(AttributeError):
+                    state.watch_opaque(agent._cc_cells["capture"], proxy.capture)  # noqa: SLF001 - ours
+            yield proxy, context
         finally:
             TURN_CONTEXT.reset(before)
         state.check_unchanged()

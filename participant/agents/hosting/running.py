@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 from contextvars import ContextVar
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, cast
 
 from participant.agents.blocking import BlockingContext
 from participant.agents.context import Context
 from participant.agents.steps.rules import IN_STEP, INNER
 from participant.state.fields import TURN_CONTEXT
-from participant.state.in_step import StepWatch
+from participant.state.in_step import StepWatch, describe_change
 from participant.state.warn_once import warn_once
+from protocol.epochs.journal import CHANGED_STATE, note_in
 from protocol.errors import LocalProtocolError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable
+
+    from participant.agents.steps.rules import StepCall
 
 
 T = TypeVar("T")
@@ -73,10 +77,30 @@ def warn_or_fail(mistake: str, about: object = None) -> None:
 
 
 def watched(
-    step: str, call: Callable[[], Coroutine[Any, Any, T]], arguments: Iterable[object]
+    step: StepCall, call: Callable[[], Coroutine[Any, Any, T]], arguments: Iterable[object]
 ) -> Coroutine[Any, Any, T]:
     """Call a step's function, and detect if it changes the agent's state."""
     context = TURN_CONTEXT.get()
     if not isinstance(context, Context) or context.run is None:
         return call()
-    return StepWatch(context.host.state, step, context.run.sequencer, strict=context.strict).around(call, arguments)
+    state = context.host.state
+    on_change = partial(_fail_for_change, context, step) if state.mistakes.strict else None
+    return StepWatch(state, step.name, context.run.sequencer, on_change).around(call, arguments)
+
+
+def _fail_for_change(context: Context, step: StepCall, culprit: str, field: str) -> None:
+    """Fail the turn, and note the change in the step's outcome, since a retry would skip the step and commit."""
+    if not context.closed:
+        step.state_change = _change_prefix(context) + field
+        context.fail_turn(describe_change(culprit, context.self_id, field))
+
+
+def refuse_lost_change(context: Context, step: StepCall, notes: str) -> None:
+    """Fail a turn that gets the outcome of a step which has changed state, until its code is corrected."""
+    if context.strict and not context.closed and (field := note_in(notes, _change_prefix(context))):
+        raise context.fail_turn(describe_change(step.name, context.self_id, field))
+
+
+def _change_prefix(context: Context) -> str:
+    assert context.run is not None, "a step was started"
+    return f"{CHANGED_STATE}{context.run.records.code_version}: "

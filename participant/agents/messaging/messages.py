@@ -34,11 +34,12 @@ from participant.agents.messaging.message_types import (
     shown_type,
     subclasses_of,
 )
-from participant.agents.messaging.redefinition import was_replaced
+from participant.agents.messaging.redefinition import is_in_notebook, was_replaced
 from participant.agents.messaging.type_arguments import with_arguments
 from participant.state.encoding.canonical import canonical_encoding
 from participant.state.encoding.lenient import encode_plain
 from participant.state.encoding.schema import Schema, released_encoding, type_name
+from participant.state.strict import NOT_STRICT, StrictError
 from participant.state.warn_once import warn_once
 from protocol.calls import UNDO_PREFIX
 from protocol.envelope import POSTED_JSON
@@ -111,6 +112,8 @@ class MessageRegistry:
         message reaches its handler only if such a field has its default (`participant.agents.versions.policy`)."""
         self.state_defaults: set[bytes] = set()
         """Shared by all agents here as their `AgentState.known_defaults`."""
+        self.mistakes = NOT_STRICT
+        """Shared by all agents here as their `AgentState.mistakes`."""
         self.hasher: Final = blake3()
         """Reused for each message id, because creating one is slow. Only the participant's event loop may use it."""
         for cls in types:
@@ -136,7 +139,7 @@ class MessageRegistry:
         for name in names:
             self._check_name_free(name, entry)
         if was_replaced(class_of(cls)):
-            _warn_of_old_definition(cls)
+            warn_once(_old_definition(cls), cls)
         self._by_type[cls] = entry
         self._by_name.update(dict.fromkeys(((name, entry.version) for name in names), entry))
         self._newest.update({name: max(entry.version, self._newest.get(name, 0)) for name in names})
@@ -220,7 +223,9 @@ class MessageRegistry:
         earlier = self._by_name.get(named(declared)[:2])
         if earlier is None or _path(earlier.cls) != _path(declared) or not was_replaced(class_of(earlier.cls)):
             return None
-        _warn_of_old_definition(earlier.cls)
+        if self.mistakes.strict and is_in_notebook(class_of(earlier.cls)):
+            raise StrictError(_old_definition(earlier.cls))
+        warn_once(_old_definition(earlier.cls), earlier.cls)
         return MessageType(declared)
 
     def _only_sent(self, value: object, agent: str) -> MessageType:
@@ -379,11 +384,10 @@ def _fits(entry: MessageType, value: Any) -> bool:  # noqa: ANN401 - any value
     return True
 
 
-def _warn_of_old_definition(cls: Any) -> None:  # noqa: ANN401 - a message type
-    warn_once(
+def _old_definition(cls: Any) -> str:  # noqa: ANN401 - a message type
+    return (
         f"{_path(cls)} was defined again, as in a notebook. Handlers still get the earlier class, so `isinstance` and "
-        "`match` with the new one fail. Define the agents' classes again, too, and start a new participant",
-        cls,
+        "`match` with the new one fail. Define the agents' classes again, too, and start a new participant"
     )
 
 

@@ -10,12 +10,13 @@ from typing import TYPE_CHECKING, Final
 from weakref import WeakKeyDictionary
 
 from participant.state.warn_once import warn_once
+from protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-_running: Final[WeakKeyDictionary[object, frozenset[str]]] = WeakKeyDictionary()
-"""Names of the agents' classes, by the participant that runs them."""
+_running: Final[WeakKeyDictionary[object, tuple[frozenset[str], bool]]] = WeakKeyDictionary()
+"""For each running participant, the names of its agents' classes, and whether it is strict."""
 definitions = 0
 """How many agent classes have been defined. Caches that depend on all classes include this in their key."""
 
@@ -33,17 +34,23 @@ def was_replaced(cls: type) -> bool:
     return newest(cls) is not cls
 
 
-def starts(participant: object, classes: Iterable[type]) -> None:
-    """Register a starting participant's agent classes, and warn about any that were redefined."""
+def is_in_notebook(cls: type) -> bool:
+    """Whether a cell can redefine this class. A module is reloaded on purpose, as by a test of a rolling deploy."""
+    return cls.__module__ == "__main__"
+
+
+def starts(participant: object, classes: Iterable[type], *, strict: bool) -> None:
+    """Register a starting participant's agent classes, and report any that were redefined."""
     # Classes from a factory function share one name, but do not replace each other.
     named = [cls for cls in classes if "<locals>" not in cls.__qualname__]
-    _running[participant] = frozenset(map(_name, named))
     for cls in filter(was_replaced, named):
-        warn_once(
+        _report(
             f"{_name(cls)} was defined again, as in a notebook, and this participant has the earlier class "
             "with its old code. Recreate the agents and the participant",
             cls,
+            strict=strict,
         )
+    _running[participant] = frozenset(map(_name, named)), strict
 
 
 def ends(participant: object) -> None:
@@ -55,12 +62,20 @@ def defined(cls: type) -> None:
     """Called while an agent class is being defined, when its module still holds any earlier definition."""
     global definitions  # noqa: PLW0603 - classes belong to the process
     definitions += 1
-    if was_replaced(cls) and any(_name(cls) in names for names in list(_running.values())):
-        warn_once(
+    strict_settings = [strict for names, strict in list(_running.values()) if _name(cls) in names]
+    if strict_settings and was_replaced(cls):
+        _report(
             f"{_name(cls)} was defined again, as in a notebook, while a participant runs the earlier class. "
             "Its agents keep the old code. Stop that participant, and start a new one on the same folder",
             cls,
+            strict=any(strict_settings),
         )
+
+
+def _report(mistake: str, cls: type, *, strict: bool) -> None:
+    if strict and is_in_notebook(cls):
+        raise ConfigError("strict", mistake)
+    warn_once(mistake, cls)
 
 
 def _name(cls: type) -> str:

@@ -90,6 +90,8 @@ class Traits(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaul
     """The encoded `participant.agents.steps.identity.Identity`. Empty below data format 6."""
     needs_equal_call: bool = False
     """A run gave this record to another call, and then made the equal call too. So no other call may get it."""
+    errors_seen: int = 0
+    """Under ``strict``: how many calls had raised in its run."""
 
 
 class RecordedCall(msgspec.Struct, array_like=True, frozen=True, gc=False):

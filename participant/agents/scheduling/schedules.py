@@ -17,7 +17,7 @@ from blake3 import blake3
 from participant.agents.messaging.messages import MessageRegistry
 from protocol.envelope import BY_CLASS, Schedule
 from protocol.errors import ConfigError
-from protocol.settings import bare, read_duration_ms, warn_ambiguous
+from protocol.settings import bare, other_meaning, read_duration_ms, warn_ambiguous
 
 NS_PER_SECOND: Final = 1_000_000_000
 DELAY_SECONDS_MAX: Final = 100 * 366 * 24 * 3600
@@ -111,6 +111,17 @@ def read_schedule(schedule: float | str | timedelta, zone: str | tzinfo) -> Sche
     return period, ""
 
 
+def ambiguity_of(typed: object, schedule: Schedule) -> str:
+    """Why ``strict`` refuses a schedule that `read_schedule` has read from `typed`, or "" if it does not."""
+    rule, zone = schedule
+    if isinstance(rule, str):
+        for warning in _cron_warnings(rule, zone):
+            return f"every({rule!r}): {warning}. If you mean it, write ranges such as 0-23/5, or two schedules"
+    elif isinstance(typed, str) and (meaning := other_meaning(typed)):
+        return f"every({typed!r}) is read as {meaning}"
+    return ""
+
+
 @lru_cache(1024)
 def _cron_warnings(rule: str, zone: str) -> list[str]:
     """Warnings about cron expressions and zones that often do not mean what their author intended."""
@@ -198,6 +209,8 @@ class Every(NamedTuple):
     key: str
     mark: str
     """A digest of this declaration, stored in its timer as `Timer.set_by`."""
+    ambiguity: str = ""
+    """See `ambiguity_of`."""
 
 
 def every(
@@ -221,7 +234,7 @@ def every(
     rule = read_schedule(schedule, zone)
     content = MessageRegistry().encode(message)
     next_time(rule, _SOME_TIME, _SOME_TIME)  # so an invalid expression fails at import, not in each agent
-    return Every(rule, content, "" if key is None else checked_key(key), "")
+    return Every(rule, content, "" if key is None else checked_key(key), "", ambiguity_of(schedule, rule))
 
 
 def schedules_of(cls: type) -> dict[str, Every]:

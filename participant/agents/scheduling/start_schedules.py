@@ -11,14 +11,14 @@ from participant.agents.scheduling.timers import ticks
 from protocol.envelope import BY_START, format_schedule
 
 if TYPE_CHECKING:
-    from participant.agents.scheduling.timers import TimerHost
+    from participant.agents.hosting.host import AgentHost
 
 log = logging.getLogger("cleancut.participant")
 
 _warned: Final[WeakSet[type]] = WeakSet()
 
 
-def warn_if_outdated(host: TimerHost) -> None:
+def warn_if_outdated(host: AgentHost) -> None:
     """Compare each schedule's stored digest of ``on_start`` with today's. Only one agent of a class is reported."""
     cls: type = type(host.agent)
     if cls in _warned:
@@ -28,11 +28,10 @@ def warn_if_outdated(host: TimerHost) -> None:
             continue
         if timer.set_by.startswith(BY_START) and timer.set_by != BY_START + start_digest(cls):
             _warned.add(cls)
-            log.warning(
-                "on_start has changed, but runs only once: agent %s keeps the schedule %r as %r, and others may too. "
-                "To make the schedule follow the code, declare it on the class: name = every(..., key=%r)",
-                host.id,
-                timer.key,
-                format_schedule(timer.schedule),
-                timer.key,
+            mistake = (
+                f"on_start has changed, but runs only once: agent {host.id} keeps the schedule {timer.key!r} as "
+                f"{format_schedule(timer.schedule)!r}, and others may too. To make the schedule follow the code, "
+                f"declare it on the class: name = every(..., key={timer.key!r})"
             )
+            log.warning("%s", mistake)
+            host.state.mistakes.report(host.id, "outdated schedule", mistake)

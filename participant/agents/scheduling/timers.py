@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Protocol, TypeAlias, cast
 
 from participant.agents.failures.retries import Fired
 from participant.agents.scheduling.schedules import CANCEL_TIMER_TYPE, next_time, this_time
-from protocol.envelope import BY_CLASS, Envelope, Timer
+from protocol.envelope import BY_CLASS, Envelope, Schedule, Timer
 from protocol.headers import without_trace
 
 if TYPE_CHECKING:
@@ -71,6 +71,18 @@ def ticks(host: TimerHost) -> list[tuple[Envelope, Timer]]:
         return []
     messages = (*(timer[2] for timer in host.timers), *(message for message, _ in host.unhandled()))
     return [(message, message.timer) for message in messages if message.timer is not None and is_tick(message)]
+
+
+def has_schedule(
+    host: TimerHost, changes: Iterable[Change], key: str, schedule: Schedule, content: tuple[str, int, bytes]
+) -> bool:
+    """Whether an agent has exactly this schedule, and the open turn's `changes` leave it alone."""
+    if any(key_of(message) == key for _, message, _ in changes):
+        return False
+    return any(
+        (timer.key, timer.schedule) == (key, schedule) and (tick.type, tick.version, tick.body) == content
+        for tick, timer in ticks(host)
+    )
 
 
 def add(host: TimerHost, timer: Pending) -> None:

@@ -482,6 +482,8 @@ class StepCall(Call, kw_only=True):
     """Its function has taken a step, called or asked."""
     files: str = ""
     """The note that lists the workspaces which the function changed. Set after the call, if the agent has any."""
+    state_change: str = ""
+    """Under ``strict``, the note which says that the function has changed the agent's state in place."""
     files_in_doubt: bool = False
     """It was interrupted, and its changes to a workspace cannot be reverted. So it is not repeated by itself."""
 

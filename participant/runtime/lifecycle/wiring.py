@@ -76,7 +76,7 @@ from participant.runtime.network.transports.peer_watch import PeerWatch, Watched
 from participant.runtime.persistence.disk.copy_detector import CopyDetector
 from participant.runtime.persistence.epochs.key_upkeep import KeyClock, KeyUpkeep
 from participant.runtime.persistence.epochs.writer import EpochWriter
-from participant.runtime.shared.alerts import AlertCollector, disk_alerts
+from participant.runtime.shared.alerts import AlertCollector, disk_alerts, mistake_alerts
 from participant.runtime.shared.core import Core
 from participant.runtime.shared.event_stream import EventStream
 from participant.runtime.shared.lease import LeaseManager
@@ -254,6 +254,7 @@ class Wiring(ABC):
         )
         self._parts: list[Part] = [part for part in parts if part is not None]
         """In the order in which they learn of agents, epochs and rollbacks. They are closed in the reverse order."""
+        self.alerts.sources.append(partial(mistake_alerts, program.mistakes))
         self.alerts.sources += (partial(disk_alerts, self.space), *(part.alerts for part in self._parts))
         self.roster.on_files = partial(self._add_workspace_service, resources)
         if any(hasattr(cls, "__cleancut_files__") for cls in program.classes):

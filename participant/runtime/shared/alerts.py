@@ -15,6 +15,7 @@ from protocol.control.alerts import (
     FAILED_START,
     MISSING_AGENT,
     MISSING_CODE,
+    PROGRAM_MISTAKE,
     RETRYING,
     Alert,
     Alerts,
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
     from participant.machine.machine import ParticipantMachine
     from participant.runtime.base.clock import Clock
+    from participant.state.strict import Mistakes
     from protocol.system.disk_space import DiskSpace
 
 log = logging.getLogger("cleancut.participant")
@@ -110,6 +112,11 @@ def disk_alerts(space: DiskSpace) -> Iterator[Alert]:
     """Yield an alert while writes are blocked by a full disk or an unavailable database."""
     if reason := space.wait_reason:
         yield Alert(kind=DATABASE_UNAVAILABLE if reason.startswith("postgresql://") else DISK_FULL, detail=reason)
+
+
+def mistake_alerts(mistakes: Mistakes) -> list[Alert]:
+    """Return an alert for each mistake that ``strict`` has found outside a turn."""
+    return [Alert(kind=PROGRAM_MISTAKE, detail=description) for description in mistakes.found.values()]
 
 
 def carried_alerts(hosts: Sequence[AgentHost]) -> Iterator[Alert]:

@@ -14,6 +14,7 @@ from participant.agents.hosting.host import AgentHost
 from participant.agents.hosting.placeholder import PlaceholderAgent
 from participant.agents.messaging.messages import MessageRegistry
 from participant.agents.persistence.carried import MissingKind
+from participant.agents.strict_classes import check_classes
 from participant.agents.versions.policy import MessageVersions
 from participant.rules.rule import Rule, listed_rules
 from participant.runtime.shared.roster import Roster
@@ -21,6 +22,7 @@ from participant.runtime.shared.user_code.exits import contained
 from participant.runtime.shared.user_code.hooks import Hooks
 from participant.sources import Source, listed_sources
 from participant.state.fields import CutClock
+from participant.state.strict import Mistakes
 from protocol.errors import ConfigError, RecoveryError, SnapshotError
 from protocol.ids import check_name
 from protocol.limits import HOSTED_KINDS_MAX
@@ -67,6 +69,7 @@ class Program:
         hooks: Iterable[Hook] = (),
         rules: Iterable[Rule] = (),
         allow_cloudpickle: bool,
+        strict: bool = False,
     ) -> None:
         check_agents(agents, allow_cloudpickle=allow_cloudpickle)
         self.agents = agents
@@ -101,6 +104,9 @@ class Program:
         self.declared_classes: dict[str, type[Agent]] = {agent.id: type(agent) for agent in agents}
         self.messages = tuple(messages)
         self.registry = MessageRegistry.of_agents((*agents, *classes), self.messages)
+        self.mistakes = self.registry.mistakes = Mistakes(strict=strict)
+        if strict:
+            check_classes(self.classes)
         self.versions = MessageVersions(self.classes, self.registry)
         self.cut_clock = CutClock()
         self.roster = Roster(AgentHost(agent, self.registry, self.cut_clock) for agent in agents)

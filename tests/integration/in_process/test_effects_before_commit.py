@@ -155,7 +155,7 @@ def loop(step):
             if agent.count == 1:
                 await ctx.ask("Continue?")
             await step(ctx, agent.count)
-            agent.count += 1
+            agent.count = ctx.committed + 1  # only now, so that it does not excuse the step
             await ctx.commit()
 
     return body

@@ -67,7 +67,7 @@ class CallExecutor(msgspec.Struct, eq=False):
         if sequencer.closed:
             self._refuse_late_call()
         if run.follows_commit and operation.number == 1 and run.cancelled:
-            self._warn_of_cleanup_after_commit()
+            self._report_cleanup_after_commit()
         # The sequencer delivers once all of its tasks are idle. One that awaits a call need not be polled.
         sequencer.tasks.pop(task, None)  # type: ignore[arg-type]  # None is never there
         # Tasks and timers that the runtime creates for the call must not enter the handler's replay history.
@@ -179,12 +179,17 @@ class CallExecutor(msgspec.Struct, eq=False):
             )
         run.raise_if_stopped()
 
-    def _warn_of_cleanup_after_commit(self) -> None:
-        kind = self._run.context.host.id.partition("/")[0]
-        warn_once(
+    def _report_cleanup_after_commit(self) -> None:
+        context = self._run.context
+        kind = context.host.id.partition("/")[0]
+        mistake = (
             f"an agent of kind {kind} continues its cleanup after ctx.commit(). That "
             "commit marks the cancelled turn as cleaned up, so a crash just after it skips the rest. Commit last"
         )
+        warn_once(mistake)
+        # An adapter commits in its own cleanup, so a handler around it cannot commit last.
+        if context.strict and not (context.closed or context.is_conversation):
+            context.fail_turn(mistake)  # without raising: that would skip the rest for certain
 
     async def _wait_for_position(self, operation: Operation) -> None:
         run = self._run

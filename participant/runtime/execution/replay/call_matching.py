@@ -353,7 +353,7 @@ class CallMatching:
 
         After a failed attempt, or with other input, the same code may take another branch. Changed code may not: any
         of its steps could be an old one through another function. With `after_failures`, all steps count that a failed
-        attempt has finished.
+        attempt has finished. Under ``strict``, so do those `_is_on_other_branch`.
         """
         history = self._run.history
 
@@ -372,12 +372,38 @@ class CallMatching:
                 and record.position not in self._records.earlier.failed
             )
             if traits.failed_attempts != history.failures and not succeeded:
-                return changed
+                return changed or (call is not None and self._is_on_other_branch(record))
             started = record.position in self._records.earlier.ranks or record.position in self._records.step_ids
             # The input also differs while this run has yet to get a reply. A similar record may then be this very call.
             return started and (same_input or changed or _resembles(record, call))
 
         return self._records.matcher.unmatched_steps(counts)
+
+    def _is_on_other_branch(self, record: RecordedCall) -> bool:
+        """Under ``strict``, whether a failed attempt has started this unreached side effect without a recorded cause.
+
+        A step that followed an error which this run has not had, such as a notice of that failure, has a cause.
+        """
+        run = self._run
+        if not self._context.strict or run.top.cancelling.event is not None:
+            return False
+        if record.traits.failed_attempts == run.history.failures or record.traits.errors_seen > run.errors_seen:
+            return False
+        started = record.position in self._records.earlier.ranks or record.position in self._records.step_ids
+        return started and not self._records.is_harmless(record)
+
+    def fail_if_branch_changed(self) -> None:
+        """Before the commit of an automatic retry, fail the turn if it would forget a finished side effect."""
+        if self._context.attempt == 1 or self._host.must_succeed or self._run.store.load() is None:
+            return
+        for record in self._records.matcher.unmatched_steps(self._is_on_other_branch):
+            if self._records.is_current(record.traits) and record.position not in self._records.earlier.failed:
+                self._context.fail_turn(
+                    f"agent {self._host.id}: a failed attempt has done step {record.position[1]}, and this attempt has "
+                    "taken another branch. Make the decision in a step, so that it is recorded. To commit without "
+                    f"{record.position[1]}, retry the message"
+                )
+                return
 
     def passes_steps(self, call: Call) -> bool:
         """Whether this call has no recorded outcome and would overtake unmatched steps."""

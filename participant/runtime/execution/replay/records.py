@@ -177,6 +177,7 @@ class RunRecords:
             recovers_automatically=isinstance(call, StepCall) and (call.idempotent or call.resolve is not None),
             identity=b"" if call.identity is None else encode_identity(call.identity),
             needs_equal_call=earlier is not None and earlier.traits.needs_equal_call,
+            errors_seen=len(self._run.attempt.raised) if self._host.state.mistakes.strict else 0,
         )
         if earlier is not None and call.has_borrowed_record:
             history.calls.append(self.matcher.inputs.disputed(earlier))

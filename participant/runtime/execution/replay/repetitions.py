@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 _REMEDY = (
     "After a commit, a handler restarts from its top. Put what it has committed under `if not ctx.committed:`. In a "
-    "loop, pass the number of the round as an argument. Then retry the message"
+    "loop, pass ctx.committed, the number of the round, as an argument. Then retry the message"
 )
 
 

@@ -6,8 +6,12 @@ import logging
 from typing import TYPE_CHECKING
 
 from participant.runtime.base.part import Part
+from protocol.control.alerts import PROGRAM_MISTAKE, Alert
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from participant.agents.hosting.host import AgentHost
     from participant.runtime.execution.sleep.sleepers import Sleepers
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.program import Program
@@ -22,6 +26,9 @@ class UnusedSchedules(Part):
     def __init__(self, core: Core, program: Program, sleepers: Sleepers) -> None:
         self._core = core
         self._sleepers = sleepers
+        self._strict = program.mistakes.strict
+        self._alerts: dict[str, Alert] = {}
+        """By kind, until its first agent is here."""
         self._unchecked = [cls for cls in program.classes if cls.__cleancut_schedules__ and cls.kind in program.hosted]
 
     def cut(self, epoch: Epoch) -> None:
@@ -30,13 +37,22 @@ class UnusedSchedules(Part):
                 continue
             self._unchecked.remove(cls)
             if not any(map(self._has_agent, cls.__cleancut_kinds__)):
-                log.warning(
-                    "the kind %s has a schedule, but no agent on %s to run it: an agent in hosts= exists only from its "
-                    'first message. Send it one, or declare it instead: Participant(%s("main"))',
-                    cls.kind,
-                    self._core.id,
-                    cls.__name__,
+                mistake = (
+                    f"the kind {cls.kind} has a schedule, but no agent on {self._core.id} to run it: an agent in "
+                    "hosts= exists only from its first message. Send it one, or declare it instead: "
+                    f'Participant({cls.__name__}("main"))'
                 )
+                log.warning("%s", mistake)
+                if self._strict:
+                    self._alerts[cls.kind] = Alert(kind=PROGRAM_MISTAKE, detail=mistake)
+
+    def added(self, hosts: Sequence[AgentHost]) -> None:
+        if self._alerts:
+            for host in hosts:
+                self._alerts.pop(host.agent.kind, None)
+
+    def alerts(self) -> list[Alert]:
+        return list(self._alerts.values())
 
     def _has_agent(self, kind: str) -> bool:
         prefix = f"{kind}/"

@@ -433,6 +433,8 @@ class StepCaller:
                     notes = notes_with_usage("", source.usage, "", ())
                 if call.undo_identity and (is_failure := spec_of(call.function).is_failure) and is_failure(value):
                     notes = f"{notes}\n{REPORTS_FAILURE}".lstrip()
+                if call.state_change:
+                    notes = f"{notes}\n{call.state_change}".lstrip()
                 if call.files:
                     notes = f"{notes}\n{call.files}" if notes else call.files
                 return await self._record(step, claim_id, value, self._update_course(call, RAN, claim_id, notes))
@@ -733,7 +735,7 @@ class StepCaller:
         limit = TimeLimit(call.name, call.default_seconds if call.timeout_ns is None else call.timeout_ns / 1e9)
         limit.inner = inner
         start = partial(self._call, call, function, arguments, keywords, limit, check, inner, slot)
-        coroutine = watched(call.name, start, (*arguments, *keywords.values()))
+        coroutine = watched(call, start, (*arguments, *keywords.values()))
         if call.timeout_ns is None:
             limit.is_default = True
             # Most calls have no limit of their own, so they do not pay for a second task.

@@ -18,6 +18,7 @@ import msgspec
 from participant.agents.context import Context
 from participant.agents.failures.failed_steps import next_round, round_of
 from participant.agents.hosting.host import AgentHost
+from participant.agents.hosting.running import refuse_lost_change
 from participant.agents.steps.binding import binding_error
 from participant.agents.steps.courses import at_end
 from participant.agents.steps.errors import decode_error
@@ -63,6 +64,7 @@ from participant.runtime.execution.steps.parking_delay import is_settled_meanwhi
 from participant.runtime.execution.steps.running import RunningStep
 from protocol.control.gaps import NO_GAPS
 from protocol.epochs.course import IN_DOUBT, RAN, Course, without_course
+from protocol.epochs.journal import CHANGED_STATE
 from protocol.errors import LimitExceeded
 from protocol.limits import TURN_RESULTS_BYTES_MAX
 
@@ -695,6 +697,8 @@ class Dispatcher:
         if facts is not None and outcome is facts.alike and not state.context.closed:
             host.journals[state.context.turn_id].pop(outcome.position, None)  # it has another position from now on
         self._add_to_journal(state, outcome)
+        if CHANGED_STATE in outcome.reason and isinstance(call, StepCall):
+            refuse_lost_change(state.context, call, outcome.reason)
         result = outcome_of(outcome, call.result, host.id)
         return call.codec.decode(result) if isinstance(call, StepCall) and call.codec is not None else result
 

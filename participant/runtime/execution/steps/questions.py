@@ -159,7 +159,8 @@ class Questions:
         await self.sleeping.ask_again(token)
         await self.interrupted.wait_asked({token})
         question = next((host.questions[token] for host in self._hosts if token in host.questions), None)
-        data = encode_given(None if question is None else question.answer, value, "answer")
+        schema = None if question is None else question.answer
+        data = encode_given(schema, value, "answer")
         known = await self._ledger.ask(lambda: self._ledger.backend.entry(token))
         if known is None and question is not None and question.asked_at:
             reason = "its turn has woken, and waits for a decision or another attempt before it asks again"
@@ -168,6 +169,10 @@ class Questions:
             raise Refused("no-question", f"there is no question {token[:64]!a}")
         agent = known.assignments[-1].agent
         elsewhere = not self.sleeping.is_here(agent)
+        if self._runner.strict and schema is None and not (known.ended or elsewhere):
+            # An answer is final, so one of the wrong type would fail every attempt of its turn.
+            reason = "its turn has not reached it again, so the answer's type cannot be checked"
+            raise Refused("not-running", f"question {token} cannot be answered yet: {reason}. Try again shortly")
         if not known.ended and known.closed_after >= 0:
             if elsewhere and not self._ledger.backend.shared:
                 raise Refused("no-question", f"question {token} has moved with {agent}; answer it at that agent's host")

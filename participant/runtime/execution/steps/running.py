@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 class Runner(Protocol):
     """What is needed of `participant.runtime.execution.steps.runner.StepRunner`."""
 
+    strict: bool
+
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
         """Do something in the background."""
         ...

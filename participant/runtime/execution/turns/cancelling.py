@@ -190,6 +190,9 @@ class Canceller:
         # An earlier run may have started its cleanup, while this one is parked before the first cleanup call.
         cleaning_up = cancellation.is_cleaning_up or (parked and cancellation.was_seen and run.records.is_behind())
         cleaning_up = cleaning_up or (isinstance(run.restarted, ResumedCleanup) and not run.follows_commit)
+        if context.strict and cancellation.seen and isinstance(error, Exception) and rejection_in(error) is None:
+            # The error may have come just before a refund. After the cleanup's commit, a retry would do nothing.
+            cleaning_up = cleaning_up or not has_cleaned_up(host, turn.envelope)
         if (parked or isinstance(error, Exception)) and (cleaning_up or run.cancelling.later_attempt_got_further()):
             return False
         try:

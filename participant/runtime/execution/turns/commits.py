@@ -9,6 +9,8 @@ Rules:
       the state or send something a second time, the attempt fails.
     * Any other commit that would leave an *unmatched* step (one that an earlier run finished and this run has not
       reached) parks the turn for an operator, since the next turn could repeat that step.
+    * Under ``strict``, a commit fails the turn if it may apply a change twice, or forget a step that a crash would
+      repeat.
     * During a handover the handler stays blocked in its commit, so that no step is interrupted. A cancelled handler
       runs to completion, since it would not run again.
 
@@ -205,7 +207,12 @@ class Commits:
             if record.position not in pending.passed
         ]
         if not unmatched or self._steps is None:
-            _warn_if_between_steps(context, run, pending.lanes)
+            _check_other_tasks(context, run, pending.lanes)
+            # An adapter's conversation keeps its own position, and also commits when it fails halfway.
+            if context.strict and not context.is_conversation:
+                run.matching.fail_if_branch_changed()
+                if restarted and not run.cancelled:
+                    _check_restarted_changes(context)
             is_repeating = run.restarted is not None and run.restarted.has_passed_records(run)
             commit = partial(self._scheduler.commit_so_far, host, progress=not (behind or nothing_done or is_repeating))
             if host.files is None:
@@ -225,16 +232,36 @@ def _has_pending_changes(host: AgentHost, context: Context) -> bool:
     return bool(context.sends or context.timers or context.outputs) or has_changed(host.state)
 
 
-def _warn_if_between_steps(context: Context, run: HandlerRun, committing: set[str]) -> None:
-    """Warn if another task is between two steps. Waiting for it could deadlock, since it may wait for this task."""
-    steps = [record for record in run.history.calls if record.position[0] == "step" and not record.traits.repeatable]
-    lanes = run.sequencer.busy_lanes() - committing if steps else ()
-    if record := next((record for record in steps if record.traits.lane in lanes), None):
-        warn_once(
-            f"an agent of kind {context.self_id.partition('/')[0]} commits while another task of its turn is still "
-            f"running after step {record.position[1]}. Unless the state records that this step ran, a crash repeats "
-            "it. Commit after the other tasks have finished"
+def _check_restarted_changes(context: Context) -> None:
+    """Fail a restarted handler that may have made a committed change again. A loop's next round looks the same."""
+    if not context.has_read_committed and _has_pending_changes(context.host, context):
+        raise context.fail_turn(
+            f"agent {context.self_id} has restarted from the top of its handler, and ctx.commit() may apply its "
+            "changes a second time. Put what happens once under `if not ctx.committed:`. If the state holds the "
+            "position of a loop, read ctx.committed once to say so. Then retry the message"
         )
+
+
+def _check_other_tasks(context: Context, run: HandlerRun, committing: set[str]) -> None:
+    """Report a task that is between two steps. Waiting for it could deadlock, since it may wait for this task."""
+    steps = [record for record in run.history.calls if record.position[0] == "step" and not record.traits.repeatable]
+    if not steps:
+        return
+    lanes = run.sequencer.busy_lanes() - committing
+    for record in steps:
+        _, name, _, key = record.position
+        if record.traits.lane not in lanes or key or run.records.is_harmless(record):
+            continue
+        mistake = (
+            f"an agent of kind {context.self_id.partition('/')[0]} commits while another task of its turn is still "
+            f"running after step {name}. Unless the state records that this step ran, a crash repeats "
+            "it. Commit after the other tasks have finished, or give the step a key="
+        )
+        if run.cancelled:
+            warn_once(mistake)  # a cancelled turn does not start its steps again
+        else:
+            context.warn_or_fail(mistake)
+        return
 
 
 def _warn_slow_commit(context: Context, run: HandlerRun) -> None:

@@ -244,6 +244,8 @@ class TurnExecutor:
             # The turn was abandoned, and its message may already be running again, here or on another host. A handler
             # that has swallowed its cancellation must not commit that message a second time.
             return
+        if turn.context.attempt > 1 and failure is None and turn.context.strict:
+            run_of(turn.context).matching.fail_if_branch_changed()
         if turn.context.calls is not None:
             failure = turn.context.calls.broken or failure
         if failure is not None:

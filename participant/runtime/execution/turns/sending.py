@@ -49,7 +49,9 @@ class Sender:
         requests = run.history.requests.items()
         records = {key: record for key, record in requests if record.name.startswith((f"{SEND} ", f"{OUTPUT} "))}
         records.update((key, _decode_request(entry.identity)) for key, entry in self._entries.items())
-        self._matcher = SendMatcher(context.turn_id + host.id_bytes, records, run.records.has_same_input)
+        self._matcher = SendMatcher(
+            context.turn_id + host.id_bytes, records, run.records.has_same_input, strict=context.strict
+        )
         self._contents: dict[Send, Envelope | bytes] = {}
         """The message or payload of each send that this run has not released."""
         self._queue: dict[Send, None] = {}
