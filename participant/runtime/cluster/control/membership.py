@@ -120,7 +120,14 @@ class Membership(Part):
     def forget(self, effect: ForgetResumed) -> None:
         """Discard the recovered state, because the coordinators do not allow resuming from the log."""
         del effect
-        log.warning("%s: session %d does not resume from the turn log", self._core.id, self._core.machine.session)
+        log.warning(
+            "%s: session %d does not resume from the turn log, because the log no longer matches the cluster: for "
+            "example, the cluster has rolled back or its agents have moved since. The state recovered from the log is "
+            "discarded, including turns that no epoch has saved. Run `cleancut status` to see whether the cluster "
+            "needs a restore",
+            self._core.id,
+            self._core.machine.session,
+        )
         self._restorer.forget()
         self._epoch = self.turns_recovered = 0
 
