@@ -73,7 +73,9 @@ def of_coordinator(config: CoordinatorConfig) -> list[Validity]:
     """Return the validity of each configured certificate file that exists. Raises like `of_file`."""
     validities = []
     for table, files in (("tls", config.tls), ("http_tls", config.http_tls)):
-        for key, path in () if files is None else (("cert", files.cert), ("ca", files.ca)):
+        if files is None:
+            continue
+        for key, path in (("cert", files.cert), ("ca", files.ca)):
             if path is not None and path.exists():
                 validities.append(of_file(f"{table}.{key}", path, authorities=key == "ca"))
     return list(dict.fromkeys(validities))

@@ -1,7 +1,7 @@
 """Leader election and log replication for a ledger that is stored in a database. No I/O.
 
-One row (`Head`) holds the leader's lease and the end of the log. Every write is a compare-and-swap on that row, and
-increments its *beat* counter. So of all writes based on the same row only one succeeds, and its writer had applied
+One row (`ClusterRow`) holds the leader's lease and the end of the log. Every write is a compare-and-swap on that row,
+and increments its *beat* counter. So of all writes based on the same row only one succeeds, and its writer had applied
 every entry. Followers poll the row. A *dump* is a snapshot of the ledger that replaces older entries.
 
 Rules:
@@ -35,7 +35,7 @@ _HURRY_NS: Final = LEAD_BEAT_NS // 5
 """The poll interval while a leader change is expected."""
 
 
-class Head(NamedTuple):
+class ClusterRow(NamedTuple):
     """The mutable columns of the cluster's row in the database."""
 
     term: int = 0
@@ -58,7 +58,7 @@ class Head(NamedTuple):
 class PollResult(NamedTuple):
     """The result of one poll."""
 
-    head: Head
+    head: ClusterRow
     dump: str | None
     """None: it was not asked for. "": the ledger begins empty."""
     entries: Sequence[str]
@@ -77,8 +77,8 @@ class PollResult(NamedTuple):
 class Write(NamedTuple):
     """One statement. It changes nothing unless the row has the term, the holder and the beat of `before`."""
 
-    before: Head
-    after: Head
+    before: ClusterRow
+    after: ClusterRow
     sent_at: int
     entries: Sequence[str] = ()
     dump: str | None = None
@@ -101,10 +101,10 @@ class Election:
     def __init__(self, holder: str) -> None:
         self.holder = holder
         self.url = ""
-        self.head = Head()
+        self.head = ClusterRow()
         self.silence_ns = SILENCE_NS
         self._waited_ns = LEAD_NS
-        self._closed: Head | None = None
+        self._closed: ClusterRow | None = None
         """The row as it was when its holder's port was found closed."""
         self._renewed_at = 0
         self._defers_to_members = False
@@ -145,7 +145,7 @@ class Election:
         """Whether the leader has missed a beat, so that its port should be probed."""
         return not self.is_free and bool(self.head.url) and self._polled_at - self._unchanged_since > LEAD_BEAT_NS
 
-    def port_closed(self, head: Head) -> None:
+    def port_closed(self, head: ClusterRow) -> None:
         """Nothing listens at the URL in this row. The holder's next beat cancels that evidence."""
         self._closed = head
 
@@ -267,7 +267,7 @@ class Election:
         self.leads_until = self._alone_since = None
 
 
-def reset_to_dump(head: Head, dump: str) -> Head:
+def reset_to_dump(head: ClusterRow, dump: str) -> ClusterRow:
     """Return a row without a leader, in which this dump replaces all entries."""
     # No entry has this number, so every replica reads the dump.
     return _with_dump(head._replace(holder="", url="", beat=head.beat + 1, last=head.last + 1), dump)
@@ -278,7 +278,7 @@ def _less_drift(duration_ns: int) -> int:
     return duration_ns - duration_ns // 20
 
 
-def _with_dump(head: Head, dump: str) -> Head:
+def _with_dump(head: ClusterRow, dump: str) -> ClusterRow:
     return head._replace(dumped=head.last, dump_sum=head.chain ^ _chain(0, [dump]))
 
 

@@ -16,7 +16,7 @@ from coordinator.leader.events import LeaderLapsed
 from protocol.limits import LEAD_BEAT_NS
 
 if TYPE_CHECKING:
-    from coordinator.election import Head
+    from coordinator.election import ClusterRow
 
 
 class OutageDetector:
@@ -28,7 +28,7 @@ class OutageDetector:
         self._busy_at: int | None = None
         self._lapsed: LeaderLapsed | None = None
 
-    def saw(self, head: Head, now: int, waited_ns: int, *, ours: bool, failed: bool) -> None:
+    def saw(self, head: ClusterRow, now: int, waited_ns: int, *, ours: bool, failed: bool) -> None:
         """Record the result of one database round trip.
 
         Args:

@@ -103,7 +103,9 @@ def expiries(rules: Retention, started_at: Mapping[int, int]) -> dict[int, Expir
         predicted[epoch] = Expiry(max(0, max(rules.keep_last, KEPT_EPOCHS_MIN) - rank))
         if rules.keep_within_ms:
             predicted[epoch].not_before_ms = started_at[epoch] // 1_000_000 + rules.keep_within_ms
-    for count, period_of in _periods(rules) if started_at else ():
+    if not started_at:
+        return predicted
+    for count, period_of in _periods(rules):
         newest_in: dict[object, int] = {}
         for epoch in newest_first:
             newest_in.setdefault(period_of(started_at[epoch] // _HOUR_NS), epoch)

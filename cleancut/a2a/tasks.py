@@ -50,8 +50,10 @@ class Record:
 
     def files(self) -> list[Attachment]:
         """The files of the task's first message."""
+        if not self.notes:
+            return []
         files = []
-        for part in msgspec.json.decode(self.notes[0].parts) if self.notes else ():
+        for part in msgspec.json.decode(self.notes[0].parts):
             name = part.get("filename", "")
             media_type = part.get("mediaType", "")
             if "raw" in part:

@@ -267,13 +267,14 @@ def closed(messages: list[Any], answers: list[Answer]) -> list[Any]:
     while end and isinstance(messages[end - 1], ToolMessage):
         end -= 1
     results = {message.tool_call_id: message for message in messages[end:]}
-    for asked in getattr(messages[end - 1], "tool_calls", ()) if end else ():
-        call = calls.get(key := asked["id"])
-        given = results.get(key)
-        if given is None:
-            results[key] = ToolMessage(call.outcome() if call else UNKNOWN, tool_call_id=key, name=asked["name"])
-        elif call and (call.reworded or not isinstance(given.content, str)):  # a picture may be too large, too
-            results[key] = given.model_copy(update={"content": call.result or "(left out)"})
+    if end:
+        for asked in getattr(messages[end - 1], "tool_calls", ()):
+            call = calls.get(key := asked["id"])
+            given = results.get(key)
+            if given is None:
+                results[key] = ToolMessage(call.outcome() if call else UNKNOWN, tool_call_id=key, name=asked["name"])
+            elif call and (call.reworded or not isinstance(given.content, str)):  # a picture may be too large, too
+                results[key] = given.model_copy(update={"content": call.result or "(left out)"})
     memory = [*messages[:end], *results.values()]
     start = next((index for index in reversed(range(end)) if isinstance(memory[index], HumanMessage)), 0)
     responses = [message for message in memory[start:] if isinstance(message, AIMessage)]

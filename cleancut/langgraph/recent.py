@@ -112,7 +112,9 @@ class _Block:
         holders = [message, now, message.__pydantic_extra__, *[now[key] for key, _ in empty]]
         self.holders += holders
         self.parts += gc.get_referents(*holders)
-        for key in fields.keys() - dict(empty) if nested else ():
+        if not nested:
+            return
+        for key in fields.keys() - dict(empty):
             if type(fields[key]) not in {str, NoneType}:
                 self.nested.append(now[key])
                 self.copies.append(fields[key])

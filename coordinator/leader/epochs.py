@@ -243,7 +243,7 @@ class Epochs:
         if record.state == STARTED:
             notes.failed(event.cause, now)
             self.abort(record, participant=event.participant, phase="assemble", cause=event.cause, now=now)
-        elif notes.forsaking is None:
+        elif notes.abandon_reason is None:
             notes.refused(event.participant, event.cause, now)
 
     def unreadable(self, event: SnapshotsUnreadable, now: Instant) -> None:
@@ -256,7 +256,7 @@ class Epochs:
         if notes is None or record is None:
             return
         notes.assembling = False
-        if event.gone and record.state == SEALED and notes.forsaking is None:
+        if event.gone and record.state == SEALED and notes.abandon_reason is None:
             notes.refused(event.participant, event.cause, now)
         else:
             notes.failed(event.cause, now)
@@ -267,11 +267,11 @@ class Epochs:
         record = self._context.ledger.epochs.get(event.epoch)
         if notes is None or record is None or event.digest != record.manifest:
             return
-        if notes.assembled is not None and notes.forsaking is None:
+        if notes.assembled is not None and notes.abandon_reason is None:
             self._known.stored(notes.assembled.table)
         notes.storing = False
         notes.stored = True
-        notes.forsaking = None
+        notes.abandon_reason = None
         notes.last_error = ""
         self._refuse_abandon_request(
             notes, "sealed", f"the manifest of epoch {event.epoch} is in the store: it commits"
@@ -285,9 +285,9 @@ class Epochs:
         if notes is not None:
             notes.storing = False
             notes.failed(event.cause, now)
-            if notes.forsaking is not None and notes.forsaking.phase == "operator":
+            if notes.abandon_reason is not None and notes.abandon_reason.phase == "operator":
                 # Forget the operator's request: when the store answers again, the epoch may be able to commit.
-                notes.forsaking = None
+                notes.abandon_reason = None
             self._refuse_abandon_request(
                 notes, "store", f"cannot mark the epoch as abandoned in the store: {event.cause}"
             )
@@ -298,19 +298,21 @@ class Epochs:
         if notes is not None:
             notes.storing = False
             notes.last_error = event.cause
-            notes.forsaking = notes.forsaking or AbortRecord(participant="", phase="manifest", cause=event.cause)
+            notes.abandon_reason = notes.abandon_reason or AbortRecord(
+                participant="", phase="manifest", cause=event.cause
+            )
             notes.retry_at = None
 
-    def forsaken(self, event: ManifestForsaken) -> None:
+    def abandoned(self, event: ManifestForsaken) -> None:
         """No manifest of this epoch will ever be in the store."""
         notes = self.notes.get(event.epoch)
         record = self._context.ledger.epochs.get(event.epoch)
         if notes is not None and record is not None and event.digest == record.manifest:
             notes.storing = False
-            notes.forsaken = True
+            notes.abandoned = True
             # The request may date from an earlier term of this process, so its original reason may be gone.
             why = notes.last_error or "its key in the store is taken, so its manifest can no longer be written"
-            notes.forsaking = notes.forsaking or AbortRecord(participant="", phase="manifest", cause=why)
+            notes.abandon_reason = notes.abandon_reason or AbortRecord(participant="", phase="manifest", cause=why)
             notes.retry_at = None
 
     def reports_applied(self, result: Result) -> None:
@@ -455,9 +457,9 @@ class Epochs:
                 notes.phases["seal"] = now - notes.seal_asked_at
             for _, member in sorted(record.members.items()):
                 self._send_sealed(member.session, record.epoch)
-        if notes.forsaken:
-            self._propose_forsake(record, notes, now)
-        elif notes.forsaking is not None and not notes.stored:
+        if notes.abandoned:
+            self._propose_abandon(record, notes, now)
+        elif notes.abandon_reason is not None and not notes.stored:
             if not notes.storing and notes.may_try(now):
                 notes.storing = True
                 request = request_for(context.ledger.state, record)
@@ -489,9 +491,9 @@ class Epochs:
                 ),
             )
 
-    def _propose_forsake(self, record: EpochRecord, notes: EpochNotes, now: Instant) -> None:
+    def _propose_abandon(self, record: EpochRecord, notes: EpochNotes, now: Instant) -> None:
         context = self._context
-        why = notes.forsaking
+        why = notes.abandon_reason
         if context.proposals.busy("forsake", str(record.epoch)):
             return
         assert why is not None
@@ -505,25 +507,25 @@ class Epochs:
                 cause=sentence(why.cause),
                 took_ns=notes.elapsed_ns(now),
             ),
-            request=notes.forsake_request,
+            request=notes.abandon_request,
         )
-        notes.forsake_request = ""
+        notes.abandon_request = ""
 
-    def forsake(self, record: EpochRecord, cause: str, now: Instant, request: str) -> bool:
+    def abandon(self, record: EpochRecord, cause: str, now: Instant, request: str) -> bool:
         """Abandon a sealed epoch for an operator. Return False if it is healthy, and so about to commit."""
         notes = self._notes_of(record, now)
         if notes.stored or not notes.last_error:
             return False
         self._refuse_abandon_request(notes, "busy", "superseded by another request to abort this epoch")
         why = f"{cause}; it was sealed, and: {notes.last_error}"
-        notes.forsaking = AbortRecord(participant="", phase="operator", cause=why)
-        notes.forsake_request = request
+        notes.abandon_reason = AbortRecord(participant="", phase="operator", cause=why)
+        notes.abandon_request = request
         notes.retry_at = None
         return True
 
     def _refuse_abandon_request(self, notes: EpochNotes, code: str, text: str) -> None:
-        request = notes.forsake_request
-        notes.forsake_request = ""
+        request = notes.abandon_request
+        notes.abandon_request = ""
         if request:
             self._context.refuse(request, code, text)
 
@@ -570,11 +572,13 @@ class Epochs:
     # --- notifications ------------------------------------------------------------------------------------------------
 
     def _announce_end(self, number: int) -> None:
-        request = self.notes.pop(number).forsake_request
+        request = self.notes.pop(number).abandon_request
         record = self._context.ledger.epochs.get(number)
         if request:  # the request came after the entry that ends the epoch was proposed
             self._context.answer(request, ok=True, epoch=number)
-        for _, member in sorted(record.members.items()) if record is not None else ():
+        if record is None:
+            return
+        for _, member in sorted(record.members.items()):
             self._send_outcome(member.session, number, is_report=False)
 
     def _send_outcome(self, session: int, number: int, *, is_report: bool) -> None:

@@ -376,7 +376,7 @@ class Leader:
             case ManifestRefused():
                 self._epochs.not_storable(event)
             case ManifestForsaken():
-                self._epochs.forsaken(event)
+                self._epochs.abandoned(event)
             case TimerFired():
                 self._timer = None
             case EpochTriggered():
@@ -706,7 +706,7 @@ class Leader:
             self._context.refuse(event.request, "not-leader", "this coordinator does not lead")
         elif record is None:
             self._context.refuse(event.request, "unknown", f"there is no epoch {event.epoch}")
-        elif record.state == SEALED and self._epochs.forsake(
+        elif record.state == SEALED and self._epochs.abandon(
             record, event.reason or "an operator asked for it", now, event.request
         ):
             pass  # answered when the store has agreed

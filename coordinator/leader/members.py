@@ -233,7 +233,9 @@ class Members:
     def _known_written(self, participant: str) -> Written:
         state = self._context.ledger.state
         reported = self._written.get(participant, NOTHING_WRITTEN)
-        for epoch in sorted(state.epochs, reverse=True) if participant in state.participants else ():
+        if participant not in state.participants:
+            return reported
+        for epoch in sorted(state.epochs, reverse=True):
             member = state.epochs[epoch].members.get(participant)
             if member is not None and member.snapshot:
                 return reported.plus(Written(session=member.session, epoch=epoch))
@@ -524,7 +526,9 @@ class Members:
         if tasks is before:
             return
         changes = {token: tasks.get(token) for token in before | tasks if tasks.get(token) != before.get(token)}
-        for record in context.ledger.participants.all() if changes else ():
+        if not changes:
+            return
+        for record in context.ledger.participants.all():
             context.send(record.session, TasksChanged(term=context.term, session=record.session, changes=changes))
 
     def broadcast_gaps(self) -> None:

@@ -74,11 +74,11 @@ class EpochNotes(msgspec.Struct, kw_only=True):
     refusals: int = 0
     """How often in a row the manifest of a sealed epoch could not be made from the objects in the store."""
     refused_since: Instant | None = None
-    forsaking: AbortRecord | None = None
+    abandon_reason: AbortRecord | None = None
     """Why the sealed epoch is being abandoned, or None."""
-    forsake_request: str = ""
+    abandon_request: str = ""
     """The operator's request for that, while the leader still has to answer it; "" otherwise."""
-    forsaken: bool = False
+    abandoned: bool = False
     """The manifest's key is taken, so the epoch can only end without a manifest."""
     retry_at: Instant | None = None
     """Earliest next attempt at the store; None: at once."""
@@ -107,7 +107,7 @@ class EpochNotes(msgspec.Struct, kw_only=True):
         if self.refused_since is None:
             self.refused_since = now
         if self.refusals >= ABANDON_FAILURES_MIN and now >= self.refused_since + ABANDON_AFTER_NS:
-            self.forsaking = AbortRecord(participant=participant, phase="manifest", cause=last_error)
+            self.abandon_reason = AbortRecord(participant=participant, phase="manifest", cause=last_error)
             self.retry_at = None
 
     def awaited(self, participant: str) -> tuple[str, ...]:

@@ -92,7 +92,9 @@ class RecoveryWorkers:
 
     def describe(self) -> str:
         """Describe the recovery of the first lost member whose log is in a database, or return ""."""
-        for member in self._context.ledger.participants.lost_members() if self._absent else ():
+        if not self._absent:
+            return ""
+        for member in self._context.ledger.participants.lost_members():
             absent = self._absent.get(member.id)
             if absent is not None and self._wait_ns(absent) and not self.incompatibility(member.id):
                 if absent.last_error:

@@ -235,7 +235,7 @@ class Epochs:
         self._end_aborted(record, why, at=command.at, took_ns=command.took_ns)
         return yes(epoch=record.epoch)
 
-    def forsake(self, command: ForsakeCommand) -> Result:
+    def abandon(self, command: ForsakeCommand) -> Result:
         """End a sealed epoch whose manifest can never be stored."""
         record = self._state.epochs.get(command.epoch)
         if record is None:

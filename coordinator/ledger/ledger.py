@@ -392,7 +392,7 @@ class Ledger:
             case AbortCommand():
                 return self.epochs.abort(command)
             case ForsakeCommand():
-                return self.epochs.forsake(command)
+                return self.epochs.abandon(command)
             case SealCommand():
                 return self.epochs.seal(command)
             case CommitCommand():

@@ -414,11 +414,14 @@ class Service:
         return tuple(f"{self.scheme}://{seat.http}" for seat in staying)
 
     async def change_group(self, name: str, seat: Seat | None) -> None:
-        for other, existing in self.group.members.seats.items() if seat else ():
-            for address in (existing.raft, existing.http):
-                if not parse_address(other, address).is_target:
-                    advice = f"name its addresses under [peers.{other}] in its settings, and restart it"
-                    raise Refused("no-address", f"a new coordinator cannot connect to {other} at {address}; {advice}")
+        if seat:
+            for other, existing in self.group.members.seats.items():
+                for address in (existing.raft, existing.http):
+                    if not parse_address(other, address).is_target:
+                        advice = f"name its addresses under [peers.{other}] in its settings, and restart it"
+                        raise Refused(
+                            "no-address", f"a new coordinator cannot connect to {other} at {address}; {advice}"
+                        )
         await self.group.change(name, seat)
 
     @property

@@ -407,9 +407,10 @@ class InputIndex:
     def _forget_marks(self) -> None:
         savepoints = self._savepoints
         if savepoints is not None and len(self._marks) > MARKS_KEPT:
-            for mark in () if self._horizon is None else self._marks[:-MARKS_KEPT]:
-                if not self._old or mark.position >= self._old[-1].position + OLD_MARKS_APART:
-                    self._old.append(mark)
+            if self._horizon is not None:
+                for mark in self._marks[:-MARKS_KEPT]:
+                    if not self._old or mark.position >= self._old[-1].position + OLD_MARKS_APART:
+                        self._old.append(mark)
             old = [mark for mark in self._marks[:-MARKS_KEPT] if mark.epoch in savepoints]
             self._marks = [*old, *self._marks[-MARKS_KEPT:]]
 

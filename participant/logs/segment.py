@@ -62,7 +62,7 @@ class CorruptLog(StoreError):
         super().__init__("open", where, f"damaged at byte {offset}: {reason}")
 
 
-class Mark(msgspec.Struct, frozen=True, array_like=True):
+class PartPosition(msgspec.Struct, frozen=True, array_like=True):
     """The position of one log part (inputs, turns or steps) at the start of a segment."""
 
     first: int = 1
@@ -93,7 +93,7 @@ class SegmentHeader(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     """The chain at the end of the segment before."""
     size: int = 0
     """Valid length of the previous segment, in bytes."""
-    marks: tuple[Mark, ...] = ()
+    marks: tuple[PartPosition, ...] = ()
     """One for each part."""
     since: int = 0
     """If nonzero, this is a compacted segment that replaces all segments from that ordinal on.

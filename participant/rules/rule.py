@@ -139,8 +139,9 @@ def rule(
         if isinstance(kind, type) and issubclass(kind, Agent):
             if missing := sorted(fields.difference(kind.__cleancut_fields__)):
                 raise ConfigError("reads", f"{kind.__name__} has no field {missing[0]!r}")
-            for handled in () if read.only_known else kind.__cleancut_handlers__:
-                read.registry.add(handled)
+            if not read.only_known:
+                for handled in kind.__cleancut_handlers__:
+                    read.registry.add(handled)
         elif type(kind) is not str or "/" in kind:
             raise ConfigError("reads", f"{kind!r} is neither a kind nor a class of agents")
         assert read.fields is not None, "`reads` is given"

@@ -470,7 +470,8 @@ def _segment(entries: list[bytes], count: int, writer: ChunkWriter) -> Generator
 def _keys(keys: Iterable[bytes], count: int, writer: ChunkWriter) -> Generator[None, None, tuple[Chunk, ...]]:
     """Write encoded keys as chunks. Joined, these chunks are one msgpack array."""
     chunks = []
-    for piece in _cut(b"".join([container_header(count, is_map=False), *keys]), writer) if count else ():
-        chunks.append(writer.put(bytes(piece), {}))
-        yield
+    if count:
+        for piece in _cut(b"".join([container_header(count, is_map=False), *keys]), writer):
+            chunks.append(writer.put(bytes(piece), {}))
+            yield
     return tuple(chunks)

@@ -143,9 +143,10 @@ def load_stored(host: AgentHost, saved: SavedAgent, allowed: PickleAllowed | Non
         allowed=allowed,
         migrate=migrate,
     )
-    for stored_question in record.waits.questions if record.waits else ():
-        question = host.questions[stored_question.token]
-        question.at = question.at + stored_question.at
-        question.asked_at = stored_question.asked_at
+    if record.waits:
+        for stored_question in record.waits.questions:
+            question = host.questions[stored_question.token]
+            question.at = question.at + stored_question.at
+            question.asked_at = stored_question.asked_at
     host.stored_snapshot = None
     host.touch()

@@ -384,8 +384,9 @@ class KeyedState(Cell, MutableMapping[K, V]):
                 data.update({key: bytes(item) for key, item in spec.decode_raw(segment)})
             else:
                 self._load_each(segment, allowed)
-        for key in spec.decode_keys(removed) if removed else ():
-            data.pop(key, None)
+        if removed:
+            for key in spec.decode_keys(removed):
+                data.pop(key, None)
         if self.clock.generation:  # no history is needed before the first cut
             changes = self.interval()
             for key in data:

@@ -123,8 +123,9 @@ def chunk_refs(snapshot: LocalSnapshot) -> Iterator[ChunkRef]:
     yield from snapshot.unrouted
     yield from snapshot.backlog or ()
     yield from snapshot.input_tokens or ()
-    for file in snapshot.sleepers.files if snapshot.sleepers else ():
-        yield from file.chunks
+    if snapshot.sleepers:
+        for file in snapshot.sleepers.files:
+            yield from file.chunks
     for incoming in snapshot.incoming:
         yield from incoming.chunks
 
@@ -133,7 +134,9 @@ def agent_refs(agent: AgentSnapshot) -> Iterator[ChunkRef]:
     """Every chunk of one agent."""
     yield from loaded_refs(agent)
     yield from agent.replies
-    for shelf in agent.files.shelves if agent.files is not None else ():
+    if agent.files is None:
+        return
+    for shelf in agent.files.shelves:
         yield from shelf.refs
 
 

@@ -125,7 +125,9 @@ def decode_object(data: bytes, named: str, heads: HeadDecoder | None = None) -> 
 def records_of(objects: Sequence[SnapshotObject]) -> dict[str, bytes]:
     """The records in all objects of a local snapshot. One of format 1 has none."""
     records: dict[str, bytes] = {}
-    for layer in reversed(objects) if objects[0].data.startswith(layers.MAGIC) else ():
+    if not objects[0].data.startswith(layers.MAGIC):
+        return records
+    for layer in reversed(objects):
         layers.apply_layer(records, layer.data, layer.key)
     return records
 

@@ -176,10 +176,11 @@ def walk_snapshot(
             yield from chunks(agent, agent_refs(decode_record(agent, record, key)))
     yield from chunks("", chunk_refs(msgspec.structs.replace(head.snapshot, agents=())))
     files = unfolded.files(key)
-    for file in files if SLEEPERS in changed else ():
-        yield from chunks("", file.chunks)
-        if seen.on_file is not None:
-            seen.on_file(file)
+    if SLEEPERS in changed:
+        for file in files:
+            yield from chunks("", file.chunks)
+            if seen.on_file is not None:
+                seen.on_file(file)
     if seen.on_file is None:
         uncovered = [agent for agent, record in changed.items() if not record]
         for part in unfolded.filed(files, uncovered, ChunkReader(store)):

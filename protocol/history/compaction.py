@@ -99,11 +99,12 @@ def _due_tombstones(
     old = any(entry.first < job.now_us - _PURGED_AFTER_US for entry in listed)
     tombstones: dict[str, list[Turn]] = {}
     links = [job.links]
-    for entry in listed if job.thorough or old or len(listed) >= _TOMBSTONES_MAX else ():
-        segment = Segment(store, entry, whole=True)
-        tombstones[entry.key] = [turn for block in range(len(segment.spans)) for turn in segment.turns(block)]
-        links.append(segment.links)
-        yield
+    if job.thorough or old or len(listed) >= _TOMBSTONES_MAX:
+        for entry in listed:
+            segment = Segment(store, entry, whole=True)
+            tombstones[entry.key] = [turn for block in range(len(segment.spans)) for turn in segment.turns(block)]
+            links.append(segment.links)
+            yield
     line = Lineage(links)
     due = {
         key: turns

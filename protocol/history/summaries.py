@@ -38,7 +38,7 @@ Order: TypeAlias = tuple[int, int, int]
 """See `Turn.order`."""
 
 
-class Mark(msgspec.Struct, array_like=True, gc=False, order=True):
+class OpenTurnMark(msgspec.Struct, array_like=True, gc=False, order=True):
     """A turn that is not done. Of two for one turn, the later compares greater."""
 
     incarnation: int
@@ -72,7 +72,7 @@ encode: Final = msgspec.msgpack.Encoder().encode
 decode_summary: Final = msgspec.msgpack.Decoder(Summary).decode
 decode_tasks: Final = msgspec.msgpack.Decoder(dict[str, int]).decode
 decode_facets: Final = msgspec.msgpack.Decoder(dict[str, list[int]]).decode
-decode_marks: Final = msgspec.msgpack.Decoder(dict[int, Mark]).decode
+decode_marks: Final = msgspec.msgpack.Decoder(dict[int, OpenTurnMark]).decode
 decode_done: Final = msgspec.msgpack.Decoder(list[int]).decode
 _order: Final = attrgetter("incarnation", "after", "number")
 
@@ -124,7 +124,7 @@ def summary_of(turns: Iterable[Turn]) -> Summary:
             if name.startswith(LABEL):
                 facets[f"{name.removeprefix(LABEL)}={value}"].add(task)
     marks = {
-        key: Mark(*turn.order, STATES.index(state), turn.message.origin)
+        key: OpenTurnMark(*turn.order, STATES.index(state), turn.message.origin)
         for key, turn in last.items()
         if turn.outcome != COMMITTED and (state := state_of(turn)) != DONE
     }

@@ -34,7 +34,7 @@ from protocol.history.summaries import (
     INPUT,
     STATES,
     STATUS_FACET,
-    Mark,
+    OpenTurnMark,
     Summary,
     decode_done,
     decode_facets,
@@ -298,7 +298,7 @@ class TaskReader(HistoryReader):
         self._opened.update(self._read_parallel(blocks, segments))
 
     def _rows(
-        self, sort_keys: dict[str, tuple[int, int]], marks: list[Mark], candidates: list[_Block]
+        self, sort_keys: dict[str, tuple[int, int]], marks: list[OpenTurnMark], candidates: list[_Block]
     ) -> list[TaskMatch]:
         """Build the rows. A task may span all blocks, so only the blocks with its start and its mark are read."""
         shown = {item.task: item for item in sorted(marks, key=lambda item: (-item.state, item.number))}
@@ -366,19 +366,20 @@ def _ever_in_state(blocks: list[_Block], state: str) -> set[str]:
     return {mark.task for block in marked for mark in decode_marks(block.summary.marks).values() if mark.state == rank}
 
 
-def _marks(blocks: list[_Block], present: _Block) -> list[Mark]:
+def _marks(blocks: list[_Block], present: _Block) -> list[OpenTurnMark]:
     """Return the marks still in effect. Blocks overlap in time, so the result must not depend on their order."""
-    marks: dict[int, Mark] = {}
+    marks: dict[int, OpenTurnMark] = {}
     for block in blocks:
         own = decode_marks(block.summary.marks)
         later = {key: marks[key] for key in own.keys() & marks.keys() if marks[key] > own[key]}
         marks |= own
         marks |= later
-    for block in blocks if marks else ():
-        for key in marks.keys() & decode_done(block.summary.done):
-            # A token that is used again after it was forgotten gives a turn with the same key.
-            if ((mark := marks[key]).incarnation, mark.after, mark.number) <= block.summary.newest[-1]:
-                del marks[key]
+    if marks:
+        for block in blocks:
+            for key in marks.keys() & decode_done(block.summary.done):
+                # A token that is used again after it was forgotten gives a turn with the same key.
+                if ((mark := marks[key]).incarnation, mark.after, mark.number) <= block.summary.newest[-1]:
+                    del marks[key]
     for key, mark in decode_marks(present.summary.marks).items():
         # The message that has stopped an agent is still in its mailbox.
         if key not in marks or STATES[marks[key].state] not in {FAILED, STATES[mark.state]}:

@@ -228,10 +228,12 @@ class EpochReader:
     def _with_samples(self, participant: str, part: LocalSnapshot) -> LocalSnapshot:
         views = self._stored.views(participant)
         wanted = {agent for view in views for agent in view.file.summary().samples}
-        for channel in () if participant in self._suspended else part.incoming:
-            wanted.update(
-                envelope.target for envelope in (self.channel(channel.source, participant) if channel.chunks else ())
-            )
+        if participant not in self._suspended:
+            for channel in part.incoming:
+                wanted.update(
+                    envelope.target
+                    for envelope in (self.channel(channel.source, participant) if channel.chunks else ())
+                )
         filed = (find(views, agent) for agent in sorted(wanted.difference(record.id for record in part.agents)))
         agents = [*(item.record() for item in filed if item), *(item for item in part.agents if not is_tombstone(item))]
         return msgspec.structs.replace(part, agents=tuple(sorted(agents, key=lambda record: record.id)))
@@ -239,27 +241,34 @@ class EpochReader:
     def unread(self, without: Shards = NO_SHARDS) -> dict[str, int]:
         """How many agents of each kind `samples` leaves out. Those in the shards `without` are not counted."""
         counts = Counter[str]()
-        for name, row in self._stored.rows.items() if self._samples else ():
-            part = self._stored.without_sleepers(name)
-            shards = (row.shards or NO_SHARDS) - without
-            views = self._stored.views(name)
-            for view in views:
-                bits = (view.ref.shards & shards).bits
-                for kind, growth in view.file.summary().shards.items():
-                    counts[kind] += sum(totals[1] for shard, totals in growth.items() if bits.get(kind, 0) >> shard & 1)
-            seen = sorted({record.id for record in (*part.agents, *self.snapshot(name).agents)}) if views else ()
-            counts.subtract(agent.partition("/")[0] for agent in seen if agent in shards and find(views, agent))
+        if self._samples:
+            for name, row in self._stored.rows.items():
+                part = self._stored.without_sleepers(name)
+                shards = (row.shards or NO_SHARDS) - without
+                views = self._stored.views(name)
+                for view in views:
+                    bits = (view.ref.shards & shards).bits
+                    for kind, growth in view.file.summary().shards.items():
+                        counts[kind] += sum(
+                            totals[1] for shard, totals in growth.items() if bits.get(kind, 0) >> shard & 1
+                        )
+                seen = sorted({record.id for record in (*part.agents, *self.snapshot(name).agents)}) if views else ()
+                counts.subtract(agent.partition("/")[0] for agent in seen if agent in shards and find(views, agent))
         return dict(+counts)
 
     def unread_packs(self) -> Iterator[str]:
         """Yield the packs that the agents omitted by `samples` may reference."""
-        for name in self._digests if self._samples else ():
+        if not self._samples:
+            return
+        for name in self._digests:
             for view in reversed(self._stored.views(name)):
                 yield from view.file.packs()
 
     def unread_records(self) -> Iterator[AgentSnapshot]:
         """Yield all records in sleeper files. This is as slow as reading without `samples`."""
-        for name in self._digests if self._samples else ():
+        if not self._samples:
+            return
+        for name in self._digests:
             yield from (entry.record() for entry in self._stored.filed(name, "", records=True))
 
     def agent_snapshot(self, agent: str) -> AgentSnapshot:

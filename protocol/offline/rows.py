@@ -49,7 +49,9 @@ def rows_of(reader: EpochReader, only: Collection[str] = ()) -> Iterator[Row]:
         for kind, documents in lists_of(reader, agent).items():
             yield from (Row(agent, kind, None, index, document) for index, document in enumerate(documents))
     for agent, lists in sorted(undelivered_messages(reader).items()):
-        for kind, documents in lists.items() if not only or agent in only else ():
+        if only and agent not in only:
+            continue
+        for kind, documents in lists.items():
             yield from (Row(agent, kind, None, index, document) for index, document in enumerate(documents))
 
 
@@ -74,8 +76,9 @@ def entries_of(reader: EpochReader, field: FieldRef, name: str) -> dict[bytes, b
         for segment in field.segments:
             pairs = _pairs(msgpack_of(field, reader.read(segment), name))
             entries.update((bytes(key), bytes(value)) for key, value in pairs)
-        for key in _keys(msgpack_of(field, reader.read(field.removed), name)) if field.removed else ():
-            entries.pop(bytes(key), None)
+        if field.removed:
+            for key in _keys(msgpack_of(field, reader.read(field.removed), name)):
+                entries.pop(bytes(key), None)
     except (msgspec.MsgspecError, RecursionError) as error:
         raise ObjectCorrupt("get", name, f"invalid content: {printable(error)}") from None
     return entries

@@ -160,9 +160,10 @@ def _row(task: TaskMatch, reader: TaskReader) -> ListedTask:
         reason = cause.reason
         if cause.decided_by or cause.outcome == DROPPED:
             reason = cause.outcome + (f" by {cause.decided_by}" if cause.decided_by else "")
-        for step in cause.steps if task.state == WAITING else ():
-            asked = f"step {step.name} is in doubt" if step.question is msgspec.UNSET else step.question
-            reason = asked if isinstance(asked, str) else msgspec.json.encode(asked).decode()
+        if task.state == WAITING:
+            for step in cause.steps:
+                asked = f"step {step.name} is in doubt" if step.question is msgspec.UNSET else step.question
+                reason = asked if isinstance(asked, str) else msgspec.json.encode(asked).decode()
     return ListedTask(
         token=task.token,
         state=task.state,

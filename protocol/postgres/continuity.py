@@ -45,7 +45,7 @@ class Site(msgspec.Struct, frozen=True):
     """The setting ``neon.timeline_id``. A restore at Neon changes this instead of `timeline`."""
 
 
-class Mark(msgspec.Struct, frozen=True):
+class ContinuityMark(msgspec.Struct, frozen=True):
     """The row of ``cleancut_mark``."""
 
     site: Site
@@ -78,7 +78,7 @@ class Seen(NamedTuple):
 class Reading(NamedTuple):
     """The current state of the database."""
 
-    mark: Mark
+    mark: ContinuityMark
     site: Site
     beat: int
     address: str
@@ -148,7 +148,7 @@ def verdict(now: Reading, seen: Seen | None) -> Verdict:
     return Verdict.SAME
 
 
-def marked(now: Reading, *, older: bool) -> Mark:
+def marked(now: Reading, *, older: bool) -> ContinuityMark:
     """Return the mark that records this server as the cluster's. It must be written before any beat there."""
     mark = now.mark
     site = now.site
@@ -164,14 +164,14 @@ def marked(now: Reading, *, older: bool) -> Mark:
     )
 
 
-def roll_call_opened(now: Reading, members: tuple[str, ...]) -> Mark:
+def roll_call_opened(now: Reading, members: tuple[str, ...]) -> ContinuityMark:
     """The mark that asks these members for their last commits."""
     # Without members nobody can tell whether workers came and went after this state of the database.
     mark = marked(now, older=not members)
     return replace(mark, awaited=members, deadline=now.clock + ROLL_CALL_NS // 1000)
 
 
-def promoted_without_members(now: Reading, *, switched_over: bool) -> Mark:
+def promoted_without_members(now: Reading, *, switched_over: bool) -> ContinuityMark:
     """The mark after a promotion or a restore of a cluster whose workers had all left."""
     recorded = now.mark.site
     # The WAL vouches only for the latest promotion. An earlier one may have lost commits.
@@ -180,14 +180,14 @@ def promoted_without_members(now: Reading, *, switched_over: bool) -> Mark:
     return marked(now, older=not lossless)
 
 
-def roll_call_answered(now: Reading, member: str, *, found_commits: bool) -> Mark:
+def roll_call_answered(now: Reading, member: str, *, found_commits: bool) -> ContinuityMark:
     """The mark after an awaited member has looked for its last commits."""
     if not found_commits:
         return marked(now, older=True)
     return replace(now.mark, awaited=tuple(other for other in now.mark.awaited if other != member))
 
 
-def roll_call_waited(now: Reading) -> Mark:
+def roll_call_waited(now: Reading) -> ContinuityMark:
     """Return the next mark for a process with no answer to give: it restarts or times out the roll call."""
     if now.site.started != now.mark.site.started:
         # Members could not answer while the server was restarting.

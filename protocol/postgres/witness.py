@@ -13,7 +13,7 @@ import msgspec
 
 from protocol.errors import ConfigError, FencedError, StoreError
 from protocol.postgres import continuity
-from protocol.postgres.continuity import Mark, Reading, Site, Verdict
+from protocol.postgres.continuity import ContinuityMark, Reading, Site, Verdict
 from protocol.postgres.switchover import was_switched_over
 from protocol.system.disk_space import SERVER_UNAVAILABLE
 
@@ -73,14 +73,14 @@ _REMEDIES: Final = (
 )
 
 
-def encode(mark: Mark) -> str:
+def encode(mark: ContinuityMark) -> str:
     """Encode a mark for its row."""
     return msgspec.json.encode(mark).decode()
 
 
 def first_mark(pool: Pool) -> str:
     """Return the encoded mark of a new cluster."""
-    return encode(Mark(Site(*_read_site(pool, SITE)[0]), (pool.where,)))
+    return encode(ContinuityMark(Site(*_read_site(pool, SITE)[0]), (pool.where,)))
 
 
 def _read_site(pool: Pool, statement: str) -> list[tuple[Any, ...]]:
@@ -137,7 +137,7 @@ class Witness:
             raise StoreError("get", self._pool.where, reason, errno_name=SERVER_UNAVAILABLE)
         stamp, text, beat, synchronous, reloaded, from_backup, clock, *site = rows[0]
         try:
-            mark = msgspec.json.decode(text, type=Mark)
+            mark = msgspec.json.decode(text, type=ContinuityMark)
         except msgspec.MsgspecError as error:
             raise StoreError("get", self._pool.where, f"cleancut_mark is damaged ({error}): restore a backup") from None
         now = Reading(mark, Site(*site), beat, self._pool.where, synchronous, reloaded, from_backup, clock)
@@ -184,7 +184,7 @@ class Witness:
             raise StoreError("open", now.address, f"{_doubt(now)}. {_REMEDIES}", errno_name=SERVER_UNAVAILABLE)
         return Read(now, unchanged)
 
-    def _next_mark(self, now: Reading, verdict: Verdict) -> Mark:
+    def _next_mark(self, now: Reading, verdict: Verdict) -> ContinuityMark:
         if self._members is None or verdict not in {Verdict.SAME, Verdict.OLDER, Verdict.PENDING}:
             return now.mark
         if verdict is not Verdict.PENDING:

@@ -175,8 +175,9 @@ class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
         if not allow_unclaimed:
             problems += [f"{line.agent}: {line.reason}" for line in self.of("unclaimed")]
         problems += (f"the log of {name} no longer has all input that came after it" for name in self.missing_input)
-        for token in () if self.inputs is None else self.inputs.unknown:
-            problems.append(f"no input with the token {token!r:.300} came after it")
+        if self.inputs is not None:
+            for token in self.inputs.unknown:
+                problems.append(f"no input with the token {token!r:.300} came after it")
         return tuple(problems)
 
     def demand(self, *, allow_unclaimed: bool = False) -> None:

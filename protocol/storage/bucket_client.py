@@ -173,9 +173,10 @@ class BucketClient:
         endpoints = {name: os.environ.get(name, "") for name in AWS_ENDPOINTS} | {
             "endpoint_url": credentials.get("endpoint", "")
         }
-        for name, given in endpoints.items() if self._scheme == "s3" else ():
-            if given.strip() and not re.fullmatch(r"https?://[\w.:\[\]-]+(/[\w./-]*)?", given, re.ASCII):
-                raise ConfigError(name, "must be https://host[:port] or http://host[:port]")
+        if self._scheme == "s3":
+            for name, given in endpoints.items():
+                if given.strip() and not re.fullmatch(r"https?://[\w.:\[\]-]+(/[\w./-]*)?", given, re.ASCII):
+                    raise ConfigError(name, "must be https://host[:port] or http://host[:port]")
         hide_empty_variables()
         config: dict[str, Any] = {**credentials, **settings}
         # Only an endpoint that the operator has written with http:// is without TLS.

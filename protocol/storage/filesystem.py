@@ -377,11 +377,12 @@ class FilesystemStore:
             ) from error
         try:
             walked = ""
-            for part in path.split("/") if path else ():
-                walked = f"{walked}/{part}"
-                child = self._enter(walked, part, current, create=create)
-                self._system.close(current)
-                current = child
+            if path:
+                for part in path.split("/"):
+                    walked = f"{walked}/{part}"
+                    child = self._enter(walked, part, current, create=create)
+                    self._system.close(current)
+                    current = child
             yield current
         finally:
             self._system.close(current)

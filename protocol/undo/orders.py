@@ -55,7 +55,7 @@ class Copy(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Place(msgspec.Struct, frozen=True):
-    """One agent's target position in its undo history. Valid only while the agent still has this `Head.stamp`."""
+    """One agent's target position in its undo history. Valid only while the agent still has this `UndoIndex.stamp`."""
 
     agent: str
     stamp: bytes
@@ -95,7 +95,7 @@ class View(msgspec.Struct):
     stamp: bytes = b""
     handled: list[Handled] = []
     dropped: int = 0
-    """See `Head.dropped`."""
+    """See `UndoIndex.dropped`."""
     order: bytes = b""
     together: list[str] = []
     """`order` and `together` are the command id and the agents of the undo that a redo would reverse."""

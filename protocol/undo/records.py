@@ -38,7 +38,7 @@ It never waits longer than it had left, even if the clock has been set back sinc
 """
 
 
-class Head(msgspec.Struct, omit_defaults=True):
+class UndoIndex(msgspec.Struct, omit_defaults=True):
     """The index of the undo history."""
 
     first: int = 0

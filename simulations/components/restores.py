@@ -4,9 +4,9 @@ Run it with ``python -m simulations.components.restores 10000``. The main simula
 permanent, so these faults need a separate simulation. It runs the real ledger storage, recovery and *witness* (the
 code that detects a replaced database), with their own statements. A fault or another process may precede any statement.
 
-Terms: a `Site` identifies a server and database, and the `Mark` is the stored record of the last known site. The
-*stamp* fences writes to a database that has changed. The *beat* counts ledger writes. A *gap* is a period whose steps
-may have run without being recorded. In a *roll call*, each member checks that a new primary has its last commits.
+Terms: a `Site` identifies a server and database, and the `ContinuityMark` is the stored record of the last known site.
+The *stamp* fences writes to a database that has changed. The *beat* counts ledger writes. A *gap* is a period whose
+steps may have run without being recorded. In a *roll call*, each member checks that a new primary has its last commits.
 
 The oracle numbers every commit, and tracks which ones each database contains and each process has seen. It checks:
 
@@ -39,7 +39,7 @@ from protocol.ids import ClusterName
 from protocol.limits import ROLL_CALL_NS
 from protocol.postgres import continuity, receipts, switchover, witness
 from protocol.postgres.cluster import Cluster
-from protocol.postgres.continuity import Mark, Site
+from protocol.postgres.continuity import ContinuityMark, Site
 from protocol.restore.forks import read_fork
 from protocol.storage import ensure_format
 from protocol.storage.memory import MemoryStore
@@ -72,7 +72,7 @@ class _Database(LedgerTables):
     def __init__(self) -> None:
         super().__init__(hashlib.sha256(_CLUSTER.secret).digest())
         self.site = Site(0, 0, 0, 0, 0, "first")
-        self.mark = witness.encode(Mark(self.site, (_LIVE,)))
+        self.mark = witness.encode(ContinuityMark(self.site, (_LIVE,)))
         self.xmin = 0
         self.synchronous = self.reloaded = self.from_backup = False
         self.commits: frozenset[int] = frozenset()

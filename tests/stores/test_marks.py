@@ -2,7 +2,7 @@
 
 import pytest
 
-from participant.agents.failures.deaths import Mark, State
+from participant.agents.failures.deaths import CrashMark, State
 from participant.runtime.persistence.disk import marks
 from participant.runtime.persistence.disk.marks import Marks
 from tests.e2e.test_store_trouble import fill
@@ -24,12 +24,15 @@ def test_the_next_process_finds_the_marks_as_they_were_last(mapped, tmp_path, re
         slot.opened(number.to_bytes(16))
     for slot in slots[1:-1]:
         file.give_back(slot)
-    slots[-1].write(Mark(b"x" * 16, State.WAITS, 2))
+    slots[-1].write(CrashMark(b"x" * 16, State.WAITS, 2))
     slots[-1].set_steps(7)
     slots[-1].set_state(State.RUNS)
     file.close()
     slots[0].clear()
-    assert sorted(left_in(tmp_path)) == [Mark((1).to_bytes(16), State.OPEN), Mark(b"x" * 16, State.RUNS, 2, steps=7)]
+    assert sorted(left_in(tmp_path)) == [
+        CrashMark((1).to_bytes(16), State.OPEN),
+        CrashMark(b"x" * 16, State.RUNS, 2, steps=7),
+    ]
 
 
 def left_in(folder):

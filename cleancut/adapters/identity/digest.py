@@ -306,7 +306,9 @@ class Digester:
         for key in changed_keys(definition.original, parts):
             if not is_custom or is_label(value, key, parts.get(key)):
                 yield f"{definition.name} {key!r}", parts.get(key, MISSING)
-        for part in () if is_custom else parts.values():
+        if is_custom:
+            return
+        for part in parts.values():
             if inner := self._scope.definition_of(part):
                 yield from self._edits(inner, seen)
 

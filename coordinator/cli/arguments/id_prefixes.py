@@ -39,12 +39,15 @@ def expand_prefixes(session: Session, route: str, typed: Sequence[str], **query:
             hint = f"`cleancut {command} list` shows them; specify at least the first {_PREFIX_MIN} digits"
             raise Failure(Exit.USAGE, f"{token[:80]!a} is not a valid {key}", hint)
     candidates: dict[str, set[str]] = {token: set() for token in tokens if len(token) < _FULL_LENGTH}
-    for page in pages_of(session, route, query) if candidates else ():
-        if silent := awaited_participants(page):
-            problem = f"{listed(silent)} did not answer, so it is not known whether the prefix matches only one {noun}"
-            raise Failure(Exit.FAILED, problem, f"specify the whole {key}", code="unanswered")
-        for prefix, matches in candidates.items():
-            matches.update(row[key] for row in items(page, route.replace("-", "_")) if row[key].startswith(prefix))
+    if candidates:
+        for page in pages_of(session, route, query):
+            if silent := awaited_participants(page):
+                problem = (
+                    f"{listed(silent)} did not answer, so it is not known whether the prefix matches only one {noun}"
+                )
+                raise Failure(Exit.FAILED, problem, f"specify the whole {key}", code="unanswered")
+            for prefix, matches in candidates.items():
+                matches.update(row[key] for row in items(page, route.replace("-", "_")) if row[key].startswith(prefix))
     for prefix, matches in candidates.items():
         if not matches:
             raise Failure(

@@ -122,7 +122,9 @@ class Client:
     def add_addresses(self, addresses: Iterable[str]) -> None:
         """Add coordinators, as ``host:port``. They speak HTTPS if the others do."""
         first = self._places[0]
-        for address in () if first.connect else addresses:
+        if first.connect:
+            return
+        for address in addresses:
             host, port = read_address("coordinators", address)
             if (place := ApiAddress(host=host, port=port, tls=first.tls)) not in self._places:
                 self._places.append(place)

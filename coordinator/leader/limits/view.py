@@ -98,8 +98,9 @@ class LimitStatus(msgspec.Struct, kw_only=True):
 def limit_statuses(records: Mapping[str, LimitRecord], allocator: Allocator | None, now: int) -> list[LimitStatus]:
     """Describe all limits."""
     pools: dict[str, dict[str, Pool]] = {}
-    for (name, key), pool in allocator.pools.items() if allocator else ():
-        pools.setdefault(name, {})[key] = pool
+    if allocator:
+        for (name, key), pool in allocator.pools.items():
+            pools.setdefault(name, {})[key] = pool
     statuses = []
     for name, record in sorted(records.items()):
         use = None

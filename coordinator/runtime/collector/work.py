@@ -312,9 +312,13 @@ class _Marks:
 
     def add_filed(self, packs: KeysView[str]) -> Iterator[None]:
         """Mark every chunk of these packs that a sleeper file refers to, even from a superseded record."""
-        for ref in self._files.values() if packs else ():
+        if not packs:
+            return
+        for ref in self._files.values():
             file = stored_view(ChunkReader(self._uncached), ref).file
-            for page in () if packs.isdisjoint(file.packs()) else range(len(file.firsts)):
+            if packs.isdisjoint(file.packs()):
+                continue
+            for page in range(len(file.firsts)):
                 yield
                 for agent, record in file.records(page).items():
                     for chunk in agent_refs(decode_record(agent, record, file.name)):

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Sequence
     from concurrent.futures import Executor
 
-    from coordinator.election import Head, Write
+    from coordinator.election import ClusterRow, Write
     from coordinator.policy import PolicySettings
     from coordinator.runtime.database.rows import LedgerRows
     from coordinator.runtime.participants.probes import ProbeResult
@@ -98,7 +98,7 @@ class RowGroup:
         return self.election.leads_until is not None
 
     @property
-    def other_leader(self) -> Head | None:
+    def other_leader(self) -> ClusterRow | None:
         """The lease row, if another coordinator is known to hold the lease."""
         return None if self.election.is_free else self.election.head
 

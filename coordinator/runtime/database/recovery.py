@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from coordinator.election import Head, reset_to_dump
+from coordinator.election import ClusterRow, reset_to_dump
 from coordinator.ledger.records import OriginRecord
 from coordinator.ledger.recovery import forget_addresses, mark_older_database
 from coordinator.runtime.database.rows import LedgerRows, ledger_of, read_members
@@ -24,7 +24,7 @@ from coordinator.runtime.disasters.traces import read_traces
 from protocol.epochs.digests import digest
 from protocol.epochs.documents import canonical_json
 from protocol.postgres.cluster import has_table
-from protocol.postgres.continuity import Mark, marked
+from protocol.postgres.continuity import ContinuityMark, marked
 from protocol.postgres.witness import MARK, Witness, encode
 from protocol.restore.forks import FORK_KEY, Fork, read_fork, signed_bytes
 
@@ -44,7 +44,7 @@ log = logging.getLogger("cleancut.service")
 RECOVER: Final = f"""
 WITH marked AS ({MARK} AND (SELECT beat FROM cleancut_cluster FOR UPDATE) = %(old_beat)s RETURNING one),
 commands AS (DELETE FROM cleancut_commands USING marked), seats AS (DELETE FROM cleancut_seats USING marked)
-UPDATE cleancut_cluster SET {", ".join(f"{name} = %({name})s" for name in Head._fields)}, \
+UPDATE cleancut_cluster SET {", ".join(f"{name} = %({name})s" for name in ClusterRow._fields)}, \
 dump = %(dump)s, store = %(store)s
 FROM marked RETURNING beat"""
 _ONE_GAP: Final = "UPDATE cleancut_ledgers SET gap = %(gap)s WHERE cluster = %(cluster)s AND (gap <> '' OR %(due)s)"
@@ -119,7 +119,7 @@ def recover_rows(
         mark_older_database(state, at=at)
     dump = recovered.ledger.dump()
     addresses = (now.address,) if copy else tuple(dict.fromkeys((*now.mark.addresses, now.address)))
-    mark = encode(Mark(now.site, addresses, recovered=state.session, dry_run=copy or dry_run))
+    mark = encode(ContinuityMark(now.site, addresses, recovered=state.session, dry_run=copy or dry_run))
     head = reset_to_dump(fetched.head, dump)._asdict()
     pool.run(RECOVER, mark=mark, old_beat=now.beat, dump=dump, store=cluster.store, **read.unchanged, **head)
     # Re-read the mark: if the response was lost, the pool retried the statement, and the retry matched no row.

@@ -11,7 +11,7 @@ import hashlib
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from coordinator.election import Head, PollResult
+from coordinator.election import ClusterRow, PollResult
 from coordinator.ledger import Ledger
 from coordinator.ledger.results import understood
 from protocol.data_format import DATA_FORMAT, too_new
@@ -32,12 +32,12 @@ if TYPE_CHECKING:
 READ_LOG: Final = f"""
 SELECT format, sha256(secret || convert_to(store, 'UTF8')), {SEATS}, CASE WHEN %(after)s::bigint IS NULL THEN dump END,
   ARRAY(SELECT entry FROM cleancut_commands WHERE number > coalesce(%(after)s::bigint, dumped) ORDER BY number),
-  {", ".join(Head._fields)}, {STAMP}
+  {", ".join(ClusterRow._fields)}, {STAMP}
 FROM cleancut_cluster"""
 WRITE: Final = f"""
 WITH allowed AS (
   UPDATE cleancut_cluster
-  SET {", ".join(f"{name} = %({name})s" for name in Head._fields)}, \
+  SET {", ".join(f"{name} = %({name})s" for name in ClusterRow._fields)}, \
 dump = coalesce(%(dump)s::text, dump), renewed = now(),
     format = greatest(format, {DATA_FORMAT})
   WHERE (term, holder, beat) = (%(old_term)s, %(old_holder)s, %(old_beat)s) AND {UNSAFE} = ''
@@ -95,9 +95,9 @@ class LedgerRows:
             raise ConfigError("database", too_new(self.where, version))
         if self._digest not in {None, digest}:
             raise FencedError(f"{self.where} now holds another cluster or store than the one that this process joined")
-        if self._must_repeat(stamp, Head(*head).beat):
+        if self._must_repeat(stamp, ClusterRow(*head).beat):
             return self.read(after)
-        fetched = PollResult(Head(*head), dump, entries)
+        fetched = PollResult(ClusterRow(*head), dump, entries)
         self.seats = tuple(seats)
         if after is None and not fetched.is_intact:
             raise RecoveryError(

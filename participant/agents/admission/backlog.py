@@ -64,7 +64,9 @@ class Backlog:
 
     def give_to(self, hosts: Iterable[AgentHost]) -> None:
         """Move messages into the mailboxes of agents that a restore has loaded, although they were asleep."""
-        for host in hosts if self.by_agent else ():
+        if not self.by_agent:
+            return
+        for host in hosts:
             if not host.forgotten:
                 host.mailbox.extend(self.take(host.id))
 

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 from participant.agents.admission.fair_queue import FairQueue
 from participant.agents.messaging.message_types import RESERVED_PREFIX
 from participant.agents.scheduling.timers import is_tick
+from protocol.calls import SIGNAL
 from protocol.control.permits import LimitBacklog
 from protocol.control.tasks import CANCELLED, PAUSED
 from protocol.envelope import OUTSIDE
@@ -312,5 +313,5 @@ def _is_stalled(host: AgentHost) -> bool:
 
 
 def _is_awaited(message: Envelope, position: int) -> bool:
-    """Whether a message at this position of a mailbox makes its agent exempt. Version 0 is a reply or cancellation."""
-    return message.version == 0 or (message.is_call and (message.source != OUTSIDE or position > 0))
+    """Whether a message at this position of a mailbox makes its agent exempt."""
+    return message.version == SIGNAL or (message.is_call and (message.source != OUTSIDE or position > 0))

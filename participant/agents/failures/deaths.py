@@ -60,7 +60,7 @@ class State(IntEnum):
 RUNNING: Final = frozenset({State.OPEN, State.RUNS, State.ENDS, State.RUNS_NEWEST})
 
 
-class Mark(NamedTuple):
+class CrashMark(NamedTuple):
     """The record of one message that survives the death of the process."""
 
     message: bytes
@@ -73,7 +73,7 @@ class Mark(NamedTuple):
     """Steps that its turn has finished in this process."""
 
 
-def after_death(left: Iterable[Mark], cause: Cause) -> list[Mark]:
+def after_death(left: Iterable[CrashMark], cause: Cause) -> list[CrashMark]:
     """The marks with which a process starts, given those that the dead process left."""
     unique = {mark.message: mark for mark in sorted(left, key=lambda mark: (mark.deaths, mark.state))}
     counted = [_counted(mark) for mark in unique.values()]
@@ -100,7 +100,7 @@ class CrashRecords(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     both deaths, and are monitored from then on.
     """
 
-    marks: tuple[Mark, ...] = ()
+    marks: tuple[CrashMark, ...] = ()
     noted: tuple[bytes, ...] = ()
     wary_ns: int = 0
 
@@ -108,13 +108,13 @@ class CrashRecords(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         """The records after the worker has died. Applying this to its own result counts no further death."""
         known = {mark.message for mark in self.marks if mark.deaths}
         marks = {mark.message: mark for mark in after_death(self.marks, UNKNOWN)}
-        marks |= {key: Mark(key, State.NOT_BEGUN, _NOTED_DEATHS) for key in self.noted if key not in known}
+        marks |= {key: CrashMark(key, State.NOT_BEGUN, _NOTED_DEATHS) for key in self.noted if key not in known}
         return CrashRecords(marks=tuple(marks.values()), wary_ns=WARY_NS)
 
-    def suspects(self) -> list[Mark]:
+    def suspects(self) -> list[CrashMark]:
         """The marks with which the next host starts. Beyond a limit, the newest with the most deaths are kept."""
         return [
-            Mark(
+            CrashMark(
                 mark.message,
                 mark.state if mark.state in {State.GUILTY, State.GOES_FIRST} else State.NOT_BEGUN,
                 *mark[2:4],
@@ -124,7 +124,7 @@ class CrashRecords(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         ]
 
 
-def _counted(mark: Mark) -> Mark:
+def _counted(mark: CrashMark) -> CrashMark:
     deaths = mark.deaths
     most_steps = mark.steps_before
     further = mark.steps != NOT_COUNTED and mark.steps > most_steps
@@ -135,10 +135,10 @@ def _counted(mark: Mark) -> Mark:
     elif mark.state == State.WAITS:
         # It reached its wait without a crash.
         deaths = min(deaths, 1)
-    return Mark(mark.message, mark.state, deaths, most_steps)
+    return CrashMark(mark.message, mark.state, deaths, most_steps)
 
 
-def _find_poison(running: list[Mark], cause: Cause) -> Mark | None:
+def _find_poison(running: list[CrashMark], cause: Cause) -> CrashMark | None:
     for mark in running:
         if mark.state == State.ENDS:
             return mark if mark.deaths >= CRASHED.poison_after else None

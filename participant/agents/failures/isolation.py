@@ -14,7 +14,7 @@ from participant.agents.failures.deaths import State
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from participant.agents.failures.deaths import Cause, Mark
+    from participant.agents.failures.deaths import Cause, CrashMark
 
 ALONE_NS: Final = 10_000_000_000
 """How long a suspect runs alone, before any doubling."""
@@ -32,7 +32,7 @@ class Isolation:
         now: Driver time, in nanoseconds.
     """
 
-    def __init__(self, marks: Sequence[Mark], cause: Cause, now: int) -> None:
+    def __init__(self, marks: Sequence[CrashMark], cause: Cause, now: int) -> None:
         suspects = [mark for mark in marks if mark.state != State.GUILTY]
         self._repeated = {mark.message for mark in suspects if mark.deaths >= cause.isolate_after}
         doublings = max((mark.deaths - cause.isolate_after for mark in suspects), default=0)

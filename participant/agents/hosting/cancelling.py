@@ -140,7 +140,9 @@ def calls_to_cancel(entries: Iterable[FinishedStep], unreached: Container[bytes]
 
 def later_turns(host: MailboxHost, message: Envelope) -> Iterator[bytes]:
     """Ids of later turns that the message may have reached before a rollback, unknown to the cancellation request."""
-    for more in range(1, CANCEL_COMMITS_MAX + 1) if host.undone_effects is not None else ():
+    if host.undone_effects is None:
+        return
+    for more in range(1, CANCEL_COMMITS_MAX + 1):
         yield msgspec.structs.replace(message, commits=message.commits + more).turn_id
 
 

@@ -95,7 +95,9 @@ def show_results(beginning: str, function: Callable[[Any], Any]) -> None:
 
 def make_readable(turn: Turn) -> None:
     """Apply the functions that `show_results` registered to the record's step results."""
-    for step in turn.steps if _RESULT_FORMATTERS else ():
+    if not _RESULT_FORMATTERS:
+        return
+    for step in turn.steps:
         if step.kind == "step" and 0 < len(step.result) <= _SHOWN_BYTES_MAX:
             for function in (convert for prefix, convert in _RESULT_FORMATTERS if step.name.startswith(prefix)):
                 with suppress(Exception):

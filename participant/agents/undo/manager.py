@@ -160,8 +160,9 @@ class UndoManager:
             self._offers = _Offers(turn.context.run, offered)
             # A replay skips the calls inside finished steps, and those keep what they have taken.
             journal = self._host.journals.get(message.turn_id, {})
-            for earlier in self._calls(message, journal.values()) if offered else ():
-                self._offers.assign(earlier)
+            if offered:
+                for earlier in self._calls(message, journal.values()):
+                    self._offers.assign(earlier)
         current = RecordedCall(call.position, call.intent, call.traits)
         old = self._offers.assign(current)
         same = old is not None and is_same(old, effect_of(current, ""))

@@ -38,11 +38,11 @@ from protocol.undo.records import (
     Changes,
     Effect,
     Handled,
-    Head,
     Record,
     RedoRecord,
     Timers,
     Trees,
+    UndoIndex,
     UndoneTask,
     file_inputs,
     written_trees,
@@ -108,7 +108,7 @@ class UndoStack:
         self._draft: dict[str, Any] = {}
         self.undone = UndoneTasks(self._get(UNDONE, list[UndoneTask]) if self._has(UNDONE) else [])
         self.is_new = not self._has(HEAD)
-        self.head = Head() if self.is_new else self._get(HEAD, Head)
+        self.head = UndoIndex() if self.is_new else self._get(HEAD, UndoIndex)
 
     def _has(self, key: str) -> bool:
         return self._draft[key] is not DELETED if key in self._draft else key in self._cell.data

@@ -205,9 +205,10 @@ class Recorder(Part):
         if on != self.on:
             self.on = on
             self.added(self._core.roster.hosts)
-            for host in self._active_hosts() if on and self._running else ():
-                if host.history is not None and host.mailbox and _needs_a_person(host, host.mailbox[0][0]):
-                    self.waits(host, next((question.question for question in host.questions.values()), b""))
+            if on and self._running:
+                for host in self._active_hosts():
+                    if host.history is not None and host.mailbox and _needs_a_person(host, host.mailbox[0][0]):
+                        self.waits(host, next((question.question for question in host.questions.values()), b""))
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
         for host in hosts:
@@ -218,7 +219,9 @@ class Recorder(Part):
 
     def removed(self, hosts: Sequence[AgentHost]) -> None:
         """Drop pending failure records. A turn whose agent is deleted meanwhile is not recorded."""
-        for host in hosts if self._failures else ():
+        if not self._failures:
+            return
+        for host in hosts:
             self._failures.pop(host.id, None)
 
     def entered(self, effect: EnterTopology) -> None:
@@ -233,10 +236,11 @@ class Recorder(Part):
         if turn_log is not None and turn_log.history is not None:
             (identity, records) = turn_log.history
             turn_log.history = None
-            for record in records if self.on and identity == self._core.minted_identity() else ():
-                turn = decode_turn(record)
-                self._number = max(self._number, turn.number)
-                self._buffer(turn, record)
+            if self.on and identity == self._core.minted_identity():
+                for record in records:
+                    turn = decode_turn(record)
+                    self._number = max(self._number, turn.number)
+                    self._buffer(turn, record)
 
     # --- recording ----------------------------------------------------------------------------------------------------
 
@@ -632,11 +636,12 @@ class Recorder(Part):
             }
         records = []
         open_budget = CONSULT_BYTES_MAX // 8
-        for record in self._unfinished(origin, asleep) if with_open else ():
-            open_budget -= len(record)
-            if open_budget < 0:
-                break
-            records.append(record)
+        if with_open:
+            for record in self._unfinished(origin, asleep):
+                open_budget -= len(record)
+                if open_budget < 0:
+                    break
+                records.append(record)
         more_open = self._core.id if open_budget < 0 else ""
         name_hash = hash_of(agent or origin)
         before = before or 1 << 63

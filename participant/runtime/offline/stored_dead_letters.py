@@ -35,7 +35,9 @@ def base_of(own: Logs, incarnation: int) -> TurnBase | None:
 
 def logged_since_base(local: Logs, incarnation: int) -> Iterator[tuple[str, Record]]:
     """Yield (participant, record) for each record that a restart would replay, except the turns themselves."""
-    for own in participants_in(local) if local.is_dir() else ():
+    if not local.is_dir():
+        return
+    for own in participants_in(local):
         if (base := base_of(own, incarnation)) is not None:
             yield from ((own.name, record) for record in records_after(own, base.position))
 

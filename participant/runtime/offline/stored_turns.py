@@ -96,8 +96,10 @@ def add_open_turns(
 
 def unseen(local: Logs | None, store: ObjectStore, *, epoch: int, steps: bool) -> list[Unanswered]:
     """List the epoch's participants whose later turns (or, with `steps`, whose steps) are not in the local files."""
+    if not epoch:
+        return []
     missing = []
-    for row in with_members(store, read_outline(store, epoch)).members if epoch else ():
+    for row in with_members(store, read_outline(store, epoch)).members:
         own = local and local / row.participant
         if not row.left and not (own and folder_reader.is_here(own)):
             why = f"its log is not in this folder, so what it did after epoch {epoch} may be missing"
@@ -184,7 +186,9 @@ class _OpenTurns:
             self._agent(reader, agent)
         if part.unrouted or part.backlog:
             self._add(reader.unrouted(name))
-        for channel in () if stored.rows[name].left else part.incoming:
+        if stored.rows[name].left:
+            return
+        for channel in part.incoming:
             self._add(reader.channel(channel.source, name) if channel.messages else ())
 
     def _agent(self, reader: EpochReader, agent: AgentSnapshot) -> None:

@@ -1,8 +1,8 @@
 """Stores workspace saves between epochs, in immutable files (*pages*) beside the participant's log.
 
 A page is named ``<hash of the agent>-<epoch>-<incarnation>-<session>-<number>``, using the newest started epoch. It
-contains the header size (4 bytes), the `Head`, and the concatenated blobs. The last two are checksummed zstd frames,
-encrypted if the store is.
+contains the header size (4 bytes), the `PageHeader`, and the concatenated blobs. The last two are checksummed zstd
+frames, encrypted if the store is.
 
 Bulk content is in *content pages*, which belong to no agent, so that several can use them. An agent does so by a
 *link*: an empty page of its own, whose name ends with the content page's. A content page goes with its last link.
@@ -80,7 +80,7 @@ class Page(NamedTuple):
         return Page.parse(self.target) or self
 
 
-class Head(msgspec.Struct, omit_defaults=True):
+class PageHeader(msgspec.Struct, omit_defaults=True):
     """A page's header: its blob index and journal entries."""
 
     agent: str
@@ -124,15 +124,15 @@ class Pages:
         with self._lock:
             return sorted(page for pages in self._listed().values() for page in pages if page.owner != _NO_OWNER)
 
-    def add(self, head: Head, blobs: dict[Digest, bytes]) -> dict[Page, Head]:
+    def add(self, head: PageHeader, blobs: dict[Digest, bytes]) -> dict[Page, PageHeader]:
         """Write a head and blobs, durably. Returns the agent's new pages, as `head` would read them."""
         rest = dict(zip(listed(blobs.items()), blobs.values(), strict=True))
         added = {}
         if sum(size for _, size in rest) >= _SHARED_BYTES_MIN:
             with self._sharing:
                 for content, index in self._share(rest):
-                    link = self._create(_owner(head.agent), Head(head.agent), b"", str(content))
-                    added[link] = Head(head.agent, index)
+                    link = self._create(_owner(head.agent), PageHeader(head.agent), b"", str(content))
+                    added[link] = PageHeader(head.agent, index)
         if rest or head.changes or head.replaced or head.edits:
             head.blobs = list(rest)
             added[self._create(_owner(head.agent), head, b"".join(rest.values()))] = head
@@ -158,7 +158,7 @@ class Pages:
                     yield page, head.blobs
         if sum(size for _, size in rest) >= _SHARED_BYTES_MIN:
             index = list(rest)
-            page = self._create(_NO_OWNER, Head("", index, key=key), b"".join(rest.values()))
+            page = self._create(_NO_OWNER, PageHeader("", index, key=key), b"".join(rest.values()))
             _remember(known, page, index)
             rest.clear()
             yield page, index
@@ -173,7 +173,7 @@ class Pages:
                     _remember(self._content, page, self.head(page).blobs)
         return self._content
 
-    def _create(self, owner: str, head: Head, blobs: bytes, target: str = "") -> Page:
+    def _create(self, owner: str, head: PageHeader, blobs: bytes, target: str = "") -> Page:
         with self._lock:
             owned = self._listed()
         page = Page(owner, *self._now(), next(self._numbers), target)
@@ -184,13 +184,13 @@ class Pages:
             owned.setdefault(page.owner, set()).add(page)
         return page
 
-    def head(self, page: Page) -> Head:
+    def head(self, page: Page) -> PageHeader:
         """Read a head. That of a link lists the blobs of its content page."""
         with self._opened("get", page) as files:
             data = files.read_head(str(page), 4 * KIB)
             end = 4 + min(int.from_bytes(data[:4]), DECOMPRESSED_BYTES_MAX)
             data = data if end <= len(data) else files.read_head(str(page), end)
-            head = msgspec.msgpack.decode(self._plain(f"{page}.head", data[4:end]), type=Head)
+            head = msgspec.msgpack.decode(self._plain(f"{page}.head", data[4:end]), type=PageHeader)
         if page.target:
             head.blobs = self.head(page.content).blobs
         return head

@@ -376,15 +376,16 @@ class WorkspaceService(WorkspaceEnvironment, Part):
     def committed(self, epoch: int) -> None:
         cuts = self._cuts.pop(epoch, [])
         self._committed = max(epoch, self._committed)
-        for cut in cuts if epoch == self._committed else ():
-            files = cut.owner
-            manager = cast("WorkspaceManager", cut.owner.manager)
-            files.committed = cut
-            files.stored = manager.folders.store.stored = cut.record
-            for request in [request for request in manager.undo.copy_requests if request.epoch < epoch]:
-                manager.undo.copy_requests.remove(request)
-                if not request.stored.done():
-                    request.stored.set_result(cut.record)
+        if epoch == self._committed:
+            for cut in cuts:
+                files = cut.owner
+                manager = cast("WorkspaceManager", cut.owner.manager)
+                files.committed = cut
+                files.stored = manager.folders.store.stored = cut.record
+                for request in [request for request in manager.undo.copy_requests if request.epoch < epoch]:
+                    manager.undo.copy_requests.remove(request)
+                    if not request.stored.done():
+                        request.stored.set_result(cut.record)
         horizon = self.horizon()
         gone = [entry for entry in self._forgotten if entry[0] < epoch]
         if (gone or horizon > self._swept) and (self._sweeping is None or self._sweeping.done()):

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from participant.runtime.workspaces.pages import Head
+from participant.runtime.workspaces.pages import PageHeader
 from participant.snapshots.shelving import reusable_shelves
 from protocol.epochs.manifest import EditedPath, Files
 from protocol.epochs.packs import ChunkReader
@@ -77,14 +77,14 @@ class TreeStore:
         self._writing = writing
         self._unused = site.unused
         self._lock = threading.RLock()
-        self._heads: dict[Page, Head] | None = None
+        self._heads: dict[Page, PageHeader] | None = None
         self._locations: dict[Digest, tuple[Page, int, int]] = {}
         self._page = lru_cache(_PAGES_KEPT)(pages.blobs)
         self._shelves = Shelves(ChunkReader(site.store), ())
         self._nodes: dict[Digest, bytes] = {}
         self._safe: set[Digest] | None = None
         self._replaced: dict[tuple[str, str], Replaced] = {}
-        self._next = Head(agent)
+        self._next = PageHeader(agent)
         self._new = dict[Digest, bytes]()
         self._new_bytes = 0
 
@@ -127,12 +127,12 @@ class TreeStore:
         self._heads = heads
         self._list_changes()
 
-    def _index_page(self, page: Page, head: Head) -> Head:
+    def _index_page(self, page: Page, head: PageHeader) -> PageHeader:
         self._locations.update((name, (page, start, end)) for name, start, end in spans(head.blobs))
         return replace(head, blobs=[])
 
     def _list_changes(self) -> None:
-        sources: list[Files | Head] = [self.stored, *(self._heads or {}).values(), self._next]
+        sources: list[Files | PageHeader] = [self.stored, *(self._heads or {}).values(), self._next]
         self._journals = {}
         changes = dict.fromkeys(change for source in sources for change in source.changes)
         for change in sorted(changes, key=lambda change: change.number):
@@ -284,7 +284,7 @@ class TreeStore:
             self._writing()
             for page, written in self._pages.add(head, self._new).items():
                 self._heads[page] = self._index_page(page, written)
-            self._next = Head(self.agent)
+            self._next = PageHeader(self.agent)
             self._new = {}
             self._new_bytes = 0
 

@@ -77,7 +77,9 @@ def refuse_foreign_pickles(keys: ClusterKeys, writer: str, agents: Iterable[Agen
     Raises:
         RecoveryError: One of these agents has pickled state, and `writer` has another key than this participant.
     """
-    for agent in () if keys.covers(writer) else agents:
+    if keys.covers(writer):
+        return
+    for agent in agents:
         if any(field.serializer == "cloudpickle" for field in agent.fields):
             raise RecoveryError(
                 f"agent {agent.id}: {writer} has saved its state with cloudpickle, and loading it here would run code "

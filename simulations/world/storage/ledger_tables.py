@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from coordinator.election import Head
+from coordinator.election import ClusterRow
 from coordinator.runtime.database import rows
 from protocol.data_format import DATA_FORMAT
 from protocol.limits import LEADERS_SEATS_MAX, SEAT_NS, SEATS_LISTED_MAX
@@ -28,7 +28,7 @@ class LedgerTables:
 
     def __init__(self, digest: bytes = b"") -> None:
         self._digest = digest
-        self.head: dict[str, Any] = Head()._asdict()
+        self.head: dict[str, Any] = ClusterRow()._asdict()
         """The head row. Each successful write replaces this dict, so callers can detect one by identity."""
         self.dump = ""
         self.commands: dict[int, str] = {}

@@ -1,6 +1,6 @@
 """The rules of the lease row, without a database."""
 
-from coordinator.election import Election, Head, PollResult
+from coordinator.election import ClusterRow, Election, PollResult
 from protocol.limits import LEAD_NS, LEDGER_ROWS_APART, SEAT_NS, SILENCE_NS
 
 
@@ -14,7 +14,7 @@ def follower(head, now=0):
 def leader(now=0):
     election = Election("a")
     election.silence_ns = LEAD_NS
-    election.polled(PollResult(Head(), "", ()), now, now)
+    election.polled(PollResult(ClusterRow(), "", ()), now, now)
     election.confirmed(election.take(now, above=0), now)
     return election
 
@@ -49,7 +49,7 @@ def test_a_lease_that_is_given_up_is_free_at_once_and_only_its_holder_gives_it_u
 
 
 def test_a_late_answer_neither_begins_a_term_nor_brings_one_back():
-    late = follower(Head())
+    late = follower(ClusterRow())
     late.confirmed(late.take(0, above=0), LEAD_NS)
     first = leader()
     write = first.append(0, ["x"], str)
@@ -60,8 +60,8 @@ def test_a_late_answer_neither_begins_a_term_nor_brings_one_back():
 
 
 def test_a_term_is_above_all_that_were_seen_and_above_the_ledgers():
-    election = follower(Head(term=7))
-    election.polled(PollResult(Head(term=3), None, ()), 0, 0)
+    election = follower(ClusterRow(term=7))
+    election.polled(PollResult(ClusterRow(term=3), None, ()), 0, 0)
     assert [election.take(0, above=above).after.term for above in (2, 20)] == [8, 21]
 
 
@@ -69,7 +69,11 @@ def test_a_replica_that_the_rows_do_not_continue_wants_the_dump():
     one, other = leader(), leader()
     append(one, "x")
     append(other, "y", "z")
-    for found in (PollResult(other.head, None, ["z"]), PollResult(other.head, None, []), PollResult(Head(), None, [])):
+    for found in (
+        PollResult(other.head, None, ["z"]),
+        PollResult(other.head, None, []),
+        PollResult(ClusterRow(), None, []),
+    ):
         election = follower(one.head)
         assert not election.polled(found, 0, 0)
         assert election.wanted is None
@@ -104,7 +108,7 @@ def test_a_worker_that_has_long_been_without_a_session_lets_the_others_go_first(
         election = follower(leader().head)
         election.own_worker(0, has_session=has_session)
         for at in (released_at, now):
-            election.polled(PollResult(Head(term=1, beat=9), None, ()), at, at)
+            election.polled(PollResult(ClusterRow(term=1, beat=9), None, ()), at, at)
             election.own_worker(at, has_session=has_session)
         return election.may_take
 
@@ -120,7 +124,7 @@ def look(election, now, head=None):
 
 
 def test_a_silent_leader_gets_the_whole_timeout_unless_its_port_is_closed():
-    head = Head(term=1, holder="a", beat=1, url="https://a:1")
+    head = ClusterRow(term=1, holder="a", beat=1, url="https://a:1")
     other = follower(head)
     other.silence_ns = SILENCE_NS
     other.port_closed(head)
@@ -145,7 +149,7 @@ def test_a_leader_survives_a_slow_commit_but_knows_that_it_may_have_a_rival():
 def test_workers_that_all_cannot_reach_each_other_do_not_pass_the_lease_around():
     election = follower(leader().head)
     election.own_worker(0, has_session=False)
-    look(election, 4 * SEAT_NS, Head(term=1, beat=9))
+    look(election, 4 * SEAT_NS, ClusterRow(term=1, beat=9))
     election.confirmed(election.take(5 * SEAT_NS, above=0), 5 * SEAT_NS)
     for now in (5 * SEAT_NS, 9 * SEAT_NS):
         election.count_others(now, seats=2, heard=False)
@@ -157,7 +161,7 @@ def test_workers_that_all_cannot_reach_each_other_do_not_pass_the_lease_around()
 
 
 def test_a_worker_that_has_just_started_lets_members_take_the_lease_first():
-    election = follower(Head(term=1, beat=9))
+    election = follower(ClusterRow(term=1, beat=9))
     election.own_worker(0, has_session=False, others_have=True)
     assert not election.may_take
     assert look(election, LEAD_NS).may_take

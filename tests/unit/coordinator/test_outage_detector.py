@@ -2,7 +2,7 @@
 
 import pytest
 
-from coordinator.election import Head
+from coordinator.election import ClusterRow
 from coordinator.leader.events import LeaderLapsed
 from coordinator.outage_detector import OutageDetector
 from protocol.limits import LEAD_BEAT_NS, LEAD_NS
@@ -12,10 +12,10 @@ def verdict(rounds=range(10), fails=(), busy=(), holder="old.1", winner="we.1"):
     vigil = OutageDetector()
     for number in rounds:
         now = (100 + number) * LEAD_BEAT_NS
-        vigil.saw(Head(1, holder), now, LEAD_NS, ours=holder == "we.1", failed=number in fails)
+        vigil.saw(ClusterRow(1, holder), now, LEAD_NS, ours=holder == "we.1", failed=number in fails)
         vigil.busy("old" if number in busy else "another", now)
     for _ in range(2):
-        vigil.saw(Head(2, winner), 110 * LEAD_BEAT_NS, LEAD_NS, ours=winner == "we.1", failed=False)
+        vigil.saw(ClusterRow(2, winner), 110 * LEAD_BEAT_NS, LEAD_NS, ours=winner == "we.1", failed=False)
     found = vigil.take()
     assert vigil.take() is None
     return found

@@ -82,7 +82,9 @@ def print_changes(changes: list[dict[str, Any]]) -> None:
         say(agent)
         for change in agent_changes:
             say(f"  {_line(change)}")
-            for line in difference_lines(change["workspace"]) if "workspace" in change else ():
+            if "workspace" not in change:
+                continue
+            for line in difference_lines(change["workspace"]):
                 click.echo(f"    {line}")
 
 

@@ -667,9 +667,10 @@ def _print_report(report: Any, *, as_json: bool) -> None:  # noqa: ANN401 - JSON
     findings = items(report, "findings")
     if not as_json:
         counts = field(report, "counts") or {}
-        for name, count in counts.items() if isinstance(counts, dict) else ():
-            if (name, count) != ("members", 1):
-                say(f"{str(name).replace('_', ' '):<24}{count}")
+        if isinstance(counts, dict):
+            for name, count in counts.items():
+                if (name, count) != ("members", 1):
+                    say(f"{str(name).replace('_', ' '):<24}{count}")
         signature = field(report, "signature")
         if signature is not None:
             say(f"{'signature':<24}{signature}")

@@ -59,9 +59,12 @@ def move(session: Session, *, url: str, local: Path | None, redis: str | None, c
         raise ConfigError(
             "--local", "specify the participants' folder" if local is None else f"{local} has no participant's log"
         )
-    for folder in paths[0].parents if paths else ():
-        if (folder / DESCRIPTION_NAME).exists() and read_description("--local", folder).get("embedded"):
-            raise ConfigError("--local", f"a program in folder mode keeps its log in its folder; {how_to_grow(folder)}")
+    if paths:
+        for folder in paths[0].parents:
+            if (folder / DESCRIPTION_NAME).exists() and read_description("--local", folder).get("embedded"):
+                raise ConfigError(
+                    "--local", f"a program in folder mode keeps its log in its folder; {how_to_grow(folder)}"
+                )
     mover = reader("log_move")
     moved = []
 

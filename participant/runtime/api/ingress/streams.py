@@ -284,7 +284,9 @@ class Streams(Part):
         self._expire()
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
-        for host in hosts if self.followed else ():
+        if not self.followed:
+            return
+        for host in hosts:
             self.changed(host.id, saved=True)
 
     removed = added

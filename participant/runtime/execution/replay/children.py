@@ -68,7 +68,9 @@ class ChildThread:
             _in_thread.strand = before
 
     def _on_done(self, awaited: asyncio.Future[Any]) -> None:
-        for task in list(self.calls) if awaited.cancelled() else ():
+        if not awaited.cancelled():
+            return
+        for task in list(self.calls):
             task.cancel()
 
 
@@ -112,7 +114,9 @@ class Children:
         """Mark all children as unaware. Any existing thread may belong to the handler, so all threads are included."""
         self._unaware.update((*also, *self.lanes.values(), *self.thread_calls, *self._threads, *threading.enumerate()))
         # A blocking handler is cancelled only inside a call, and may be waiting for the threads that make its calls.
-        for task in list(self.thread_calls) if self.cancel_pending() else ():
+        if not self.cancel_pending():
+            return
+        for task in list(self.thread_calls):
             task.cancel()
 
     def end(self, in_calls: Iterable[asyncio.Task[Any]], *, cut_off: bool) -> None:

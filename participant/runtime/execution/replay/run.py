@@ -167,7 +167,8 @@ class HandlerRun:
         """Return the task that runs the handler or, in a step's run, the step's function."""
         turn = self._host.turn
         if turn is not None and turn.context is self.context:
-            return turn.task
+            task: asyncio.Task[Any] | None = turn.task
+            return task
         return self.handler
 
     # --- the life cycle, in order -------------------------------------------------------------------------------------

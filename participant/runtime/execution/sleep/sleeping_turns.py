@@ -186,5 +186,7 @@ class SleepingTurns(Part, Sleeping):
         )
 
     def removed(self, hosts: Sequence[AgentHost]) -> None:
-        for host in hosts if self._waking else ():
+        if not self._waking:
+            return
+        for host in hosts:
             self._waking.pop(host, None)

@@ -84,10 +84,11 @@ class DormantEntries:
                     await asyncio.wait({before})
                 await ledger.ask(write)
                 # Another participant may have taken an answer just before.
-                for token in questions if ledger.backend.shared else ():
-                    entry = await self._entry(token)
-                    if entry is not None and entry.ended:
-                        await self.reopen(entry)
+                if ledger.backend.shared:
+                    for token in questions:
+                        entry = await self._entry(token)
+                        if entry is not None and entry.ended:
+                            await self.reopen(entry)
             finally:
                 if self._closing.get(agent) is task:
                     del self._closing[agent]

@@ -232,10 +232,11 @@ class StepRunner(Part):
         for future in calls.futures:
             future.cancel()
         running = self._running.by_token
-        for step in [running[token] for token in calls.tokens if token in running] if running else ():
-            step.late = step.late or calls.timed_out
-            if done and step.call.repeatable:
-                self._running.stop(step)
+        if running:
+            for step in [running[token] for token in calls.tokens if token in running]:
+                step.late = step.late or calls.timed_out
+                if done and step.call.repeatable:
+                    self._running.stop(step)
         self.histories.turn_over(context)
         run = context.run
         if done and run is not None and not calls.failed:

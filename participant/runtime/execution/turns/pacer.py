@@ -111,10 +111,11 @@ class Pacer:
             return False
         self._measured = total
         loads = roster.backlog.bytes_by_kind.copy()
-        for host in roster.hosts if total > threshold else ():
-            size = sum(map(len, map(itemgetter(1), host.unhandled())))
-            # One stuck agent must not slow the senders to the rest of its kind.
-            loads[host.id if size > threshold else host.id.partition("/")[0]] += size
+        if total > threshold:
+            for host in roster.hosts:
+                size = sum(map(len, map(itemgetter(1), host.unhandled())))
+                # One stuck agent must not slow the senders to the rest of its kind.
+                loads[host.id if size > threshold else host.id.partition("/")[0]] += size
         before = self._local
         largest = nlargest(_REPORTED_MAX, loads.items(), key=itemgetter(1))
         self._local = {name: size for name, size in largest if size > threshold}

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from participant.agents.failures.deaths import RUNNING, CrashRecords, Mark
+from participant.agents.failures.deaths import RUNNING, CrashMark, CrashRecords
 from participant.runtime.persistence.disk.marks import Slot
 from protocol.errors import SnapshotError
 
@@ -37,7 +37,7 @@ class SharedMarks:
 
     def __init__(self, write: Callable[[bytes], None]) -> None:
         self._write = write
-        self._marks: dict[_SharedSlot, Mark] = {}
+        self._marks: dict[_SharedSlot, CrashMark] = {}
         self._evidence = CrashRecords()
         self._condition = threading.Condition()
         self._changes = self._taken = self._written = 0
@@ -66,7 +66,7 @@ class SharedMarks:
             if wait:
                 self._wait_for(self._changes)
 
-    def change(self, slot: _SharedSlot, mark: Mark | None) -> None:
+    def change(self, slot: _SharedSlot, mark: CrashMark | None) -> None:
         """Replace or remove a mark. If its turn is about to run, wait for the write."""
         with self._condition:
             if mark == self._marks.get(slot):
@@ -119,9 +119,9 @@ class _SharedSlot(Slot):
 
     def __init__(self, marks: SharedMarks) -> None:
         self._marks = marks
-        self.mark: Mark | None = None
+        self.mark: CrashMark | None = None
 
-    def write(self, mark: Mark) -> None:
+    def write(self, mark: CrashMark) -> None:
         self.mark = mark
         self._marks.change(self, mark)
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import msgspec
 from blake3 import blake3
 
-from participant.agents.failures.deaths import NOT_COUNTED, UNKNOWN, Cause, Mark, State, after_death
+from participant.agents.failures.deaths import NOT_COUNTED, UNKNOWN, Cause, CrashMark, State, after_death
 from participant.agents.failures.isolation import Isolation
 from participant.agents.messaging.messages import RESERVED_PREFIX
 from participant.runtime.execution.steps.inner import only_waits
@@ -37,7 +37,7 @@ log = logging.getLogger("cleancut.participant.turns")
 class Suspect(msgspec.Struct):
     """A message whose turn is watched."""
 
-    mark: Mark
+    mark: CrashMark
     slot: Slot
     watch: Watch | None = None
 
@@ -160,7 +160,7 @@ class Suspects:
 
     def ended_by(self, message: Envelope) -> None:
         """This message's turn has raised something that ends the participant. That counts as a death."""
-        suspect = self._suspects.get(key := key_of(message)) or self._add(Mark(key, State.NOT_BEGUN))
+        suspect = self._suspects.get(key := key_of(message)) or self._add(CrashMark(key, State.NOT_BEGUN))
         self._remove(suspect)
         suspect.slot.set_state(State.ENDS)
 
@@ -187,7 +187,7 @@ class Suspects:
         if self._cause is not None:
             self._cause.close()
 
-    def _add(self, mark: Mark) -> Suspect:
+    def _add(self, mark: CrashMark) -> Suspect:
         suspect = self._suspects[mark.message] = Suspect(mark, self._marks.take())
         suspect.slot.write(mark)
         return suspect

@@ -1,7 +1,8 @@
 """The disk backend of a participant's log: a folder of segment files (format: `participant.logs.recovery`).
 
 Segments interleave the log's three *parts*: inputs, turns and effects. Each part numbers its own records. A `RecordRun`
-is a run of one part's records, a `Mark` is a position in a part, and a `WriterId` is a writer's (incarnation, session).
+is a run of one part's records, a `PartPosition` is a position in a part, and a `WriterId` is a writer's (incarnation,
+session).
 
 Rules:
     * A record is acknowledged only after a successful fsync, followed by a check that we still own the folder.
@@ -35,7 +36,7 @@ from participant.logs.segment import (
     Batch,
     CorruptLog,
     End,
-    Mark,
+    PartPosition,
     SegmentHeader,
     encode_batch,
     encode_segment_header,
@@ -74,7 +75,7 @@ class _Span(NamedTuple):
 
     segment: Segment
     following: Segment | None
-    ends: Sequence[Mark]
+    ends: Sequence[PartPosition]
 
     def size(self, part: PartName) -> int:
         """Bytes of a part's records in the file."""
@@ -138,9 +139,9 @@ class LogFiles:
         self._writer_id: WriterId | None = None
         self._segments: list[Segment] = []
         self._leftovers: list[str] = []
-        self._floors = [Mark()] * len(PartName)
+        self._floors = [PartPosition()] * len(PartName)
         """For each part, the position of its oldest retained record."""
-        self._ends = [Mark()] * len(PartName)
+        self._ends = [PartPosition()] * len(PartName)
         """By part: where its durable records end."""
         self._end = End(0, 1, b"")
         """Where the durable bytes of the newest segment end."""
@@ -213,12 +214,12 @@ class LogFiles:
             # Damage counts as a record, so that no later reader skips this segment.
             lost = part in newest.damage
             number = runs[-1].first + runs[-1].records_count if runs else mark.first
-            self._ends[part] = Mark(number + lost, mark.offset + sum(len(run.data) for run in runs) + lost)
+            self._ends[part] = PartPosition(number + lost, mark.offset + sum(len(run.data) for run in runs) + lost)
             self._count_from(part, max(segment.header.marks[part].start for segment in segments))
 
     def _count_from(self, part: PartName, start: int) -> None:
         mark = next(segment.header.marks[part] for segment in self._segments if segment.header.ordinal >= start)
-        self._floors[part] = Mark(mark.first, mark.offset, start)
+        self._floors[part] = PartPosition(mark.first, mark.offset, start)
 
     def _fetch(self, segment: Segment) -> bytes:
         data = self._files.read(segment.name)
@@ -409,7 +410,9 @@ class LogFiles:
         with self._lock:
             for runs in self._unsynced[:batches]:
                 for part, run in runs.items():
-                    self._ends[part] = Mark(run.first + run.records_count, self._ends[part].offset + len(run.data))
+                    self._ends[part] = PartPosition(
+                        run.first + run.records_count, self._ends[part].offset + len(run.data)
+                    )
             self._end = end
             self._newest = None
         self._unsynced = self._unsynced[batches:]
@@ -420,10 +423,13 @@ class LogFiles:
         ordinal = self._ordinal + 1
         assert writer_id is not None, "begin comes first"
         assert self._identity is not None, "it is not only read"
-        marks = [Mark(end.first, end.offset, floor.start) for end, floor in zip(self._ends, self._floors, strict=True)]
+        marks = [
+            PartPosition(end.first, end.offset, floor.start)
+            for end, floor in zip(self._ends, self._floors, strict=True)
+        ]
         reset_parts = [part for part, run in runs.items() if run.resets]
         for part in reset_parts:
-            marks[part] = Mark(runs[part].first, marks[part].offset, ordinal)
+            marks[part] = PartPosition(runs[part].first, marks[part].offset, ordinal)
         header = SegmentHeader(
             kind=KIND,
             cluster=self._identity.cluster,
@@ -569,7 +575,7 @@ class LogFiles:
         kept = [[span for span in spans if span.segment.header.ordinal >= start] for start in starts]
         for part, start in zip(PartName, starts, strict=True):
             mark = (kept[part] or spans[-1:])[0].segment.header.marks[part]
-            marks.append(Mark(mark.first, mark.offset, start))
+            marks.append(PartPosition(mark.first, mark.offset, start))
         for span in spans:
             if parts := [part for part in PartName if span.segment.header.ordinal >= starts[part] and span.size(part)]:
                 with self._lock:

@@ -1,8 +1,8 @@
 """Records which turns are running, so that after a crash the next process can find a poison message.
 
-Each running turn has a `Mark` (`participant.agents.failures.deaths`) in a file that is memory-mapped and never synced.
-An update needs no system call, and survives a kill. After a power failure the file may be stale, empty or corrupt,
-which only delays the detection.
+Each running turn has a `CrashMark` (`participant.agents.failures.deaths`) in a file that is memory-mapped and never
+synced. An update needs no system call, and survives a kill. After a power failure the file may be stale, empty or
+corrupt, which only delays the detection.
 
 A copy-on-write file system, such as btrfs, needs free space for each change. When it is full, a write to a mapped
 page ends the process with SIGBUS. There each mark is written with a system call, which can fail without harm.
@@ -19,7 +19,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from participant.agents.failures.deaths import Mark
+from participant.agents.failures.deaths import CrashMark
 from protocol.system.reading import read_large
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ log = logging.getLogger("cleancut.participant.turns")
 
 FILE: Final = "open-turns"
 _LAYOUT: Final = struct.Struct("<16sBBHH10x")
-"""The fields of a `Mark`. Zeros are no mark."""
+"""The fields of a `CrashMark`. Zeros are no mark."""
 _STATE_AT: Final = 16
 _EMPTY: Final = bytes(_LAYOUT.size)
 _STEPS: Final = struct.Struct("<H")
@@ -45,20 +45,20 @@ class Slot:
     def __init__(self, view: memoryview) -> None:
         self._view = view
 
-    def write(self, mark: Mark) -> None:
+    def write(self, mark: CrashMark) -> None:
         """Replace the mark."""
         _LAYOUT.pack_into(self._view, 0, *mark)
 
     def opened(self, message: bytes) -> None:
-        """Mark a turn as running for a message that is not a crash suspect. Hot path: avoids creating a `Mark`."""
+        """Mark a turn as running for a message that is not a crash suspect. Hot path: avoids creating a `CrashMark`."""
         _LAYOUT.pack_into(self._view, 0, message, 1, 0, 0xFFFF, 0xFFFF)
 
     def set_state(self, state: int) -> None:
-        """Change `Mark.state`."""
+        """Change `CrashMark.state`."""
         self._view[_STATE_AT] = state
 
     def set_steps(self, steps: int) -> None:
-        """Change `Mark.steps`. Call `set_state` after it."""
+        """Change `CrashMark.steps`. Call `set_state` after it."""
         _STEPS.pack_into(self._view, _STEPS_AT, steps)
 
     def clear(self) -> None:
@@ -80,7 +80,7 @@ class _WrittenSlot(Slot):
         self._write_out = write_out
         self._written = _EMPTY
 
-    def write(self, mark: Mark) -> None:
+    def write(self, mark: CrashMark) -> None:
         super().write(mark)
         self._flush()
 
@@ -114,13 +114,13 @@ class Marks:
         self._mapped = True
         self._writing = threading.RLock()
         """Serializes writes with closing the descriptor, whose number could be reused for another file."""
-        self.left: list[Mark] = []
+        self.left: list[CrashMark] = []
         """The marks left by the previous process."""
         try:
             with suppress(FileNotFoundError):
                 data = read_large(self._path)
                 whole = data[: len(data) - len(data) % _LAYOUT.size]
-                self.left = [Mark(*fields) for fields in _LAYOUT.iter_unpack(whole) if any(fields[0])]
+                self.left = [CrashMark(*fields) for fields in _LAYOUT.iter_unpack(whole) if any(fields[0])]
                 self._path.unlink()
             self._handle = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
             self._mapped = not _copies_on_write(self._handle)

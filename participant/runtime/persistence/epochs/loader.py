@@ -357,7 +357,9 @@ class EpochLoader:
         if not covered and needing is None:
             filed.add_ledger(source_ledger, shards)
         asleep: dict[str, AgentSnapshot] = {}
-        for agent in part.agents if self._sleeps else ():
+        if not self._sleeps:
+            return asleep
+        for agent in part.agents:
             if agent.id in shards and was_quiet(agent):
                 record = msgspec.structs.replace(
                     agent,

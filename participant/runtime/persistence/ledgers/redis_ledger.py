@@ -306,15 +306,16 @@ class RedisEffects(BaseEffects):
         """
         seen = ("",) * 4 if old is None else (old.state, old.claim_id, old.claimed_at, old.places or "")
         fields: list[object] = []
-        for name in () if new is old else Entry.__struct_fields__:
-            value = getattr(new, name)
-            if (
-                old is None
-                or what == "claim"
-                or value != getattr(old, name)
-                or (what, name) == ("place", "closed_after")
-            ):
-                fields += (name, value)
+        if new is not old:
+            for name in Entry.__struct_fields__:
+                value = getattr(new, name)
+                if (
+                    old is None
+                    or what == "claim"
+                    or value != getattr(old, name)
+                    or (what, name) == ("place", "closed_after")
+                ):
+                    fields += (name, value)
         outcome, pairs = await self._run(what, fence, token, EFFECTS_MAX, *map(_flat, (*seen, *fields)))
         current = self._note(_entry(dict(zip(pairs[::2], pairs[1::2], strict=True)))) if pairs else None
         return outcome == b"taken", current

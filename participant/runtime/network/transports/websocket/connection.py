@@ -64,7 +64,7 @@ class WebSocket(asyncio.BufferedProtocol):
         self.parser = Parser(masked=not client, bytes_max=bytes_max)
         self.headers: dict[str, str] = {}
         """The server's response headers, with lower-case names."""
-        self.heard = False
+        self.has_received = False
         """Set whenever anything arrives. The owner may clear it."""
         self._mask = ZERO_MASK if client else b""
         self._scramble = client and scramble
@@ -218,7 +218,7 @@ class WebSocket(asyncio.BufferedProtocol):
 
     def buffer_updated(self, nbytes: int) -> None:
         data = self._buffer[:nbytes]
-        self.heard = True
+        self.has_received = True
         if self._pings is not None:
             self._pings.received = True
         if (self._inbox or self._early) and self._end is None and self.stream is not None:

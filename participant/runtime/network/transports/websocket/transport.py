@@ -343,8 +343,8 @@ class WebSocketTransport:
                 continue
             if (connection := self._connections.get(peer)) is None:
                 silent[peer] = self._problems.get(peer, "no answer") if self._me < peer else "it does not connect"
-            elif connection.socket.heard:
-                connection.socket.heard = False
+            elif connection.socket.has_received:
+                connection.socket.has_received = False
                 connection.silent_polls = 0
             else:
                 silent[peer] = "their connection is silent"

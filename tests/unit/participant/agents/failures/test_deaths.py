@@ -1,6 +1,6 @@
 """Which message is blamed for the deaths of a process."""
 
-from participant.agents.failures.deaths import CRASHED, KILLED, NOT_COUNTED, UNKNOWN, Mark, State, after_death
+from participant.agents.failures.deaths import CRASHED, KILLED, NOT_COUNTED, UNKNOWN, CrashMark, State, after_death
 
 OPEN, WAITS, RUNS = State.OPEN, State.WAITS, State.RUNS
 
@@ -11,7 +11,7 @@ def blamed_after(*deaths, cause=CRASHED):
     for death in deaths:
         for name, doing in death.items():
             state, steps = doing if isinstance(doing, tuple) else (doing, NOT_COUNTED if doing == OPEN else 0)
-            marks[name] = marks.get(name, Mark(name.encode(), state))._replace(state=state, steps=steps)
+            marks[name] = marks.get(name, CrashMark(name.encode(), state))._replace(state=state, steps=steps)
         marks = {mark.message.decode(): mark for mark in after_death(marks.values(), cause)}
     return sorted(name for name, mark in marks.items() if mark.state == State.GUILTY)
 
@@ -66,4 +66,4 @@ def test_two_alternating_poison_messages_are_both_found():
 
 
 def test_a_message_with_two_marks_is_counted_once():
-    assert [mark.deaths for mark in after_death([Mark(b"a", OPEN), Mark(b"a", OPEN)], CRASHED)] == [1]
+    assert [mark.deaths for mark in after_death([CrashMark(b"a", OPEN), CrashMark(b"a", OPEN)], CRASHED)] == [1]

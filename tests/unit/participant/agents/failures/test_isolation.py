@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from participant.agents.failures.deaths import CRASHED, KILLED, UNKNOWN, Mark, State, after_death
+from participant.agents.failures.deaths import CRASHED, KILLED, UNKNOWN, CrashMark, State, after_death
 from participant.agents.failures.isolation import Isolation
 
 SECOND = 10**9
@@ -35,7 +35,7 @@ def blamed(seed, cause):
     rng = random.Random(seed)
     durations = {b"%d" % number: rng.choice([1, 5, 30, math.inf]) for number in range(rng.randrange(12))}
     durations[POISON] = rng.choice([1, 5, 30])
-    left = [Mark(message, State.OPEN) for message in durations]
+    left = [CrashMark(message, State.OPEN) for message in durations]
     for _ in range(cause.poison_after + 6):
         marks = after_death(left, cause)
         guilty = [mark.message for mark in marks if mark.state == State.GUILTY]
@@ -56,11 +56,13 @@ def test_without_isolation_it_is_not_found(monkeypatch):
 
 
 def test_a_backlog_is_not_delayed_after_a_few_kills():
-    marks = [Mark(b"%d" % number, State.NOT_BEGUN, 3) for number in range(100)]
+    marks = [CrashMark(b"%d" % number, State.NOT_BEGUN, 3) for number in range(100)]
     isolation = Isolation(marks, KILLED, 0)
     assert all(isolation.try_start(mark.message, 0) for mark in marks)
 
 
 def test_a_suspect_that_never_comes_delays_the_others_only_briefly():
-    isolation = Isolation([Mark(b"moved", State.GOES_FIRST, 9), Mark(b"here", State.NOT_BEGUN, 9)], UNKNOWN, 0)
+    isolation = Isolation(
+        [CrashMark(b"moved", State.GOES_FIRST, 9), CrashMark(b"here", State.NOT_BEGUN, 9)], UNKNOWN, 0
+    )
     assert [isolation.try_start(b"here", seconds * SECOND) for seconds in (9, 10)] == [False, True]

@@ -5,7 +5,7 @@ import threading
 import msgspec
 import pytest
 
-from participant.agents.failures.deaths import CrashRecords, Mark, State
+from participant.agents.failures.deaths import CrashMark, CrashRecords, State
 from participant.runtime.execution.turns import shared_marks
 from participant.runtime.execution.turns.shared_marks import SharedMarks
 from tests.waiting import block_until
@@ -58,8 +58,8 @@ def test_a_turn_that_wakes_all_the_time_costs_one_write_for_each_step():
 
 
 def test_a_worker_that_leaves_gracefully_adds_no_death():
-    left = CrashRecords(marks=(Mark(b"a", State.RUNS, 2), Mark(b"b", State.RUNS)), noted=(b"c",))
-    assert left.suspects() == [Mark(b"a", State.NOT_BEGUN, 2)]
+    left = CrashRecords(marks=(CrashMark(b"a", State.RUNS, 2), CrashMark(b"b", State.RUNS)), noted=(b"c",))
+    assert left.suspects() == [CrashMark(b"a", State.NOT_BEGUN, 2)]
 
 
 def test_turns_wait_only_once_for_a_database_that_hangs(monkeypatch):
