@@ -8,10 +8,10 @@ tree of the previous one to the next. *Checkpoints* tie the journal to the agent
 
     number  kind      trees
     1       COMMIT    A -> A   a checkpoint of the agent's state
-    2       STEP      A -> B   the next turn's step writes report.md
-    3       OUTSIDE   B -> C   a person edits notes.md
-    4       ROLLBACK  C -> D   the turn has failed: report.md is reverted, and notes.md stays (``since=1``)
-    5       CHECKOUT  D -> C   the retry replays the step: report.md is written again (``copies=(2,)``)
+    2       STEP      A -> B   the next turn's step writes report.txt
+    3       OUTSIDE   B -> C   a person edits notes.txt
+    4       ROLLBACK  C -> D   the turn has failed: report.txt is reverted, and notes.txt stays (``since=1``)
+    5       CHECKOUT  D -> C   the retry replays the step: report.txt is written again (``copies=(2,)``)
 
 Rules:
     * To make the folder match a state, the agent's changes since that state's checkpoint are reverted.
