@@ -549,7 +549,7 @@ class Ledger:
 
     def _commit(self, command: CommitCommand) -> Result:
         result = self.epochs.commit(command)
-        if self.state.tasks and result.get("outcome") == "committed":
+        if (self.state.tasks or self.state.expired_cancellations) and result.get("outcome") == "committed":
             expire_tasks(self.state, command.at)
         if result.get("outcome") == "committed" and self.state.topology.leaving:
             result["left"] = self.handovers.committed(self.state.epochs[command.epoch])

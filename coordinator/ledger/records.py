@@ -601,6 +601,8 @@ class LedgerState(msgspec.Struct, kw_only=True):
     """A rollback to an earlier epoch than this may undo answers that only a lost leader knew of."""
     left_out: tuple[LeftOut, ...] = ()
     """Inputs that restores have skipped, oldest first."""
+    expired_cancellations: dict[str, TaskControl] | msgspec.UnsetType = msgspec.UNSET
+    """Former entries of `tasks`, whose work a kept epoch may still have."""
     retired_kinds: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     """Kinds whose empty shards were dropped. Older epochs still list those shards, but need no host for them."""
 

@@ -2,6 +2,7 @@
 
 A cancellation is final. Its entry outlives the task, because a restore of an older epoch brings the messages back. An
 entry that controls no work at present expires after `TASK_CONTROL_KEPT_NS`, or earlier if the table is full.
+An expired cancellation frees its token, but returns with the restore of an epoch from before it, if there is room.
 
 `LedgerState.tasks` is replaced and never modified, so the leader detects a change by identity.
 """
@@ -10,6 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from coordinator.ledger.commands import ControlTaskCommand, ControlTasksCommand, TaskEndedCommand, TasksEndedCommand
@@ -80,6 +82,9 @@ def end_task(state: LedgerState, command: TaskEndedCommand | TasksEndedCommand) 
 def reopen_tasks(state: LedgerState) -> None:
     """After a rollback, have the cancellations that were completed since its epoch carried out again."""
     undone = {token: control for token, control in state.tasks.items() if control.ended_in > state.base}
+    expired = state.expired_cancellations or {}
+    returning = [token for token in expired if expired[token].ended_in > state.base and token not in state.tasks]
+    undone |= {token: expired[token] for token in sorted(returning)[: TASK_CONTROLS_MAX - len(state.tasks)]}
     if undone:
         state.tasks = state.tasks | {token: replace(control, ended_in=0) for token, control in undone.items()}
 
@@ -90,8 +95,19 @@ def expire_tasks(state: LedgerState, now: int) -> None:
     kept = {
         token: control for token, control in state.tasks.items() if control.at > oldest or not _is_inactive(control)
     }
+    expired = {token: control for token, control in state.tasks.items() if token not in kept and control.ended_in}
+    _remember_cancellations(state, expired)
     if len(kept) < len(state.tasks):
         state.tasks = kept
+
+
+def _remember_cancellations(state: LedgerState, expired: dict[str, TaskControl]) -> None:
+    """Add expired cancellations, and drop those that ended before all kept epochs."""
+    known = (state.expired_cancellations or {}) | expired
+    needed = [(token, control) for token, control in known.items() if control.ended_in > state.horizon]
+    # Sorted, because a coordinator that has loaded a snapshot may have another order.
+    needed.sort(key=lambda entry: (-entry[1].ended_in, entry[0]))
+    state.expired_cancellations = dict(needed[:TASK_CONTROLS_MAX]) or UNSET
 
 
 def _is_inactive(control: TaskControl) -> bool:

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.turns.calls import CallRunner
     from participant.runtime.shared.core import Core
+    from protocol.envelope import Envelope
 
 _KEY: Final = "task"
 _GENERATED_TOKEN: Final = re.compile("[0-9a-f]{32}")
@@ -49,6 +50,8 @@ class TaskWaits:
         self._requests = requests
         self._calls = calls
         self._waiting: dict[str, dict[asyncio.Future[TaskStatus], AgentHost]] = {}
+        self._timed: set[asyncio.Future[TaskStatus]] = set()
+        """The waits with a timeout, which ends any cycle that they are part of."""
 
     def wait(self, context: Context, token: str, timeout_ns: int | None) -> Coroutine[Any, Any, TaskStatus]:
         """Return an awaitable for the final status of a task."""
@@ -101,6 +104,7 @@ class TaskWaits:
         clock = self._core.clock
         timer = None
         if left_ns is not None:
+            self._timed.add(future)
             timeout = TimeoutError(f"task {token!r} has not finished in time, and continues")
             timer = clock.call_at(clock.now() + left_ns, partial(_fail, future, timeout))
         asking = self._core.tasks.spawn(
@@ -119,6 +123,7 @@ class TaskWaits:
             asking.cancel()
             if timer is not None:
                 timer.cancel()
+                self._timed.remove(future)
             del self._calls.task_waits[future]
             del waiting[future]
             if not waiting:
@@ -151,10 +156,31 @@ class TaskWaits:
         """Fail each wait for a task that needs the waiting agent, which handles nothing else meanwhile."""
         for token in tokens:
             for future, host in self._waiting.get(token, {}).items():
-                message = next((queued for queued, _ in host.unhandled() if task_of(queued) == token), None)
+                if future.done():
+                    continue
+                message = self._blocked_message(token, host, follow_waits=future not in self._timed)
                 if message is not None:
-                    problem = f"{host.id} waits for task {token!r}, whose {message.type} waits for {host.id}"
+                    problem = (
+                        f"{host.id} waits for task {token!r}, which needs the {message.type} that waits for {host.id}"
+                    )
                     _fail(future, CallDeadlock(f"{problem}. Send that message to another agent, or with task=True"))
+
+    def _blocked_message(self, token: str, waiter: AgentHost, *, follow_waits: bool) -> Envelope | None:
+        """Find a message for `waiter` that the task needs, directly or through other agents here that wait."""
+        queued = {task_of(message): message for message, _ in waiter.unhandled()}
+        if token in queued or not follow_waits:
+            return queued.get(token)
+        # Follow the waits backwards: a task is blocked if it has a message for an agent that waits for a blocked task.
+        blocked = list(queued)
+        for task in blocked:
+            for future, other in self._waiting.get(task, {}).items():
+                if future.done() or future in self._timed:
+                    continue
+                for message, _ in other.unhandled():
+                    if task_of(message) not in queued:
+                        queued[task_of(message)] = queued[task]
+                        blocked.append(task_of(message))
+        return queued.get(token)
 
 
 def _fail(future: asyncio.Future[TaskStatus], error: Exception) -> None:
