@@ -286,7 +286,9 @@ class Operations:
                 epoch = 0
             else:
                 epoch = self._reader.record(request).epoch
-            await RestoreChecks(self._service, self._reader).require_restorable(epoch, renames, dict(moves))
+            await RestoreChecks(self._service, self._reader).require_restorable(
+                epoch, renames, dict(moves), allow_unclaimed=body.get("allow_unclaimed", False)
+            )
             if choice.tokens:
                 ledger = self._service.ledger
                 plan = RestorePlan(epoch=ledger.lineage.recovery_epoch if epoch is None else epoch, agents=())

@@ -124,7 +124,9 @@ class RestoreChecks:
             plan.document(allow_unclaimed=body.get("allow_unclaimed", False), brief=body.get("brief", False))
         )
 
-    async def require_restorable(self, epoch: int | None, renames: Mapping[str, str], moves: Mapping[str, str]) -> None:
+    async def require_restorable(
+        self, epoch: int | None, renames: Mapping[str, str], moves: Mapping[str, str], *, allow_unclaimed: bool
+    ) -> None:
         """Refuse a restore that would fail at a participant. None is the latest epoch. Works only on the leader.
 
         The leader's state machine checks the rest before it stops any agent: placement and damage.
@@ -156,6 +158,12 @@ class RestoreChecks:
         if plan.missing_input:
             problem = f"the log of {plan.missing_input[0]} no longer has all input that came after it"
             raise ApiError(409, "input-missing", f"the epoch cannot be restored: {problem}", MISSING_HINT)
+        # The state machine needs no host for a retired kind, and cannot see whether the epoch has agents of it.
+        retired = ledger.state.retired_kinds or ()
+        dropped = [line.agent for line in plan.of("unclaimed") if line.agent.partition("/")[0] in retired]
+        if dropped and not allow_unclaimed:
+            hint = "start a participant that hosts its kind, or discard its agents with allow_unclaimed"
+            raise ApiError(409, "not-placed", f"the epoch cannot be restored: no host for {dropped[0]}", hint)
         if unfit:
             agent = min(unfit)
             hint = "nothing was touched; start participants with the right code and sinks"

@@ -128,3 +128,19 @@ async def test_an_empty_kind_is_retired_when_the_cluster_restarts(site):
     team = await site.start("p2", [Customer])
     assert await team.call(ANN, Say("two")) == ["one", "two"]
     assert "suspended" not in await site.command("status")
+
+
+@pytest.mark.parametrize("site", ["raft"], indirect=True)
+async def test_the_http_restore_does_not_drop_the_agents_of_a_retired_kind(site):
+    team = await site.start("p1", [Customer, Coupon])
+    await team.call("coupon/a", Say("one"))
+    epoch = (await site.command("epoch trigger --json"))["epoch"]
+    await deploy(site, team, "p2", [Customer])
+    await site.command("agent forget --match coupon/* --yes")
+
+    route = f"/v1/epochs/{epoch}/restore"
+    status, document, _ = await site.shop.made.call("POST", route, {})
+    assert status == 409
+    assert "no host for coupon/a" in str(document)
+    status, _, _ = await site.shop.made.call("POST", route, {"allow_unclaimed": True, "wait": True})
+    assert status == 201
