@@ -36,6 +36,8 @@ COPIED_NAME: Final = "old-logs-are-copied"
 """In the log's folder, until those folders are deleted."""
 ORIGINAL_NAME: Final = "original"
 """In a participant's folder: distinguishes it from a copy. A folder without it counts as the original."""
+UNUSED_NAME: Final = "data-is-in-database"
+"""In a strict program's folder that ``CLEANCUT_DATABASE`` has replaced."""
 DEFAULT_ID: Final = "main"
 
 

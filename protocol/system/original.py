@@ -39,6 +39,15 @@ def is_known_copy(folder: Path) -> bool:
     return (folder / ORIGINAL_NAME).is_file() and not is_original(folder)
 
 
+def is_proven_copy(folder: Path) -> bool:
+    """Like `is_known_copy`, but a marker that is unreadable, or that a crash has left empty, proves nothing. Blocks."""
+    marker = folder / ORIGINAL_NAME
+    try:
+        return is_copy(read_small(marker).split(), marker.stat())
+    except OSError:
+        return False
+
+
 def inode_fields(status: os.stat_result) -> list[bytes]:
     """Return the inode attributes that the marker file stores as its content."""
     return [b"%d" % value for value in (status.st_ino, status.st_mode, status.st_uid, status.st_gid, status.st_nlink)]

@@ -29,6 +29,7 @@ from protocol.system.folder import (
     DESCRIPTION_NAME,
     LOCAL_NAME,
     LOG_NAME,
+    ORIGINAL_NAME,
     SECRET_NAME,
     STORE_NAME,
     FolderLock,
@@ -249,10 +250,21 @@ def _recover_files(session: Session, backup: Path | None, config: Path | None) -
     if alone is not None:
         replace_ledger(alone, recovered.ledger)
     write_copy(store, keys, copy_of(recovered.ledger.state, recovered_at=0 if alone else time.time_ns()))
+    if alone is not None:
+        _accept_copies(local_root(folder / LOCAL_NAME, cluster))
     _print_result(session, recovered, index, brought)
     note(
         "start the program" if alone else "start all coordinators; running participants will exit and must be restarted"
     )
+
+
+def _accept_copies(local: Path) -> None:
+    """Let a strict program start on a copy, now that a gap holds the steps that it does not know."""
+    from protocol.system.original import is_proven_copy
+
+    for marker in local.glob(f"*/{ORIGINAL_NAME}"):
+        if is_proven_copy(marker.parent):
+            marker.unlink()
 
 
 def _index_of(backup: Path) -> Index:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from participant.agents.persistence.history import redactor_of
+from participant.runtime.lifecycle.folder_mode.strict_start import check_folder
 from protocol.errors import ConfigError
 from protocol.restore.last_program import LastProgram, write_last_program
 from protocol.system.folder import COORDINATOR_NAME, STORE_NAME, FolderLock, how_to_grow, initialize_folder
@@ -64,15 +65,15 @@ def set_up(folder: NamedFolder, config: ParticipantConfig, program: Program) -> 
             raise ConfigError(
                 setting, f"{path} belongs to {key} {described.get(key)}, not {value}; {how_to_grow(path)}"
             )
+    current = describe_program(program, config.id)
+    if config.strict:
+        check_folder(path, config, current)
     if not described:
         initialize_folder(path, config.cluster, config.id)
     for name in (STORE_NAME, COORDINATOR_NAME):
         (path / name).mkdir(mode=0o700, exist_ok=True)
     sync(path)
-    write_last_program(
-        path,
-        replace(describe_program(program, config.id), allow_lost_input=config.allow_lost_input, strict=config.strict),
-    )
+    write_last_program(path, replace(current, allow_lost_input=config.allow_lost_input, strict=config.strict))
 
 
 def describe_program(program: Program, participant: str) -> LastProgram:

@@ -1,0 +1,66 @@
+"""Refuses to start a strict program on a folder in which its agents would lose their state or repeat their steps.
+
+The checks run before the program is recorded in the folder, so a second start is refused too.
+"""
+
+from __future__ import annotations
+
+import shlex
+from typing import TYPE_CHECKING
+
+from protocol.errors import ConfigError
+from protocol.restore.last_program import read_last_program
+from protocol.system.folder import DESCRIPTION_NAME, LOCAL_NAME, ORIGINAL_NAME, UNUSED_NAME, local_root
+from protocol.system.original import is_proven_copy
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from participant.config import ParticipantConfig
+    from protocol.restore.last_program import LastProgram
+
+
+def check_folder(folder: Path, config: ParticipantConfig, program: LastProgram) -> None:
+    """Raise `ConfigError` with the cause and the remedy. Blocks."""
+    _refuse_forgotten_database(folder)
+    _refuse_copy(folder, local_root(folder / LOCAL_NAME, config.cluster) / config.id)
+    _refuse_renamed_kind(folder, program)
+
+
+def _refuse_forgotten_database(folder: Path) -> None:
+    marker = folder / UNUSED_NAME
+    if marker.exists() and not (folder / DESCRIPTION_NAME).exists():
+        raise ConfigError(
+            "CLEANCUT_DATABASE",
+            f"is not in use, but was when this program last ran, so its agents would start empty in {folder}. "
+            f"Set it again. To start empty, delete {marker}",
+        )
+
+
+def _refuse_copy(folder: Path, local: Path) -> None:
+    if is_proven_copy(local):
+        raise ConfigError(
+            "folder",
+            f"{folder} is a copy, such as a backup, and would repeat the steps that its original has done since. "
+            f"Run `cleancut recover --dir {shlex.quote(str(folder))}`, which holds unknown steps until you have "
+            f"checked them. If the folder was only moved, or touched by chown or chmod, delete {local / ORIGINAL_NAME}",
+        )
+
+
+def _refuse_renamed_kind(folder: Path, program: LastProgram) -> None:
+    last = read_last_program(folder)
+    if last is None:
+        return
+    removed = _kinds(last) - _kinds(program)
+    added = _kinds(program) - _kinds(last)
+    if removed and added:
+        raise ConfigError(
+            "folder",
+            f"the last program in {folder} had the kind {min(removed)}. This one has {min(added)} instead, whose "
+            f"agents would start empty. If you have renamed it, give its class renamed_from=({min(removed)!r},), and "
+            "keep the old ids. If the kinds are unrelated, start once with both, or use a new folder",
+        )
+
+
+def _kinds(program: LastProgram) -> set[str]:
+    return {*program.hosts, *(agent.partition("/")[0] for agent in program.here)}
