@@ -439,7 +439,7 @@ class BlockingClient:
         to: str,
         *,
         before: str | None = None,
-        timers: bool = True,
+        timers: bool | None = None,
         token: str = "",
         timeout: float | None = 60,
     ) -> UndoReport:

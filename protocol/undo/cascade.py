@@ -11,6 +11,8 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from msgspec.structs import replace
+
 from protocol.calls import UNDO_PREFIX
 from protocol.envelope import OUTSIDE
 from protocol.errors import Refused, SnapshotError
@@ -174,8 +176,19 @@ async def preview(agent: str, command: Undo | Redo, ask: Ask) -> UndoReport:
     return UndoReport(done=False, agents=changes, ties=ties)
 
 
-async def require_possible(agent: str, command: Undo | Redo, ask: Ask) -> None:
-    """Raise `Refused` early, so that a mistyped command neither cancels a turn nor creates an agent."""
+async def require_possible(agent: str, command: Undo | Redo, ask: Ask) -> Undo | Redo:
+    """Raise `Refused` early, so that a mistyped command neither cancels a turn nor creates an agent.
+
+    Returns the command to send. For a strict agent it names its input, so it means the same after a restore.
+    """
     view = read_answer(await ask(agent, Look(waiting=isinstance(command, Undo))), View)
     if not view.busy.startswith(UNDO_PREFIX):  # else the pending command may make this one possible
         start_of(agent, view, command)
+        if view.needs_input and isinstance(command, Undo) and not command.before:
+            return replace(command, before=newest_input(view))
+    return command
+
+
+def newest_input(view: View) -> str:
+    """Return the token of the input that an `Undo` means by default, or "" if there is none."""
+    return next((turn.origin for turn in reversed(view.handled) if turn.begins), "")

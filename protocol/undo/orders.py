@@ -51,7 +51,8 @@ class Copy(msgspec.Struct, frozen=True, omit_defaults=True):
     __cleancut_message__ = (UNDO_PREFIX + "copy", 1, ())
     source: str
     before: str = msgspec.field(default_factory=str)  # always encoded, so that a repeated token has the same body
-    timers: bool = True
+    timers: bool | None = None
+    """None: yes, but a strict participant refuses the copy if there are any."""
 
 
 class Place(msgspec.Struct, frozen=True):
@@ -101,6 +102,8 @@ class View(msgspec.Struct):
     """`order` and `together` are the command id and the agents of the undo that a redo would reverse."""
     busy: str = ""
     """The type of a message that it has not handled."""
+    needs_input: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether an `Undo` must name its input, as under ``strict``."""
 
 
 class Whole(msgspec.Struct):

@@ -80,7 +80,8 @@ class UndoRequests:
         Body:
             to: An agent of the same kind that has handled no message. Required.
             before: Copy it as it was before the input with this token.
-            timers: false: leave out its timers, which otherwise fire at both agents.
+            timers: false: leave out its timers, which otherwise fire at both agents. Required if a strict agent
+                has timers.
             token: As for an undo.
 
         Returns:
@@ -89,7 +90,7 @@ class UndoRequests:
         body = await read_object(request, {"to": str, "before": str, "timers": bool, "token": str})
         if "to" not in body:
             raise ApiError(400, "bad-value", "the field 'to' is required: the id of the new agent")
-        command = Copy(checked_agent(request.match_info["agent"]), body.get("before", ""), body.get("timers", True))
+        command = Copy(checked_agent(request.match_info["agent"]), body.get("before", ""), body.get("timers"))
         return await self._answer(request, body["to"], command, body)
 
     async def _answer(
@@ -120,7 +121,7 @@ class UndoRequests:
                 if body.get("check"):
                     return json_answer(msgspec.to_builtins(await preview(agent, command, ask)))
                 if not body.get("token") and when_busy != "wait":
-                    await require_possible(agent, command, ask)
+                    command = await require_possible(agent, command, ask)
             answer = await self._call(request, agent, command, token=body.get("token", ""), when_busy=when_busy)
             return json_answer(msgspec.to_builtins(read_answer(answer, UndoReport)))
         except Refused as error:

@@ -31,7 +31,7 @@ from protocol.envelope import OUTSIDE, Timer
 from protocol.errors import Refused, describe
 from protocol.history.records import REDONE, UNDONE
 from protocol.limits import UNDO_PAUSES, UNDO_QUERY_SECONDS, UNDO_ROWS_MAX
-from protocol.undo.cascade import Cascade, require_undo, start_of
+from protocol.undo.cascade import Cascade, newest_input, require_undo, start_of
 from protocol.undo.orders import Copy, Look, Move, Redo, RestoreFiles, Rewind, Undo, Whole, read_answer, refusal
 from protocol.undo.records import Trees
 from protocol.undo.report import AgentChange, FileReport, UndoReport
@@ -98,6 +98,12 @@ class _CommandTurn:
     async def lead(self, command: Undo | Redo) -> list[AgentChange]:
         """Plan an undo or redo across agents and start the chain, retrying while the obstacles are temporary."""
         view = self._stack.view()
+        if self._ctx.strict and isinstance(command, Undo) and not command.before and newest_input(view):
+            raise Refused(
+                "bad-value",
+                "after a restore this undo could revert another input. "
+                f"Name the one to undo, such as the newest: before={newest_input(view)!r}",
+            )
         why = ""
         for attempt, delay in enumerate((*UNDO_PAUSES, None)):
             places, obstacles = await Cascade(self._host.id, view, self._ask, Look(attempt=attempt)).plan(command)
@@ -224,6 +230,12 @@ class _CommandTurn:
             source: Whole = read_answer(await self._ask(command.source, query, _COPY_SECONDS), Whole)
             if source.version != host.agent.state_version:
                 raise Refused("does-not-fit", f"{command.source} has another state_version: try again after the deploy")
+            if command.timers is None and self._ctx.strict and any(source.timers.values()):
+                raise Refused(
+                    "bad-value",
+                    f"{command.source} has timers, whose work both agents would do. Leave them out with timers=False "
+                    "(--no-timers), or accept that with timers=True (--timers)",
+                )
             state = StateOverlay(host.state)
             state.forms = dict.fromkeys(state.slots()) | {(name, key): data for name, key, data in source.values}
             writes = state.writes()

@@ -9,6 +9,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from participant.agents.hosting.cancelling import cancellable_messages
@@ -60,6 +61,7 @@ async def _run_query(host: AgentHost, query: Look) -> object:
     if query.place is None:
         view = past.view()
         view.busy = work[0].type if work else ""
+        view.needs_input = host.state.mistakes.strict or UNSET
         return view
     head = past.head
     first = query.place.first
@@ -163,7 +165,7 @@ async def _export_state(host: AgentHost, past: UndoStack, copy: Copy) -> Whole:
     if copy.before:
         goal = past.goal(start_of(host.id, past.view(), Undo(copy.before)).first)
     values = [(*slot, data) for slot in goal.state.slots() if (data := goal.state.data(slot)) is not None]
-    timers = without_declared(host.undo.timers() | goal.timers) if copy.timers else {}
+    timers = without_declared(host.undo.timers() | goal.timers) if copy.timers is not False else {}
     exported = Whole(host.agent.state_version, values, timers, {}, b"")
     if (size := len(encode(exported))) > COPY_BYTES_MAX:
         raise Refused("too-large", f"the fields of {host.id} have {size} bytes; at most {COPY_BYTES_MAX} can be copied")

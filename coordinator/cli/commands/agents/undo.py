@@ -60,12 +60,10 @@ def redo(session: Session, *, name: str, **body: object) -> None:
 @click.argument("name", type=AGENT, metavar="AGENT")
 @click.argument("to", type=AGENT, metavar="NEW")
 @click.option("--before", metavar="TOKEN", help="Copy it as it was before this input.")
-@click.option("--no-timers", is_flag=True, help="Leave out its timers, which otherwise fire at both agents.")
+@click.option("--timers/--no-timers", default=None, help="Whether to copy its timers, which then fire at both agents.")
 @pass_session
-def copy(session: Session, *, name: str, no_timers: bool, **body: object) -> None:
+def copy(session: Session, *, name: str, **body: object) -> None:
     """Create the agent NEW with the fields, timers and files of AGENT, which keeps running. The kind needs undo=."""
-    if no_timers:
-        body["timers"] = False
     _send_command(session, name, "copy", body, f"copied from {name}")
 
 

@@ -35,7 +35,8 @@ class UndoMethods:
 
         Args:
             agent: ``kind/name``.
-            before: The token of the input, or its id in hex if it had none. Default: the newest input.
+            before: The token of the input, or its id in hex if it had none. Default: the newest input. Under
+                ``strict``, it is required with `token` or ``when_busy="wait"``.
             check: Change nothing, and return a preview with the differences.
             alone: Leave all other agents as they are.
             overwrite: Also revert files that somebody else has changed since. They are conflicts otherwise.
@@ -81,7 +82,7 @@ class UndoMethods:
         to: str,
         *,
         before: str | None = None,
-        timers: bool = True,
+        timers: bool | None = None,
         token: str = "",
         timeout: float | None = 60,
     ) -> UndoReport:
@@ -92,7 +93,7 @@ class UndoMethods:
             to: An agent of the same kind that has handled no message.
             before: Copy it as it was before this input. Default: as it is after its last message.
             timers: False leaves out its timers, except the schedules of its class. Otherwise they fire at both
-                agents, and the report lists them.
+                agents, and the report lists them. Under ``strict``, an agent with timers needs True or False.
             token: As for `undo`.
             timeout: Seconds; None: no limit.
 
@@ -101,7 +102,9 @@ class UndoMethods:
         """
         from protocol.undo.orders import Copy
 
-        command = Copy(agent_id(agent), "" if before is None else check_token(before), bool(timers))
+        if timers is not None:
+            timers = bool(timers)
+        command = Copy(agent_id(agent), "" if before is None else check_token(before), timers)
         return await self._send_command(to, command, token=token, timeout=timeout)
 
     async def _send_command(self, agent: str, command: object, **settings: object) -> UndoReport:
@@ -123,5 +126,5 @@ class UndoMethods:
         if check:
             return await preview(agent, command, ask)
         if not token and when_busy != "wait":  # A command with an idempotency key may already have run.
-            await require_possible(agent, command, ask)
+            command = await require_possible(agent, command, ask)
         return await self._send_command(agent, command, token=token, timeout=seconds, when_busy=when_busy)
