@@ -88,6 +88,8 @@ class OutputsEmitted(Plain, frozen=True, kw_only=True):
     agent: AgentId
     outputs: Sequence[tuple[bytes, str, bytes]]
     """Id, sink and payload of each."""
+    at: int = 0
+    """See `Output.at`."""
 
 
 class OutputsRestored(Plain, frozen=True, kw_only=True):
@@ -455,7 +457,7 @@ class Outbox:
         self._counts["emitted"] += len(event.outputs)
         after = self._newest_cut
         agent = event.agent
-        self._take(agent, [Output(i, agent, sink, payload, after) for i, sink, payload in event.outputs], out)
+        self._take(agent, [Output(i, agent, sink, payload, after, event.at) for i, sink, payload in event.outputs], out)
         if self.waiting_bytes > self._bytes_max and not self._emits_refused:
             self._emits_refused = True
             out.append(

@@ -644,11 +644,19 @@ class Participant(Lifecycle, UndoMethods):
         """Like `ingest`, but without waiting for the disk. The input is lost if its work is rolled back.
 
         From another thread, this only queues the message on the participant's loop, and a refusal there is logged.
+        Under ``strict`` it raises `Refused` there instead: use `ingest`.
         """
         own = self._own_loop
         gate = self._running().input
         all_headers = input_headers(headers, labels)
         if own is not None and not own.is_current():
+            if self.config.strict:
+                own.require_process()
+                raise Refused(
+                    "other-loop",
+                    "ingest_nowait from another thread cannot report a refused message, which would be lost. "
+                    "Use `await participant.ingest(...)`, or a BlockingClient",
+                )
             if own.accepts_work:
                 own.loop.call_soon_threadsafe(
                     gate.take_volatile_or_log, agent, *self._program.registry.encode(message), all_headers

@@ -136,6 +136,15 @@ class HttpSink:
         self._timeout = aiohttp.ClientTimeout(total=seconds)
         self._session: aiohttp.ClientSession | None = None
 
+    @property
+    def forgets_keys(self) -> bool:
+        """Internal: whether `key_seconds` is set."""
+        return self._key_seconds is not None
+
+    def assume_sent(self, token: str, at: float) -> None:
+        """Internal: count `key_seconds` from this time of day, since an earlier process may have sent the output."""
+        self._first_sent[token] = at
+
     async def open(self, writer: FencingToken) -> None:
         """See `Sink`. Sends no request: a service that is down holds up its own outputs, not the participant."""
 
@@ -184,7 +193,7 @@ class HttpSink:
         first = output.token not in self._first_sent
         age = now - self._first_sent.setdefault(output.token, now)
         if self._key_seconds is not None and age >= self._key_seconds:
-            return _in_doubt(key, f"it was first sent {age:.0f} s ago, and the service may have forgotten its key")
+            return _in_doubt(key, f"it may have been sent {age:.0f} s ago, and the service may have forgotten its key")
         headers = {**self._headers, self._key_header: key, FENCE_HEADER: writer.header()}
         if writer.cluster:
             headers[CLUSTER_HEADER] = writer.cluster

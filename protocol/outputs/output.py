@@ -45,6 +45,8 @@ class Output(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """msgpack of plain data."""
     after: int = 0
     """Newest epoch whose cut the participant had taken before the emit, so the output is no part of it. 0: none."""
+    at: int = 0
+    """Wall clock, ns, at or before the emit. 0: not recorded, since only a sink whose keys expire needs it."""
 
 
 def output_id(parent: bytes, agent: bytes, ordinal: int) -> bytes:

@@ -25,7 +25,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
@@ -35,6 +35,7 @@ from blake3 import blake3
 from participant.agents.agent import Agent, Handler
 from participant.agents.calls.answers import answering
 from participant.agents.context import Context
+from participant.agents.failures import refused_outputs
 from participant.agents.failures.dead_letters import DeadLetterQueue
 from participant.agents.failures.policies import (
     DeadLettered,
@@ -65,7 +66,7 @@ from participant.agents.steps.objects import Fixtures
 from participant.effects.coverage import added
 from participant.effects.parked import Parked
 from protocol.calls import UNDO_PREFIX
-from protocol.envelope import MIGRATION_TYPE, Envelope
+from protocol.envelope import MIGRATION_TYPE, OUTSIDE, Envelope
 from protocol.envelope import START_TYPE as START_TYPE  # noqa: PLC0414 - others take it from here
 from protocol.epochs.journal import FinishedStep, OpenQuestion
 from protocol.errors import LocalProtocolError, RecoveryError, UndecodableMessage, describe
@@ -340,12 +341,14 @@ class AgentHost:
             entry = _thread_handler(self, entry)
             self.hasher = blake3()
         for name in (registered.name, *registered.old_names):
-            self._dispatch[name, registered.version] = (registered.schema.read, entry)
+            self._dispatch[name, registered.version] = (self.registry.reader(registered), entry)
 
     def _first_of_type(self, envelope: Envelope) -> tuple[Callable[[bytes], Any], Handler] | None:
         """Find decoder and handler for a subclass, or for a call. None: the agent has no handler."""
         name = envelope.type
         version = abs(envelope.version)
+        if name == refused_outputs.OUTPUT_TYPE and envelope.source != OUTSIDE:
+            return partial(refused_outputs.decode, self.sinks), Handler(name, refused_outputs.emit_again)
         if name.startswith(UNDO_PREFIX):
             from participant.agents.undo.handlers import handler_of
 
@@ -359,6 +362,16 @@ class AgentHost:
             decode, entry = self._dispatch[name, version]
             self._dispatch[name, envelope.version] = decode, answering(entry, self.agent)
         return self._dispatch[name, envelope.version]
+
+    def guard_start(self, check: Callable[[], None]) -> None:
+        """Call `check` before `on_start`. While it raises, the agent's messages wait, and an alert has the error."""
+        on_start = type(self.agent).on_start
+
+        def start(agent: Agent, ctx: Context, _message: None) -> object:
+            check()
+            return on_start(agent, ctx)
+
+        self._dispatch[START_TYPE, 1] = _no_message, _hook("on_start", on_start, start)
 
     def only_reads(self, message: Envelope) -> bool:
         """Whether a message is known to go to a read-only handler."""
@@ -375,7 +388,7 @@ class AgentHost:
             return True
         generic = self.registry.generic_among(handlers, name, version)
         if generic is not None:
-            self._dispatch[name, version] = (generic.schema.read, handlers[generic.cls])
+            self._dispatch[name, version] = (self.registry.reader(generic), handlers[generic.cls])
         return generic is not None
 
     def start_fresh(self, cluster: ClusterIdentity, session: int = 0) -> None:

@@ -17,6 +17,7 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, Protocol
 
 import msgspec
@@ -36,6 +37,7 @@ from participant.agents.messaging.message_types import (
 )
 from participant.agents.messaging.redefinition import is_in_notebook, was_replaced
 from participant.agents.messaging.type_arguments import with_arguments
+from participant.state.dropped_fields import check_message
 from participant.state.encoding.canonical import canonical_encoding
 from participant.state.encoding.lenient import encode_plain
 from participant.state.encoding.schema import Schema, released_encoding, type_name
@@ -49,7 +51,9 @@ from protocol.limits import MESSAGE_BYTES_MAX
 from protocol.values.arrays import holds_array
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Sequence
+
+    from participant.state.encoding.unknown_fields import UnknownField
 
 
 _OPTIONAL: Final = "__cleancut_optional__"
@@ -110,6 +114,9 @@ class MessageRegistry:
         self.fields_elsewhere: dict[str, set[str]] = {}
         """By message name, the fields that other versions of the code have. Ignoring one needs no warning, because a
         message reaches its handler only if such a field has its default (`participant.agents.versions.policy`)."""
+        self.removed_fields: dict[str, set[str]] = {}
+        """By message name, the fields that earlier versions of the code had."""
+        self._strict_readers: dict[MessageType, Callable[..., Any]] = {}
         self.state_defaults: set[bytes] = set()
         """Shared by all agents here as their `AgentState.known_defaults`."""
         self.mistakes = NOT_STRICT
@@ -294,6 +301,18 @@ class MessageRegistry:
             return entry.schema.decode(self.converted(name, version, body))
         except Exception as error:  # noqa: BLE001 - a message class's own __post_init__ or validation may raise anything
             raise UndecodableMessage(f"message {name!r} version {version} cannot be decoded: {error}") from None
+
+    def reader(self, entry: MessageType) -> Callable[..., Any]:
+        """`Schema.read` for a message that goes to a handler. Under ``strict``, it raises rather than lose a field."""
+        if not self.mistakes.strict:
+            return entry.schema.read
+        if entry not in self._strict_readers:
+            self._strict_readers[entry] = partial(entry.schema.read, check=partial(self._check_unknown, entry))
+        return self._strict_readers[entry]
+
+    def _check_unknown(self, entry: MessageType, unknown: Sequence[UnknownField]) -> None:
+        names = (entry.name, *entry.old_names)
+        check_message(unknown, {field for name in names for field in self.removed_fields.get(name, ())})
 
     def add_subclasses(self) -> None:
         """Register all loaded subclasses of the registered types. If two have the same name, both are skipped."""

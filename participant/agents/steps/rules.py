@@ -47,6 +47,7 @@ from participant.agents.steps.identify import BoundValues
 from participant.agents.steps.identity import Identity
 from participant.agents.steps.results import encode_unannotated, read_result
 from participant.effects.entries import Kind, State, shown_call
+from participant.state.dropped_fields import check_result
 from participant.state.encoding.lenient import encode_equal, encode_plain
 from participant.state.encoding.schema import Schema, type_name
 from protocol.epochs.course import Course
@@ -598,7 +599,9 @@ def outcome_of(finished: FinishedStep, schema: Schema, agent: str) -> Any:  # no
         raise QuestionExpired(f"agent {agent}: nobody answered in time: {finished.shown}")
     label = f"result of {finished.name}" if finished.kind == Kind.STEP else "answer"
     try:
-        return read_result(schema, finished.result) if finished.kind == Kind.STEP else schema.read(finished.result)
+        if finished.kind == Kind.STEP:
+            return read_result(schema, finished.result)
+        return schema.read(finished.result, check=check_result)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError) as error:
         raise Unsavable(agent, label, "what is recorded", f"it does not fit the declared type: {error}") from None
 

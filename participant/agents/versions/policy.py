@@ -139,7 +139,9 @@ class MessageVersions:
                     others = self._others.setdefault(key, {})
                     others[shape] = others.get(shape) or catalog in self._live or catalog in self._grace_ends
                     names = self._registry.fields_elsewhere.setdefault(key[1], set())
-                    names.update(name for node in shape for field in node.fields for name in field.names)
+                else:
+                    names = self._registry.removed_fields.setdefault(key[1], set())
+                names.update(name for node in shape for field in node.fields for name in field.names)
 
     def _is_newer(self, key: MessageKey, shape: Shape, own: Shape | None) -> bool:
         history = [shapes.get(key) for catalog, shapes in self._catalogs.items() if key[0] in catalog.kinds]

@@ -111,6 +111,8 @@ class Replayed(NamedTuple):
     """Encoded envelopes to agents that nobody hosted."""
     outputs: list[tuple[str, EmittedOutput]]
     """Outputs that may not have reached their sinks, in order, each with its agent."""
+    emitted_at: dict[bytes, int]
+    """For each of them, the wall clock of its turn or an earlier one; 0 if the log has none."""
     input_position: int
     """Position in the input log up to which everything has entered."""
     lines: dict[str, int]
@@ -209,6 +211,8 @@ class Replay:
         self._waiting = Counter(identity for identity, _ in self._unrouted)
         """By id: how many of them still wait."""
         self._outputs: dict[bytes, tuple[str, EmittedOutput]] = {}
+        self._emitted_at: dict[bytes, int] = {}
+        self._last_turn_at = 0
         self._early: dict[str, list[tuple[Envelope, bytes]]] = {}
         """Signals for agents that do not exist yet. The message that created one may have no record of its own."""
         self._delivered: dict[bytes, None] = {}
@@ -287,6 +291,7 @@ class Replay:
             unacknowledged=unacknowledged,
             unrouted=self._still_waiting(),
             outputs=list(self._outputs.values()),
+            emitted_at=self._emitted_at,
             input_position=self._input_position,
             lines=self._lines,
             last=self._last,
@@ -329,8 +334,10 @@ class Replay:
                 self._deliver(bytes(send[2]))
         if record.timers:
             self._change_timers(agent, record)
+        self._last_turn_at = record.at
         for output in record.outputs:
             self._outputs[output[0]] = (name, output)
+            self._emitted_at[output[0]] = record.at
         if record.steps:
             self._stepped.add((self._session, turn))
         host.turns += 1
@@ -525,6 +532,7 @@ class Replay:
                 self._acknowledged[record.target] = max(record.number, self._acknowledged.get(record.target, 0))
             case DeliveredRecord():
                 for identity in record.outputs:
+                    self._emitted_at.pop(identity, None)
                     if self._outputs.pop(identity, None) is None:
                         self._delivered[identity] = None
             case CommitRecord():
@@ -588,6 +596,7 @@ class Replay:
                 call_journal.remove_message(agent.host, record.entry.key)
         for output in record.outputs:
             self._outputs[output[0]] = (record.agent, output)
+            self._emitted_at[output[0]] = self._last_turn_at
         for send in record.sends:
             if send[0]:
                 self._in_flight.setdefault(send[0], []).append(send)

@@ -201,10 +201,12 @@ class ReplayedState:
         for field, cell in host.state.cells.items():
             try:
                 preserving_records(host.state, cell.check_replayed)
-            except Exception as error:  # noqa: BLE001 - a model's own validation may raise anything
+            except Exception as error:  # a model's own validation may raise anything
                 if host.may_carry_own_version:
                     host.carry_loaded_state(f"field {field} does not fit its declared type: {describe(error)}")
                     break
+                if host.state.mistakes.strict:
+                    raise self._incompatible_field(field, error) from error
                 # Nobody else can run this agent, and its code may have dropped a nested field on purpose.
                 log.warning(
                     "agent %s: some logged data of field %s does not fit its class: %s. "

@@ -49,6 +49,7 @@ from protocol.errors import ConfigError, FencedError, RecoveryError
 from protocol.ids import Epoch
 from protocol.outputs.output import FencingToken, OlderIncarnation, output_token
 from protocol.system.failpoints import fp
+from protocol.system.uptime import read_clocks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -122,8 +123,18 @@ class OutputDelivery(Part):
         changed: Callable[[], None] = lambda: None,
         delivered: Callable[[Sequence[bytes]], None] = lambda _: None,
         has_room: Callable[[], None] = lambda: None,
+        keep_refused: Callable[[Output, str], None] | None = None,
         stands_in: bool = False,
     ) -> None:
+        self._keep_refused = keep_refused
+        """Makes a dead letter of a refused output. None without ``strict``."""
+        self._expiring: dict[str, Any] = {}
+        """The sinks that are told how old a restored output is, because their services forget keys."""
+        # An old output may never have been sent, so it may be put in doubt only if it can be retried.
+        if keep_refused is not None:
+            self._expiring = {sink.name: sink for sink in sinks if getattr(sink, "forgets_keys", False)}
+        self._restored_ids: set[bytes] = set()
+        """Outputs for those sinks that an earlier process may have sent, and this one has not."""
         self._has_room = has_room
         """Called when the turns that could not emit should run again."""
         self._was_full = False
@@ -180,7 +191,8 @@ class OutputDelivery(Part):
 
     def emitted(self, host: AgentHost, outputs: Sequence[tuple[bytes, str, bytes]]) -> None:
         """A turn has just committed, with these outputs."""
-        self._step(OutputsEmitted(agent=host.id, outputs=outputs))
+        at = read_clocks().wall if self._expiring else 0
+        self._step(OutputsEmitted(agent=host.id, outputs=outputs, at=at))
 
     def cut(self, epoch: int) -> None:
         """The local state of this epoch has just been frozen."""
@@ -262,6 +274,7 @@ class OutputDelivery(Part):
         """
         self.check(hosts)
         self._step(OutboxReset())
+        self._restored_ids.clear()
         self.release(hosts, epoch=epoch)
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
@@ -276,6 +289,7 @@ class OutputDelivery(Part):
                 continue
             held = tuple(host.outputs.values())
             host.outputs = {}
+            self._restored_ids.update(output.id for output in held if output.at and output.sink in self._expiring)
             self._step(OutputsRestored(agent=host.id, outputs=held, through=epoch))
 
     @property
@@ -368,6 +382,8 @@ class OutputDelivery(Part):
                 log.error(
                     "agent %s: sink %s refuses output %s: %s", output.agent, output.sink, output.id.hex(), effect.reason
                 )
+                if self._keep_refused is not None:
+                    self._keep_refused(output, effect.reason)
                 if effect.reason.startswith(IN_DOUBT):
                     self._record_doubt(output, effect.reason)
                 self._listener.output_refused(output, effect.reason)
@@ -416,6 +432,13 @@ class OutputDelivery(Part):
         final = not isinstance(error, OlderIncarnation)
         self._step(SinkFenced(sink=sink, batch=batch, reason=str(error), final=final))
 
+    def _report_ages(self, outputs: Sequence[Output]) -> None:
+        for output in outputs:
+            if output.id in self._restored_ids:
+                self._restored_ids.remove(output.id)
+                token = output_token(self._cluster(), output.sink, output.id)
+                self._expiring[output.sink].assume_sent(token, output.at / 1e9)
+
     async def _deliver(self, effect: DeliverBatch) -> None:
         sink = self._sinks[effect.sink]
         writer = self._writer
@@ -424,6 +447,8 @@ class OutputDelivery(Part):
             SinkOutput(output_token(cluster, output.sink, output.id), output.agent, output.payload, output.after)
             for output in effect.outputs
         ]
+        if self._restored_ids:
+            self._report_ages(effect.outputs)
         fp("output.before_deliver")
         try:
             if effect.sink not in self._opened:

@@ -106,6 +106,7 @@ if TYPE_CHECKING:
     from protocol.control.alerts import Restart
     from protocol.control.messages import Registered
     from protocol.errors import SnapshotError
+    from protocol.outputs.output import Output
 
 
 class Wiring(ABC):
@@ -225,6 +226,7 @@ class Wiring(ABC):
             self.sleeping,
             self.waker,
             self.release,
+            self.on_demand,
             self.forgetting,
             self.scheduler,
             ProcessEnd(self.scheduler, self.clock, path) if observer is None else None,  # not in a simulated world
@@ -404,6 +406,7 @@ class Wiring(ABC):
             changed=self._outputs_changed.set,
             delivered=self._outputs_delivered,
             has_room=self._retry_emits,
+            keep_refused=self._keep_refused if self.config.strict else None,
             stands_in=bool(self.program.stands_in),
             lease=self.lease,
         )
@@ -646,7 +649,9 @@ class Wiring(ABC):
             keys=resources.keys,
         )
         suspects = None
-        if config.database and observer is None:
+        # A host with its log in PostgreSQL may have no disk that outlives its process.
+        has_shared_turns = resources.shared_log is not None and turn_log is not None
+        if observer is None and (config.database or (config.strict and has_shared_turns)):
             from participant.runtime.execution.turns.shared_suspects import SharedSuspects
 
             suspects = SharedSuspects(core, cast("DatabaseFolder", resources.shared_log))
@@ -812,6 +817,9 @@ class Wiring(ABC):
         for host in self.roster.hosts:
             if host.parked is not None and host.parked.token == token:
                 self.scheduler.resume(host.id)
+
+    def _keep_refused(self, output: Output, reason: str) -> None:
+        self.failures.output_refused(output, reason)
 
     def _outputs_delivered(self, outputs: Sequence[bytes]) -> None:
         self.departure.notify()

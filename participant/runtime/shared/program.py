@@ -52,6 +52,7 @@ class Program:
         hooks: Context managers that wrap turns and steps.
         rules: Invariants over all agents.
         allow_cloudpickle: The participant's setting.
+        strict: The participant's setting.
 
     Raises:
         ConfigError: An agent cannot be hosted, or a hook is invalid.

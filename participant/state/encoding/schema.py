@@ -283,16 +283,22 @@ class Schema:
             raise UnknownFieldsError(f"{lost[0].sentence}: raise state_version, with a migration")
         return value
 
-    def read(self, data: bytes, expected: Container[str] = ()) -> Any:  # noqa: ANN401 - a value of the declared type
+    def read(
+        self, data: bytes, expected: Container[str] = (), check: Callable[[Sequence[UnknownField]], None] | None = None
+    ) -> Any:  # noqa: ANN401 - a value of the declared type
         """Decode a message, answer or step result that a different code version may have written.
 
         Unknown fields only cause a warning, since their removal may be intended. Those in `expected` cause none.
+        `check` gets the others first, and may raise (`participant.state.dropped_fields`).
         """
         decode = self.decode  # avoids a slower method lookup
         value = decode(data)
         if data[0] == self._full_header or not (lost := self.unknown_fields(data, value)):
             return value
-        names = list(dict.fromkeys(field.name[:60] for field in lost if field.name not in expected))
+        lost = [field for field in lost if field.name not in expected]
+        if check is not None:
+            check(lost)
+        names = list(dict.fromkeys(field.name[:60] for field in lost))
         if names:
             warn_once(
                 f"a {self.shown} that was sent or recorded earlier has fields that its class no longer has, and their "

@@ -155,6 +155,8 @@ class EpochTrial:
         saved = read_agent(record, self._reader.read)
         refused = report.refused
         report.tried["agents"] += 1
+        if any(letter.steps or letter.message.commits for letter in saved.letters):
+            report.with_dead_letters.add(record.id)
         mailbox = [decode_envelope(data) for data in saved.mailbox]
         readable = [self._try_message(message, "a waiting message") for message in mailbox]
         for _, data in saved.timers:

@@ -52,6 +52,8 @@ class Report(logging.Handler):
         """Kinds that the code migrates -> their oldest stored version, and that of the code."""
         self.patches: dict[str, set[str]] = {}
         """For each name of ``ctx.patched`` that an open turn has reached: the agents that need its old branch."""
+        self.with_dead_letters: set[str] = set()
+        """Agents whose dead letters have recorded work, so that a retry may need the old branch of any patch."""
         self.needs_patch = False
         """Whether an open turn makes other calls than it has recorded, which ``ctx.patched`` would avoid."""
         self.errors: list[str] = []

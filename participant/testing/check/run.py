@@ -96,6 +96,8 @@ class Check(NamedTuple):
             report.migrates(code.kind, code.state_version, codes.get(code.kind, 0))
         with report.sealed():
             failure = asyncio.run(_start_and_leave(participant, report))
+        # Set only now, since a strict participant does not start on a copy.
+        program.mistakes.strict = last is not None and last.strict
         if newest := epoch if failure else newest_epoch(store):
             trial = self._try(program, store, newest, local, report)
             if not (logs or failure):

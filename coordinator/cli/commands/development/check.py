@@ -148,6 +148,8 @@ def check(
         document = {"ok": compatible, "epoch": epoch, "tried": report.tried, "migrates": migrates, "findings": findings}
         if report.patches:
             document["old_branches"] = {name: sorted(agents) for name, agents in sorted(report.patches.items())}
+        if report.with_dead_letters:
+            document["with_dead_letters"] = sorted(report.with_dead_letters)
         if report.needs_patch:
             document["advice"] = _PATCH_ADVICE
         if interruptions:
@@ -229,7 +231,11 @@ def _print_report(report: Any, by_level: dict[str, list[Any]], since: str) -> No
         say(f"one-way: {kind} goes from version {saved} to {code}, which older code cannot load")
     if report.needs_patch:
         say(f"advice: {_PATCH_ADVICE}")
-    _print_patches(report.patches, is_complete=not (by_level["problem"] or by_level["untried"]))
+    is_complete = not (by_level["problem"] or by_level["untried"] or report.with_dead_letters)
+    _print_patches(report.patches, is_complete=is_complete)
+    if report.with_dead_letters:
+        agent = min(report.with_dead_letters)
+        say(f"patched: keep all old branches until the dead letters are retried or dropped, as at {agent}")
     nouns = {"agents": "agent", "messages": "waiting message", "timers": "timer", "turns": "open turn"}
     say(f"tried {', '.join(plural(count, nouns[counter]) for counter, count in report.tried.items())}")
     if since:

@@ -118,6 +118,8 @@ class InputGate:
         self._taken = taken
         self._wait_idle = wait_idle
         self._deliver_here = deliver_here
+        self._requires_log = config.strict and bool(config.coordinators)
+        """A test cluster has no coordinators, and needs no log."""
         self.closed = False
         """The participant is leaving, and takes no new input."""
         self.taking = 0
@@ -304,6 +306,12 @@ class InputGate:
                 raise Refused(
                     "no-input-log",
                     f"{self._core.id} has no input log, which idempotency keys (token=) need: set local= to a folder",
+                )
+            if self._requires_log:
+                raise Refused(
+                    "no-input-log",
+                    f"{self._core.id} has no input log, so a rollback would lose this input: set local= or log=, "
+                    "or use ingest_nowait for input that may be lost",
                 )
             if cancels is not None:
                 self._cancel_volatile(target, cancels(), BY_NEWER_INPUT)

@@ -304,7 +304,7 @@ class Reads(Part):
         assert known is not None, "it has a handler"
         asked = _ReadContext(request, self._scheduler.calls.time_of_day, partial(self._open_work, agent.id))
         body = registry.converted(name, version, request.body)
-        value = entry.function(agent, asked, known.schema.read(body, registry.fields_elsewhere.get(name, ())))
+        value = entry.function(agent, asked, registry.reader(known)(body, registry.fields_elsewhere.get(name, ())))
         if inspect.iscoroutine(value):
             limit = asyncio.timeout(READ_SECONDS)
             before = self._program.hooks.bind(agent.id, f"{type(agent).__name__}.{entry.name}")

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import logging
+from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING
 
+from participant.agents.hosting.host import START_TYPE
 from participant.agents.persistence.shard_notes import RENEWED
+from participant.runtime.base.part import Part
+from protocol.errors import RecoveryError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from participant.agents.hosting.host import AgentHost
     from participant.machine.events import ChangeShards
@@ -23,7 +27,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant")
 
 
-class OnDemand:
+class OnDemand(Part):
     """The on-demand agents of one participant."""
 
     def __init__(
@@ -64,6 +68,31 @@ class OnDemand:
         if len(host.agent.__cleancut_kinds__) > 1:
             self._warn_of_renamed_kind(host)
         return host
+
+    def added(self, hosts: Sequence[AgentHost]) -> None:
+        if not self._program.mistakes.strict:
+            return
+        for host in hosts:
+            if host.on_demand and len(host.agent.__cleancut_kinds__) > 1:
+                host.guard_start(partial(self._refuse_twin, host))
+
+    def _refuse_twin(self, host: AgentHost) -> None:
+        """Raise if this participant has an agent of the same name under another name of its kind."""
+        name = host.id.partition("/")[2]
+        for kind in host.agent.__cleancut_kinds__:
+            twin = f"{kind}/{name}"
+            if twin != host.id and self._has_started(twin):
+                raise RecoveryError(
+                    f"{host.id} would start with empty state, although {twin} has state. Agents keep their ids when "
+                    f"their kind is renamed: send its messages to {twin}, then run `cleancut agent forget {host.id}`"
+                )
+
+    def _has_started(self, agent: str) -> bool:
+        host = self._core.roster.by_id.get(agent)
+        if host is None:
+            return agent in self._sleepers.asleep
+        is_starting = bool(host.mailbox) and host.mailbox[0][0].type == START_TYPE
+        return not (is_starting or host.forgotten)
 
     def _warn_of_renamed_kind(self, host: AgentHost) -> None:
         """Warn if the new agent's class was renamed, and the caller may mean an existing agent of the other kind."""

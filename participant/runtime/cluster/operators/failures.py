@@ -13,7 +13,7 @@ import logging
 import shlex
 from typing import TYPE_CHECKING, Final
 
-from participant.agents.failures import dead_letters
+from participant.agents.failures import dead_letters, refused_outputs
 from participant.agents.failures.policies import DeadLettered, Stopped
 from participant.agents.messaging.messages import encode_envelope
 from participant.agents.persistence.code_digest import code_digest
@@ -46,6 +46,8 @@ if TYPE_CHECKING:
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.event_stream import EventStream
     from protocol.control.operator_requests import ForgetMatching
+    from protocol.envelope import Envelope
+    from protocol.outputs.output import Output
 
 log = logging.getLogger("cleancut.participant")
 
@@ -174,10 +176,20 @@ class Failures(Part):
         else:
             # Another input with the same idempotency key owns this id, and the step and output ids derived from it.
             message = dead_letters.with_own_id(message)
-        letter = Letter(message, effect.reason, 0, read_clocks().wall, core.clock.now())
+        self._set_aside(host, message, effect.reason)
+
+    def output_refused(self, output: Output, reason: str) -> None:
+        """Keep an output as a dead letter of its agent. A forgotten agent has no dead letters."""
+        host = self._core.roster.by_id.get(output.agent)
+        if host is not None and not host.forgotten:
+            reason = one_line(f"sink {output.sink} has refused this output: {reason}", REASON_CHARS_MAX)
+            self._set_aside(host, refused_outputs.as_message(output), reason)
+
+    def _set_aside(self, host: AgentHost, message: Envelope, reason: str) -> None:
+        letter = Letter(message, reason, 0, read_clocks().wall, self._core.clock.now())
         self._log(UndeliveredRecord(host.id, letter))
         if host.history is not None:
-            host.history.decided(host, message, "dead-letter", "", effect.reason)
+            host.history.decided(host, message, "dead-letter", "", reason)
         self._keep(host, letter)
 
     def _keep(self, host: AgentHost, letter: Letter) -> None:

@@ -397,7 +397,8 @@ class TurnLog(Part):
         hosts = replayed.hosts
         for agent, (identity, sink, payload) in replayed.outputs:
             held = hosts[agent].outputs
-            held[max(held, default=0) + 1] = Output(identity, AgentId(agent), sink, payload, base.epoch)
+            at = replayed.emitted_at[identity] or base.clocks.wall
+            held[max(held, default=0) + 1] = Output(identity, AgentId(agent), sink, payload, base.epoch, at)
         self._base = base
         self._lines = dict(replayed.lines)
         self._agents = _named(hosts.values())

@@ -16,16 +16,18 @@ from participant.agents.exchanges.receipts import Receipt, Receipts
 from participant.agents.hosting.cancelling import mark_of, why_left_out
 from participant.agents.messaging.messages import MessageRegistry
 from participant.runtime.execution.replay.pending import PendingResult
+from participant.state.dropped_fields import check_result, refuse_renamed
 from protocol.errors import LimitExceeded, describe
 from protocol.limits import CALL_SECONDS, CALLS_PER_TURN_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine, Iterator, Sequence
+    from collections.abc import Callable, Coroutine, Iterator, Sequence
 
     from participant.agents.messaging.message_types import MessageType
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.turns.exchanges import Exchanges
+    from participant.state.encoding.unknown_fields import UnknownField
     from protocol.envelope import Envelope
 
 _OWED_NS: Final = CALL_SECONDS * 1_000_000_000
@@ -48,9 +50,10 @@ class _Types:
     def accepts(self, message: Envelope) -> bool:
         return self._find(message) is not None
 
-    def decode(self, message: Envelope) -> object:
+    def decode(self, message: Envelope, check: Callable[[Sequence[UnknownField]], None]) -> object:
         registered = self._find(message) or self._registry.type_of(self._classes[0])
-        return registered.schema.read(self._registry.converted(registered.name, registered.version, message.body))
+        body = self._registry.converted(registered.name, registered.version, message.body)
+        return registered.schema.read(body, check=check)
 
 
 _types_of: Final = lru_cache(1024)(_Types)
@@ -108,7 +111,7 @@ class Receiver:
         if self._run.history.due:
             self._run.store.persist_soon(durable=not self._host.state.logged)
         self._run.records.record_reply(b"timeout" if message is None else message.body)
-        return None if message is None else types.decode(message)
+        return None if message is None else types.decode(message, check_result)
 
     async def _wait(self, operation: Operation, slot: str, types: _Types, timeout_ns: int | None) -> Envelope | None:
         run = self._run
@@ -165,7 +168,7 @@ class Receiver:
     def _is_readable(self, message: Envelope, types: _Types) -> bool:
         """Try to decode a message. One that is malformed must not fail the turn, so it becomes a dead letter."""
         try:
-            types.decode(message)
+            types.decode(message, refuse_renamed)
         except Exception as error:  # noqa: BLE001 - a message class's own validation may raise anything
             reason = f"message {message.type!r} cannot be decoded: {describe(error)}"
             if not self._exchanges.refuse(self._host, message, reason):

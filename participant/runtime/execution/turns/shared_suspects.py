@@ -1,4 +1,4 @@
-"""Poison message detection in database mode, where suspects follow their agents from worker to worker.
+"""Poison message detection with logs in PostgreSQL, where suspects follow their agents from worker to worker.
 
 Recording every turn would cost a database commit each. So a worker is only *wary* for a while after it inherits agents
 from a failed worker: it records their next messages before handling them. If it dies too, those become suspects.

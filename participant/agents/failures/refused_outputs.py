@@ -1,0 +1,55 @@
+"""The dead letter of an output that its sink has refused, under ``strict``. No I/O.
+
+It is an internal message to the agent that emitted the output. A retry emits the output again under its first id, so a
+service that did act on it can recognize the token.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from blake3 import blake3
+
+from participant.agents.messaging.message_types import RESERVED_PREFIX
+from protocol.envelope import Envelope
+from protocol.errors import ConfigError
+from protocol.ids import MESSAGE_ID_BYTES
+
+if TYPE_CHECKING:
+    from collections.abc import Container
+
+    from participant.agents.context import Context
+    from protocol.outputs.output import Output
+
+OUTPUT_TYPE: Final = RESERVED_PREFIX + "output"
+
+
+class RefusedOutput(msgspec.Struct, frozen=True):
+    """The body of the message."""
+
+    id: bytes
+    sink: str
+    payload: msgspec.Raw
+    """Embedded, so that commands show it as data."""
+
+
+def as_message(output: Output) -> Envelope:
+    """Wrap an output. The message's id depends only on the output's, so a second refusal adds no dead letter."""
+    # A zero first byte marks an id that has no idempotency key.
+    identity = b"\0" + blake3(output.id).digest(length=MESSAGE_ID_BYTES - 1)
+    body = msgspec.msgpack.encode(RefusedOutput(output.id, output.sink, msgspec.Raw(output.payload)))
+    return Envelope(identity, output.agent, output.agent, OUTPUT_TYPE, 1, body)
+
+
+def decode(sinks: Container[str], body: bytes) -> RefusedOutput:
+    """Decode the body of an `as_message`. If its sink is gone, this raises, so it is a dead letter again."""
+    refused = msgspec.msgpack.decode(body, type=RefusedOutput)
+    if refused.sink not in sinks:
+        raise ConfigError("sinks", f"there is no sink {refused.sink!r} any more: add it, and retry")
+    return refused
+
+
+def emit_again(_agent: object, ctx: Context, refused: RefusedOutput) -> None:
+    """Handle the retried message."""
+    ctx.outputs = [(refused.id, refused.sink, bytes(refused.payload))]

@@ -1,0 +1,51 @@
+"""Decides which unknown fields a strict program may drop when it decodes a message or a result. No I/O.
+
+An unknown field *looks renamed* if its record also lacks a field that the class has. The program would then act on a
+default in place of the real value, so it is always refused. Any other unknown field of a result is merely not used. But
+a message's sender may rely on its field, so that is dropped only if an earlier version of the receiver had it.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from participant.state.fields import TURN_CONTEXT
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Sequence
+
+    from participant.state.encoding.unknown_fields import UnknownField
+
+
+def check_message(unknown: Sequence[UnknownField], removed: Container[str]) -> None:
+    """Raise `ValueError` unless all these fields were `removed` from the message's class, with no replacement."""
+    refuse_renamed(unknown)
+    for field in unknown:
+        if field.name not in removed:
+            raise ValueError(f"its field {field.shown} would be dropped. Add it to the receiver's class, and retry")
+
+
+def refuse_renamed(unknown: Sequence[UnknownField]) -> None:
+    """Raise `ValueError` if one of these fields looks renamed."""
+    problem = _describe_rename(unknown)
+    if problem:
+        raise ValueError(problem)
+
+
+def check_result(unknown: Sequence[UnknownField]) -> None:
+    """Fail the running turn, if it is strict and one of these fields looks renamed."""
+    context = TURN_CONTEXT.get()
+    problem = _describe_rename(unknown)
+    # A read-only handler's context has no turn to fail.
+    if problem and getattr(context, "strict", False) and (fail := getattr(context, "warn_or_fail", None)):
+        fail(f"a result does not fit its class: {problem}")
+
+
+def _describe_rename(unknown: Sequence[UnknownField]) -> str:
+    for field in unknown:
+        if field.left_out:
+            return (
+                f"its field {field.shown} would be dropped, and it lacks {min(field.left_out)}, which looks like a "
+                "rename. Keep the old field beside the new one until all messages and open turns have both, and retry"
+            )
+    return ""
