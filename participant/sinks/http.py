@@ -78,7 +78,8 @@ class HttpSink:
         key_header: The header for the idempotency key.
         key_format: Its value, with ``{token}`` or ``{}``. The IETF draft wants quotes: ``'"{token}"'``.
         key_seconds: How long the service remembers a key. An output that it may have had for so long is in doubt, and
-            is not sent again. The time counts from the first request of this process. None: forever.
+            is not sent again. The time counts from the first request of this process, or under ``strict`` from the
+            emit if the output has waited across a restart. None: forever.
         replayed: The header that is ``true`` in an answer that the service has stored and repeats.
         outcomes: Status -> ``delivered``, ``duplicate``, ``diverged``, ``refused``, ``in-doubt`` or ``retry``.
     """
