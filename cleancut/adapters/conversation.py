@@ -1,26 +1,57 @@
-"""The base class of conversation agents. It stores the transcript, and closes it if a turn fails or is cancelled.
+"""The base class of conversation agents. It keeps the transcript and the model's memory true when a turn ends early.
 
-Closing gives every open tool call a result, so that the model can continue (`cleancut.adapters.transcript`).
+A failed turn normally rolls its state back. A conversation cannot always do that: if a tool has paid, the model must
+know of it before it reads the next message, or it may pay again. So the turn *closes* its transcript, which gives every
+open tool call a result (`cleancut.adapters.transcript`), updates the framework's memory, and commits before it fails.
+
+An *exchange* is one message and the framework's run for it. It ends in one of these ways:
+
+=========================================  ====================================================================
+the run                                    the exchange
+=========================================  ====================================================================
+returns                                    appends its lines, which commit with the turn
+is stopped by the user                     waits for running tools, closes and commits
+is rejected                                closes and commits, unless nothing has happened yet
+fails with no uncommitted tool call        leaves the message to the failure policy
+fails after a tool call, and is retried    makes later messages wait for the retry
+fails after a tool call, for good          closes and commits. The message then becomes a dead letter
+is parked, or loses its host               does nothing, since the same turn will continue
+=========================================  ====================================================================
+
+A commit and the failure that follows it are not atomic. After a crash between them the handler starts again, so each
+such commit stores enough to raise the same failure without running the framework.
+
+A retried dead letter normally resumes from a *retry point*, which reverts the closing commit
+(`participant.agents.calls.retry_point`). If a later message has built on that commit, the retry is *late*: its run
+starts again, and `failed_messages` keeps it from repeating work (`cleancut.adapters.earlier_calls`).
 """
 
 from __future__ import annotations
 
 import asyncio
 import copy
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import Any, ClassVar, TypeAlias
+from typing import ClassVar, TypeAlias
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cleancut.adapters.earlier_calls import EARLIER_CALLS, EarlierCall, EarlierCalls
-from cleancut.adapters.following import LineDetails, RunningExchange, items_of, urls_in
+from cleancut.adapters.earlier_calls import (
+    EARLIER_CALLS,
+    EarlierCall,
+    EarlierCalls,
+    effect_outside_tools,
+    finished_calls,
+)
+from cleancut.adapters.following import LineDetails, RunningExchange
 from cleancut.adapters.late_results import TOOL_RUNS, ToolRun, collect
 from cleancut.adapters.messages import Attachment, DeleteChat, History, Line, Say
+from cleancut.adapters.stored_lines import StoredLines
 from cleancut.adapters.transcript import Answer, Transcript, wake_followers, writing_into
-from cleancut.adapters.turns import setting
+from cleancut.adapters.turns import raise_swallowed_mistake, setting, take_mistake
 from participant import Agent, Context, DeadLetter, Rejected, Retry, handler, keyed, value
+from participant.agents.adapter_spec import AdapterSpec
 from participant.agents.calls import retry_point
 from participant.agents.calls.errors import is_repairable
 from participant.agents.failures.policies import Unhandled
@@ -28,9 +59,10 @@ from participant.agents.steps.errors import decode_error, encode_error
 from participant.agents.steps.nested import top_of
 from participant.agents.steps.rules import Parking
 from participant.state.fields import TURN_CONTEXT
+from participant.state.strict import StrictError
 from protocol.calls import CHAT_PREFIX
 from protocol.errors import FencedError, NoHost, describe
-from protocol.following import TranscriptItem, item_id
+from protocol.following import item_id
 
 Remember: TypeAlias = Callable[[list[Answer] | None], Awaitable[None]]
 """Updates the framework's memory from `Transcript.closed`. With None, it must drop the message."""
@@ -40,9 +72,13 @@ class _Unfinished(Struct):
     """A message whose handler has committed but not finished."""
 
     message: str
+    """Its id."""
     transcript: Transcript | None = None
     """None once the transcript is closed."""
     rejection: bytes = b""
+    """The encoded error with which it is about to be rejected."""
+    other_effect: str = ""
+    """Under ``strict``: describes its first side effect outside of tools."""
 
 
 class _Failed(Struct):
@@ -50,27 +86,18 @@ class _Failed(Struct):
 
     calls: list[EarlierCall]
     reason: str = ""
-
-
-def _finished_calls(transcript: Transcript) -> Iterator[EarlierCall]:
-    for call in transcript.done():
-        if call.result is not None:
-            yield EarlierCall(call.tool, call.arguments, call.result)
-        elif call.inner is not None:
-            yield from _finished_calls(call.inner)
-
-
-def _turn_of(ctx: Context) -> Context:
-    """The turn's own context. A handler may have been given a wrapper."""
-    context = TURN_CONTEXT.get()
-    return top_of(context) if isinstance(context, Context) else ctx
+    """Its error. Empty if a later message has closed the transcript."""
+    other_effect: str = ""
+    """As in `_Unfinished`."""
 
 
 class Conversation(Agent, sleeps_while_waiting=True):
     """Subclass this, and run the framework inside `exchange`. It handles `History`."""
 
+    __cleancut_adapter__ = AdapterSpec(transcript=StoredLines)
     __cleancut_retry_points__ = True
     _streams: ClassVar[bool] = True
+    """Whether followers see the model's text before it is saved."""
 
     lines = value(list[Line], default=[])
     """The append-only transcript. A subclass may declare it as ``keyed(int, Line)``."""
@@ -85,38 +112,17 @@ class Conversation(Agent, sleeps_while_waiting=True):
     @handler(read_only=True)
     def on_history(self, ctx: Context, history: History) -> list[Line]:
         """The conversation so far."""
-        rest = self.unfinished and self.unfinished.transcript
-        return [*self._saved_lines(), *(rest.lines() if rest else ())]
+        return StoredLines(self).all()
 
     @handler
     def _on_delete_chat(self, ctx: Context, delete: DeleteChat) -> None:
-        # Any client may send this, while deleting other agents takes an operator.
-        lines = self._saved_lines()
-        if self.unfinished and self.unfinished.transcript:
-            lines = [*lines, *self.unfinished.transcript.lines()]
+        lines = StoredLines(self).all()
         if not lines:
             return  # there is no chat, and any other state, such as that of a graph without messages, must stay
+        # Any client may send this message, while deleting other agents takes an operator.
         if not any(line.input.startswith(CHAT_PREFIX) for line in lines):
             raise Rejected(f"{ctx.self_id} has no message from a chat endpoint. An operator can forget it")
         ctx.forget()
-
-    def _saved_lines(self) -> list[Line]:
-        stored: Any = self.lines
-        return stored if isinstance(stored, list) else [stored[index] for index in range(len(stored))]
-
-    def __cleancut_transcript__(self, *, details: bool = False) -> list[TranscriptItem]:
-        return items_of(self._saved_lines(), self.line_details, detailed=details)
-
-    def __cleancut_unfinished__(self, *, details: bool = False) -> list[TranscriptItem]:
-        rest = self.unfinished and self.unfinished.transcript
-        if not rest or not rest.key:
-            return []
-        committed = RunningExchange(rest, streams=self._streams)
-        committed.details = {line.id: self.line_details.get(line.id, LineDetails()) for line in rest.lines()}
-        return committed.items(details=details)
-
-    def __cleancut_urls_of__(self, item: str) -> list[str]:
-        return urls_in(self.line_details, item)
 
     @asynccontextmanager
     async def exchange(self, ctx: Context, said: Say | None, remember: Remember) -> AsyncIterator[Transcript]:
@@ -131,147 +137,291 @@ class Conversation(Agent, sleeps_while_waiting=True):
             remember: Updates the framework's memory before that commit. It is also called on entry if `keep` left an
                 earlier message open, and that message became a dead letter.
         """
-        message = ctx.message_id.hex()
-        unfinished = self.unfinished
-        vars(self).pop("failure", None)  # remove the policy override of an earlier attempt
-        if self.failure_of_tool[:1] == [message]:
-            raise Rejected(self.failure_of_tool[2], tool=self.failure_of_tool[1])
-        if unfinished and unfinished.message == message and unfinished.rejection:
-            raise decode_error(unfinished.rejection)  # the process crashed between the commit and the reply
-        failed = self.failed_messages.get(message)
-        if failed and retry_point.saved_by(ctx.host.state, ctx.host.mailbox[0][0]):
-            raise Unhandled(failed.reason)  # the process crashed between the commit and the dead letter
-        if unfinished and unfinished.message == message and unfinished.transcript:
-            transcript = copy.deepcopy(unfinished.transcript)
-        else:
-            if unfinished and unfinished.transcript:
-                self._note_failure(unfinished.message, unfinished.transcript)
-                await self._close(ctx, unfinished.transcript, remember)
-            self.unfinished = None
-            transcript = Transcript()
-            if said is not None:
-                transcript.said(said)
-        self._publish(ctx, transcript, said)
-        tool_runs: list[ToolRun] = []
-        is_chat = ctx.origin.startswith(CHAT_PREFIX)
+        exchange = _Exchange(self, ctx, remember)
+        await exchange.begin(said, streams=self._streams)
         try:
             with (
-                writing_into(transcript),
-                setting(TOOL_RUNS, tool_runs if is_chat else None),
-                setting(EARLIER_CALLS, EarlierCalls(failed.calls) if failed else None),
+                writing_into(exchange.transcript),
+                setting(TOOL_RUNS, exchange.tool_runs),
+                setting(EARLIER_CALLS, exchange.earlier_calls()),
             ):
-                yield transcript
+                yield exchange.transcript
+            raise_swallowed_mistake()
         except asyncio.CancelledError:
+            # A drain, a rollback and sleep also cancel the handler. After those, the turn continues.
             if ctx.cancelled:
-                await collect(ctx, tool_runs)
-                await self._close(ctx, transcript, remember, stopped=True)
-                await ctx.commit()
-            raise
-        except Rejected as rejection:
-            if is_repairable(rejection) and ctx.keeps_repairable:
-                await self._protect_uncommitted_calls(ctx, transcript, remember, rejection)
-            elif transcript.led_to_something or ctx.committed:
-                await self._close(ctx, transcript, remember)
-                self.unfinished = _Unfinished(message, rejection=encode_error(rejection))
-                await ctx.commit()
+                await exchange.stop()
             raise
         except (Parking, FencedError, NoHost):
             raise
         except Exception as error:
-            await self._protect_uncommitted_calls(ctx, transcript, remember, error)
+            await exchange.fail(error)
             raise
-        self._save_details(ctx, transcript)
-        self._add(ctx, transcript.lines(), last=True)
-        self.unfinished = None
-        if failed:
-            del self.failed_messages[message]
-
-    def _publish(self, ctx: Context, transcript: Transcript, said: Say | None) -> None:
-        """Give the transcript its ids, and show it to followers."""
-        # The number of lines distinguishes several exchanges of one message.
-        transcript.key = transcript.key or item_id(ctx.message_id.hex(), len(self.lines))
-        transcript.input = ctx.origin
-        transcript.top = True
-        running = RunningExchange(transcript, streams=self._streams)
-        if ctx.origin.startswith(CHAT_PREFIX):
-            # A page needs the files again, to show them after a reload and to regenerate the reply.
-            first = item_id(transcript.key, "user", 1)
-            if said and (files := tuple(part for part in said.parts if isinstance(part, Attachment))):
-                self.line_details[first] = LineDetails(said.text, files)
-            if first in self.line_details:
-                running.details[first] = self.line_details[first]
-        _turn_of(ctx).transcript = running
-        wake_followers()
+        exchange.finish()
 
     def keep(self, ctx: Context, written: Transcript) -> None:
         """Put the open transcript into the state. Call it before each commit inside `exchange`."""
-        self._save_details(ctx, written)
-        self._add(ctx, written.take_settled())
-        self.unfinished = _Unfinished(ctx.message_id.hex(), copy.deepcopy(written))
+        writer = _LineWriter(self, ctx)
+        writer.save_details(written)
+        # Settled lines are stored once. Only the rest is written again with each commit.
+        writer.append(written.take_settled())
+        other_effect = _first_other_effect(self, ctx)
+        self.unfinished = _Unfinished(ctx.message_id.hex(), copy.deepcopy(written), other_effect=other_effect)
 
-    async def _protect_uncommitted_calls(
-        self, ctx: Context, transcript: Transcript, remember: Remember, error: Exception
-    ) -> None:
-        """Handle a failure after uncommitted tool calls. The model must not see another message without those calls."""
-        kept = self.unfinished and self.unfinished.transcript
-        if transcript.done() == (kept.done() if kept else []):
-            return
-        policy = self.failure
-        if isinstance(policy, Retry) and ctx.attempt < policy.attempts and not isinstance(error, Rejected):
-            vars(self)["failure"] = replace(policy, order="agent")
-        elif isinstance(policy.then if isinstance(policy, Retry) else policy, DeadLetter):
-            self._note_failure(ctx.message_id.hex(), transcript, describe(error))
-            await self._close(ctx, transcript, remember)
-            # A replay would find a failed tool in doubt, and block the conversation.
-            has_tool_failed = isinstance(error, Rejected) and "tool" in vars(error)
-            if ctx.host.turn is not None and not has_tool_failed:
-                ctx.host.turn.dead_letter_error = error
-            await ctx.commit()
-            vars(self)["failure"] = DeadLetter()  # the commit has reset the message's attempt count
 
-    def _note_failure(self, message: str, transcript: Transcript, reason: str = "") -> None:
-        """Keep a message's finished tool calls for its retry, including those that `keep` has moved to `lines`."""
-        ids = {item_id(transcript.key, "call", number + 1) for number in range(transcript.taken.get("call", 0))}
-        lines = [line for line in self._saved_lines() if line.call_id in ids]
-        arguments = {line.call_id: line.text for line in lines if line.role == "call"}
-        results = (line for line in lines if line.role == "result" and not line.declined)
-        calls = [EarlierCall(line.tool, arguments[line.call_id], line.text) for line in results]
-        calls += _finished_calls(transcript)
-        earlier = self.failed_messages.get(message, _Failed([])).calls
-        self.failed_messages[message] = _Failed([*earlier, *(call for call in calls if call not in earlier)], reason)
+class _Exchange:
+    """One attempt at one message. Call `begin`, and then `finish`, `stop` or `fail`."""
 
-    async def _close(self, ctx: Context, transcript: Transcript, remember: Remember, *, stopped: bool = False) -> None:
-        keep_message = stopped or transcript.led_to_something
-        answers = transcript.closed()
-        lines = transcript.lines(closed=True)
-        await remember(answers if keep_message else None)
-        self._add(ctx, lines if keep_message else [], last=True)
-        if keep_message and lines:
-            self._save_details(ctx, transcript, closed=True)
-            details = self.line_details.get(lines[-1].id, LineDetails())
-            self.line_details[lines[-1].id] = replace(details, ending="stopped" if stopped else "failed")
-        elif lines:
-            for line in lines:
-                self.line_details.pop(line.id, None)
-        self.unfinished = None
+    def __init__(self, agent: Conversation, ctx: Context, remember: Remember) -> None:
+        self._agent = agent
+        self._ctx = ctx
+        self._remember = remember
+        self._writer = _LineWriter(agent, ctx)
+        self._message_id = ctx.message_id.hex()
+        self._earlier_failure = agent.failed_messages.get(self._message_id)
+        self.transcript = Transcript()
+        self.tool_runs: list[ToolRun] | None = None
+        """The tools that have started. Only a chat waits for them after a stop."""
+        if ctx.origin.startswith(CHAT_PREFIX):
+            self.tool_runs = []
 
-    def _save_details(self, ctx: Context, transcript: Transcript, *, closed: bool = False) -> None:
-        details: dict[str, LineDetails] = {}
-        transcript.describe(details, closed=closed)
-        running = getattr(_turn_of(ctx), "transcript", None)
-        for name, new in details.items():
-            old = self.line_details.get(name, LineDetails())
-            self.line_details[name] = merged = replace(new, text=old.text, files=old.files)
-            if running is not None:
-                running.details[name] = merged
+    # --- the start ----------------------------------------------------------------------------------------------------
 
-    def _add(self, ctx: Context, new: list[Line], *, last: bool = False) -> None:
-        if (running := getattr(_turn_of(ctx), "transcript", None)) is not None:
-            running.written += new
-            if last:
-                running.transcript = None
-        lines: Any = self.lines
-        if isinstance(lines, list):
-            lines.extend(new)
+    async def begin(self, said: Say | None, *, streams: bool) -> None:
+        """Start the transcript, or continue it from the message's last commit."""
+        agent = self._agent
+        vars(agent).pop("failure", None)  # see `_override_policy`
+        self._raise_committed_failure()
+        unfinished = agent.unfinished
+        if unfinished and unfinished.transcript and unfinished.message == self._message_id:
+            # Steps and threads write to the transcript, and they must not change the state.
+            self.transcript = copy.deepcopy(unfinished.transcript)
         else:
-            lines.update(dict(enumerate(new, len(lines))))
+            self._refuse_unsafe_retry()
+            await self._close_abandoned_message()
+            if said is not None:
+                self.transcript.said(said)
+        self._writer.publish(self.transcript, said, streams=streams)
+
+    def earlier_calls(self) -> EarlierCalls | None:
+        """In a late retry, the tool calls that must not be made again."""
+        if self._earlier_failure is None:
+            return None
+        return EarlierCalls(self._earlier_failure.calls)
+
+    def _raise_committed_failure(self) -> None:
+        """Finish a failure that a crash has interrupted after its commit."""
+        agent = self._agent
+        if agent.failure_of_tool[:1] == [self._message_id]:
+            _, tool, text = agent.failure_of_tool
+            raise Rejected(text, tool=tool)
+        unfinished = agent.unfinished
+        if unfinished and unfinished.message == self._message_id and unfinished.rejection:
+            raise decode_error(unfinished.rejection)
+        if self._earlier_failure is not None:
+            host = self._ctx.host
+            envelope = host.mailbox[0][0]
+            # An operator's retry would have started from that retry point, so this is none.
+            if retry_point.saved_by(host.state, envelope):
+                raise Unhandled(self._earlier_failure.reason)
+
+    def _refuse_unsafe_retry(self) -> None:
+        """Under ``strict``, refuse a late retry that would repeat something other than a tool call."""
+        failure = self._earlier_failure
+        if failure is None or not self._ctx.strict:
+            return
+        effect = failure.other_effect
+        if not failure.reason:
+            # Its last turn was rolled back. Only the journal that came with the dead letter shows what that did.
+            effect = effect or effect_outside_tools(_turn_context(self._ctx))
+        if effect:
+            raise _turn_context(self._ctx).fail_turn(
+                f"this message cannot resume where it failed, and starting again would repeat {effect}. "
+                "Drop the dead letter, and send a new message for the remaining work. "
+                "To allow such retries, move the side effect into a tool, or give its step a key="
+            )
+
+    async def _close_abandoned_message(self) -> None:
+        """Close the transcript of an earlier message that committed and then failed without closing it."""
+        abandoned = self._agent.unfinished
+        if abandoned and abandoned.transcript:
+            self._save_for_retry(abandoned.message, abandoned.transcript, "", abandoned.other_effect)
+            await self._close(abandoned.transcript)
+        self._agent.unfinished = None
+
+    # --- the end ------------------------------------------------------------------------------------------------------
+
+    def finish(self) -> None:
+        """The run has returned. The adapter updates the framework's memory itself."""
+        self._writer.save_details(self.transcript)
+        self._writer.append_last(self.transcript.lines())
+        self._agent.unfinished = None
+        if self._earlier_failure is not None:
+            del self._agent.failed_messages[self._message_id]
+
+    async def stop(self) -> None:
+        """The user has cancelled the message."""
+        await collect(self._ctx, self.tool_runs or [])
+        await self._close(self.transcript, stopped=True)
+        await self._ctx.commit()
+
+    async def fail(self, error: Exception) -> None:
+        """The run has raised. The caller raises the error again."""
+        if (mistake := take_mistake()) is not None:
+            # A mistake under `strict` forbids every commit, but the model must still learn what its tools have done.
+            await self._protect_uncommitted_calls(mistake)
+            raise _turn_context(self._ctx).fail_turn(str(mistake)) from error
+        becomes_dead_letter = is_repairable(error) and self._ctx.keeps_repairable
+        if isinstance(error, Rejected) and not becomes_dead_letter:
+            await self._reject(error)
+        else:
+            await self._protect_uncommitted_calls(error)
+
+    async def _reject(self, rejection: Rejected) -> None:
+        if not (self.transcript.led_to_something or self._ctx.committed):
+            return  # the rollback leaves no trace of the message
+        await self._close(self.transcript)
+        self._agent.unfinished = _Unfinished(self._message_id, rejection=encode_error(rejection))
+        await self._ctx.commit()
+
+    async def _protect_uncommitted_calls(self, error: Exception) -> None:
+        """Keep later messages from reaching a model that does not know of this turn's tool calls."""
+        committed = StoredLines(self._agent).open_transcript() or Transcript()
+        if self.transcript.done() == committed.done():
+            return
+        policy = self._agent.failure
+        if isinstance(policy, Retry):
+            skips_retries = isinstance(error, Rejected | StrictError)
+            if self._ctx.attempt < policy.attempts and not skips_retries:
+                self._override_policy(replace(policy, order="agent"))
+                return
+            policy = policy.then
+        # The remaining policy stops the agent, which holds later messages anyway.
+        if isinstance(policy, DeadLetter):
+            await self._commit_before_dead_letter(error)
+
+    async def _commit_before_dead_letter(self, error: Exception) -> None:
+        ctx = self._ctx
+        self._save_for_retry(self._message_id, self.transcript, describe(error), _first_other_effect(self._agent, ctx))
+        await self._close(self.transcript)
+        # A replay would find a failed tool in doubt, and block the conversation. So that case gets no retry point.
+        has_tool_failed = isinstance(error, Rejected) and "tool" in vars(error)
+        if ctx.host.turn is not None and not has_tool_failed:
+            ctx.host.turn.dead_letter_error = error  # makes the commit save a retry point
+        await ctx.commit()
+        self._override_policy(DeadLetter())  # the commit has reset the message's attempt count
+
+    def _override_policy(self, policy: Retry | DeadLetter) -> None:
+        """Shadow the class's failure policy until the next exchange. This is not state, so it outlasts the rollback."""
+        vars(self._agent)["failure"] = policy
+
+    def _save_for_retry(self, message_id: str, transcript: Transcript, reason: str, other_effect: str) -> None:
+        """Keep what a late retry of a message must not repeat, including the work of its earlier retries."""
+        agent = self._agent
+        earlier = agent.failed_messages.get(message_id, _Failed([])).calls
+        calls = finished_calls(transcript, StoredLines(agent).settled())
+        new_calls = [call for call in calls if call not in earlier]
+        agent.failed_messages[message_id] = _Failed([*earlier, *new_calls], reason, other_effect)
+
+    async def _close(self, transcript: Transcript, *, stopped: bool = False) -> None:
+        """Bring both the framework's memory and the stored lines to the end of an unfinished reply."""
+        lines = transcript.lines(closed=True)
+        if stopped or transcript.led_to_something:
+            await self._remember(transcript.closed())
+            self._writer.append_interrupted(transcript, lines, stopped=stopped)
+        else:
+            # The message may be what the model has refused. If it stayed, all later ones would be refused too.
+            await self._remember(None)
+            self._writer.discard(lines)
+        self._agent.unfinished = None
+
+
+class _LineWriter:
+    """Writes lines to the state. Followers see only committed state, so it also copies them to the turn's live view."""
+
+    def __init__(self, agent: Conversation, ctx: Context) -> None:
+        self._agent = agent
+        self._ctx = ctx
+
+    def _live_view(self) -> RunningExchange | None:
+        return getattr(_turn_context(self._ctx), "transcript", None)
+
+    def publish(self, transcript: Transcript, said: Say | None, *, streams: bool) -> None:
+        """Give the transcript its ids, and show it to followers."""
+        ctx = self._ctx
+        # The number of lines distinguishes several exchanges of one message.
+        transcript.key = transcript.key or item_id(ctx.message_id.hex(), len(self._agent.lines))
+        transcript.input = ctx.origin
+        transcript.top = True
+        live = RunningExchange(transcript, streams=streams)
+        if ctx.origin.startswith(CHAT_PREFIX):
+            self._save_attachments(item_id(transcript.key, "user", 1), said, live)
+        _turn_context(ctx).transcript = live
+        wake_followers()
+
+    def _save_attachments(self, line_id: str, said: Say | None, live: RunningExchange) -> None:
+        """A page needs the files again, to show them after a reload and to regenerate the reply."""
+        details = self._agent.line_details
+        if said is not None:
+            files = tuple(part for part in said.parts if isinstance(part, Attachment))
+            if files:
+                details[line_id] = LineDetails(said.text, files)
+        if line_id in details:
+            live.details[line_id] = details[line_id]
+
+    def save_details(self, transcript: Transcript, *, closed: bool = False) -> None:
+        """Store what the transcript's lines leave out, such as reasoning and typed results."""
+        described: dict[str, LineDetails] = {}
+        transcript.describe(described, closed=closed)
+        stored = self._agent.line_details
+        live = self._live_view()
+        for line_id, details in described.items():
+            # The transcript does not know of attachments.
+            earlier = stored.get(line_id, LineDetails())
+            merged = replace(details, text=earlier.text, files=earlier.files)
+            stored[line_id] = merged
+            if live is not None:
+                live.details[line_id] = merged
+
+    def append(self, lines: list[Line]) -> None:
+        """Store lines that have left the open transcript."""
+        StoredLines(self._agent).append(lines)
+        if (live := self._live_view()) is not None:
+            live.written += lines
+
+    def append_last(self, lines: list[Line]) -> None:
+        """Store the rest of a transcript. Followers stop reading it, or they would see these lines twice."""
+        self.append(lines)
+        if (live := self._live_view()) is not None:
+            live.transcript = None
+
+    def append_interrupted(self, transcript: Transcript, lines: list[Line], *, stopped: bool) -> None:
+        """Store the lines of a closed transcript, and mark on the last one why the reply ends there."""
+        self.append_last(lines)
+        if not lines:
+            return
+        self.save_details(transcript, closed=True)
+        stored = self._agent.line_details
+        details = stored.get(lines[-1].id, LineDetails())
+        stored[lines[-1].id] = replace(details, ending="stopped" if stopped else "failed")
+
+    def discard(self, lines: list[Line]) -> None:
+        """End a transcript without storing its lines."""
+        self.append_last([])
+        for line in lines:
+            self._agent.line_details.pop(line.id, None)
+
+
+def _first_other_effect(agent: Conversation, ctx: Context) -> str:
+    """The running message's `_Unfinished.other_effect`. A commit drops the turn's records, so it is carried along."""
+    if not ctx.strict:
+        return ""
+    if agent.unfinished and agent.unfinished.other_effect:
+        return agent.unfinished.other_effect
+    return effect_outside_tools(_turn_context(ctx))
+
+
+def _turn_context(ctx: Context) -> Context:
+    """The turn's own context. A handler may have been given a wrapper."""
+    context = TURN_CONTEXT.get()
+    return top_of(context) if isinstance(context, Context) else ctx

@@ -28,6 +28,7 @@ from participant import Rejected, current
 from participant.agents.calls.errors import repairable
 from participant.agents.failures.retry_after import errors_in
 from participant.agents.steps.rules import Parking
+from participant.state.strict import StrictError
 from protocol.errors import FencedError, NoHost, describe
 
 
@@ -49,7 +50,8 @@ def verdict(error: BaseException, *, lasting: tuple[type[BaseException], ...] = 
     """
     errors = list(errors_in(error))
     ctx = current()
-    if not isinstance(error, Exception) or any(isinstance(cause, Parking | FencedError | NoHost) for cause in errors):
+    is_control = any(isinstance(cause, Parking | FencedError | NoHost | StrictError) for cause in errors)
+    if is_control or not isinstance(error, Exception):
         return None
     rejection = next((cause for cause in errors if isinstance(cause, Rejected)), None)
     # A rejection without a cause is the program's own text, which may deliberately contain a link with a token.

@@ -237,7 +237,7 @@ class Naming:
             options["intent"] = legacy.intent((main, *also), settings)
         elif _has_records_without_identity():
             options["intent"] = argument
-        self._warn_of_equal_runs(run.identity.stable_digest.hex(), agent)
+        self._check_equal_runs(run.identity.stable_digest.hex(), agent, recorded=recorded)
         with setting(LANE, self._lane):
             if blocks:
                 record: str = current().blocking.step(function, argument, **options)
@@ -249,20 +249,26 @@ class Naming:
             current_scope().run_labels[name] = _shortened(_declared_key()) or _shortened(main)
         return name
 
-    def _warn_of_equal_runs(self, digest: str, agent: object) -> None:
-        """Warn of runs with equal digests. They may differ in state that is not input, such as a global."""
+    def _check_equal_runs(self, digest: str, agent: object, *, recorded: bool) -> None:
+        """Object to runs with equal digests. They may differ in state that is not input, such as a global."""
         context: Any = self._context
         with setting(LANE, None):
+            is_first = not context.current_lane().count(digest)
+        if is_first or _declared_key():
+            return
+        kind = context.self_id.partition("/")[0]
+        name = getattr(agent, "name", None)
+        runs = f"{self._sort}s of {name!r}" if name else f"{self._sort}s"
+        mistake = (
+            f"kind {kind}: {plain_name(context.step_name)} starts several {runs} whose input looks the same. "
+            "After a crash they get their records by their order. Say what each is about with "
+            "cleancut.adapters.identified_by(). Interchangeable ones may have the same key"
+        )
+        if recorded or current_scope().may_retry:
+            warn_once(mistake)
+        else:
             # This does not wait for a replay: by then a run may already have taken the wrong record.
-            if context.current_lane().count(digest):
-                kind = context.self_id.partition("/")[0]
-                name = getattr(agent, "name", None)
-                runs = f"{self._sort}s of {name!r}" if name else f"{self._sort}s"
-                warn_once(
-                    f"kind {kind}: {plain_name(context.step_name)} starts several {runs} whose input looks the same. "
-                    "After a crash they get their records by their order. If they do different things, tell them "
-                    "apart with cleancut.adapters.identified_by()"
-                )
+            context.warn_or_fail(mistake)
 
     def _has_unnamed_records(self) -> bool:
         """Whether this step's runs were recorded without naming steps, as by releases before 0.3.0."""

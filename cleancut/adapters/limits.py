@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
+from msgspec.structs import replace
+
+from participant import Agent, Context
 from participant.agents.steps.demand import Limited
 from participant.agents.steps.limit import Limit, limited_by
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
 
-if TYPE_CHECKING:
-    from participant.agents.steps.interruptions import Interruptions
-
-A = TypeVar("A")
+A = TypeVar("A", bound=Agent)
 
 MODEL: Final = "model"
 _CHARS_PER_TOKEN: Final = 4
@@ -33,31 +33,31 @@ def with_limits(cls: type[A], limits: Mapping[str, Limit | Sequence[Limit]] | No
         raise TypeError(f'limits= takes a dict such as {{"model": MODEL, "lookup": CRM}}; got {limits!a:.80}')
     for limit in limits.values():
         limited_by(limit)
-    kind: Any = cls
-    kind.__cleancut_limits__ = dict(limits)
-    if limits.keys() - {MODEL}:
-        _warn_of_unknown_tools(kind.kind, limits, kind.__cleancut_interruptions__())
+    spec = cls.__cleancut_adapter__
+    mistakes = _unknown_tools(cls, limits.keys() - {MODEL})
+    for mistake in mistakes:
+        warn_once(mistake)
+    cls.__cleancut_adapter__ = replace(spec, limits=dict(limits), mistakes=(*spec.mistakes, *mistakes))
     return cls
 
 
-def _warn_of_unknown_tools(kind: str, limits: Mapping[str, Limit | Sequence[Limit]], known: Interruptions) -> None:
-    """Warn of a misspelled name. It is no error, since nested runs and tool servers bring more tools."""
-    if any(item.type == "toolset" for item in known.items):
-        return
+def _unknown_tools(cls: type[Agent], names: set[str]) -> list[str]:
+    """Describe the names that seem misspelled. The tools of a server are not known before a run."""
+    known = cls.__cleancut_interruptions__() if names else None
+    if known is None or any(item.type == "toolset" for item in known.items):
+        return []
     tools = {item.name for item in known.items if item.type == "tool"}
-    for name in sorted(limits.keys() - {MODEL, *tools}):
-        warn_once(
-            f"kind {kind}: limits= names {name!r}, which is not among {', '.join([MODEL, *sorted(tools)])}. "
-            "It applies only if a tool of that name is called"
-        )
+    return [
+        f"kind {cls.kind}: limits= names {name!r}, which is not among {', '.join([MODEL, *sorted(tools)])}. "
+        "Correct the name. For a tool that only your own code reaches, put @limited on its function"
+        for name in sorted(names - tools)
+    ]
 
 
 def limit_of_kind(name: str) -> Limit | Sequence[Limit] | None:
     """Return the limit that the running agent's kind has for `MODEL` or for a tool."""
-    turn: Any = TURN_CONTEXT.get()
-    agent = getattr(getattr(turn, "host", None), "agent", None)
-    limits: dict[str, Limit | Sequence[Limit]] = getattr(agent, "__cleancut_limits__", {})
-    return limits.get(name)
+    turn = TURN_CONTEXT.get()
+    return turn.host.agent.__cleancut_adapter__.limits.get(name) if isinstance(turn, Context) else None
 
 
 def tool_limit(name: str, declared: Limited | None) -> Limited | None:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from cleancut.adapters.tool_code import MADE_OF_STEPS
-from cleancut.adapters.tools import ONCE_RULE
+from cleancut.adapters.tool_spec import tool_spec_of
 from participant.agents.steps.interruptions import Interruption, Interruptions
 
 if TYPE_CHECKING:
@@ -14,9 +13,9 @@ if TYPE_CHECKING:
 
 def describe_tool(name: str, function: object, rule: CutOff, rules: ToolRules) -> Interruption:
     """Explain the `rule` that `ToolRules.of` has returned for a tool."""
-    if hasattr(function, ONCE_RULE):
-        return Interruption("tool", name, getattr(function, ONCE_RULE), "declared with @once")
-    if getattr(function, MADE_OF_STEPS, False):
+    if (spec := tool_spec_of(function)) is not None:
+        if spec.once_rule is not None:
+            return Interruption("tool", name, spec.once_rule, "declared with @once")
         return Interruption("tool", name, "resume", "it calls another agent")
     if name in rules.declared or "*" in rules.declared:
         return Interruption("tool", name, rule, "declared in cut_off=")

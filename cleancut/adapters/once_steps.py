@@ -21,12 +21,13 @@ from cleancut.adapters.identity.legacy import BoundDigester, bound_parts, bound_
 from cleancut.adapters.identity.parts import Parts, parts_of
 from cleancut.adapters.inputs import Input, stay_awake_in_step
 from cleancut.adapters.pinned import is_secret
-from cleancut.adapters.tool_code import MADE_OF_STEPS
-from cleancut.adapters.tools import ONCE_RULE, UNKNOWN, CutOff, checked_rule, step_options
+from cleancut.adapters.tool_spec import ToolSpec
+from cleancut.adapters.tools import UNKNOWN, CutOff, checked_rule, step_options
 from cleancut.adapters.turns import Work, awaited, in_turn
+from cleancut.adapters.unrecorded import check_thread
 from cleancut.adapters.values import is_user_defined
 from participant import Context
-from participant.agents.steps.demand import Limited
+from participant.agents.steps.demand import Limited, limit_of
 from participant.agents.steps.forms import PRIMITIVES, is_immutable
 from participant.agents.steps.legacy import values_bound_to
 from participant.agents.steps.spec import WrappedCall
@@ -158,6 +159,7 @@ class _Once:
         """Return the function and the arguments of a call's step. `tool` is the decorated function."""
         function = self._function
         if TURN_CONTEXT.get() is None:
+            check_thread(f"the tool {self._name}")
             warn_once(
                 f"tool {self._name} is called outside of a turn, so it is not recorded. If a handler caused the call, "
                 "a thread has not copied the context variables: start it with contextvars.copy_context().run"
@@ -175,7 +177,7 @@ class _Once:
         if self._repeats:
             work.match_by_input(Input(call.plain).digest({}).literal)
         work.spec.external = True
-        if (limited := getattr(function, "__cleancut_limit__", None)) is not None:
+        if (limited := limit_of(function)) is not None:
             work.spec.limit = Limited(*limited.demand(function, arguments, keywords))
         work.spec.wrapped_call = self._wrapped_call(tool, given, [*owner.values()], call)
 
@@ -267,6 +269,5 @@ def once(
         return work.blocking() if ctx is None else ctx.blocking.step(work.blocking, *identity, **settings)
 
     tool = functools.wraps(function)(awaiting if inspect.iscoroutinefunction(function) else blocking)
-    setattr(tool, MADE_OF_STEPS, True)
-    setattr(tool, ONCE_RULE, cut_off)
+    ToolSpec(once_rule=cut_off).attach_to(tool)
     return tool

@@ -33,9 +33,8 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from cleancut.adapters import known_calls as known
 from cleancut.adapters.constructors import default_factories
 from cleancut.adapters.known_calls import is_among, name_of
+from cleancut.adapters.tool_spec import tool_spec_of
 
-MADE_OF_STEPS: Final = "__cleancut_made_of_steps__"
-"""Marks the functions returned by `once` and `as_tool`."""
 _NODES_MAX: Final = 5_000
 """Analysing this many AST nodes blocks the event loop for about 10 ms."""
 _DEPTH_MAX: Final = 6
@@ -438,7 +437,7 @@ class _Scope:
             reports_end = name in known.RUNS and function.__code__ is pkgutil.resolve_name(name).__code__
             reading.runs_ended += reports_end and self._is_certain() and (awaited or not is_async)
             return [_Abstract.DATA]
-        if (package == "cleancut" and getattr(function, MADE_OF_STEPS, False)) or is_among(name, known.STEPS):
+        if (package == "cleancut" and tool_spec_of(function) is not None) or is_among(name, known.STEPS):
             reading.takes_steps = True
             return [_Abstract.DATA]
         if name in known.MAKERS:

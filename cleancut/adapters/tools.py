@@ -29,13 +29,14 @@ from cleancut.adapters.limits import tool_limit
 from cleancut.adapters.messages import Say
 from cleancut.adapters.models import noted_failure
 from cleancut.adapters.resumable_tools import SafeSection, record, record_blocking
-from cleancut.adapters.tool_code import MADE_OF_STEPS, Analysis, read
+from cleancut.adapters.tool_code import Analysis, read
 from cleancut.adapters.tool_errors import HANDLED_ERRORS, allows_another_call
+from cleancut.adapters.tool_spec import ToolSpec, tool_spec_of
 from cleancut.adapters.turns import Work, awaited, in_turn, setting
 from participant import CallFailed, CallTimeout, Codec, NotDone, Rejected, current
 from participant.agents.calls.errors import repairable
 from participant.agents.failures.retry_after import errors_in
-from participant.agents.steps.demand import Limited
+from participant.agents.steps.demand import Limited, limit_of
 from participant.agents.steps.rules import PLAIN, Parking, WithSteps, is_async
 from participant.effects.entries import shown_arguments
 from protocol import LocalProtocolError
@@ -52,8 +53,6 @@ CutOff: TypeAlias = Literal["doubt", "tell", "repeat"]
 model gets `UNKNOWN` as the result. ``repeat``: the tool is called again."""
 UNKNOWN: Final = "The call was interrupted. It may or may not have taken effect: check before you repeat it."
 """The result that the model receives for an interrupted tool call."""
-ONCE_RULE: Final = "__cleancut_cut_off__"
-"""The attribute that holds the rule of a function decorated with `once`."""
 _READ_ONLY_MARKS: Final = frozenset({"readOnlyHint", "read_only_hint"})
 _IDEMPOTENT_MARKS: Final = frozenset({"idempotentHint", "idempotent_hint"})
 _RAISED_BY: Final = "raised by the tool "
@@ -113,17 +112,17 @@ class ToolRules:
                 What changes in a workspace during a read-only tool is not the agent's work.
         """
         if function is not None:
-            self.limited[name] = getattr(function, "__cleancut_limit__", None)
+            self.limited[name] = limit_of(function)
         annotations = hints if isinstance(hints, Mapping) else getattr(hints, "__dict__", {})
         marks = {mark for mark, value in annotations.items() if value is True}
         # Two agents of one run may have different tools of the same name.
         self.read_only[name] = self.read_only.get(name, True) and bool(marks & _READ_ONLY_MARKS)
-        if getattr(function, MADE_OF_STEPS, False):
+        if tool_spec_of(function) is not None:
             return "repeat"
         harmless = harmless or bool(marks & (_READ_ONLY_MARKS | _IDEMPOTENT_MARKS))
         if rule := self.declared.get(name) or self.declared.get("*"):
             return rule
-        _load_adapters()
+        load_adapters()
         if harmless or (reading := read(function)).only_steers:
             return "repeat"
         default = _DefaultRule("doubt")
@@ -139,12 +138,12 @@ def rules_around() -> ToolRules | None:
 
 def runs_in_steps(rules: ToolRules) -> AbstractContextManager[None]:
     """Wrap user code in a step other than a tool call, so that the runs that it starts are recorded as steps."""
-    _load_adapters()
+    load_adapters()
     return setting(_RULES, rules)
 
 
-def _load_adapters() -> None:
-    """A tool may run an agent of a framework whose adapter the program has not imported."""
+def load_adapters() -> None:
+    """Import the adapter of each framework that is in use, since the program may not have."""
     for framework, adapter in _ADAPTERS.items():
         if framework in sys.modules:
             _load(adapter)
@@ -208,7 +207,7 @@ class _Call(Work):
             self._is_declared_effect = has_rule or entry.needed_approval or bool(ANSWERS.get())
             self.spec.is_failure = self._has_failed
         self._stretch = SafeSection(name, getattr(cut_off, "reading", None))
-        _load_adapters()
+        load_adapters()
 
     def earlier_result(self, arguments: object) -> str | None:
         """In a retried dead letter, return the text that replaces this call, as an operator's result would."""
@@ -256,6 +255,7 @@ class _Call(Work):
         except (NotDone, Rejected, FencedError, StoreError):
             raise
         except Exception as error:
+            current_scope().may_retry = True
             # If the nested agent's model failed, a retry can resume the tool, as after a crash.
             can_resume = self._stretch.is_open and any(map(noted_failure, errors_in(error)))
             if self._cut_off == "doubt" and not can_resume:
@@ -447,5 +447,5 @@ def as_tool(
 
     tool.__name__ = tool.__qualname__ = name
     tool.__doc__ = description or f"Ask the agent {kind}, and get its answer."
-    setattr(tool, MADE_OF_STEPS, True)
+    ToolSpec().attach_to(tool)
     return tool

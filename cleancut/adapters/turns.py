@@ -16,6 +16,7 @@ from participant import BlockingContext, Context, current
 from participant.agents.steps.identity import Identity
 from participant.agents.steps.spec import StepSpec
 from participant.state.fields import TURN_CONTEXT
+from participant.state.strict import StrictError
 
 T = TypeVar("T")
 
@@ -30,6 +31,23 @@ def in_turn() -> Context | None:
         return None
     context: object = current()
     return cast("Context", context) if isinstance(context, Context | BlockingContext) else None
+
+
+def raise_swallowed_mistake() -> None:
+    """Raise the turn's `StrictError`, which a framework or a thread may have swallowed."""
+    turn = TURN_CONTEXT.get()
+    if isinstance(turn, Context) and turn.calls is not None and isinstance(turn.calls.broken, StrictError):
+        raise turn.calls.broken
+
+
+def take_mistake() -> StrictError | None:
+    """Remove and return the turn's `StrictError`, so that it can commit. The caller must then fail the turn again."""
+    turn = TURN_CONTEXT.get()
+    if not isinstance(turn, Context) or turn.calls is None or not isinstance(turn.calls.broken, StrictError):
+        return None
+    mistake = turn.calls.broken
+    turn.calls.broken = None
+    return mistake
 
 
 async def awaited(method: Callable[..., Any], /, *arguments: Any, **settings: Any) -> Any:

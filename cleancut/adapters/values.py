@@ -8,6 +8,7 @@ import sys
 from collections import deque
 from collections.abc import Mapping, MutableMapping
 from contextlib import suppress
+from operator import is_
 from types import SimpleNamespace
 from typing import Any
 
@@ -16,6 +17,7 @@ import msgspec
 from cleancut.adapters import untyped
 from participant import Context
 from participant.agents.calls.answer_types import schema_of
+from participant.agents.hosting.running import warn_or_fail
 from participant.agents.steps.results import encode_unannotated, read_result
 from participant.state.encoding.models import is_pydantic
 from participant.state.fields import TURN_CONTEXT
@@ -73,6 +75,20 @@ def _has_hidden_state(holder: object) -> bool:
     return packed(holder) is None
 
 
+def _contents(part: object) -> list[object]:
+    """A part and, if it is a container, its direct members. Their identities show a change without any encoding."""
+    if isinstance(part, dict):
+        return [part, *part, *part.values()]
+    if isinstance(part, list | set | deque):
+        return [part, *part]
+    return [part]
+
+
+def _is_strict() -> bool:
+    context = TURN_CONTEXT.get()
+    return isinstance(context, Context) and context.strict
+
+
 class Changes:
     """Watches the attributes of an object, or the keys of a dict.
 
@@ -89,6 +105,27 @@ class Changes:
         self._name = name
         self._shared = shared
         self.before = self._now()
+        self._contents: dict[str, list[object]] | None = None
+        if not shared and _is_strict():
+            self._contents = self._unsavable_contents(self.before)
+
+    def _unsavable_contents(self, encoded: Mapping[str, bytes | None]) -> dict[str, list[object]]:
+        parts = _parts(self._watched)
+        contents = {f"{key} in {self._name}": _contents(part) for key, part in parts.items() if not encoded.get(key)}
+        if isinstance(self._watched, list | set | deque):
+            contents[self._name] = _contents(self._watched)
+        return contents
+
+    def _check_unsavable_parts(self, now: Mapping[str, bytes | None]) -> None:
+        if self._contents is None:
+            return
+        for what, contents in self._unsavable_contents(now).items():
+            before = self._contents.get(what, [])
+            if len(before) != len(contents) or not all(map(is_, before, contents)):
+                warn_or_fail(
+                    f"a run has changed {what} to something that cannot be saved, so a crash loses it. Keep plain "
+                    "data in named attributes. Create clients beforehand, and keep caches in an object of a plain class"
+                )
 
     def _now(self) -> dict[str, bytes | None]:
         """Each part as it would be saved, or None if it cannot be."""
@@ -118,9 +155,14 @@ class Changes:
             "Keep state in attributes or string keys that hold plain data, dataclasses or pydantic models."
         )
 
-    def found(self) -> dict[str, bytes]:
-        """Return the changes since construction. A deleted part has an empty value."""
+    def found(self, *, must_be_complete: bool = False) -> dict[str, bytes]:
+        """Return the changes since construction. A deleted part has an empty value.
+
+        With `must_be_complete`, a visible change that cannot be saved fails a strict turn.
+        """
         now = dict.fromkeys(self.before, b"") | self._now()
+        if must_be_complete:
+            self._check_unsavable_parts(now)
         return {key: data for key, data in now.items() if data is not None and data != self.before.get(key)}
 
     @staticmethod

@@ -54,6 +54,7 @@ from cleancut.langgraph import pinned
 from cleancut.langgraph.folders import redirect_backends
 from cleancut.langgraph.framework import LANGGRAPH
 from cleancut.langgraph.listing import list_graph, node_function, warn_of_rules_for_nodes
+from cleancut.langgraph.lost_changes import watch_memory_stores
 from cleancut.langgraph.memory import ANSWERED, MESSAGES, Part, Writes, closed, list_in, message_of, messages_in, plain
 from cleancut.langgraph.output import Output
 from cleancut.langgraph.pinned import achannels_from_checkpoint, keys, merge_configs, only_writes
@@ -66,8 +67,8 @@ from cleancut.langgraph.values import Values, ref_of
 from cleancut.langgraph.writes import can_save, check_targets
 from participant import Context, Limit, Rejected, handler, keyed, message, value
 from participant.agents.calls.errors import repairable
+from participant.agents.hosting.running import warn_or_fail
 from participant.agents.steps.interruptions import Interruptions
-from participant.state.warn_once import warn_once
 from participant.state.workspace import Folder, as_field
 
 log = logging.getLogger("cleancut.langgraph")
@@ -113,6 +114,8 @@ class Begun(msgspec.Struct):
     rejected: str = ""
     stop: int = 0
     """The last superstep that the recursion limit allows."""
+    context: dict[str, bytes] = {}
+    """What its committed supersteps have changed in the runtime context."""
 
 
 def _without_random_ids(value: Any) -> Any:
@@ -148,6 +151,7 @@ class _Commits(Local):
         self.known = lambda _: blobs
         self._input: tuple[RunnableConfig, Any] | None = None
         self._sizes: dict[str, int] = {}
+        self._context_changes: Changes | None = None
         self.untracked = [name for name, channel in agent.graph.channels.items() if isinstance(channel, UntrackedValue)]
 
     async def _find(self, thread: str, find: Find) -> Rows:
@@ -165,6 +169,9 @@ class _Commits(Local):
         self.run.recent.share_index(loop.channels.get("messages"))
         if begun := self.agent.begun:  # LangGraph would restart its recursion count after a crash
             begun.stop = loop.stop = begun.stop or loop.stop
+            if (context := self.run.own_context(loop.config)) is not None:
+                self._context_changes = Changes(context)
+                Changes.apply(begun.context, context)
         # LangGraph would assign the same id to the new message, but only after scanning all old ones.
         new_messages = loop.input.get("messages") if isinstance(loop.input, dict) else None
         if pinned.ensure_message_ids and isinstance(new_messages, list) and len(new_messages) == 1:
@@ -229,8 +236,12 @@ class _Commits(Local):
         sizes = {name: len(content) for name, content in state.items() if isinstance(content, list | dict | set)}
         for name in sizes.keys() - new_versions.keys():
             if sizes[name] != self._sizes.get(name, sizes[name]):
-                warn_once(f"a node has changed {name} in its graph's state in place. A crash loses that, so return it")
+                warn_or_fail(
+                    f"a node has changed {name} in its graph's state in place. A crash loses that, so return it"
+                )
         self._sizes = sizes
+        if self._context_changes is not None and self.agent.begun:
+            self.agent.begun.context = self._context_changes.found()
         self.agent.keep(self.ctx, self.written)
         if self.ctx.committed % _PRUNE_EVERY == _PRUNE_EVERY - 1:
             self.prune_checkpoints()
@@ -276,7 +287,9 @@ class GraphAgent(Conversation):
     _shared_context: ClassVar[object] = None
     _make_question: ClassVar[Any] = None
     _app: ClassVar[Pregel[Any, Any, Any, Any]]
-    __cleancut_not_previewed__ = ("begun", "runs_digest", "checkpoints", "writes", "blobs")
+    __cleancut_adapter__ = msgspec.structs.replace(
+        Conversation.__cleancut_adapter__, internal_fields=("begun", "runs_digest", "checkpoints", "writes", "blobs")
+    )
 
     open_calls = value(dict[str, str], default={})
     """The tool calls without a result at the end of the conversation, as tool names by call id."""
@@ -316,6 +329,7 @@ class GraphAgent(Conversation):
                     f"subgraph {name} has checkpointer=True, which is not supported; keep its state in the parent's"
                 )
         if isinstance(given.store, InMemoryStore):
+            watch_memory_stores()
             log.warning("graph %s has an InMemoryStore, which is not part of snapshots and is lost at exit", given.name)
 
     def _config(self, saver: Local, **more: Any) -> RunnableConfig:
@@ -416,7 +430,7 @@ class GraphAgent(Conversation):
         run.streams = self._streams
         run.question = self._make_question or run.question
         run.shared_context = self._shared_context
-        watch = Changes(context, shared=context is run.shared_context)
+        watch = Changes(run.shared_context if context is run.shared_context else None, shared=True)
         if config.get("callbacks") or (self.graph.config or {}).get("callbacks"):
             stay_awake()  # after sleep they would see the run start again
         # LangGraph 1.2 writes the run's id into the metadata in place. If that were the graph's or the kind's own dict,
@@ -438,7 +452,10 @@ class GraphAgent(Conversation):
                 raise
             raise rejection from error
         for name in watch.found():
-            warn_once(f"a run has changed {name} in its graph's context. A crash loses that, so keep it in the state")
+            warn_or_fail(
+                f"a run has changed {name} in its graph's context, which all conversations share and a crash loses. "
+                "Give kind() a function, context=lambda ctx: ..., or keep a cache in an object of a plain class"
+            )
         return output
 
     @classmethod

@@ -11,7 +11,8 @@ from langgraph.constants import START
 from langgraph.prebuilt import ToolNode
 
 from cleancut.adapters.listing import describe_tool, listing
-from cleancut.adapters.tools import ONCE_RULE, ToolRules
+from cleancut.adapters.tool_spec import tool_spec_of
+from cleancut.adapters.tools import ToolRules
 from cleancut.langgraph.harmless import function_of, rule_of
 from participant.agents.steps.interruptions import Interruption, Interruptions
 from participant.state.warn_once import warn_once
@@ -51,9 +52,9 @@ def node_function(node: Any) -> object:  # noqa: ANN401 - LangGraph's class of n
 
 
 def _describe_node(name: str, node: object) -> Interruption:
-    rule = getattr(node_function(node), ONCE_RULE, None)
-    if rule is not None:
-        return Interruption("node", name, rule, "declared with @once")
+    spec = tool_spec_of(node_function(node))
+    if spec is not None and spec.once_rule is not None:
+        return Interruption("node", name, spec.once_rule, "declared with @once")
     return Interruption("node", name, "repeat", "except its finished model requests, tools and steps")
 
 

@@ -14,6 +14,7 @@ from cleancut import adapters
 from cleancut.adapters import ToolRules
 from cleancut.adapters.browser_tools import BrowserTool
 from cleancut.langgraph.memory import Part, list_in
+from cleancut.langgraph.pinned import keys
 from cleancut.langgraph.recent import Recent
 from cleancut.langgraph.saver import running_loop
 
@@ -65,6 +66,11 @@ class Running:
         """The messages in the state of the graph whose node runs here, by id."""
         return self.recent.by_id(list_in(self.channels, "messages"))
 
+    def own_context(self, config: Mapping[str, Any]) -> object:
+        """The runtime context, unless all conversations share it. A replay must not write old values into that."""
+        context = context_of(config)
+        return None if context is self.shared_context else context
+
     def is_on_the_loop(self) -> bool:
         """Whether the caller runs on the agents' event loop."""
         return self.loop is not None and running_loop() is self.loop
@@ -74,6 +80,11 @@ BROWSER_TOOLS: ContextVar[Sequence[BrowserTool]] = ContextVar("cleancut browser 
 """The tools that the running message has brought."""
 RUNNING: ContextVar[Running | None] = ContextVar("cleancut graph")
 """None inside a blocking call on the event loop."""
+
+
+def context_of(config: Mapping[str, Any]) -> object:
+    """Return the runtime context in the config of a graph, a node or a tool."""
+    return getattr(config.get(keys.CONF, {}).get(keys.CONFIG_KEY_RUNTIME), "context", None)
 
 
 def running() -> Running | None:

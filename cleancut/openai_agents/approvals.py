@@ -11,7 +11,7 @@ from types import FrameType
 from typing import Final, Literal
 
 from cleancut.adapters.turns import setting
-from participant.state.warn_once import warn_once
+from participant.agents.hosting.running import warn_or_fail
 
 APPROVALS: Final[ContextVar[str | None]] = ContextVar("cleancut approvals of nested runs", default=None)
 
@@ -37,7 +37,7 @@ def caller_handles_approvals(declared: str | None) -> bool:
         return declared == "return"
     if not _caller_mentions_interruptions():
         return False
-    warn_once(
+    warn_or_fail(
         "a nested Runner.run returns its approvals because the calling code mentions `interruptions`. This is "
         'deprecated. Wrap the call in `with cleancut.openai_agents.nested_approvals("return"):`'
     )

@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import Any, Final, Union, cast
 
 import agents
+import msgspec
 
 from cleancut.adapters import NOT_MADE, UNKNOWN, Answer, Conversation, CutOff, Say, ToolRules, in_turn, refusal, verdict
 from cleancut.adapters.browser_tools import browser_tools_of
@@ -102,6 +103,19 @@ def _closed(answers: list[Answer], durable: Run) -> list[dict[str, Any]]:
                 text = results[call["call_id"]]
                 items.append(output_for(call, text, ended=not text.startswith((UNKNOWN, NOT_MADE))))
     return with_edits(items, durable.edits)
+
+
+def _unreachable_targets(kind_name: str, first: agents.Agent[Any]) -> tuple[str, ...]:
+    """Describe the hand-built handoffs whose agents cannot be found again for the next message."""
+    members = team(first)
+    names = {member.name for member in members}
+    return tuple(
+        f"kind {kind_name}: the Handoff to {handoff.agent_name!r} hides its agent, so the next message would go to "
+        f"{first.name!r}. Build it with agents.handoff(), or pass sticky_handoffs=False"
+        for member in members
+        for handoff in member.handoffs
+        if isinstance(handoff, agents.Handoff) and handoff.agent_name not in names
+    )
 
 
 def kind(
@@ -261,4 +275,7 @@ def kind(
         for output in output_types
     )
     Kind.on_say.__annotations__["return"] = Union[(object, *filter(None, outputs))]
+    if sticky_handoffs:
+        mistakes = _unreachable_targets(name, agent)
+        Kind.__cleancut_adapter__ = msgspec.structs.replace(Kind.__cleancut_adapter__, mistakes=mistakes)
     return with_limits(Kind, limits)

@@ -43,6 +43,7 @@ from cleancut.adapters.results import ToolResult, finish_of, result_of, unchecke
 from cleancut.adapters.resumable_tools import run_has_ended
 from cleancut.adapters.tools import RUN_NAME, is_plain
 from cleancut.adapters.turns import setting
+from cleancut.adapters.unrecorded import check_plain_call, report_unrecorded
 from cleancut.adapters.values import Changes, packed, stay_awake, unpacked
 from cleancut.openai_agents import pinned
 from cleancut.openai_agents.approvals import APPROVALS, caller_handles_approvals
@@ -50,7 +51,6 @@ from cleancut.openai_agents.items import call_of, dumped, events_of, reasoning_i
 from cleancut.openai_agents.offered_tools import describe_called, restore_called
 from cleancut.openai_agents.pages import PageTool, is_editable, with_edits
 from participant import current
-from participant.state.warn_once import warn_once
 from protocol.history.records import without_type
 
 _SUPPORTED_TOOLS: Final = (
@@ -178,6 +178,8 @@ def _run_scope(agent: agents.Agent[Any], run_input: Any, options: dict[str, Any]
         run = Run(outer.rules) if outer.begun else outer
     elif rules:
         run = Run(rules)
+    else:
+        check_plain_call("Runner.run", "Use cleancut.openai_agents.run or run_streamed instead")
     if run is not None:
         run.begun, run.top = True, run is outer
         if options.get("hooks"):
@@ -197,7 +199,8 @@ def _run_scope(agent: agents.Agent[Any], run_input: Any, options: dict[str, Any]
         try:
             check(team(agent, tools=True), run.rules, options)
         except agents.UserError as error:
-            warn_once(f"the run of {agent.name!r} is not made of steps: {error}")  # the SDK would only tell the model
+            # The SDK would only tell the model.
+            report_unrecorded(f"the run of {agent.name!r} is not made of steps: {error}")
             if inside != "step":
                 raise
             run = None
@@ -460,7 +463,7 @@ async def _tool_step(
             output, failed = await invoke()
         # The model receives `str(output)` anyway, so this fallback loses nothing.
         output = output if packed(output) else str(output)
-        changes = watch.found()
+        changes = watch.found(must_be_complete=True)
         return Outcome(packed(output) or b"", failed, changes) if changes or failed else output
 
     rule = run.rules.of(tool.name, getattr(tool, "__wrapped__", None), hints=getattr(tool, "mcp_annotations", None))

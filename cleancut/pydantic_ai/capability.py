@@ -56,11 +56,13 @@ from cleancut.adapters.results import ToolResult, finish_of, unchecked
 from cleancut.adapters.resumable_tools import run_has_ended
 from cleancut.adapters.tools import ask_about
 from cleancut.adapters.turns import setting
+from cleancut.adapters.unrecorded import check_plain_call
 from cleancut.adapters.values import stay_awake
 from cleancut.pydantic_ai import pinned
 from cleancut.pydantic_ai.pages import result_in, result_of_step
 from cleancut.pydantic_ai.steps import CALL, REQUEST, RUN, SHARED, Run, Steps, count_for_tools, place
 from participant import Rejected, current
+from participant.agents.hosting.running import warn_or_fail
 
 
 class _WithToolsets(WrapperAgent[Any, Any]):
@@ -164,6 +166,8 @@ class Cleancut(pinned.InProcessDurability):
         if not self.in_durable_context:
             return await handler()
         pinned.FRAMEWORK.warn_if_untested()
+        if self._mistake:
+            warn_or_fail(self._mistake)
         if ctx.root_capability and any(map(_has_hooks, pinned.capabilities_in(ctx.root_capability))):
             stay_awake()
         run = Run(ctx, self._rules, self._streams, self._as_steps)
@@ -337,7 +341,10 @@ async def _prepare_inner_run(original: Any, agent: Agent[Any, Any], *prompt: Any
     outer = RUN.get()
     others = [*(options.get("capabilities") or ())]
     rules = outer.rules if outer and in_turn() else rules_around()
-    if rules is not None and not any(map(_is_durable, (agent.root_capability, *others))):
+    is_durable = any(map(_is_durable, (agent.root_capability, *others)))
+    if rules is None and not is_durable:
+        check_plain_call("an agent of pydantic-ai", "Pass capabilities=[cleancut.pydantic_ai.Cleancut()]")
+    if rules is not None and not is_durable:
         ours = Cleancut(stream=False)
         ours._rules = rules  # noqa: SLF001
         # A program that accepts deferred calls as the run's output handles them itself.

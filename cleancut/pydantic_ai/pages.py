@@ -14,7 +14,7 @@ from pydantic_ai.toolsets import FunctionToolset
 from cleancut.adapters import current_transcript
 from cleancut.adapters.browser_tools import BrowserTool, ask_browser
 from cleancut.adapters.results import ToolResult, events_in, result_of
-from cleancut.adapters.tool_code import MADE_OF_STEPS
+from cleancut.adapters.tool_spec import ToolSpec
 
 
 def result_in(part: messages.BaseToolReturnPart | messages.RetryPromptPart) -> ToolResult:
@@ -77,7 +77,7 @@ def browser_toolset(tools: list[BrowserTool]) -> FunctionToolset[Any]:
                 raise exceptions.ToolFailed(result.error)
             return result.output
 
-        setattr(run, MADE_OF_STEPS, True)
+        ToolSpec().attach_to(run)
         return Tool.from_schema(run, tool.name, tool.description, tool.schema)
 
     return FunctionToolset([*map(convert, tools)], id="browser tools")

@@ -17,7 +17,6 @@ from cleancut.adapters.pinned import INFERRED_NAME
 from cleancut.adapters.tool_errors import note_handled
 from cleancut.adapters.values import is_user_defined
 from cleancut.adapters.versions import Framework
-from participant.state.warn_once import warn_once
 
 _BASE: Final = "pydantic_ai.durable_exec:BaseDurabilityCapability"
 FRAMEWORK: Final = Framework(
@@ -167,6 +166,8 @@ class InProcessDurability(BaseDurabilityCapability[Any]):
     def __init__(self) -> None:
         super().__init__(name="agent")
         self._instances: WeakValueDictionary[str | None, Model] = WeakValueDictionary()
+        self._mistake = ""
+        """Found when it is bound to an agent, which may be outside a turn. Each run reports it."""
 
     @abstractmethod
     def _stream_handler(self) -> Any:
@@ -186,7 +187,7 @@ class InProcessDurability(BaseDurabilityCapability[Any]):
         names = [type(capability).__name__ for capability in unnamed]
         for capability, name in zip(unnamed, names, strict=True):
             if isinstance(capability, WrapperCapability):
-                warn_once(
+                self._mistake = (
                     f"the operations of the capability in {name} are no steps, so a crash repeats them. Give it an id="
                 )
             elif names.count(name) == 1:

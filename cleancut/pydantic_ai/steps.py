@@ -54,10 +54,12 @@ from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
 from cleancut.pydantic_ai import offered_tools, pinned
 from participant import current
+from participant.agents.hosting.running import warn_or_fail
 from participant.effects.entries import Kind
-from participant.state.warn_once import warn_once
 
 _JSON: Final = durable_exec.JSON_CODEC
+_ALWAYS_WATCHED_BYTES_MAX: Final = 16_384
+"""Comparing shared ``deps`` holds the event loop. Above this size, or without ``strict``, each tool is checked once."""
 
 
 @dataclass
@@ -342,8 +344,9 @@ async def _tool(run: Run | None, params: Any, body: Callable[[], Awaitable[Any]]
     if not ctx.tool_call_approved and progress_of(call.tool_name, place(ctx, call)).depends_on_answer:
         raise ApprovalRequired
     ran = False
+    is_strict = current().strict
     shared, watched = SHARED.get() or (None, set())
-    # A replay must not write old values into shared deps. They may be large, so each tool is checked only once.
+    # A replay must not write old values into shared deps.
     own = None if ctx.deps is shared else ctx.deps
 
     async def recorded() -> Any:
@@ -354,18 +357,21 @@ async def _tool(run: Run | None, params: Any, body: Callable[[], Awaitable[Any]]
         watch = Changes(own if call.tool_name in watched else ctx.deps, "deps", shared=own is None)
         inherit(ctx.deps, None if own is None else watch)
         added = RunUsage()
-        watched.add(call.tool_name)
         try:
             with setting(USED, (*USED.get(), (ctx.usage, added))), _thread_for(function):
                 result = await body()
         except Exception as error:
             vars(error)["cleancut_changes"] = {} if own is None else watch.found()  # a hook may recover from it
             raise
-        if (changes := watch.found()) and own is None:
-            warn_once(
+        if (changes := watch.found(must_be_complete=True)) and own is None:
+            warn_or_fail(
                 f"tool {call.tool_name} has changed {', '.join(changes)} in the deps of all conversations, which are "
-                "not saved. To keep that for each conversation, give kind() a function: deps=lambda ctx: ..."
+                "not saved. To keep that for each conversation, give kind() a function: deps=lambda ctx: ... "
+                "Keep a shared cache in an attribute that is an object of a plain class"
             )
+        size = sum(len(part or b"") for part in watch.before.values())
+        if not is_strict or size > _ALWAYS_WATCHED_BYTES_MAX:
+            watched.add(call.tool_name)
         used = {"usage_delta": _JSON.dump(RunUsage, added)} if added.requests else {}
         return [result | used, {} if own is None else changes]
 

@@ -38,6 +38,7 @@ from collections.abc import Callable, Mapping
 from functools import lru_cache, wraps
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar, get_args, get_origin, overload
 
+from participant.agents.adapter_spec import AdapterSpec
 from participant.agents.context import Context
 from participant.agents.failures.policies import DEFAULT_RETRY, DeadLetter, Retry, Stop
 from participant.agents.hosting.reading import reading
@@ -205,6 +206,7 @@ class Agent:
     __cleancut_history__: ClassVar[bool | Callable[[str], str]] = True
     __cleancut_sleeps__: ClassVar[bool] = False
     __cleancut_priority__: ClassVar[int] = 0
+    __cleancut_adapter__: ClassVar[AdapterSpec] = AdapterSpec()
     __cleancut_retry_points__: ClassVar[bool] = False
     __cleancut_undo__: ClassVar[int] = 0
     __cleancut_context__: ClassVar[type[Context]] = Context

@@ -229,6 +229,8 @@ class Participant(Lifecycle, UndoMethods):
             strict=config.strict,
         )
         program.check_durability(config.durability)
+        if config.strict:
+            program.enable_strict_checks()
         super().__init__(
             config,
             program,

@@ -106,7 +106,7 @@ def test_bad_limits_are_reported_when_the_kind_is_made(rig, build, caplog):
 
 async def test_recorded_requests_honour_retry_after_and_fail_if_they_cannot_fit(monkeypatch):
     monkeypatch.setattr(Exchange, "limit", None)
-    monkeypatch.setattr(clients, "_recording", type(clients._recording)())
+    monkeypatch.setattr(clients, "RECORDS_REQUESTS", type(clients.RECORDS_REQUESTS)())
     record_model_calls(limit=Limit("model", tokens="10000/m"))
     responses = []
     transport = httpx.MockTransport(lambda _: httpx.Response(429, headers={"retry-after": "30"}, json={}))

@@ -13,7 +13,7 @@ import pytest
 
 from cleancut import Agent, Backoff, Context, DidNotHappen, Happened, Retry, Say, handler, value
 from cleancut.adapters import ToolRules, calling, edge, known_calls, model_step, resumable_tools, tool_step
-from cleancut.adapters.conversation import Conversation
+from cleancut.adapters.conversation import Conversation, _Exchange
 from cleancut.adapters.tool_code import Analysis
 from cleancut.adapters.transcript import Transcript
 from participant.agents.failures import retry_after
@@ -173,7 +173,7 @@ MUTANTS = {
         "paid twice",
     ),
     "no tool resumes": (resumable_tools, "is_resumable", lambda _: False, True, "asked for nothing"),
-    "a message overtakes a failed one": (Conversation, "_protect_uncommitted_calls", nothing, False, "is forgotten"),
+    "a message overtakes a failed one": (_Exchange, "_protect_uncommitted_calls", nothing, False, "is forgotten"),
     "a refused message is left out": (Transcript, "led_to_something", False, False, "is forgotten"),
     "a refusal counts as an outage": (edge, "rejection_for", lambda *_: None, False, "made again"),
     "a wrong key counts as a refusal": (Context, "is_call", True, False, "used up"),

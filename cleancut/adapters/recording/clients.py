@@ -27,6 +27,12 @@ from cleancut.adapters.keys import info_without_keys, keys_of, without_keys
 from cleancut.adapters.recording.exchange import Answer, Exchange, Head, Item
 from cleancut.adapters.recording.requests import Request, goes_to_a_model, looks_like_model_request, model_request
 from cleancut.adapters.turns import awaited, in_turn
+from cleancut.adapters.unrecorded import (
+    RECORDS_REQUESTS,
+    check_thread,
+    report_unrecorded,
+    works_for_a_turn,
+)
 from participant import Context
 from participant.agents.steps.limit import Limit, limited_by
 from participant.agents.steps.rules import IN_STEP, INNER
@@ -35,7 +41,6 @@ from participant.state.warn_once import warn_once
 from protocol import LocalProtocolError
 
 _paths: Final[list[re.Pattern[str]]] = []
-_recording: Final = threading.Event()
 _NEVER_FULL: Final = 1 << 40
 
 
@@ -56,7 +61,7 @@ def record_model_calls(*, paths: str | None = None, limit: Limit | Sequence[Limi
         Exchange.limit = limit
     if paths is not None:
         _paths[:] = [re.compile("|".join([*(known.pattern for known in _paths), f"(?:{paths})"]))]
-    _recording.set()
+    RECORDS_REQUESTS.set()
     watch_model_calls()
 
 
@@ -76,10 +81,13 @@ def _in_step() -> bool:
 
 def _not_recorded(url: str, body: bytes, remedy: str) -> None:
     address = urlsplit(url)
-    if TURN_CONTEXT.get() is not None and looks_like_model_request(address.path, body):
-        warn_once(
+    if works_for_a_turn() and looks_like_model_request(address.path, body):
+        check_thread("a model")
+        # A tool's result is recorded, or its author has allowed it to be repeated.
+        report_unrecorded(
             f"a request to {address.hostname}{without_keys(address.path, set())} looks like one to a model, and is not "
-            f"recorded, so a turn that runs again pays for it again. {remedy}"
+            f"recorded, so a turn that runs again pays for it again. {remedy}",
+            include_tools=False,
         )
 
 
@@ -89,7 +97,7 @@ def _recorded(sent: Any, body: bytes | None) -> tuple[Context, Request, set[str]
     if body is None:
         _not_recorded(url, b"", "Its body comes in pieces: send it whole, or make the request in a model_step")
         return None
-    if not _recording.is_set():
+    if not RECORDS_REQUESTS.is_set():
         _not_recorded(url, body, "Call cleancut.record_model_calls() at the start of the program")
         return None
     if not goes_to_a_model(url, body, next(iter(_paths), None)):
@@ -98,6 +106,7 @@ def _recorded(sent: Any, body: bytes | None) -> tuple[Context, Request, set[str]
     turn: Any = TURN_CONTEXT.get()
     # A background task that outlives its turn may continue. `in_turn` stops a task whose turn was rolled back.
     if turn is None or turn.outlived:
+        check_thread("a model")
         warn_once(
             "a request to a model is made outside of a turn, so it is not recorded. If a handler caused it, a thread "
             "has not copied the context variables: start it with contextvars.copy_context().run"

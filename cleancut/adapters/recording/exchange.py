@@ -8,7 +8,8 @@ Rules:
     * A changed id may be random, or may refer to another order. The recorded response is then used only if the request
       is the only one of its shape in all runs, and follows the same tool call (or, without one, has the same lane).
       Otherwise the request is sent again. Both outcomes are logged.
-    * The same holds for an edited list of tools.
+    * Under ``strict``, the lane is not enough for a changed id.
+    * The first rule for ids also holds for an edited list of tools.
     * Only complete responses are recorded, so that a replay can get past a failure. Failures are redacted.
     * A stream is forwarded live, but its final event is held back until the response is recorded.
 """
@@ -76,6 +77,7 @@ class Answer(msgspec.Struct, frozen=True):
     body: bytes
     tools: tuple[str, ...] | None = None
     """None before release 0.5.0, whose step names covered the tools."""
+    timeless_without_tools: str = ""
 
 
 show_results(_NAME, shown.answer)
@@ -180,8 +182,9 @@ class Exchange:
         )
         if self._error is None and self._head.status < 300:
             if reading.whole:
-                exact, timeless, _, dates, *_ = self._request
-                return Answer(exact, timeless, dates, self._from, *self._head, body, self._request.tools)
+                request = self._request
+                digests = request.exact, request.timeless, request.dates
+                return Answer(*digests, self._from, *self._head, body, request.tools, request.timeless_without_tools)
             warn_once(
                 "a model has answered with the status 200, but with an error or only a part of its answer. That is not "
                 "recorded, so a replay sends the request again"
@@ -228,6 +231,8 @@ class Exchange:
                 "has other ids than before, and the turn has more requests like it or has made it in another task. So "
                 "Cleancut cannot tell which recorded answer is its own. Wrap each in `with ctx.lane(name):`"
             )
+        elif self._ctx.strict and not self._has_same_subject(answer):
+            self._warn("has other ids or dates than before. If an id is random, draw it with ctx.uuid()")
         else:
             self._warn(
                 "differs from the one at its place only in tools, or in ids or times that are taken for random ones",
@@ -235,6 +240,13 @@ class Exchange:
             )
             return True
         return False
+
+    def _has_same_subject(self, answer: Answer) -> bool:
+        """Whether a request from the same origin is certainly not about another order."""
+        if self._request.call:
+            return True  # it continues from a tool call in an answer that was accepted
+        digest = self._request.timeless_without_tools
+        return bool(digest) and digest == answer.timeless_without_tools
 
     def _warn(self, why: str, consequence: str = "The request is sent again") -> None:
         kind = self._ctx.self_id.partition("/")[0]

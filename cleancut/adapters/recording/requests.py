@@ -77,6 +77,8 @@ class Request(NamedTuple):
     """The names of the tools that it offers."""
     shape_with_tools: str = ""
     """The `shape` of releases before 0.5.0, if it differs."""
+    timeless_without_tools: str = ""
+    """Empty if it offers no tools."""
 
 
 def goes_to_a_model(url: str, body: bytes, more: re.Pattern[str] | None) -> bool:
@@ -111,7 +113,13 @@ def model_request(url: str, body: bytes, now: datetime) -> Request:
     if not isinstance(holder, dict) or not (names := tuple(_tool_names(holder.pop("tools", None)))):
         return request
     rest = _digests(url, json.dumps(document, sort_keys=True, ensure_ascii=False), now)
-    return request._replace(shape=rest.shape, dates=rest.dates, tools=names, shape_with_tools=request.shape)
+    return request._replace(
+        shape=rest.shape,
+        dates=rest.dates,
+        tools=names,
+        shape_with_tools=request.shape,
+        timeless_without_tools=rest.timeless,
+    )
 
 
 def _tool_names(part: object) -> Iterator[str]:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import functools
 import importlib
 import re
+import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing, closing, contextmanager
 from contextvars import ContextVar
@@ -46,13 +47,18 @@ _RESPONSES: Final[ContextVar[list[_Response] | None]] = ContextVar("model respon
 
 @contextmanager
 def complete_streams(*, raise_ignored_errors: bool) -> Iterator[None]:
-    """In this block, httpx and httpx2 report a truncated model stream as they report a broken connection.
+    """In this block, HTTP clients report a truncated model stream as they report a broken connection.
 
     Args:
         raise_ignored_errors: Raise `ResponseError` if the block succeeds although its last response was a stream that
             reported a failure.
     """
     _install()
+    # A client that uses one of these has imported it by now.
+    if "aiohttp" in sys.modules:
+        _patch_aiohttp()
+    if "urllib3" in sys.modules:
+        _patch_urllib3()
     responses: list[_Response] = []
     with setting(_RESPONSES, responses):
         yield
@@ -158,3 +164,89 @@ def _patch(httpx: Any) -> None:
     # Reading a response as text or as lines also goes through these two methods.
     httpx.Response.iter_bytes = wrap(httpx.Response.iter_bytes, checked)
     httpx.Response.aiter_bytes = wrap(httpx.Response.aiter_bytes, checked_async)
+
+
+def _unchecked_stream(response: Any) -> _Response | None:
+    """Return a buffer for a response of aiohttp or urllib3, if it is a model's stream."""
+    if _RESPONSES.get() is None or response.status != 200:
+        return None
+    if "content-encoding" in response.headers:
+        return None  # these libraries may pass the body on without decompressing it
+    content_type = response.headers.get("content-type", "")
+    return _Response(content_type) if answers.STREAMS.search(content_type) else None
+
+
+class _CheckedContent:
+    """Stands in for the ``content`` of an aiohttp response. Clients read a stream by iterating or by lines."""
+
+    def __init__(self, content: Any, watched: _Response, error: type[Exception]) -> None:
+        self._content = content
+        self._watched = watched
+        self._error = error
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._content, name)
+
+    def _check_end(self) -> None:
+        if answers.is_truncated(self._watched.content_type, bytes(self._watched.body)):
+            raise self._error(_TRUNCATED)
+
+    async def _checked(self, chunks: Any) -> AsyncIterator[bytes]:
+        async for chunk in chunks:
+            self._watched.body += chunk
+            yield chunk
+        self._check_end()
+
+    def __aiter__(self) -> AsyncIterator[bytes]:
+        return self._checked(self._content)
+
+    def iter_any(self) -> AsyncIterator[bytes]:
+        return self._checked(self._content.iter_any())
+
+    def iter_chunked(self, n: int) -> AsyncIterator[bytes]:
+        return self._checked(self._content.iter_chunked(n))
+
+    async def readline(self, **options: Any) -> bytes:
+        line: bytes = await self._content.readline(**options)
+        self._watched.body += line
+        if not line:
+            self._check_end()
+        return line
+
+
+@functools.cache
+def _patch_aiohttp() -> None:
+    aiohttp = importlib.import_module("aiohttp")
+    original = aiohttp.ClientResponse.start
+
+    @functools.wraps(original)
+    async def start(response: Any, *arguments: Any, **keywords: Any) -> Any:
+        started = await original(response, *arguments, **keywords)
+        watched = _unchecked_stream(response)
+        if watched is not None:
+            response.content = _CheckedContent(response.content, watched, aiohttp.ClientPayloadError)
+        return started
+
+    aiohttp.ClientResponse.start = start
+
+
+@functools.cache
+def _patch_urllib3() -> None:
+    """Both botocore and requests read their streams through urllib3."""
+    urllib3 = importlib.import_module("urllib3")
+    original = urllib3.HTTPResponse.stream
+
+    def checked(chunks: Iterator[bytes], watched: _Response) -> Iterator[bytes]:
+        for chunk in chunks:
+            watched.body += chunk
+            yield chunk
+        if answers.is_truncated(watched.content_type, bytes(watched.body)):
+            raise urllib3.exceptions.ProtocolError(_TRUNCATED)
+
+    @functools.wraps(original)
+    def stream(response: Any, *arguments: Any, **keywords: Any) -> Any:
+        chunks = original(response, *arguments, **keywords)
+        watched = _unchecked_stream(response)
+        return chunks if watched is None else checked(chunks, watched)
+
+    urllib3.HTTPResponse.stream = stream

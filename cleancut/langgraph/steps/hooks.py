@@ -19,6 +19,7 @@ from langgraph.pregel import Pregel
 
 from cleancut.adapters import show_results
 from cleancut.adapters.turns import setting
+from cleancut.adapters.unrecorded import check_plain_call
 from cleancut.langgraph import pinned, shown
 from cleancut.langgraph.pools import follow_pools, warn_of_a_stray_thread, watching_threads
 from cleancut.langgraph.prompts import follow_templates
@@ -29,9 +30,9 @@ from cleancut.langgraph.steps.inner_graphs import prepare_inner_graph
 from cleancut.langgraph.steps.models import decide, generate, stream_chunks
 from cleancut.langgraph.steps.nodes import run_node
 from cleancut.langgraph.steps.tools import OUTCOME, execute_call, note_returned, run_tool
+from participant.agents.hosting.running import warn_or_fail
 from participant.agents.replay.lanes import OF_A_TASK
 from participant.agents.steps.rules import INNER
-from participant.state.warn_once import warn_once
 
 
 async def _graph(caller: Caller, inner: Callable[..., Any], *arguments: Any, **settings: Any) -> Any:
@@ -46,12 +47,15 @@ def _wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
 
     def begin(*arguments: Any, **keywords: Any) -> Any:
         if (run := running()) is None:
+            # A graph may only compute, so its models and tools are checked instead.
+            if wrapper in {generate, stream_chunks, decide, run_tool}:
+                check_plain_call("a model or a tool of LangChain", "Use cleancut.langgraph.kind, or call it in a step")
             warn_of_a_stray_thread()
             return inner(*arguments, **keywords)
         if run.in_model and wrapper in {generate, stream_chunks, decide}:  # a model that uses another is one request
             return inner(*arguments, **keywords)
         if run.stalled or (blocks and run.is_on_the_loop()):
-            warn_once(
+            warn_or_fail(
                 "an async node calls invoke(), batch() or stream(), which blocks all agents and is not recorded, so a "
                 "crash in that node repeats the call. Await ainvoke(), or make the node a plain function"
             )

@@ -20,12 +20,13 @@ from langgraph.errors import ParentCommand
 from langgraph.types import Command
 
 from cleancut.adapters import Approval
-from cleancut.adapters.identity.scope import inherit
+from cleancut.adapters.identity.scope import current_scope, inherit, restore_changes
 from cleancut.adapters.nested import nested_runs, own_transcript
-from cleancut.adapters.turns import Work, setting
+from cleancut.adapters.turns import Work, raise_swallowed_mistake, setting
 from cleancut.adapters.values import Changes, stay_awake
 from cleancut.langgraph import pinned
 from cleancut.langgraph.inner_streams import StreamRecorder
+from cleancut.langgraph.lost_changes import InputWatch
 from cleancut.langgraph.memory import (
     ANSWERED,
     add_notes,
@@ -36,7 +37,7 @@ from cleancut.langgraph.memory import (
 )
 from cleancut.langgraph.message_ids import assign_ids
 from cleancut.langgraph.pinned import keys, only_writes
-from cleancut.langgraph.running import RUNNING
+from cleancut.langgraph.running import RUNNING, context_of
 from cleancut.langgraph.steps.caller import Caller
 from cleancut.langgraph.steps.inner_graphs import ENCLOSING_TASK, INNER_GRAPH, name_of_task
 from cleancut.langgraph.steps.interrupts import QUESTIONS, Interrupts, Outcome, outcome_of
@@ -48,6 +49,8 @@ from participant.agents.steps.rules import INNER
 _FEW: Final = 4
 _STREAM: Final = "stream"
 """The note that holds a `StreamRecorder`'s record."""
+_CONTEXT: Final = "context"
+"""The note that holds the node's changes to the runtime context."""
 _WRITES: Final = "writes"
 """The note of a failed node that holds what its finished tools and inner nodes have written."""
 
@@ -73,6 +76,7 @@ class _Node:
         self._part = self._run.part.begin(task.name)
         self._interrupts = Interrupts(caller, task.config, self._part)
         self._replayed = True
+        self._context_changes: dict[str, bytes] = {}
         self._parent_command: Command[Any] | None = None
 
     async def run(self) -> Any:
@@ -155,7 +159,10 @@ class _Node:
 
     def _restore(self, recorded: list[Any]) -> list[Any]:
         """Apply the notes of a replayed step. Returns those that belong to the transcript."""
-        notes = [note for note in recorded if note[0] != _STREAM]
+        notes = [note for note in recorded if note[0] not in {_STREAM, _CONTEXT}]
+        for note in recorded:
+            if note[0] == _CONTEXT:
+                restore_changes(note[2], self._run.own_context(self._task.config), replayed=self._replayed)
         if self._replayed:
             add_notes(notes)
             self._recorder().replay(next((note[2] for note in recorded if note[0] == _STREAM), b""))
@@ -169,6 +176,7 @@ class _Node:
         try:
             return await self._record(f"node {ascii(self._task.name)[1:-1][:100]}", self._body, position)
         except Exception as error:
+            current_scope().may_retry = True
             notes = detached(error)
             if notes and notes[-1][0] == _WRITES:
                 _, refs, blobs = notes.pop()
@@ -214,6 +222,9 @@ class _Node:
         notes = [*part.notes]
         if stream := recorder.record():
             notes.append([_STREAM, "", stream])
+        if self._context_changes:
+            notes.append([_CONTEXT, "", self._context_changes])
+            self._context_changes = {}
         if status in QUESTIONS:
             return {"outcome": [status, plain(payload)], "sends": part.settled, "notes": notes}
         assign_ids(self._channels, writes)
@@ -233,20 +244,28 @@ class _Node:
         self._conf.update(given | {keys.CONFIG_KEY_SEND: self._send})
         part.held[:] = part.settled
         part.just_answered = False
+        watch = None
+        if current().strict:
+            watch = InputWatch(self._task.input, self._channels)
+            current_scope().may_retry |= bool(part.answers or self._task.retry_policy)
         with self._watching_context(), setting(ENCLOSING_TASK, self._task), nested_runs(self._run.rules) as transcripts:
             try:
                 status, payload = await outcome_of(self._caller, self._invoke, given, part)
             finally:
                 self._conf[keys.CONFIG_KEY_SEND] = self._write
                 part.notes += add_notes(notes_of_nested_runs(transcripts, f"{current().within} {part.answers}"))
+        # Once the node has a record, a retry would get past these mistakes.
+        raise_swallowed_mistake()
+        if watch is not None and status == "value":
+            watch.check(self._task.name, self._task.writes)
         if status == "unusable" and transcripts:  # asking again would repeat the tool calls of those runs
             raise payload
         return self._interrupts.checked(status, payload)
 
     @contextmanager
     def _watching_context(self) -> Iterator[None]:
-        """Keep the turn awake if the node changes the runtime context, since its record does not have that change."""
-        context = getattr(self._conf.get(keys.CONFIG_KEY_RUNTIME), "context", None)
+        """Collect the node's changes to the runtime context for its record."""
+        context = context_of(self._task.config)
         if context is None or context is self._run.shared_context:
             inherit(context, None)
             yield
@@ -256,8 +275,9 @@ class _Node:
         try:
             yield
         finally:
-            if watch.found():
-                stay_awake()
+            self._context_changes |= watch.found(must_be_complete=True)
+            if self._context_changes:
+                stay_awake()  # the record of a node or a tool that raises does not have them
 
     def _must_wait_inside(self) -> bool:
         """Whether the next attempt needs something of this step: subgraphs, tasks, keyed steps or questions.

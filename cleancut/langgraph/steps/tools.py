@@ -23,6 +23,7 @@ from cleancut.adapters.recorded_calls import GONE, was_started_in_step
 from cleancut.adapters.results import ToolResult, result_of
 from cleancut.adapters.tools import ANSWERS, is_plain
 from cleancut.adapters.turns import setting
+from cleancut.adapters.values import Changes
 from cleancut.langgraph import pinned
 from cleancut.langgraph.harmless import function_of, rule_of, shared_by
 from cleancut.langgraph.inner_streams import StreamRecorder
@@ -118,6 +119,7 @@ async def run_tool(
             config[keys.CONF][keys.CONFIG_KEY_SEND](part.sent)
 
     typed: list[list[str]] = []
+    context = run.own_context(config)
 
     def read(record: Any) -> ToolResult | None:
         if not (isinstance(record, dict) and OUTCOME in record):  # a test has faked it
@@ -144,6 +146,7 @@ async def run_tool(
             part.sent = []
             live[:] = [None]
             returned: list[object] = []
+            watch = None if context is None else Changes(context)
             try:
                 with recorder.recording(), setting(_RETURNED, returned):
                     outcome = await outcome_of(
@@ -169,6 +172,8 @@ async def run_tool(
                 result["writes"] = packed(Values(run.serde, {}), part.sent, run.channels)
             if stream := recorder.record():
                 result["stream"] = stream
+            if watch is not None and (changes := watch.found(must_be_complete=True)):
+                result["context"] = changes
             live[:] = result[OUTCOME], outcome
             return result
 
@@ -187,6 +192,7 @@ async def run_tool(
         if "json" in result:
             typed.append(["json", transcript_id, result["json"]])
         if not live:
+            Changes.apply(result.get("context", {}), context)
             write_again(result.get("writes"))
             recorder.replay(result.get("stream", b""))
         status, payload = live[1] if live[:1] == [result[OUTCOME]] else decode_value(caller.whole, result[OUTCOME])

@@ -36,10 +36,15 @@ class Limited(NamedTuple):
                 function = function.func
             if inspect.ismethod(function):
                 arguments = (function.__self__, *arguments)
-            elif not hasattr(function, "__cleancut_limit__"):
+            elif limit_of(function) is None:
                 arguments = (function, *arguments)  # its ``__call__`` is decorated
             tokens = tokens(*arguments, **keywords)
         return Demand(self.limits, checked_tokens(self.limits[0].name, tokens))
+
+
+def limit_of(function: object) -> Limited | None:
+    """Return what `limited` has declared for a function."""
+    return getattr(function, "__cleancut_limit__", None)
 
 
 def checked_tokens(limit: str, tokens: object) -> int:

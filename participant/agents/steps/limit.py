@@ -12,8 +12,10 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
-from participant.agents.steps.demand import Limited, checked_tokens
-from participant.agents.steps.rules import IN_STEP
+from participant.agents.context import Context
+from participant.agents.steps.demand import Limited, checked_tokens, limit_of
+from participant.agents.steps.rules import IN_RESOLVER, IN_STEP
+from participant.effects.entries import plain_name
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
 from protocol.control.permits import (
@@ -25,12 +27,12 @@ from protocol.control.permits import (
     checked_quota,
     parse_rate,
 )
-from protocol.errors import LocalProtocolError
 from protocol.limits import COMMAND_BYTES_MAX
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-HAS_PERMIT: Final = ContextVar("cleancut step has a permit", default=False)
+HELD_LIMITS: Final[ContextVar[tuple[str, ...]]] = ContextVar("cleancut limits of a step", default=())
+"""The names of the limits of the running step, and of the steps around it."""
 
 
 class Limit:
@@ -94,7 +96,8 @@ class Limit:
             raise ValueError(f"limit {name}: overrides= needs per=, the label whose values it names")
         if burst is not None and rate is None and tokens is None:
             raise ValueError(f"limit {name}: burst= is a share of rate= or tokens=; set one of them")
-        _warn_of_even_pace(self._definition)
+        if mistake := unclear_pace(self._definition):
+            warn_once(mistake)
 
     @property
     def name(self) -> str:
@@ -135,16 +138,17 @@ def _checked_overrides(overrides: object) -> dict[str, Quota]:
     return quotas
 
 
-def _warn_of_even_pace(definition: LimitDefinition) -> None:
+def unclear_pace(definition: LimitDefinition) -> str:
+    """Explain why a limit needs ``burst=``, or return "". A long period may mean a pace or a budget."""
     for override in (Quota(), *definition.overrides.values()):
         quota = definition.quota.overridden_by(override)
         for rate in filter(None, (quota.rate, quota.tokens)):
             if quota.burst is None and parse_rate(rate).period_ns >= LONG_PERIOD_NS:
-                warn_once(
+                return (
                     f"limit {definition.name} spreads {rate} evenly over its period, so steps wait although quota is "
                     "left. Set burst='100%' to allow all of it at once, or burst='2%' to keep an even pace"
                 )
-                return
+    return ""
 
 
 def _label(setting: str, label: object) -> str:
@@ -175,7 +179,7 @@ def _combined(definitions: Sequence[LimitDefinition], tokens: float | Callable[.
 
 
 def limited(limit: Limit | Sequence[Limit], *more: Limit, tokens: float | Callable[..., float] = 0) -> Callable[[F], F]:
-    """Decorate a function so that it needs a permit of `limit` whenever it runs as a step. A direct call needs none.
+    """Decorate a function so that it needs a permit of `limit` whenever it runs as a step.
 
     Args:
         limit: The limit, or a list of limits.
@@ -194,18 +198,18 @@ def limited(limit: Limit | Sequence[Limit], *more: Limit, tokens: float | Callab
         if not inspect.isroutine(function) or isinstance(function, staticmethod | classmethod):
             raise TypeError(f"@limited needs a function or method, got {function!a:.80}; put it directly above the def")
         mark = given
-        if (earlier := getattr(function, "__cleancut_limit__", None)) is not None:
+        if (earlier := limit_of(function)) is not None:
             if tokens and earlier.tokens and tokens != earlier.tokens:
                 raise TypeError(f"{function.__name__} has two estimates; give tokens= once, for all of its limits")
             mark = _combined(earlier.limits + given.limits, tokens or earlier.tokens)
 
         # The mark goes on a wrapper, since the function may be a library's, or be used under another limit elsewhere.
         def plain(*arguments: object, **keywords: object) -> object:
-            _check_permit(function)
+            _check_permit(function, mark)
             return function(*arguments, **keywords)
 
         async def awaiting(*arguments: object, **keywords: object) -> object:
-            _check_permit(function)
+            _check_permit(function, mark)
             return await function(*arguments, **keywords)
 
         wrapper = functools.wraps(function)(awaiting if inspect.iscoroutinefunction(function) else plain)
@@ -215,13 +219,19 @@ def limited(limit: Limit | Sequence[Limit], *more: Limit, tokens: float | Callab
     return decorate
 
 
-def _check_permit(function: Callable[..., Any]) -> None:
+def _check_permit(function: Callable[..., Any], needed: Limited) -> None:
     context = TURN_CONTEXT.get()
-    if HAS_PERMIT.get() or context is None:
+    held = HELD_LIMITS.get()
+    if not isinstance(context, Context) or all(limit.name in held for limit in needed.limits):
         return
+    if held and plain_name(IN_STEP.get()).removeprefix("tool ") in context.host.agent.__cleancut_adapter__.limits:
+        return  # the kind's `limits=` replaces the function's own
     name = function.__name__
-    mistake = f"{name} was called directly, so its limit does not apply. Run it with ctx.step({name}, ...)"
-    # Resolvers, most steps and reads (whose context is closed) cannot take a step, so they are only warned.
-    if not IN_STEP.get() and not context.closed and getattr(context, "strict", False):
-        raise LocalProtocolError(mistake)
-    warn_once(mistake)
+    mistake = (
+        f"{name} was called directly, so its limit does not apply. Run it with ctx.step({name}, ...), "
+        "or give the same limit to the step or tool that calls it"
+    )
+    if IN_RESOLVER.get():
+        warn_once(mistake)  # a resolver cannot get a permit
+    else:
+        context.warn_or_fail(mistake)

@@ -70,6 +70,7 @@ OnDiverged = Literal["refuse", "replay", "ask", "again"]
 STEP_NAME_CHARS_MAX: Final = 128
 
 
+IN_RESOLVER: Final = ContextVar("cleancut code runs in a resolver", default=False)
 IN_STEP: Final[ContextVar[str]] = ContextVar("cleancut step", default="")
 """Name of the step in which the running code was started; "": in none."""
 INNER: Final[ContextVar[InnerContext | None]] = ContextVar("cleancut inner steps", default=None)

@@ -116,7 +116,7 @@ def _state_rows(host: AgentHost, other: StateOverlay) -> Iterator[Change]:
         return data if host.state.cells[slot[0]].serializer == "cloudpickle" else decode_value(data, slot[0])
 
     now = StateOverlay(host.state)
-    hidden = getattr(host.agent, "__cleancut_not_previewed__", ())
+    hidden = host.agent.__cleancut_adapter__.internal_fields
     for slot in sorted(slot for slot in other.forms if slot[0] not in hidden):
         path = (slot[0], decode_value(slot[1], slot[0])) if slot[1] else slot[:1]
         yield from (

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import copy
 import logging
+import sys
 from collections.abc import Iterable, Mapping
 from functools import partial
+from importlib import import_module
 from inspect import signature
 from typing import TYPE_CHECKING
 
@@ -123,6 +125,16 @@ class Program:
         """Called with the agent and the error of each failed attempt, for tests and ``cleancut dev``."""
         self._carries_on_demand = False
         self._carries_named = False
+
+    def enable_strict_checks(self) -> None:
+        """Refuse a class in which its adapter has found a mistake, and watch the agent frameworks that are in use."""
+        for cls in self.classes:
+            if mistakes := cls.__cleancut_adapter__.mistakes:
+                raise ConfigError("strict", mistakes[0])
+        # The adapters are a layer above this package, and a program without a framework must not pay for loading them.
+        users = ("agents.run_config", "pydantic_ai", "langgraph.pregel", "cleancut.adapters.unrecorded")
+        if any(module in sys.modules for module in users):
+            import_module("cleancut.adapters.unrecorded").watch()
 
     def allow_carrying(self, *, named: bool) -> None:
         """Carry on-demand agents whose saved state is newer than their class.

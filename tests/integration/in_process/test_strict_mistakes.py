@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from cleancut import Agent, DeadLetter, Limit, LocalProtocolError, Say, handler, keyed, limited, value
+from cleancut import Agent, DeadLetter, Limit, LocalProtocolError, Rejected, Retry, Say, handler, keyed, limited, value
 from cleancut.sinks import MemorySink
 from cleancut.testing import Cluster
 
@@ -84,10 +84,38 @@ async def test_a_direct_call_of_a_limited_function_raises_only_under_strict():
     assert await run_turn(lambda desk, ctx: complete(), strict=False) == "text"
 
 
-async def test_a_limited_function_runs_as_a_step_and_where_no_step_is_possible():
+@pytest.mark.parametrize("decorate", [lambda function: function, limited(Limit("other", concurrency=1))])
+async def test_a_step_without_the_limit_may_not_call_a_limited_function(decorate):
+    @decorate
     async def outer() -> str:
         return await complete()
 
+    with pytest.raises(LocalProtocolError, match="give the same limit to the step"):
+        await run_turn(lambda desk, ctx: ctx.step(outer))
+    assert await run_turn(lambda desk, ctx: ctx.step(outer), strict=False) == "text"
+
+
+async def test_a_long_period_needs_a_burst_only_under_strict():
+    def script(**options):
+        return lambda desk, ctx: ctx.step(limited(Limit("daily", rate="9/day", **options))(complete.__wrapped__))
+
+    with pytest.raises(Rejected, match="Set burst='100%'"):
+        await run_turn(script())
+    assert await run_turn(script(burst="100%")) == await run_turn(script(), strict=False) == "text"
+
+
+async def test_a_limited_function_runs_as_a_step_and_where_no_step_is_possible():
+    @limited(Limit("model", concurrency=1))
+    async def outer() -> str:
+        return await complete()
+
+    async def time_out() -> str:
+        raise TimeoutError
+
+    async def look_up(token: str) -> str:
+        return await complete()
+
+    assert await run_turn(lambda desk, ctx: ctx.step(time_out, resolve=look_up, retry=Retry(attempts=2))) == "text"
     assert await run_turn(lambda desk, ctx: ctx.step(complete)) == "text"
     assert await run_turn(lambda desk, ctx: ctx.step(outer)) == "text"
     assert await run_turn(lambda desk, ctx: ctx.call("archive/1", Say("read"))) == "text"

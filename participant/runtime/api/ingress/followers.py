@@ -1,6 +1,6 @@
 """Answers the `Follow` reads of an agent's followers (`protocol.following`). It is loaded by the first such read.
 
-A conversation supplies its saved items through ``__cleancut_transcript__``, and its running turn supplies the live ones
+A conversation supplies its saved items through `AdapterSpec.transcript`, and its running turn supplies the live ones
 through `Context.transcript`. Any agent has the text that its turn has streamed, and its open questions.
 """
 
@@ -142,12 +142,13 @@ class Followers:
         instance = await self._load(agent)
         if instance is None or commits != followed.commits:
             return False
-        followed.is_conversation = hasattr(instance, "__cleancut_transcript__")
+        transcript_of = instance.__cleancut_adapter__.transcript
+        followed.is_conversation = transcript_of is not None
         items = []
-        if followed.is_conversation:
-            view = committed_view(instance)
-            items = view.__cleancut_transcript__(details=details)
-            unfinished = view.__cleancut_unfinished__(details=details)
+        if transcript_of is not None:
+            saved = transcript_of(committed_view(instance))
+            items = saved.items(details=details)
+            unfinished = saved.unfinished_items(details=details)
             followed.unfinished[details] = [item for item in unfinished if not item.inner]
         followed.saved[details, True] = SavedItems(items)
         followed.saved[details, False] = SavedItems([item for item in items if not item.inner])
@@ -185,8 +186,9 @@ class Followers:
             return None
         running = self._running(agent)
         urls = [] if running is None else running.urls_of(item)
-        if not urls and hasattr(instance, "__cleancut_transcript__"):
-            urls = committed_view(instance).__cleancut_urls_of__(item)
+        transcript_of = instance.__cleancut_adapter__.transcript
+        if not urls and transcript_of is not None:
+            urls = transcript_of(committed_view(instance)).urls_of(item)
         return msgspec.msgpack.encode(urls)
 
     def _live(self, agent: str, message: Envelope, followed: _Followed, follow: Follow) -> list[TranscriptItem]:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from participant.agents.calls.errors import repairable
 from participant.agents.failures.retry_after import retry_after_ns
-from participant.agents.steps.limit import HAS_PERMIT
+from participant.agents.steps.limit import HELD_LIMITS
 from participant.agents.steps.nested import InnerContext, enclosing_steps
 from participant.agents.steps.rules import is_async
 from participant.effects.entries import plain_name
@@ -68,6 +68,7 @@ class Permit:
         labels = context.labels
         enclosing = [inner.permit for inner in enclosing_steps(context) if inner.permit is not None]
         self._parent = next((permit for permit in enclosing if set(permit._names) & set(self._names)), None)
+        self._held = tuple(name for permit in (*enclosing, self) for name in permit._names)
         is_covered = self._parent is not None and set(self._names) <= set(self._parent._names)
         self._wanted: PermitState = PermitState(
             id=0,
@@ -99,7 +100,10 @@ class Permit:
         self._calling = False
         self._waits_outside = 0
         self.released = False
-        if self._parent is None:
+        mistakes = [client.unclear_paces[name] for name in self._names if name in client.unclear_paces]
+        if mistakes and context.strict:
+            self.refuse(mistakes[0])
+        elif self._parent is None:
             self._ask()
         else:
             self._parent._share_with(self)
@@ -191,7 +195,7 @@ class Permit:
         async def awaiting(*arguments: object, **keywords: object) -> object:
             self._calling = True
             self._started()
-            HAS_PERMIT.set(True)
+            HELD_LIMITS.set(self._held)
             try:
                 return await function(*arguments, **keywords)
             except BaseException as error:
@@ -203,7 +207,7 @@ class Permit:
         def in_thread(*arguments: object, **keywords: object) -> object:
             self._calling = True
             self._on_loop(self._started)
-            HAS_PERMIT.set(True)
+            HELD_LIMITS.set(self._held)
             try:
                 return function(*arguments, **keywords)
             finally:

@@ -47,6 +47,7 @@ from participant.agents.steps.errors import encode_error
 from participant.agents.steps.identity import Match, compare, decode_identity
 from participant.agents.steps.nested import release_threads
 from participant.agents.steps.rules import (
+    IN_RESOLVER,
     IN_STEP,
     INNER,
     PLAIN,
@@ -675,6 +676,7 @@ class StepCaller:
                 return DidNotHappen()
         if call.resolve is None:
             raise self._undecided(agent, call, token, cause)
+        IN_RESOLVER.set(True)
         try:
             with self._hooked(context, call, token, attempt=0, usage={}):
                 value = await self._call_with_timeout(
@@ -685,6 +687,8 @@ class StepCaller:
             undecided = self._undecided(agent, call, token, cause, why)
             undecided.passing = True
             raise undecided from error
+        finally:
+            IN_RESOLVER.set(False)
         if isinstance(value, InDoubt) or value is InDoubt:
             reason = value.reason if isinstance(value, InDoubt) and value.reason else "its resolver cannot tell"
             raise self._undecided(agent, call, token, cause, reason)

@@ -1,0 +1,69 @@
+"""Reads and appends the transcript lines in a conversation's state."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, cast
+
+from cleancut.adapters.following import LineDetails, RunningExchange, items_of, urls_in
+
+if TYPE_CHECKING:
+    from collections.abc import MutableMapping
+
+    from cleancut.adapters.conversation import Conversation
+    from cleancut.adapters.messages import Line
+    from cleancut.adapters.transcript import Transcript
+    from protocol.following import TranscriptItem
+
+
+class StoredLines:
+    """A view of one agent's state. Followers use it as a `SavedTranscript`."""
+
+    def __init__(self, agent: Conversation) -> None:
+        self._agent = agent
+
+    def _field(self) -> list[Line] | MutableMapping[int, Line]:
+        # A subclass may keep its lines by number.
+        return cast("list[Line] | MutableMapping[int, Line]", self._agent.lines)
+
+    def append(self, lines: list[Line]) -> None:
+        """Add lines that can no longer change."""
+        field = self._field()
+        if isinstance(field, list):
+            field.extend(lines)
+        else:
+            field.update(dict(enumerate(lines, len(field))))
+
+    def settled(self) -> list[Line]:
+        """The lines that can no longer change."""
+        field = self._field()
+        if isinstance(field, list):
+            return field
+        return [field[index] for index in range(len(field))]
+
+    def open_transcript(self) -> Transcript | None:
+        """The transcript of an unfinished message, as its last commit has stored it."""
+        unfinished = self._agent.unfinished
+        return None if unfinished is None else unfinished.transcript
+
+    def all(self) -> list[Line]:
+        """The settled lines, and then those of an unfinished message."""
+        lines = list(self.settled())
+        if (transcript := self.open_transcript()) is not None:
+            lines += transcript.lines()
+        return lines
+
+    def items(self, *, details: bool) -> list[TranscriptItem]:
+        return items_of(self.settled(), self._agent.line_details, detailed=details)
+
+    def unfinished_items(self, *, details: bool) -> list[TranscriptItem]:
+        transcript = self.open_transcript()
+        # The open transcript of an older release has no key, so its lines have no ids yet.
+        if transcript is None or not transcript.key:
+            return []
+        exchange = RunningExchange(transcript, streams=self._agent._streams)  # noqa: SLF001 - a view of this agent
+        for line in transcript.lines():
+            exchange.details[line.id] = self._agent.line_details.get(line.id, LineDetails())
+        return exchange.items(details=details)
+
+    def urls_of(self, item: str) -> list[str]:
+        return urls_in(self._agent.line_details, item)

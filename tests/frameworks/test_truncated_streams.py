@@ -1,0 +1,40 @@
+"""A model's stream that ends early is an error with aiohttp and urllib3, as it is with httpx."""
+
+import asyncio
+
+import aiohttp
+import pytest
+import requests
+from aiohttp import test_utils, web
+
+from cleancut.adapters.recording.streams import complete_streams
+
+PART = b'data: {"candidates": [{"content": {}}]}\n\n'
+END = b'data: {"candidates": [{"finishReason": "STOP"}]}\n\n'
+
+
+async def read(url, body, how):
+    if how == "urllib3":
+        return (await asyncio.to_thread(requests.post, url, data=body, proxies={"http": ""}, timeout=60)).content
+    async with aiohttp.ClientSession() as session, session.post(url, data=body) as response:
+        content = response.content
+        if how == "readline":
+            return b"".join([await content.readline() for _ in range(5)])
+        chunks = {"lines": content, "iter_any": content.iter_any(), "iter_chunked": content.iter_chunked(9)}[how]
+        return b"".join([chunk async for chunk in chunks])
+
+
+@pytest.mark.parametrize("how", ["urllib3", "readline", "lines", "iter_any", "iter_chunked"])
+async def test_a_stream_without_its_last_event_fails_only_in_a_model_request(how):
+    async def echo(request):
+        return web.Response(body=await request.read(), content_type="text/event-stream")
+
+    async with test_utils.RawTestServer(echo) as server:
+        url = str(server.make_url("/"))
+        with complete_streams(raise_ignored_errors=True):
+            assert await read(url, PART + END, how) == PART + END
+            with pytest.raises(
+                (aiohttp.ClientError, requests.RequestException), match="before the answer was complete"
+            ):
+                await read(url, PART, how)
+        assert await read(url, PART, how) == PART
