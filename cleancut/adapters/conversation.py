@@ -416,8 +416,9 @@ def _first_other_effect(agent: Conversation, ctx: Context) -> str:
     """The running message's `_Unfinished.other_effect`. A commit drops the turn's records, so it is carried along."""
     if not ctx.strict:
         return ""
-    if agent.unfinished and agent.unfinished.other_effect:
-        return agent.unfinished.other_effect
+    unfinished: _Unfinished | None = agent.unfinished
+    if unfinished and unfinished.other_effect:
+        return unfinished.other_effect
     return effect_outside_tools(_turn_context(ctx))
 
 

@@ -89,7 +89,8 @@ def effect_outside_tools(turn: Context) -> str:
     if turn.sends or turn.outputs:
         return "its messages and outputs"
     host = turn.host
-    assert host.steps is not None, "only a strict turn asks"
+    if host.steps is None:
+        return ""
     journal = host.journals.get(turn.turn_id, {})
     calls = calls_in(journal.values())
     if turn.run is not None:

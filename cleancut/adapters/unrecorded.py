@@ -99,7 +99,7 @@ def _run_for(starter: Context, work: Callable[..., Any], /, *arguments: Any, **k
 
 @functools.cache
 def _watch_threads() -> None:
-    original_submit = ThreadPoolExecutor.submit
+    original_submit: Callable[..., Any] = ThreadPoolExecutor.submit
     original_start = threading.Thread.start
 
     @functools.wraps(original_submit)

@@ -12,13 +12,14 @@ if TYPE_CHECKING:
 
 
 def check_classes(classes: Iterable[type[Agent]]) -> None:
-    """Raise `ConfigError` for an attribute that only looks like state, or a schedule that is easily misread."""
+    """Raise `ConfigError` for an attribute that looks like state, an ambiguous schedule, or a misused adapter."""
     for cls in classes:
         if mistakes := list(_mistakes_of(cls)):
             raise ConfigError("strict", ". ".join(mistakes))
 
 
 def _mistakes_of(cls: type[Agent]) -> Iterator[str]:
+    yield from cls.__cleancut_adapter__.mistakes
     for schedule in cls.__cleancut_schedules__.values():
         if schedule.ambiguity:
             yield f"{cls.__qualname__}: {schedule.ambiguity}"

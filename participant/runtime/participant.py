@@ -229,8 +229,6 @@ class Participant(Lifecycle, UndoMethods):
             strict=config.strict,
         )
         program.check_durability(config.durability)
-        if config.strict:
-            program.enable_strict_checks()
         super().__init__(
             config,
             program,

@@ -8,8 +8,8 @@ Rules:
     * A changed id may be random, or may refer to another order. The recorded response is then used only if the request
       is the only one of its shape in all runs, and follows the same tool call (or, without one, has the same lane).
       Otherwise the request is sent again. Both outcomes are logged.
+    * The same holds for an edited list of tools.
     * Under ``strict``, the lane is not enough for a changed id.
-    * The first rule for ids also holds for an edited list of tools.
     * Only complete responses are recorded, so that a replay can get past a failure. Failures are redacted.
     * A stream is forwarded live, but its final event is held back until the response is recorded.
 """

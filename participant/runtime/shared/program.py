@@ -109,6 +109,7 @@ class Program:
         self.registry = MessageRegistry.of_agents((*agents, *classes), self.messages)
         self.mistakes = self.registry.mistakes = Mistakes(strict=strict)
         if strict:
+            _watch_frameworks()
             check_classes(self.classes)
         self.versions = MessageVersions(self.classes, self.registry)
         self.cut_clock = CutClock()
@@ -125,16 +126,6 @@ class Program:
         """Called with the agent and the error of each failed attempt, for tests and ``cleancut dev``."""
         self._carries_on_demand = False
         self._carries_named = False
-
-    def enable_strict_checks(self) -> None:
-        """Refuse a class in which its adapter has found a mistake, and watch the agent frameworks that are in use."""
-        for cls in self.classes:
-            if mistakes := cls.__cleancut_adapter__.mistakes:
-                raise ConfigError("strict", mistakes[0])
-        # The adapters are a layer above this package, and a program without a framework must not pay for loading them.
-        users = ("agents.run_config", "pydantic_ai", "langgraph.pregel", "cleancut.adapters.unrecorded")
-        if any(module in sys.modules for module in users):
-            import_module("cleancut.adapters.unrecorded").watch()
 
     def allow_carrying(self, *, named: bool) -> None:
         """Carry on-demand agents whose saved state is newer than their class.
@@ -363,3 +354,11 @@ def _create_with_kind(factory: Callable[[str], Agent], kind: str, name: str) -> 
 
 def _is_agent_class(candidate: object) -> bool:
     return isinstance(candidate, type) and issubclass(candidate, Agent)
+
+
+def _watch_frameworks() -> None:
+    """Enable the strict checks of the agent frameworks that are in use, even if the program imports no adapter."""
+    # The adapters are a layer above this package, and a program without a framework must not pay for loading them.
+    modules = ("agents.run_config", "pydantic_ai", "langgraph.pregel", "cleancut.adapters.unrecorded")
+    if any(module in sys.modules for module in modules):
+        import_module("cleancut.adapters.unrecorded").watch()
