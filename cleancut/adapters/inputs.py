@@ -90,7 +90,7 @@ class Input(NamedTuple):
         version = code_version(turn.host.agent.__cleancut_program__(), "") if digester.tools else 0
         identity = identity_of(digest, digester.tools, turn.host.steps.now_of(turn), version)
         argument = digest.literal
-        if _has_records_without_identity():
+        if has_records_without_identity():
             argument = self._read(legacy.TimelessDigester(current_scope(), watches)).literal
         return Identified(identity, digest.literal, argument)
 
@@ -122,7 +122,7 @@ def identify_request(given: Input, legacy_values: Callable[[], tuple[object, ...
     return request
 
 
-def _has_records_without_identity() -> bool:
+def has_records_without_identity() -> bool:
     """Whether this call may have a record of release 0.4.0."""
     step = INNER.get()
     if isinstance(step, InnerContext):
@@ -235,7 +235,7 @@ class Naming:
         if _is_legacy_turn():
             argument = legacy.argument(main, *also)
             options["intent"] = legacy.intent((main, *also), settings)
-        elif _has_records_without_identity():
+        elif has_records_without_identity():
             options["intent"] = argument
         self._check_equal_runs(run.identity.stable_digest.hex(), agent, recorded=recorded)
         with setting(LANE, self._lane):

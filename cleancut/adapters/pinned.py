@@ -7,6 +7,7 @@ framework, because a code version must not depend on which adapters are loaded.
 
 from __future__ import annotations
 
+import operator
 import re
 import sys
 import weakref
@@ -205,8 +206,14 @@ def own_configurable(configurable: dict[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in configurable.items() if not str(key).startswith(generated)}
 
 
-def own_config(config: Mapping[str, Any], outer: Mapping[str, Any] | None = None) -> dict[str, Any]:
-    """Return the ``configurable`` and ``metadata`` that the program has set, without what `outer` has passed on."""
+def own_config(
+    config: Mapping[str, Any], outer: Mapping[str, Any] | None = None, *, legacy: bool = False
+) -> dict[str, Any]:
+    """Return the ``configurable`` and ``metadata`` that the program has set, without what `outer` has passed on.
+
+    `legacy` is for the records of release 0.4.0, which left out only the very same objects.
+    """
+    is_inherited = operator.is_ if legacy else _is_same_value
     metadata = {
         key: value
         for key, value in (config.get("metadata") or {}).items()
@@ -215,8 +222,13 @@ def own_config(config: Mapping[str, Any], outer: Mapping[str, Any] | None = None
     sections = {"configurable": own_configurable(config.get("configurable") or {}), "metadata": metadata}
     for name, entries in sections.items():
         inherited = (outer or {}).get(name) or {}
-        sections[name] = {key: value for key, value in entries.items() if value is not inherited.get(key)}
+        sections[name] = {key: value for key, value in entries.items() if not is_inherited(value, inherited.get(key))}
     return sections
+
+
+def _is_same_value(value: object, other: object) -> bool:
+    """One string or number may come back from a checkpoint as two objects, so those are compared by value."""
+    return value is other or (type(value) in {str, bytes, int, float} and type(value) is type(other) and value == other)
 
 
 def input_options(options: dict[str, Any], *excluded: str) -> dict[str, Any]:

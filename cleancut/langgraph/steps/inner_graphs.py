@@ -11,7 +11,7 @@ import weakref
 from contextvars import ContextVar
 from typing import Any, Final
 
-from cleancut.adapters.inputs import Input, Naming
+from cleancut.adapters.inputs import Input, Naming, has_records_without_identity
 from cleancut.adapters.pinned import own_config, own_configurable
 from cleancut.langgraph import pinned
 from cleancut.langgraph.inner_streams import tap_streams
@@ -35,7 +35,9 @@ def _settings_of(task: Any) -> tuple[object, dict[str, object]]:
 def config_of_call(config: Any) -> dict[str, object]:
     """The config that a graph or a tool was called with. What it inherits is the same for all calls of its node."""
     outer = ENCLOSING_TASK.get()
-    return own_config(config, None if outer is None else outer.config)
+    if outer is None:
+        return own_config(config)
+    return own_config(config, outer.config, legacy=has_records_without_identity())
 
 
 class _InnerGraph:
