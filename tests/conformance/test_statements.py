@@ -19,11 +19,12 @@ from msgspec.structs import replace
 import participant
 from participant.effects.entries import Kind, Place, State
 from participant.effects.ledger import EffectLedger
+from participant.logs.inputs import MarkRecord, encode_record
 from participant.logs.parts import PartName, RecordRun, WriterId
 from participant.runtime.persistence.disk.cluster_ownership import ClusterOwnership
 from participant.runtime.persistence.disk.log import Log
 from participant.runtime.persistence.ledgers import postgres_ledger
-from participant.runtime.persistence.postgres import database, log_rows, step_rows
+from participant.runtime.persistence.postgres import database, erasure, log_rows, step_rows
 from participant.runtime.persistence.postgres.folder import DatabaseFolder
 from protocol.errors import FencedError, Refused, StoreError
 from protocol.outputs.output import FencingToken
@@ -336,13 +337,25 @@ def gone_hosts(rig):
     assert logs["gone"] == tables.LogTables()
 
 
+def read_departed_log(rig):
+    """A restore's preview reads another host's input log, which here has more rows than one page."""
+    writer = rig.folder("departed")
+    writer.home.begin(WriterId(1, 1))
+    records = [(number, MarkRecord(number, 0)) for number in range(1, 67)]
+    for number, record in records:
+        writer.home.write({PartName.INPUTS: RecordRun(number, 1, encode_record(record))}, sync=True)
+    reader = rig.folder("reader").database
+    name = erasure.cluster_logs(reader)["departed"]
+    assert list(erasure.DepartedLog(reader, name).inputs()) == records
+
+
 @cache
 def places_that_send():
     """Each call in the product that is given the text of a statement, or of a part of one."""
     found = []
     for path in Path(participant.__file__).parent.rglob("*.py"):
         if path.parent.name == "offline" or path.name == "erasure.py":
-            continue  # These never meet the rows in memory. Their tests use a real server.
+            continue  # Their tests use a real server. The simulator needs only what `read_departed_log` runs.
         text, inside = path.read_text(encoding="utf-8"), path.parent.name == "postgres"
         for node in ast.walk(ast.parse(text)) if path.name != "connection.py" and "database" in text else ():
             if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.args:
@@ -360,6 +373,7 @@ async def test_each_statement_of_the_product_does_what_the_product_relies_on(rig
     await what_is_refused(rig)
     await move_and_gap(rig)
     gone_hosts(rig)
+    read_departed_log(rig)
     rig.beside.compare(rig.tables)
     assert len(places_that_send()) > 30
     left_out = [

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from participant.logs.parts import PartName
 from participant.runtime.persistence.ledgers import postgres_ledger
-from participant.runtime.persistence.postgres import database, folder, log_rows, obsolete_logs
+from participant.runtime.persistence.postgres import database, erasure, folder, log_rows, obsolete_logs
 from participant.runtime.persistence.postgres.schema import SCHEMA
 from protocol.data_format import DATA_FORMAT
 from protocol.postgres.statements import ASYNC_REPLICAS, UNSAFE
@@ -123,6 +123,7 @@ def _delete_log(tables: Tables, _cluster: str, values: Values) -> Rows:
 _CLUSTER_STATEMENTS: Final[dict[str, Callable[[Tables, str, Values], Rows]]] = {
     database._OWNERS.format(""): _owners,
     database._OWN: _own,
+    erasure._LOGS: lambda tables, cluster, _: [(name,) for name in _heads(tables, cluster)],
     obsolete_logs._NOTES: _notes,
     obsolete_logs._DELETE: _delete_log,
 }
@@ -193,6 +194,11 @@ def _page(log: LogTables, values: Values) -> Rows:
     return first_bytes([(row.first, row.last, row.checksum, row.data) for row in rows], values["bytes"])
 
 
+def _next_inputs(log: LogTables, values: Values) -> Rows:
+    rows = [row for row in log.records.get(PartName.INPUTS, ()) if row.last > values["after"]]
+    return [(row.first, row.last, row.checksum, row.data) for row in rows[:64]]
+
+
 def _oldest(log: LogTables, values: Values) -> Rows:
     rows = [row for row in log.records.get(values["part"], ()) if values["first"] <= row.last < values["before"]]
     del rows[values["rows"] :]
@@ -223,6 +229,7 @@ _READS: Final[dict[str, Callable[[LogTables, Values], Rows]]] = {
     log_rows._EXTENTS: _extents,
     log_rows._PAGE: _page,
     log_rows._OLDEST: _oldest,
+    erasure._NEXT_INPUTS: _next_inputs,
     folder._NAMES: lambda log, values: [(name,) for name in log.files if name.startswith(values["prefix"])],
     f"SELECT data {_FILES}": _file,
     folder._HEAD: lambda log, values: [(data[: values["size"]],) for (data,) in _file(log, values)],

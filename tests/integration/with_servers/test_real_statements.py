@@ -5,7 +5,7 @@ from contextlib import closing
 import psycopg
 import pytest
 
-from participant.runtime.persistence.postgres import database, folder, log_rows
+from participant.runtime.persistence.postgres import database, erasure, folder, log_rows
 from protocol.postgres.connection import Connection
 from simulations.world.storage.step_tables import Failed, Step
 from simulations.world.storage.tables import Head, Record
@@ -29,7 +29,7 @@ class Real:
         found = rows.execute(statement, values)
         if statement is log_rows._EXTENTS:  # it leaves the order of parts with the same end open
             assert [row[2] for row in found] == [row[2] for row in real]
-        ordered = sorted if statement in {folder._NAMES, log_rows._EXTENTS} else list
+        ordered = sorted if statement in {erasure._LOGS, folder._NAMES, log_rows._EXTENTS} else list
         end = -1 if statement is database._HEAD or statement.startswith(database._COMMIT) else None  # the row's place
         assert ordered(row[:end] for row in found) == ordered(row[:end] for row in real), statement
         return real

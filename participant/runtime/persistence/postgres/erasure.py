@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 # ruff: noqa: S608 - statements are made of constants
 
+_LOGS: Final = f"SELECT log FROM cleancut_logs WHERE {OF_CLUSTER}"
 _INPUTS: Final = f"log = %(log)s AND part = {PartName.INPUTS:d}"
 _TURNS: Final = f"log = %(log)s AND part = {PartName.TURNS:d}"
 _ALLOWED: Final = "EXISTS (SELECT FROM allowed)"
@@ -65,7 +66,7 @@ def edited_inputs(database: Database, eraser: InputEraser, **log: str) -> Iterat
 
 def cluster_logs(database: Database) -> dict[str, str]:
     """Return the names of the cluster's logs, by participant."""
-    names = (name for (name,) in database.run(f"SELECT log FROM cleancut_logs WHERE {OF_CLUSTER}"))
+    names = (name for (name,) in database.run(_LOGS))
     return {name.partition("/")[2]: name for name in names}
 
 
