@@ -35,6 +35,11 @@ Losing a race, a duplicate and a stale epoch are outcomes, not errors.
 
 from __future__ import annotations
 
+from typing import Final
+
+ABOUT_PROGRAM: Final = {"about_program": True}
+"""The ``extra=`` of a logged warning about the user's code or settings. ``cleancut check`` reports those."""
+
 
 def describe(error: BaseException) -> str:
     """One sentence about an error: type and text, on one line, of bounded length."""

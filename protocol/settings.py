@@ -13,7 +13,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from protocol.errors import ConfigError
+from protocol.errors import ABOUT_PROGRAM, ConfigError
 from protocol.postgres_url import names_table
 from protocol.system.reading import read_small
 
@@ -158,7 +158,7 @@ def warn_ambiguous(text: str) -> None:
     """Warn once per process about an ambiguous value. It is not rejected, because existing programs rely on it."""
     import logging
 
-    logging.getLogger("cleancut.settings").warning("%s", text)
+    logging.getLogger("cleancut.settings").warning("%s", text, extra=ABOUT_PROGRAM)
 
 
 def read_size(name: str, value: object) -> int:

@@ -91,6 +91,16 @@ class Account(
 
 
 class Desk(Agent, kind="desk"):
+    if "hourly" in CODE:
+
+        def on_start(self, ctx: Context) -> None:
+            ctx.every("1h", Remind("again"), key="reminder")
+
+    elif "daily" in CODE:
+
+        def on_start(self, ctx: Context) -> None:
+            ctx.every("24h", Remind("again"), key="reminder")
+
     async def on_restored(self, ctx: Context, what) -> None:
         assert "restoring-fails" not in CODE
 

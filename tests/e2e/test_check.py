@@ -125,10 +125,18 @@ def test_a_folder_shows_each_change_and_stays_as_it_is(shop, how):
     assert shop.files() == before
 
 
+@pytest.mark.thorough
+def test_check_warns_of_a_schedule_from_an_edited_on_start(shop):
+    shop.env["CODE"] = "hourly"
+    shop.start("ends")
+    cases = {"hourly": (0, "this code is compatible with"), "daily": (0, "warning: on_start has changed", "'reminder'")}
+    shop.check(cases, "--dir", shop.folder)
+
+
 def test_a_folder_after_a_kill_is_tried_with_its_logged_turns(shop):
     shop.start("killed")
     before = shop.files()
-    shop.check(some("", "v2", "v2,odd", "step", "no-handler"), "--dir", shop.folder)
+    shop.check(some("", "v2", "v2,odd", "step", "returns,no-step", "no-handler"), "--dir", shop.folder)
     assert shop.files() == before
 
 

@@ -9,6 +9,7 @@ from weakref import WeakSet
 from participant.agents.persistence.code_digest import start_digest
 from participant.agents.scheduling.timers import ticks
 from protocol.envelope import BY_START, format_schedule
+from protocol.errors import ABOUT_PROGRAM
 
 if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
@@ -33,5 +34,5 @@ def warn_if_outdated(host: AgentHost) -> None:
                 f"{format_schedule(timer.schedule)!r}, and others may too. To make the schedule follow the code, "
                 f"declare it on the class: name = every(..., key={timer.key!r})"
             )
-            log.warning("%s", mistake)
+            log.warning("%s", mistake, extra=ABOUT_PROGRAM)
             host.state.mistakes.report(host.id, "outdated schedule", mistake)

@@ -30,7 +30,7 @@ from participant.state.changes import NOTHING, UNSET
 from participant.state.keyed_state import KeyedState
 from protocol.calls import UNDO_FIELD
 from protocol.envelope import MIGRATION_TYPE
-from protocol.errors import RecoveryError, describe
+from protocol.errors import ABOUT_PROGRAM, RecoveryError, describe
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -214,6 +214,7 @@ class ReplayedState:
                     host.id,
                     field,
                     describe(error),
+                    extra=ABOUT_PROGRAM,
                 )
         return None
 

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
 
+from protocol.errors import ABOUT_PROGRAM
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
@@ -26,8 +28,6 @@ _BLOCKED_EVENTS: Final = frozenset(
         "os.exec",
     }
 )
-_WARNERS: Final = frozenset({"warn_once", "say_what_is_left", "finish", "warn_ambiguous"})
-"""Functions whose log warnings become findings. Other warnings arise only because a copy looks like a crash."""
 _sealed: list[Report] = []
 
 
@@ -93,7 +93,8 @@ class Report(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         if record.levelno >= logging.ERROR:
             self.errors.append(record.getMessage())
-        elif record.funcName in _WARNERS:
+        elif ABOUT_PROGRAM.items() <= vars(record).items():
+            # Other warnings arise only because a copy looks like a crash.
             self.add("warning", "", record.getMessage())
 
     @contextmanager

@@ -28,6 +28,7 @@ from participant.effects.entries import Kind, State, in_step, step_around
 from participant.runtime.execution.replay.identities import add_legacy_encodings, adopt_earlier_name
 from participant.runtime.execution.replay.operation import Operation
 from participant.runtime.execution.replay.sequencer import UnmatchedCall
+from protocol.errors import ABOUT_PROGRAM
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -461,6 +462,7 @@ class CallMatching:
                 self._host.id,
                 len(names),
                 names[0],
+                extra=ABOUT_PROGRAM,
             )
 
 
