@@ -188,6 +188,11 @@ def test_text_stays_text_and_a_refused_prompt_does_not_lock_the_user_out(site, o
     tab.shows(*refused)
 
     tab.say(text)
+    # An open page keeps its own history. A reload shows that the refused message was not saved.
+    tab.shows("please refuse", text, f"You said: {text}")
+    assert tab.page.locator("main img, main b").count() == 0
+    tab.expect(tab.page.locator("#send")).to_be_visible()
+    tab.page.reload()
     tab.shows(text, f"You said: {text}")
     assert tab.page.locator("main img, main b").count() == 0
     assert [call.said for call in site.model.calls] == ["please refuse", text]

@@ -103,7 +103,7 @@ def test_a_second_process_is_refused_and_neither_a_held_loop_nor_a_forked_child_
     folder = "a long name " * 12
     program = start(folder)
     assert program.order("block") == "blocking"
-    assert f"is in use by process {program.pid}; for several processes" in start(folder).end()
+    assert f"is in use by process {program.pid}: stop it first; for several processes" in start(folder).end()
     block_until(lambda: cleancut("participants", folder)["participants"][0]["heartbeat_age_ms"] > 1.2 * LEASE_NS / 1e6)
     assert list(program.order()["buyer/a"]) == ["block"]
     assert [(each["session"], each["state"]) for each in cleancut("participants", folder)["participants"]] == [

@@ -149,7 +149,11 @@ def test_a_cluster_leaves_out_the_input_of_a_host_that_is_down(home, start, edit
     assert cleancut("epoch restore good --check --leave-out-all")["inputs"]["left_out"] == len(names)
     two.crash()
     block_until(lambda: "lost" in [each["state"] for each in cleancut("participants")["participants"]])
-    assert "the input of two is not listed" in str(cleancut("epoch restore good --check --leave-out-all")["notes"])
+    preview = cleancut("epoch restore good --check --leave-out-all")
+    if home:  # a log in PostgreSQL can be read while its host is down
+        assert (preview["inputs"]["left_out"], preview["notes"]) == (len(names), [])
+    else:
+        assert "the input of two is not listed" in str(preview["notes"])
     cleancut("epoch restore good --yes --leave-out-all")
     editors("id=two", *home)
     block_until(lambda: [*tasks(cleancut).values()].count(("cancelled", "left out")) == len(names))
