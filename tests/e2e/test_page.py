@@ -17,6 +17,9 @@ from urllib.parse import urlsplit
 import pytest
 
 from coordinator.cli.arguments.settings import ConnectionFlags, Session
+from coordinator.runtime.api.alerts import alert_checks
+from coordinator.runtime.participants.alerts import alerts
+from protocol.control.alerts import RETRYING, Alert, Alerts
 from protocol.keys import ClusterKeys, read_secret
 from tests.cli_cluster import COMMAND, ENVIRONMENT, ROOT, CliCluster
 from tests.e2e.test_chat_example import PATIENCE_MS, browser  # noqa: F401 - a fixture
@@ -250,7 +253,7 @@ def test_a_step_in_doubt_or_that_has_diverged_is_settled(shop, tab):
 
     shop.give("payments/main", "Paid", "tip", order="tip", cents=100)
     diverged = tab.item("Steps in doubt", "diverged")
-    tab.expect(diverged.get_by_role("button")).to_have_text(["Take the recorded result"])
+    tab.expect(diverged.get_by_role("button")).to_have_text(["Take the recorded result", "Run the new step"])
     tab.press("Take the recorded result")
     tab.confirm("Take it")
     block_until(lambda: shop.api("inputs/tip?wait=5s")["reply"] == "ch_tip_100")
@@ -459,6 +462,27 @@ def test_no_label_of_a_crowded_cut_covers_another(open_tab, shop, width):
                 a[at] + a[size] <= b[at] or b[at] + b[size] <= a[at] for at, size in (("x", "width"), ("y", "height"))
             )
             assert any(apart), (a, b)
+
+
+@pytest.mark.thorough
+def test_overview_summarizes_retries_and_waits_for_workflows(open_tab, shop):
+    error = f"Place from outside/api failed at attempt 2: {MARKUP} {'the supplier is unavailable ' * 12}"
+    retries = tuple(Alert(kind=RETRYING, agent=f"order/{number}", detail=error) for number in range(5))
+    document = alerts({"front": Alerts(totals={RETRYING: 5}, listed=retries)}, {})
+    status = shop.api("status") | {"alerts": document, "problems": alert_checks(document)}
+    wait = {"what": "call", "count": 2, "which": ["invoice/7 (workflow.AwaitEnd)", "books/main (Paid)"]}
+    parent = {"agent": "batch/may", "turn": {"type": "Start"}, "waits_for": [wait]}
+
+    with open_tab(shop.link()) as tab:
+        tab.shows("operator")
+        tab.page.route("**/v1/status*", lambda route: route.fulfill(json=status))
+        tab.page.route("**/v1/agents?*", lambda route: route.fulfill(json={"agents": [parent]}))
+        tab.page.reload()
+        tab.shows("waits for invoice/7 to end, books/main (Paid)", tab.card("Open turns"))
+        tab.shows("5 messages wait for a retry.", tab.card("Health"))
+        tab.expect(tab.card("Health").locator(".brief")).to_contain_text([MARKUP] * 3)
+        tab.follow("See the errors")
+        tab.expect(tab.item("Alerts", "the supplier is unavailable")).to_have_count(5)
 
 
 @pytest.mark.thorough

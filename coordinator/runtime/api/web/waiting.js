@@ -243,8 +243,10 @@ export function waitsFor(row) {
   if (isQueued(row)) {
     return "a limit";
   }
+  const callee = (call) => call.replace(/ \(workflow\.AwaitEnd\)$/, " to end");
   const describe = ({ what, count, which }) =>
-    ({ question: "an answer", sleep: "its sleep to end", call: which.join(", ") })[what] ?? plural(count, what);
+    ({ question: "an answer", sleep: "its sleep to end", call: which.map(callee).join(", ") })[what] ??
+    plural(count, what);
   return row.waiting ? `a decision on ${row.waiting.step}` : (row.waits_for ?? []).map(describe).join(", ");
 }
 

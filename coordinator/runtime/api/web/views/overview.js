@@ -25,6 +25,24 @@ export const title = "Overview";
 export const icon = "M4 13h4l2 3h4l2-3h4M6 5h12l2 8v6H4v-6z";
 
 const TURNS = 8;
+const RETRIES = 3;
+
+/** Errors are long and often alike, so each agent gets at most two lines here. */
+function Retries({ alerts }) {
+  const shown = alerts.listed.filter((alert) => alert.kind === "retrying").slice(0, RETRIES);
+  return html`
+    <p>
+      <${Badge} word="retrying" tone="warn" />${" "}
+      ${plural(alerts.totals.retrying, "message waits", "messages wait")} for a retry.${" "}
+      <a href=${routeTo("processes")}>See the errors</a>
+    </p>
+    ${shown.map(
+      ({ agent, detail }) => html`
+        <p class="brief" key=${agent} title=${detail}><${AgentLink} id=${agent} /> ${detail}</p>
+      `,
+    )}
+  `;
+}
 
 function Health({ status: { stopped, problems, waiting, alerts, recovery } }) {
   const letters = alerts?.totals["dead-letters"];
@@ -75,10 +93,14 @@ function Health({ status: { stopped, problems, waiting, alerts, recovery } }) {
       ${others.map(
         (problem) => html`
           <div class="item" key=${problem.name}>
-            <p>
-              <${Badge} word=${problem.name.replaceAll("-", " ")} tone="bad" />${" "}
-              <${ApiText} text=${problem.detail} />
-            </p>
+            ${problem.name === "retrying"
+              ? html`<${Retries} alerts=${alerts} />`
+              : html`
+                  <p>
+                    <${Badge} word=${problem.name.replaceAll("-", " ")} tone="bad" />${" "}
+                    <${ApiText} text=${problem.detail} />
+                  </p>
+                `}
             ${problem.hint && html`<p class="dim"><${ApiText} text=${capitalize(problem.hint)} /></p>`}
             ${problem.name.startsWith("rule") && html`
               <a href=${routeTo("rules")}>See the rules, and the tasks that led to this</a>
