@@ -1,4 +1,4 @@
-"""Message brokers of the tests' own, on free ports of this machine."""
+"""Starts message brokers for tests on free local ports."""
 
 import os
 import secrets

@@ -19,7 +19,7 @@ settings.register_profile(
 )
 settings.load_profile("ci" if os.environ.get("CI") else "desk")
 
-# The frameworks that the adapters' tests run would report to their makers. Processes that tests start inherit this.
+# The frameworks that the adapters' tests run would send telemetry. Processes that tests start inherit this.
 os.environ.update(
     LANGSMITH_TRACING="false",
     LANGCHAIN_TRACING_V2="false",

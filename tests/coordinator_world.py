@@ -1,17 +1,26 @@
-"""A deterministic world for coordinators: each has a replica of the ledger and a leader's machine. Participants are
-simulated.
+"""A deterministic test cluster: real ledger replicas and leader state machines, with fake participants.
 
-Everything runs on one queue of (virtual time, serial). There is no thread, clock or socket, and randomness comes from a
-seed. The log is one list, and everything in it is committed. A test chooses what goes wrong:
+All events run from one queue, ordered by virtual time. There are no threads, clocks or sockets, and randomness comes
+from a seed. One list stands in for the Raft log: an entry is committed once it is appended. A typical test::
 
-* with proposals (`fate`): they are refused, lost without an answer, applied without an answer, or applied twice;
-* with coordinators: they are killed, restarted from a dump, put to sleep and woken;
-* with participants: they fall silent, die, fail and come back;
-* with the store: it fails.
+    world = cluster("a", "b")
+    world.trigger()
+    world.run(until=lambda: world.state_of(1) == "committed")
 
-The world checks while it runs: replicas that applied the same entries have equal digests (I21), an epoch has one end,
-which is the same for everybody (I11), numbers and commits only grow (I10), each epoch has one manifest's bytes (I9),
-and a manifest is announced only when it is in the store (P2).
+A test can inject these faults:
+
+* proposals (`proposal_faults`) are refused, lost, applied without a response, or applied twice;
+* coordinators are killed, restarted from a dump, paused (`sleep`) and resumed (`wake`);
+* participants stop sending, crash, fail their part of an epoch, and restart;
+* the store fails.
+
+These invariants of docs/design/invariants.md are checked throughout a run:
+
+* replicas that applied the same entries have equal digests (I21);
+* an epoch has one outcome, which is the same for all members (I11);
+* epoch numbers and committed epochs only increase (I10);
+* every write of an epoch's manifest has the same bytes (I9);
+* a commit is announced only after its manifest is in the store (P2).
 """
 
 from __future__ import annotations
@@ -123,26 +132,26 @@ RECOVERING = PolicySettings(
 
 
 class Coordinator:
-    """One process: a replica of the ledger and a machine over it."""
+    """One coordinator process: a ledger replica and the leader state machine that reads it."""
 
     def __init__(self, world: World, name: str) -> None:
         self.world = world
         self.name = name
         self.up = True
         self.asleep: list[Any] | None = None
-        """Events that wait for it to wake; None: awake."""
+        """Events queued while the process is paused, or None while it runs."""
         self.ledger = Ledger(CLUSTER)
         self.applied = 0
         self.boots = 0
         self.connections: dict[int, FakeParticipant] = {}
         self.ages: dict[str, int] = {}
-        """Notes that its processes have kept."""
+        """The timestamps of the last `KeepAges` effect. They survive a restart."""
         self.start()
 
     def start(self) -> None:
         self.boots += 1
         self.found = len(self.world.log)
-        """Entries that were in the log before this process."""
+        """Length of the log when this process started. Entries up to here are replayed, not new."""
         self.machine = Leader(
             self.ledger,
             coordinator=self.name,
@@ -163,12 +172,12 @@ class Coordinator:
             return
         now = Instant(self.world.now)
         if isinstance(event, CommandApplied):
-            self.world.watch(self)
+            self.world.check_invariants(self)
         for effect in self.machine.step(event, now):
             self.world.carry_out(self, effect)
 
     def apply_through(self, index: int) -> None:
-        """Apply entries of the log up to this many."""
+        """Apply log entries until `index` of them have been applied."""
         while self.up and self.asleep is None and self.applied < index:
             text = self.world.log[self.applied]
             result = parse_result(self.ledger.apply(text))
@@ -188,7 +197,7 @@ class FakeParticipant:
     agents: tuple[str, ...] = ()
     session: int = 0
     identity: str = ""
-    """Identity of the cluster, as the leader told it."""
+    """The cluster identity that the leader returned at registration."""
     connection: int | None = None
     at: Coordinator | None = None
     silent: bool = False
@@ -196,15 +205,15 @@ class FakeParticipant:
     accepts: bool = True
     reports: bool = True
     fails: str = ""
-    """Cause with which it fails its part of an epoch."""
+    """If set, it fails its part of every epoch with this cause."""
     dead: bool = False
     fenced: str = ""
     refused: list[str] = field(default_factory=list)
-    told: list[str] = field(default_factory=list)
-    """Sentences of the refusals."""
+    refusal_messages: list[str] = field(default_factory=list)
+    """Error messages of refused registrations. `refused` has their codes."""
     term: int = 0
     topologies: dict[int, TopologyChanged] = field(default_factory=dict)
-    orders: list[StartEpoch] = field(default_factory=list)
+    start_commands: list[StartEpoch] = field(default_factory=list)
     ends: dict[int, str] = field(default_factory=dict)
     sealed: list[int] = field(default_factory=list)
     refusals: list[ReportRefused] = field(default_factory=list)
@@ -214,30 +223,30 @@ class FakeParticipant:
     durability: str = "epoch"
     shared_log: bool = False
     resumes: Resumption | None = None
-    """Where its log of turns ends."""
+    """The position at which its turn log ends."""
     address: str = ""
-    """Address at which it listens; "": it has none, as in memory."""
-    reached: bool = True
-    """Coordinators reach its machine. If they do not, nothing answers a probe."""
-    unwelcome: bool = False
+    """Its listening address. Empty for the in-memory transport, which has none."""
+    reachable: bool = True
+    """Whether the coordinators can reach its host. If not, probes get no response."""
+    firewalled: bool = False
     """A firewall between the coordinators and its machine refuses all connections."""
     probes: list[str] = field(default_factory=list)
     """Results of the leader's probes of its address, in order."""
     dry_run: bool | None = None
-    """Whether its store is of a fork in dry-run; None: as the cluster's."""
+    """Whether its store belongs to a dry-run fork. None means the same as the cluster."""
     restores: bool = True
-    """Answers restore orders."""
+    """Whether it responds to restore commands."""
     restore_fails: tuple[str, str] | None = None
     """Kind and cause with which it fails to restore its part."""
     entered: int = 0
-    """Highest incarnation that any of its processes has entered, as its disk says."""
+    """The highest incarnation that any of its processes has entered. It survives a restart."""
     incarnation: int = 0
     """Incarnation that this process is in."""
-    runs: int = 0
+    running_incarnation: int = 0
     """Incarnation that its agents run in."""
     placed: tuple[str, ...] = ()
-    """Agents of the newest restore order or topology."""
-    restore_orders: list[Restore] = field(default_factory=list)
+    """The agents that the latest restore command or topology assigned to it."""
+    restore_commands: list[Restore] = field(default_factory=list)
     received: list[Any] = field(default_factory=list)
 
     def __post_init__(self) -> None:
@@ -256,7 +265,7 @@ class FakeParticipant:
         self.at = leader
         leader.connections[self.connection] = self
         leader.feed(ParticipantConnected(connection=self.connection))
-        self.say(
+        self.send(
             Register(
                 cluster=CLUSTER,
                 participant=self.id,
@@ -271,7 +280,7 @@ class FakeParticipant:
                 durability=self.durability,
                 shared_log=self.shared_log,
                 resumes=self.resumes,
-                # A process that goes on from its log has the whole disk of that session.
+                # A process that resumes from its log has all that the earlier session wrote.
                 written=Written() if self.resumes is None else Written(session=self.resumes.session, epoch=1 << 30),
                 dry_run=self.dry_run if self.dry_run is not None else self.world.fork is not None,
             )
@@ -285,28 +294,28 @@ class FakeParticipant:
         at.connections.pop(connection, None)
         at.feed(Disconnected(connection=connection, reason=reason))
 
-    def hung_up(self, connection: int) -> None:
+    def on_closed(self, connection: int) -> None:
         if self.connection == connection:
             self.disconnect("closed by the coordinator")
             self.world.later(20 * MS, self.connect)
 
-    def say(self, message: Any) -> None:
+    def send(self, message: Any) -> None:
         if self.dead or self.silent or self.connection is None or self.at is None:
             return
         at, connection = self.at, self.connection
         event = MessageArrived(connection=connection, message=decode_to_coordinator(encode_control(message)))
         self.world.later(self.world.delay(), lambda: connection in at.connections and at.feed(event), lane=self.id)
 
-    def beat(self) -> None:
+    def heartbeat(self) -> None:
         if self.dead or self.left or self.fenced:
             return
         if self.session and self.connection is not None:
-            self.say(Heartbeat(session=self.session))
-        self.world.later(500 * MS, self.beat)
+            self.send(Heartbeat(session=self.session))
+        self.world.later(500 * MS, self.heartbeat)
 
     # messages
 
-    def hear(self, connection: int, message: Any) -> None:
+    def receive(self, connection: int, message: Any) -> None:
         if self.dead or connection != self.connection:
             return
         message = decode_from_coordinator(encode_control(message))
@@ -314,10 +323,10 @@ class FakeParticipant:
         if isinstance(message, RegisterRefused):
             if message.code != "not-leader":
                 self.refused.append(message.code)
-                self.told.append(message.sentence)
+                self.refusal_messages.append(message.sentence)
                 self.fenced = message.sentence  # final: it gives up
             return
-        assert message.term >= self.term, "orders of an earlier term reach nobody who has seen a later one"
+        assert message.term >= self.term, "received a command of an earlier term after one of a later term"
         self.term = message.term
         match message:
             case Registered():
@@ -327,13 +336,13 @@ class FakeParticipant:
                 self.topologies[message.version] = message
                 self._begin(message)
                 if self.accepts:
-                    self.say(TopologyAccepted(session=self.session, version=message.version))
+                    self.send(TopologyAccepted(session=self.session, version=message.version))
             case Restore():
                 self._restore(message)
             case StartEpoch():
-                self.orders.append(message)
+                self.start_commands.append(message)
                 self.world.note(("ordered", self.id, message.epoch))
-                if message.incarnation == self.runs:
+                if message.incarnation == self.running_incarnation:
                     self._take_part(message)
             case AbortEpoch():
                 self._ended(message.epoch, "aborted")
@@ -350,61 +359,61 @@ class FakeParticipant:
                 self.fenced = message.reason
 
     def _begin(self, message: TopologyChanged) -> None:
-        """The topology of an incarnation is the order to run in it."""
+        """Start running in the message's incarnation: its topology doubles as the start signal."""
         assert message.incarnation >= self.incarnation
-        if message.incarnation != self.runs:
-            self.world.begins(self, message)
-        self.incarnation = self.runs = message.incarnation
+        if message.incarnation != self.running_incarnation:
+            self.world.check_may_run(self, message)
+        self.incarnation = self.running_incarnation = message.incarnation
         self.entered = max(self.entered, message.incarnation)
         self.placed = next(member.agents for member in message.members if member.id == self.id)
 
     def _restore(self, message: Restore) -> None:
-        self.restore_orders.append(message)
-        self.world.ordered_restore(self, message)
+        self.restore_commands.append(message)
+        self.world.check_restore_command(self, message)
         if message.incarnation < self.incarnation or not self.restores:
             return
         if message.incarnation > self.incarnation:
             self.incarnation = message.incarnation
-            self.runs = 0
-            self.world.enters(self, message)
+            self.running_incarnation = 0
+            self.world.check_entry(self, message)
             self.entered = message.incarnation
         if self.restore_fails is not None:
             kind, cause = self.restore_fails
             failed = RestoreFailed(session=self.session, incarnation=message.incarnation, kind=kind, cause=cause)
-            self.say(failed)
+            self.send(failed)
             return
         self.placed = next(member.agents for member in message.members if member.id == self.id)
         state = digest(f"{message.epoch} {self.placed}".encode())
-        self.say(Restored(session=self.session, incarnation=message.incarnation, state=state))
+        self.send(Restored(session=self.session, incarnation=message.incarnation, state=state))
 
     def _ended(self, epoch: int, how: str) -> None:
         assert self.ends.setdefault(epoch, how) == how, f"epoch {epoch} ended twice at {self.id}"
 
-    def _take_part(self, order: StartEpoch) -> None:
+    def _take_part(self, command: StartEpoch) -> None:
         if self.fails:
-            self.say(
+            self.send(
                 EpochFailed(
                     session=self.session,
-                    incarnation=order.incarnation,
-                    epoch=order.epoch,
+                    incarnation=command.incarnation,
+                    epoch=command.epoch,
                     phase="encode",
                     cause=self.fails,
                 )
             )
             return
-        self.say(EpochProgress(session=self.session, epoch=order.epoch, phase="channels"))
+        self.send(EpochProgress(session=self.session, epoch=command.epoch, phase="channels"))
         if self.reports:
-            self.say(self.report(order.epoch))
+            self.send(self.report(command.epoch))
 
     def report(self, epoch: int, **changes: Any) -> LocalReport:
-        """Its report, after its object is in the store. The same each time."""
-        order = next(each for each in self.orders if each.epoch == epoch)
-        snapshot = replace_struct(self.snapshot(order), **changes.pop("snapshot_changes", {}))
+        """Write the local snapshot to the store and return its report. Repeated calls give the same report."""
+        command = next(each for each in self.start_commands if each.epoch == epoch)
+        snapshot = replace_struct(self.snapshot(command), **changes.pop("snapshot_changes", {}))
         data = encode_local_snapshot(snapshot)
         self.world.store.put(snapshot_key(digest(data)), data)
         fields = {
             "session": self.session,
-            "incarnation": order.incarnation,
+            "incarnation": command.incarnation,
             "epoch": epoch,
             "snapshot": digest(data),
             "state_bytes": 100,
@@ -413,16 +422,16 @@ class FakeParticipant:
         }
         return LocalReport(**{**fields, **changes})
 
-    def snapshot(self, order: StartEpoch) -> LocalSnapshot:
-        members = self.topologies[order.topology].members
-        topology = Topology(order.topology, members)
+    def snapshot(self, command: StartEpoch) -> LocalSnapshot:
+        members = self.topologies[command.topology].members
+        topology = Topology(command.topology, members)
         return LocalSnapshot(
             cluster=CLUSTER,
             participant=self.id,
-            incarnation=order.incarnation,
+            incarnation=command.incarnation,
             session=self.session,
-            epoch=order.epoch,
-            topology=order.topology,
+            epoch=command.epoch,
+            topology=command.topology,
             agents=tuple(AgentSnapshot(id=agent) for agent in sorted(self.placed)),
             outgoing=tuple(
                 OutgoingCut(target=channel.target, sent=0, digest=EMPTY) for channel in topology.outgoing(self.id)
@@ -441,7 +450,7 @@ def replace_struct(struct: Any, **changes: Any) -> Any:
 
 
 class World:
-    """See the module."""
+    """The event queue, log and store that connect the coordinators and the fake participants."""
 
     def __init__(
         self,
@@ -454,7 +463,7 @@ class World:
         identity: str = "",
     ) -> None:
         self.fork = fork
-        """What the cluster is a fork of, as the store says."""
+        """The origin of the cluster, if it is a fork."""
         self.identity = identity
         """Identity with which the store was made."""
         self.now = 1000
@@ -473,22 +482,22 @@ class World:
         self.store_fails = ""
         self.answers: dict[str, dict[str, Any]] = {}
         self.requests = itertools.count(1)
-        self.fates: dict[str, str] = {}
-        """Kind of command -> fate of its next proposal: ``refuse``, ``lose``, ``silent`` or ``twice``."""
-        self.fate_odds = 0.0
-        self.happened: list[tuple[Any, ...]] = []
+        self.proposal_faults: dict[str, str] = {}
+        """Command kind -> fault for its next proposal: ``refuse``, ``lose``, ``silent`` or ``twice``."""
+        self.proposal_fault_rate = 0.0
+        self.trace: list[tuple[Any, ...]] = []
         self.stop_when: Any = None
         self.fence_fails = ""
         self.corrupt: set[int] = set()
         """Epochs whose manifest cannot be read."""
-        self.lives: dict[tuple[str, int], int] = {}
-        """(participant, incarnation) -> the session that entered it with a restore order."""
+        self.entering_sessions: dict[tuple[str, int], int] = {}
+        """(participant, incarnation) -> the session that entered it through a restore command."""
         self.bases: dict[int, tuple[int, str]] = {}
-        """Incarnation -> epoch and manifest of its first restore order."""
+        """Incarnation -> epoch and manifest of its first restore command."""
         self.manifest_bytes: dict[int, bytes] = {}
         self.digests: dict[int, str] = {}
         self.digest_every = 5
-        self.watched = 0
+        self.checked_through = 0
         self.seen: dict[int, str] = {}
         self.committed = 0
         self.coordinators = [Coordinator(self, f"c{i + 1}") for i in range(coordinators)]
@@ -498,7 +507,7 @@ class World:
 
     def later(self, after: int, action: Any, lane: str = "") -> None:
         at = self.now + after
-        if lane:  # first in, first out
+        if lane:  # Actions on one lane keep their order, like messages on a connection.
             at = max(at, self.lanes.get(lane, 0))
             self.lanes[lane] = at
         heapq.heappush(self.queue, (at, next(self.serial), action))
@@ -528,7 +537,7 @@ class World:
             participant = FakeParticipant(self, name, **attributes)
             self.participants[name] = participant
             self.later(0, participant.connect)
-            self.later(500 * MS, participant.beat)
+            self.later(500 * MS, participant.heartbeat)
         assert participant is not None
         return participant
 
@@ -597,21 +606,23 @@ class World:
         coordinator.apply_through(len(self.log))
 
     def submit(self, coordinator: Coordinator, text: str) -> None:
-        """Take a proposal. A coordinator that does not lead passes it on to the leader, as the library does."""
+        """Append a proposal to the log, subject to faults. As in the Raft library, followers may propose too."""
         id_ = _command_id(text)
-        fate = self.fates.pop(_kind(text), "") or (
-            self.random.choice(["refuse", "lose", "silent", "twice"]) if self.random.random() < self.fate_odds else ""
+        fault = self.proposal_faults.pop(_kind(text), "") or (
+            self.random.choice(["refuse", "lose", "silent", "twice"])
+            if self.random.random() < self.proposal_fault_rate
+            else ""
         )
-        if self.leader is None or fate == "refuse":
+        if self.leader is None or fault == "refuse":
             coordinator.feed(CommandRefused(id=id_, reason="no leader"))
             return
-        if fate == "lose":
+        if fault == "lose":
             coordinator.feed(CommandAmbiguous(id=id_, reason="no answer"))
             return
         self.append(text)
-        if fate == "twice":
+        if fault == "twice":
             self.later(30 * MS, lambda: self.append(text))
-        if fate == "silent":
+        if fault == "silent":
             self.later(self.delay(), lambda: coordinator.feed(CommandAmbiguous(id=id_, reason="no answer")))
 
     def append(self, text: str) -> None:
@@ -635,18 +646,18 @@ class World:
                 participant = coordinator.connections.get(effect.connection)
                 if participant is not None:
                     lane = f"{coordinator.name}>{effect.connection}"
-                    self.later(self.delay(), lambda: participant.hear(effect.connection, effect.message), lane=lane)
+                    self.later(self.delay(), lambda: participant.receive(effect.connection, effect.message), lane=lane)
             case CloseConnection():
                 participant = coordinator.connections.get(effect.connection)
                 if participant is not None:
                     lane = f"{coordinator.name}>{effect.connection}"
-                    self.later(MS, lambda: participant.hung_up(effect.connection), lane=lane)
+                    self.later(MS, lambda: participant.on_closed(effect.connection), lane=lane)
             case Probe():
                 self.later(self.delay(), lambda: coordinator.feed(self._probe(effect)))
             case AssembleCut():
                 self.later(self.delay(), lambda: coordinator.feed(self._assemble(effect)))
             case ForsakeManifest():
-                self.later(self.delay(), lambda: coordinator.feed(self._forsake_manifest(effect)))
+                self.later(self.delay(), lambda: coordinator.feed(self._abandon_manifest(effect)))
             case StoreManifest():
                 self.later(self.delay(), lambda: coordinator.feed(self._store_manifest(effect)))
             case RaiseFence():
@@ -681,8 +692,8 @@ class World:
 
     def _probe(self, effect: Probe) -> Probed:
         (target,) = (each for each in self.participants.values() if each.address == effect.address)
-        refuses = target.dead or target.unwelcome
-        found = ("refuses" if refuses else "listens") if target.reached else ""
+        refuses = target.dead or target.firewalled
+        found = ("refuses" if refuses else "listens") if target.reachable else ""
         target.probes.append(found)
         return Probed(session=effect.session, address=effect.address, found=found)
 
@@ -707,7 +718,7 @@ class World:
         self.note(("stored", effect.epoch))
         return ManifestStored(epoch=effect.epoch, digest=digest(effect.manifest))
 
-    def _forsake_manifest(self, effect: ForsakeManifest) -> Any:
+    def _abandon_manifest(self, effect: ForsakeManifest) -> Any:
         if self.store_fails:
             return ManifestFailed(epoch=effect.epoch, cause=self.store_fails)
         taken = take_manifest_key(
@@ -729,25 +740,27 @@ class World:
         self.note(("fenced", effect.incarnation))
         return FenceRaised(fence=effect.fence, incarnation=effect.incarnation)
 
-    def ordered_restore(self, participant: FakeParticipant, order: Restore) -> None:
-        """Check a restore order when it arrives."""
-        assert self.store.size(fence_key(order.incarnation)) > 0, "ordered before the store was fenced (I23)"
-        base = self.bases.setdefault(order.incarnation, (order.epoch, order.manifest))
-        assert base == (order.epoch, order.manifest), "two bases of one incarnation (I28)"
-        assert order.session == participant.session, "an order for another life (rule 1)"
-        assert order.epoch == 0 or self.state_of(order.epoch) == "committed"
+    def check_restore_command(self, participant: FakeParticipant, command: Restore) -> None:
+        """Check the invariants of a restore command when it reaches a participant."""
+        assert self.store.size(fence_key(command.incarnation)) > 0, "ordered before the store was fenced (I23)"
+        base = self.bases.setdefault(command.incarnation, (command.epoch, command.manifest))
+        assert base == (command.epoch, command.manifest), "two bases of one incarnation (I28)"
+        assert command.session == participant.session, "a command for another session (rule 1)"
+        assert command.epoch == 0 or self.state_of(command.epoch) == "committed"
 
-    def enters(self, participant: FakeParticipant, order: Restore) -> None:
-        """Note that a participant's process enters an incarnation by a restore order."""
-        assert order.incarnation > participant.entered, f"{participant.id} enters {order.incarnation} again (rule 1)"
-        life = self.lives.setdefault((participant.id, order.incarnation), participant.session)
-        assert life == participant.session, "two lives in one incarnation (I24)"
+    def check_entry(self, participant: FakeParticipant, command: Restore) -> None:
+        """Check that a participant enters each incarnation only once, and with only one session."""
+        assert command.incarnation > participant.entered, (
+            f"{participant.id} enters {command.incarnation} again (rule 1)"
+        )
+        first_session = self.entering_sessions.setdefault((participant.id, command.incarnation), participant.session)
+        assert first_session == participant.session, "two sessions in one incarnation (I24)"
 
-    def begins(self, participant: FakeParticipant, order: TopologyChanged) -> None:
+    def check_may_run(self, participant: FakeParticipant, command: TopologyChanged) -> None:
         """Check that a participant's agents may run in an incarnation."""
-        record = self.ledger.state.rollbacks.get(order.incarnation)
+        record = self.ledger.state.rollbacks.get(command.incarnation)
         if record is not None:
-            assert record.state == "done", f"{participant.id} runs in {order.incarnation}: {record.state} (I28)"
+            assert record.state == "done", f"{participant.id} runs in {command.incarnation}: {record.state} (I28)"
 
     def restore(self, epoch: int | None, reason: str = "", moves: tuple[tuple[str, str], ...] = (), **how: Any) -> str:
         return self.ask(RestoreRequested(request="", epoch=epoch, reason=reason, moves=moves, **how))
@@ -775,26 +788,28 @@ class World:
     def set_policy(self, policy: PolicySettings) -> str:
         return self.ask(PolicyChanged(request="", policy=policy))
 
-    # watching
+    # invariant checks
 
     def note(self, what: tuple[Any, ...]) -> None:
-        self.happened.append(what)
+        self.trace.append(what)
         if self.stop_when is not None:
             self.stop_when()
 
     def running(self, incarnation: int) -> bool:
-        """All members run in this incarnation."""
+        """Whether all members run in this incarnation."""
         members = self.ledger.state.topology.members
-        return bool(members) and all(self.participants[member.id].runs == incarnation for member in members)
+        return bool(members) and all(
+            self.participants[member.id].running_incarnation == incarnation for member in members
+        )
 
-    def watch(self, coordinator: Coordinator) -> None:
+    def check_invariants(self, coordinator: Coordinator) -> None:
         """Check the invariants after each entry that a replica has applied."""
         index = coordinator.applied
         if index % self.digest_every == 0:
             found = coordinator.ledger.digest()
             assert self.digests.setdefault(index, found) == found, f"replicas differ after entry {index} (I21)"
-        first = index > self.watched
-        self.watched = max(self.watched, index)
+        first = index > self.checked_through
+        self.checked_through = max(self.checked_through, index)
         state = coordinator.ledger.state
         if not first:
             return
@@ -810,7 +825,7 @@ class World:
             assert record.state in allowed[before], f"epoch {number}: {before} -> {record.state} (I11)"
             if before == "sealed" and record.state == "aborted":
                 assert decode_tombstone(self.store.get(manifest_key(number), size_max=1 << 20)), (
-                    "the store has not agreed"
+                    "a sealed epoch was aborted without a tombstone"
                 )
             if before is None:
                 assert number == max(self.seen, default=0) + 1, "numbers only grow, by one (I10)"
@@ -830,7 +845,7 @@ class World:
             each.apply_through(len(self.log))
         return len({each.ledger.digest() for each in up}) == 1
 
-    # what most tests begin with
+    # queries
 
     @property
     def ledger(self) -> Ledger:
@@ -847,7 +862,7 @@ class World:
         return record.state if record is not None else "none"
 
     def ready(self) -> bool:
-        """An epoch could start now."""
+        """Whether an epoch could start now."""
         leader = self.leader
         return leader is not None and leader.machine.leading and not leader.machine.waits_for(Instant(self.now))
 

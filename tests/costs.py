@@ -1,4 +1,4 @@
-"""Says which files have used the most CPU. The tests are bound by CPU, so this is the list to cut by.
+"""Reports the test files that use the most CPU. The suite is CPU-bound, so optimize these first.
 
 A test is charged with what its process and all below it have used meanwhile. A child that outlives its parent is not
 seen.

@@ -1,4 +1,4 @@
-"""PostgreSQL and MariaDB of the tests' own, each on a free loopback port."""
+"""Starts PostgreSQL and MariaDB for tests, each on a free loopback port."""
 
 import os
 import shutil

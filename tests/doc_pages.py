@@ -89,7 +89,7 @@ def program(page: Path) -> str:
 
 
 def commands(block: Block) -> list[Command]:
-    """The commands of a console block; a backslash at the end of a line goes on in the next one."""
+    """The commands of a console block; a backslash at the end of a line continues on the next one."""
     found: list[Command] = []
     goes_on = False
     for number, line in enumerate(block.text.splitlines(), block.line):

@@ -1,4 +1,4 @@
-"""Draws tasks that change files, and crashes, failures, rollbacks and people's edits around them. A dict is the oracle.
+"""Generates tasks that change files, mixed with crashes, failures, rollbacks and manual edits. A dict is the oracle.
 
 Each change appends, so one that is lost or made twice shows. ``python -m tests.generated_files FIRST LAST`` runs many
 seeds.

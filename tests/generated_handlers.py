@@ -1,4 +1,4 @@
-"""Handlers that are drawn from seeds: trees of steps, questions and calls under all that asyncio has for racing them.
+"""Randomly generated handlers: trees of steps, questions and calls, combined with asyncio's concurrency primitives.
 
 A handler writes down what it sees. At its end it asks a person, with all that it saw as the question. Each run draws
 other delays, and the world gives other errors, so only what was recorded can make a second run see the same.

@@ -1,4 +1,4 @@
-"""A store in memory that is read as a bucket is, and counts round trips without a clock."""
+"""An in-memory store that is read like a bucket and counts round trips without a clock."""
 
 import threading
 from contextlib import contextmanager

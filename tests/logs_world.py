@@ -1,4 +1,4 @@
-"""A log on a simulated disk, and how tests read it."""
+"""A log on a simulated disk, with helpers to write and read it."""
 
 import random
 from pathlib import Path
@@ -43,12 +43,13 @@ def numbers_in(log: LogFiles, part: PartName, after: int | None = None) -> list[
 
 
 def written(
-    log: LogFiles, *numbers: int, size: int = 0, parts=(TURNS,), anew: int | None = None, sync: bool = True
+    log: LogFiles, *numbers: int, size: int = 0, parts=(TURNS,), restart_at: int | None = None, sync: bool = True
 ) -> None:
-    """One batch with these records in each of the parts. `anew` is the number with which they begin anew."""
+    """Write one batch with these records to each part. `restart_at` restarts the parts at that record number."""
     data = b"".join(record(number, size) for number in numbers)
     log.write(
-        {part: RecordRun(anew or log.extent(part).next, len(numbers), data, bool(anew)) for part in parts}, sync=sync
+        {part: RecordRun(restart_at or log.extent(part).next, len(numbers), data, bool(restart_at)) for part in parts},
+        sync=sync,
     )
 
 

@@ -1,4 +1,4 @@
-"""A program for `tests.workers` with all that a move must take along.
+"""A program for `tests.workers` with every kind of data that a move must preserve.
 
 It runs in a folder, in a cluster and in a database.
 """

@@ -1,4 +1,4 @@
-"""A Redis server of the tests' own, on a free port of this machine."""
+"""Starts a Redis server for tests on a free local port."""
 
 import ctypes
 import signal

@@ -1,8 +1,10 @@
-"""A small cluster for tests: the real machines, channels and cut checker, joined by queues that a test empties item by
-item.
+"""A test cluster for the snapshot algorithm, with the real state machines, channels and cut checker.
 
-Each participant has a balance; a message moves an amount. Every send, receipt and record is also written to a log that
-knows nothing of markers, so that `expected_cut` can say, from the definition alone, what an epoch must hold.
+Each channel is a queue whose items the test delivers one at a time, so the test chooses the interleaving.
+
+Each participant has a balance, and a message transfers an amount. Every send, receive and state recording is also
+appended to a log without markers. From that log, `expected_cut` computes what an epoch must contain, independently of
+the algorithm under test.
 """
 
 from __future__ import annotations
@@ -74,7 +76,7 @@ def make_topology(participants: Iterable[str], channels: Iterable[ChannelId]) ->
 
 @dataclass
 class LocalCut:
-    """What a driver keeps between `RecordState` and `LocalPartComplete`."""
+    """One participant's part of an epoch, collected between `RecordState` and `LocalPartComplete`."""
 
     state: int
     outgoing: dict[ChannelId, CutPosition]
@@ -84,6 +86,8 @@ class LocalCut:
 
 
 class Process:
+    """One participant: its snapshot state machine, its balance (`state`) and its channel ends."""
+
     def __init__(self, name: str, machine: SnapshotMachine, state: int) -> None:
         self.name = name
         self.machine = machine
@@ -95,6 +99,8 @@ class Process:
 
 
 class World:
+    """The participants and their channels. `states` has the initial balances, and `machine` may be a mutant."""
+
     def __init__(
         self,
         states: Mapping[str, int],
@@ -115,7 +121,7 @@ class World:
             process.receiving = {c: ReceivingEnd(c) for c in self.topology.incoming(me)}
             self.step(name, TopologySet(incoming=self.topology.incoming(me), outgoing=self.topology.outgoing(me)))
 
-    # --- what a test does ---
+    # --- test actions ---
 
     def send(self, source: str, target: str, payload: bytes, amount: int = 0) -> None:
         self.processes[source].state -= amount
@@ -134,7 +140,7 @@ class World:
         self.step(c.source, ChannelEnded(channel=c, number=self.processes[c.source].sending[c].sent))
 
     def deliver(self, c: ChannelId, *, amount: int = 0) -> tuple[str, bytes | int]:
-        """The next item of a channel arrives.
+        """Deliver the next item of a channel. If it is a message, credit `amount` to the receiver.
 
         Returns:
             ``("message", payload)``, ``("marker", epoch)`` or ``("end", 0)``.
@@ -142,7 +148,7 @@ class World:
         frame = self.queues[c].popleft()
         sender, receiver = self.processes[c.source], self.processes[c.target]
         end = receiver.receiving[c]
-        what: tuple[str, bytes | int] = ("nothing", 0)
+        delivered: tuple[str, bytes | int] = ("nothing", 0)
         for first, items in end.accept(frame.first_seq, split_items(frame.body, frame.count)):
             assert len(items) == 1
             item = items[0]
@@ -154,19 +160,19 @@ class World:
                     payload = message_payload(item)
                     receiver.state += amount
                     self.log.append(("receive", c, payload, amount))
-                    what = ("message", payload)
+                    delivered = ("message", payload)
                 case x if x == KIND_MARKER:
                     self.step(c.target, MarkerReceived(channel=c, epoch=marker_epoch(item), number=first))
                     end.advance(items)
-                    what = ("marker", marker_epoch(item))
+                    delivered = ("marker", marker_epoch(item))
                 case x if x == KIND_END:
                     self.step(c.target, ChannelEnded(channel=c, number=first))
                     end.advance(items)
-                    what = ("end", 0)
+                    delivered = ("end", 0)
         sender.sending[c].acknowledged(end.ack(), NOW)
-        return what
+        return delivered
 
-    # --- what a driver does ---
+    # --- the driver, which executes the state machines' effects ---
 
     def put(self, c: ChannelId, item: bytes) -> None:
         end = self.processes[c.source].sending[c]
@@ -176,7 +182,7 @@ class World:
             self.left(c)
 
     def left(self, c: ChannelId) -> None:
-        """Called when an item has left on a channel, for runners that delay it."""
+        """Called after an item is queued on a channel. Subclasses override it to schedule the delivery."""
 
     def step(self, name: str, event: Event) -> tuple[Effect, ...]:
         effects = self.processes[name].machine.step(event, NOW)
@@ -208,7 +214,7 @@ class World:
             case RecordingOverflow():
                 pass
 
-    # --- what came of it ---
+    # --- results ---
 
     def complete(self, epoch: int) -> bool:
         cuts = [process.cuts.get(Epoch(epoch)) for process in self.processes.values()]
@@ -266,7 +272,7 @@ class World:
         )
 
     def violation(self, epoch: int) -> Violation | None:
-        """What the product's own checker says."""
+        """The violation that the product's cut checker finds, if any."""
         return check_cut(self.topology, self.snapshots(epoch))
 
     def expected_cut(self, epoch: int) -> tuple[dict[str, int], dict[ChannelId, list[bytes]]]:
@@ -275,21 +281,23 @@ class World:
         The state of a participant is the result of everything that happened there before it recorded. The state of a
         channel is what was sent before the sender recorded, without what was received before the receiver recorded.
         """
-        cut_at = {entry[1]: place for place, entry in enumerate(self.log) if entry[0] == "record" and entry[2] == epoch}
+        cut_at = {
+            entry[1]: position for position, entry in enumerate(self.log) if entry[0] == "record" and entry[2] == epoch
+        }
         states = dict(self.initial)
         sent: dict[ChannelId, list[bytes]] = {c: [] for c in self.channels}
         received: dict[ChannelId, list[bytes]] = {c: [] for c in self.channels}
-        for place, entry in enumerate(self.log):
+        for position, entry in enumerate(self.log):
             if entry[0] == "record":
                 continue
             kind, c, payload, amount = entry
             assert isinstance(c, ChannelId)
             assert isinstance(payload, bytes)
             assert isinstance(amount, int)
-            if kind == "send" and place < cut_at[c.source]:
+            if kind == "send" and position < cut_at[c.source]:
                 states[c.source] -= amount
                 sent[c].append(payload)
-            if kind == "receive" and place < cut_at[c.target]:
+            if kind == "receive" and position < cut_at[c.target]:
                 states[c.target] += amount
                 received[c].append(payload)
         for c in self.channels:

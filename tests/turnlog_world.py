@@ -1,4 +1,8 @@
-"""Agents of one participant whose turns are logged, without any driver."""
+"""Agent hosts and a turn log writer for one participant, without an event loop or a disk.
+
+A test delivers messages (`arrive`), runs turns (`run`) and collects their records (`flush`). It then replays the log
+into a second `World` (`replayed`) and compares the `content` of the two.
+"""
 
 from dataclasses import dataclass
 from typing import Any
@@ -29,13 +33,13 @@ class Note:
 
 
 class Do(msgspec.Struct, frozen=True):
-    """Orders for a turn, which carries them out one after the other."""
+    """Operations that one turn executes in order, each as (name, text, number). See `do` for the names."""
 
     what: tuple[tuple[str, str, int], ...]
 
 
 class Worker(Agent, kind="worker"):
-    """One field of each form."""
+    """An agent with one field of each storage form."""
 
     count = value(int, default=0)
     name = value(str)
@@ -93,7 +97,7 @@ def do(agent: Any, ctx: Context, what: str, text: str, number: int) -> None:
 
 
 class Whole(Agent, kind="whole"):
-    """Keeps its state its own way."""
+    """An agent that saves its whole state with `capture` and `restore` instead of fields."""
 
     failure = Stop()
 
@@ -146,7 +150,7 @@ class World:
         self.arrived = 0
         self.sent = 0
         self.batches: list[tuple[int, list[bytes]]] = []
-        """First number, records."""
+        """The flushed batches, each as (number of its first record, records)."""
         self.next = 1
         self.remote: list[tuple[int, bytes]] = []
 
@@ -156,7 +160,7 @@ class World:
         return envelope, encode_envelope(envelope)
 
     def arrive(self, agent: str, what: tuple[tuple[str, str, int], ...]) -> None:
-        """A message over the channel from ``q``."""
+        """Deliver and log a message from the remote participant ``q``."""
         self.arrived += 1
         envelope, data = self.message(agent, what, self.arrived)
         self.hosts[AgentId(agent)].deliver(envelope, data)
@@ -212,7 +216,7 @@ class World:
         return True
 
     def flush(self) -> None:
-        """The records that one group commit writes."""
+        """Move the writer's pending records into one batch, as a group commit does."""
         records = self.writer.take()
         if records:
             self.batches.append((self.next, records))
@@ -226,7 +230,7 @@ def body_of(records: list[bytes]) -> bytes:
 
 
 def replayed(world: World, into: World, *, after: int = 0, **positions: Any) -> Replayed:
-    """The world's log applied to fresh hosts."""
+    """Replay the log of `world` into the hosts of `into`, starting after record number `after`."""
     replay = Replay(into.hosts, allowed=ALLOWED, **positions)
     for first, records in world.batches:
         if first + len(records) > after + 1:

@@ -1,4 +1,4 @@
-"""A desk with one folder, in which all goes wrong that does so in a user's first hour."""
+"""A folder-mode program with the failures that a new user typically meets."""
 
 from dataclasses import dataclass
 from decimal import Decimal

@@ -20,7 +20,7 @@ from participant import Agent, BlockingContext, Context, DeadLetter, Participant
 from participant.agents.failures import isolation
 
 FOLDER, SCENARIO, WAY, DURABILITY = [*sys.argv[1:], "", ""][:4]
-MENDED = Path(FOLDER + ".mended")
+FIXED = Path(FOLDER + ".mended")
 """If this file is there, nothing kills the process, and no turn lasts."""
 BEGUN = threading.Event()
 """The long step has begun."""
@@ -35,7 +35,7 @@ class Panic(BaseException):
 
 
 def die():
-    if MENDED.exists():
+    if FIXED.exists():
         return
     if WAY == "plain":
         os._exit(3)
@@ -82,7 +82,7 @@ async def die_in_task():
 def last_long(*, busy=False):
     say(begun=True)
     BEGUN.set()
-    while not MENDED.exists():
+    while not FIXED.exists():
         sum(range(20_000)) if busy else time.sleep(600)
 
 
@@ -184,7 +184,7 @@ async def killer(*innocents):
         team._lifetime.check()
         assert await team.call("worker/other", Plain()) == "served"
         report(team)
-        MENDED.touch()  # noqa: ASYNC240
+        FIXED.touch()  # noqa: ASYNC240
         if team.dead_letters:
             await team.retry_dead_letters()
             await wait_for(lambda: not team._driver.roster.get("worker/bad").mailbox)

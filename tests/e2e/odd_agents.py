@@ -1,4 +1,4 @@
-"""Agents that cause trouble on request: they wait for ever, grow a list for ever, or hold a value that cannot
+"""Agents that cause trouble on request: they wait forever, grow a list forever, or hold a value that cannot
 be saved.
 """
 
@@ -46,7 +46,7 @@ class Note:
 
 
 class Waiter(Agent, kind="waiter"):
-    """Its turn lasts for ever, as a model call that hangs."""
+    """Its turn never ends, like a model call that hangs."""
 
     asked = value(int, default=0)
     noted = value(list[str], default=[])

@@ -2,7 +2,7 @@
 
 Every process is started with all failpoints that a test will use. A failpoint acts only if it finds its ticket, a file
 that the test creates at the right moment. The first process that passes the point removes the ticket and acts, once. So
-one cluster serves a whole row of faults.
+one cluster can be reused for a series of faults.
 """
 
 from __future__ import annotations
@@ -49,16 +49,16 @@ ENDED = ("committed", "aborted")
 
 @dataclass
 class RealCluster(LocalCluster):
-    """Coordinators, and participants of the demo's bank with odd agents beside them."""
+    """Coordinators, and participants that host the demo's bank and the misbehaving agents of `odd_agents`."""
 
     specs: dict[str, OddSpec] = field(default_factory=dict)
     store_folder: Path | None = None
     takes: bool = False
-    """Participants take the agents of those that stay away."""
+    """Whether participants adopt the agents of one that stays down."""
     busy: bool = False
     alone: list[children.Child] = field(default_factory=list)
-    """Participants that nobody waited for."""
-    started_alone: int = 0
+    """Processes started by `start_without_waiting`, which may never become members."""
+    spawned_count: int = 0
     conserved_through: int | None = None
     """Last epoch that must hold all the money. Later ones lack what a lost participant had. None: all epochs must."""
 
@@ -70,20 +70,20 @@ class RealCluster(LocalCluster):
     # --- start ---
 
     def failpoints(self, actions: dict[str, str]) -> None:
-        """Set points for processes started from now on: ``{"pack.before_put": "sleep:2000"}``, each behind a ticket."""
+        """Configure failpoints for processes started from now on, such as ``{"pack.before_put": "sleep:2000"}``."""
         self.variables[PERMISSION] = "1"
         self.variables[VARIABLE] = ";".join(
             f"{point}={action}?{self.folder / 'tickets' / f'{ME}.{point}'}" for point, action in actions.items()
         )
 
     def ticket(self, point: str, *, of: str = ME) -> Path:
-        """Let a point act once from now on: at one participant, or at the first coordinator that passes it."""
+        """Arm a failpoint to fire once: at the participant `of`, or at the first coordinator that reaches it."""
         path = self.folder / "tickets" / f"{of}.{point}"
         path.touch()
         return path
 
     def fired(self, point: str) -> list[str]:
-        """Names of the logs in which a point says that it acted."""
+        """Names of the process logs which show that the failpoint has fired."""
         return [
             path.stem
             for path in sorted((self.folder / "logs").glob("*.log"))
@@ -129,10 +129,10 @@ class RealCluster(LocalCluster):
         """Start (again) a participant and wait until it is a member."""
         await self.start_participant(self.specs[name], module="tests.e2e.process")
 
-    async def start_alone(self, spec: OddSpec) -> children.Child:
-        """Start a participant that need not become a member; nobody waits for it."""
-        self.started_alone += 1
-        path = self.folder / f"alone-{self.started_alone}.json"
+    async def start_without_waiting(self, spec: OddSpec) -> children.Child:
+        """Start a participant process without waiting for it to become a member."""
+        self.spawned_count += 1
+        path = self.folder / f"alone-{self.spawned_count}.json"
         path.write_bytes(msgspec.json.encode(spec))
         child = await children.start(
             path.stem,
@@ -144,16 +144,16 @@ class RealCluster(LocalCluster):
         return child
 
     async def stop(self) -> None:
-        """End every process that this object started, those that nobody waited for first."""
+        """Stop all processes of the cluster, beginning with those of `start_without_waiting`."""
         await asyncio.gather(*(child.stop() for child in self.alone))
         await super().stop()
 
     # --- epochs ---
 
     async def begin(self, reason: str = "test") -> int:
-        """Start an epoch as soon as one can be, whoever leads; its number.
+        """Start an epoch, retrying until a leader accepts the request, and return its number.
 
-        Not for when the start itself is disturbed.
+        Do not use this if a fault hits the request itself: a retry could start a second epoch.
         """
 
         async def started() -> int:
@@ -170,11 +170,11 @@ class RealCluster(LocalCluster):
             raise AssertionError(f"{error}; last: {last[-1:]}") from None
 
     async def epoch(self, number: int) -> dict[str, Any]:
-        """Its record."""
+        """Fetch the current record of an epoch."""
         return await self.call("GET", f"/v1/epochs/{number}?fresh=1")
 
     async def ended(self, number: int, seconds: float = PATIENCE) -> dict[str, Any]:
-        """Its record once it has ended."""
+        """Wait until the epoch commits or aborts, and return its record."""
 
         async def found() -> dict[str, Any] | None:
             try:
@@ -192,19 +192,19 @@ class RealCluster(LocalCluster):
         assert record["state"] == "committed", record
         return record
 
-    async def has_ended_with(self, child: children.Child, code: int = EXIT_CODE) -> None:
-        """A process ends by itself, and how."""
+    async def expect_exit(self, child: children.Child, code: int = EXIT_CODE) -> None:
+        """Wait until the process exits by itself, and assert its exit code."""
         found = await asyncio.wait_for(child.wait(), PATIENCE)
         child.ended_on_purpose = True
         assert found == code, f"{child.name} ended with {found}:\n{child.last_lines()}"
 
     async def leader(self) -> Coordinator:
-        """Who leads now."""
+        """Wait for a leader and return it."""
         name, _ = await self.wait_leader()
         return self.coordinator(name)
 
     async def status_of(self, one: Coordinator, query: str = "") -> tuple[int, dict[str, Any], bool]:
-        """A read of one certain coordinator: status, document, whether it answered as the leader."""
+        """Query one coordinator's status. Return the HTTP status, the body, and whether it is the leader."""
         assert self._session is not None
         async with self._session.get(
             f"http://{one.http}/v1/status{query}", timeout=aiohttp.ClientTimeout(total=5)
@@ -225,29 +225,29 @@ class RealCluster(LocalCluster):
         await until(follows, f"{one.id} follows")
 
     async def statistics(self, name: str) -> dict[str, int]:
-        """A participant's own counts."""
+        """Fetch a participant's counters."""
         return await self.ask(name, {"do": "statistics"})
 
     async def send(self, agent: str, name: str, **fields: str) -> None:
-        """A message from outside, by the first participant."""
+        """Send external input to an agent through the first participant."""
         answer = await self.ask(next(iter(self.specs)), {"do": "send", "agent": agent, "message": [name, fields]})
         assert answer == {"ok": True}
 
     def signal(self, child: children.Child | None, number: signal.Signals) -> None:
-        """To one process, by its id."""
+        """Send a signal to one process."""
         assert child is not None
         child._process.send_signal(number)
 
-    # --- judgement ---
+    # --- final checks ---
 
     def open_store(self) -> ObjectStore:
-        """The store, as anybody can open it."""
+        """Open the cluster's object store directly."""
         return open_store(self.store, cluster_name(self.name))
 
-    async def judge(self) -> list[dict[str, Any]]:
-        """What must hold at the end of every test; returns the history, oldest first.
+    async def check_invariants(self) -> list[dict[str, Any]]:
+        """Assert what must hold at the end of every test, and return the epoch records, oldest first.
 
-        Every epoch is there once and has one end. An aborted one names the participant, the phase and the cause. The
+        Every epoch is listed once and has ended. An aborted one names the participant, the phase and the cause. The
         store holds one manifest for each committed epoch and for no other, and each manifest verifies offline. Every
         cut of one topology holds the same money and every order. (What a participant had is missing after its death
         until it is restored.)
@@ -265,22 +265,24 @@ class RealCluster(LocalCluster):
             why = (await self.call("GET", f"/v1/epochs/{each['epoch']}/why"))["sentences"]
             assert why, each
         committed = [each["epoch"] for each in history if each["state"] == "committed"]
-        self.judge_store(committed)
+        self.check_store(committed)
         return history
 
-    def judge_store(self, committed: list[int]) -> None:
-        """The part of `judge` that needs the folder alone."""
+    def check_store(self, committed: list[int]) -> None:
+        """The checks of `check_invariants` that need only the store, and no running coordinator."""
         store = self.open_store()
         assert summary.committed_epochs(store) == committed
-        eras: dict[int, set[tuple[int, int]]] = {}
+        totals_by_topology: dict[int, set[tuple[int, int]]] = {}
         for number in committed:
             sums = summary.sum_bank(store, number, self.keys, accounts=2 * len(self.specs))
             assert sums.consistent, (number, sums.findings)
             manifest = summary.read_manifest(store, number)
-            eras.setdefault(manifest.topology, set()).add((sums.total, sums.orders_made - sums.orders_found))
+            totals_by_topology.setdefault(manifest.topology, set()).add(
+                (sums.total, sums.orders_made - sums.orders_found)
+            )
             if self.conserved_through is None or number <= self.conserved_through:
                 assert (sums.total, sums.orders_found) == (sums.expected, sums.orders_made), sums
-        for version, found in eras.items():
+        for version, found in totals_by_topology.items():
             assert len(found) == 1, f"money or orders came and went in topology {version}: {found}"
 
 
@@ -300,22 +302,22 @@ async def real_cluster(
     takes: bool = False,
     busy: bool = False,
 ) -> AsyncIterator[RealCluster]:
-    """A cluster that works.
+    """Start a cluster, and stop all its processes on exit.
 
     Args:
-        folder: Exists and is empty.
-        coordinators: How many.
-        participants: How many of the bank's.
-        policy: On top of `MANUAL`.
-        odd: Odd agents by participant.
-        places: Where participants listen, and under what address they are reached.
-        lease_ms: Of participants; 0: the policy's silence timeout.
-        points: Failpoints and what they do when their ticket is there.
-        variables: For every process.
-        store: The store's folder, if not in `folder`.
-        takes: Participants take the agents of those that stay away.
-        busy: Five times as much money moves, as in the demo. For tests of what is in flight: it takes almost half a
-        core.
+        folder: An existing, empty folder.
+        coordinators: The number of coordinators.
+        participants: The number of bank participants.
+        policy: Settings that override `MANUAL`.
+        odd: The agents of `odd_agents` to add to each participant.
+        places: The listening address and the advertised address of each participant.
+        lease_ms: The participants' lease. 0 uses the policy's silence timeout.
+        points: Failpoints and their actions. See `RealCluster.ticket`.
+        variables: Environment variables for every process.
+        store: The store's folder, if it is not in `folder`.
+        takes: Whether participants adopt the agents of one that stays down.
+        busy: Use the demo's traffic, which is five times the default, to get messages in flight. It costs almost half
+            a core.
     """
     cluster = RealCluster(
         folder,

@@ -74,7 +74,7 @@ async def test_clock_that_jumps_an_hour_back_and_forth_during_epochs_changes_no_
         starts = [summary.read_manifest(cluster.open_store(), each["epoch"]).started_at for each in records]
         assert starts != sorted(starts), "the clock did go back: the processes believed it"
         assert max(starts) - min(starts) > HOUR_NS
-        history = await cluster.judge()
+        history = await cluster.check_invariants()
         assert all(each["duration_ms"] >= 0 for each in history)
         sessions = [tuple(one["session"] for _, one in sorted(each["members"].items())) for each in records]
         assert len(set(sessions)) == 1, "no lease was measured by the wall clock"
@@ -143,7 +143,7 @@ async def test_two_triggers_at_one_instant_never_share_a_number(tmp_path):
             for number in numbers:
                 await cluster.ended(number)
         assert started == sorted(set(started))
-        assert len(await cluster.judge()) == 1 + len(started)
+        assert len(await cluster.check_invariants()) == 1 + len(started)
 
 
 async def _trigger(cluster):

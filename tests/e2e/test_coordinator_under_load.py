@@ -52,7 +52,7 @@ async def test_idle_connections_to_the_http_port_do_not_stop_epochs(tmp_path):
         assert await _sessions(cluster) == before
         for _, writer in idle:
             writer.close()
-        await cluster.judge()
+        await cluster.check_invariants()
     finally:
         await opened.__aexit__(None, None, None)
 
@@ -83,7 +83,7 @@ async def test_a_flood_of_triggers_starts_one_epoch_after_the_other_and_loses_no
         assert await _sessions(cluster) == before
         await cluster.call("PUT", "/v1/policy", {"kind": "manual"})
         await until(lambda: _nothing_open(cluster), "the last epoch ends")
-        history = await cluster.judge()
+        history = await cluster.check_invariants()
         assert {record["state"] for record in history} == {"committed"}
 
 
@@ -117,7 +117,7 @@ async def test_leader_that_pauses_longer_than_all_leases_costs_nobody_its_sessio
         await cluster.commit_one()
         assert await _sessions(cluster) == before
         assert sleeper.child.running
-        await cluster.judge()
+        await cluster.check_invariants()
 
 
 async def test_only_coordinator_that_sleeps_longer_than_all_leases_costs_nobody_its_session(tmp_path):
@@ -133,4 +133,4 @@ async def test_only_coordinator_that_sleeps_longer_than_all_leases_costs_nobody_
         await asyncio.sleep(4)  # a lease
         await cluster.commit_one()
         assert await _sessions(cluster) == before
-        await cluster.judge()
+        await cluster.check_invariants()

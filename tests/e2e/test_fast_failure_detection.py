@@ -34,7 +34,7 @@ async def test_killed_participants_are_detected_by_probing_their_addresses(tmp_p
             assert "nothing listens at ws://127.0.0.1:" in cause
         await asyncio.gather(cluster.join("bank-2"), cluster.join("bank-3"))
         await cluster.commit_one()
-        await cluster.judge()
+        await cluster.check_invariants()
 
 
 @pytest.mark.thorough
@@ -53,4 +53,4 @@ async def test_frozen_participant_is_not_taken_for_a_dead_one(tmp_path):
         await frozen.wait()
         await cluster.join("bank-2")
         await cluster.commit_one()
-        await cluster.judge()
+        await cluster.check_invariants()

@@ -35,4 +35,4 @@ async def test_idle_channels_get_markers_only_when_the_leader_is_lost(tmp_path):
         await cluster.restart(leader)
         assert (await cluster.ended(number))["state"] == "committed"
         assert (await cluster.statistics("quiet"))["snapshot_markers_received"] == 2
-        await cluster.judge()
+        await cluster.check_invariants()

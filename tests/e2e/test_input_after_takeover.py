@@ -33,7 +33,7 @@ async def test_a_host_that_returns_after_a_takeover_replays_its_acknowledged_inp
             assert again["participant"] != FIRST_HOST
             assert again["duplicate"]
         assert await noted(cluster) == NOTES
-        await cluster.judge()
+        await cluster.check_invariants()
 
 
 async def test_input_resent_to_the_new_host_is_handled_once(tmp_path):
@@ -52,7 +52,7 @@ async def test_input_resent_to_the_new_host_is_handled_once(tmp_path):
         await has_replayed(cluster, FIRST_HOST, 6)
         await has_replayed(cluster, again["participant"], 1)
         assert sorted(await noted(cluster)) == sorted(NOTES)
-        await cluster.judge()
+        await cluster.check_invariants()
 
 
 @asynccontextmanager

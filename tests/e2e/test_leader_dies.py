@@ -45,7 +45,7 @@ async def test_leader_killed_at_this_step_costs_time_and_nothing_else(cluster, s
     before = (await cluster.call("GET", "/v1/status"))["epochs"]["newest"]
     cluster.ticket(step)
     trigger = asyncio.create_task(_trigger(cluster))
-    await cluster.has_ended_with(victim.child)
+    await cluster.expect_exit(victim.child)
     assert victim.id in cluster.fired(step)
     await trigger
     successor, _ = await cluster.wait_leader(other_than=victim.id)
@@ -56,7 +56,7 @@ async def test_leader_killed_at_this_step_costs_time_and_nothing_else(cluster, s
     following = await cluster.commit_one()
     assert following["epoch"] == before + 2
     assert following["previous"] == record["manifest"]
-    await cluster.judge()
+    await cluster.check_invariants()
 
 
 @pytest.mark.thorough
@@ -65,11 +65,11 @@ async def test_leader_killed_before_the_trigger_is_logged_leaves_no_trace_of_it(
     victim = await cluster.leader()
     before = (await cluster.call("GET", "/v1/status"))["epochs"]["newest"]
     cluster.ticket("start.before_propose")
-    await asyncio.gather(_trigger(cluster), cluster.has_ended_with(victim.child))
+    await asyncio.gather(_trigger(cluster), cluster.expect_exit(victim.child))
     await cluster.wait_leader(other_than=victim.id)
     await cluster.restart(victim)
     assert (await cluster.commit_one())["epoch"] == before + 1
-    await cluster.judge()
+    await cluster.check_invariants()
 
 
 @pytest.mark.thorough
@@ -82,7 +82,7 @@ async def test_recovery_survives_a_leader_kill_between_logging_and_announcing_an
     cluster.signal(frozen, signal.SIGSTOP)
     try:
         number = await cluster.begin()
-        await cluster.has_ended_with(victim.child)
+        await cluster.expect_exit(victim.child)
     finally:
         cluster.signal(frozen, signal.SIGCONT)
     await cluster.wait_leader(other_than=victim.id)
@@ -92,7 +92,7 @@ async def test_recovery_survives_a_leader_kill_between_logging_and_announcing_an
     await cluster.call("PUT", "/v1/policy", {"deadline_ms": 20_000})
     await cluster.restart(victim)
     assert (await cluster.commit_one())["epoch"] == number + 1
-    await cluster.judge()
+    await cluster.check_invariants()
 
 
 async def _trigger(cluster):
@@ -109,7 +109,7 @@ async def test_every_participant_saw_the_same_end_of_each_epoch_and_none_was_res
     """Leaders came and went, participants stayed: their sessions are those of the beginning."""
     rows = (await cluster.call("GET", "/v1/participants?fresh=1"))["participants"]
     assert [(row["id"], row["state"]) for row in rows] == [(name, "member") for name in sorted(cluster.specs)]
-    history = await cluster.judge()
+    history = await cluster.check_invariants()
     members = [(await cluster.epoch(each["epoch"]))["members"] for each in history]
     assert len({tuple((name, one["session"]) for name, one in sorted(each.items())) for each in members}) == 1
 

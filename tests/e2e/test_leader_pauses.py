@@ -44,7 +44,7 @@ async def test_leader_that_pauses_after_all_reports_wakes_up_deposed(tmp_path):
             assert cluster.fired(point) == [sleeper.id]
             assert following["previous"] == record["manifest"]
             assert sleeper.child.running
-            await cluster.judge()
+            await cluster.check_invariants()
 
 
 async def _go_on_without(cluster, others, number):
@@ -96,11 +96,11 @@ async def test_coordinator_that_dies_at_a_step_of_its_journal_comes_back_with_al
                 await only.child.wait()
                 cluster.ticket(point)
                 await cluster.start_coordinator(only)
-                await cluster.has_ended_with(only.child)
+                await cluster.expect_exit(only.child)
             else:
                 cluster.ticket(point)
                 trigger = asyncio.create_task(cluster.call("POST", "/v1/epochs", {}))
-                await cluster.has_ended_with(only.child)
+                await cluster.expect_exit(only.child)
                 with pytest.raises(SnapshotError):
                     await trigger
             assert cluster.fired(point) == [only.id]
@@ -110,7 +110,7 @@ async def test_coordinator_that_dies_at_a_step_of_its_journal_comes_back_with_al
             following = await cluster.commit_one()
             assert following["epoch"] > committed["epoch"]
             committed = following
-        await cluster.judge()
+        await cluster.check_invariants()
 
 
 async def test_coordinator_that_dies_while_its_journal_is_made_starts_the_next_time(tmp_path):
@@ -125,7 +125,7 @@ async def test_coordinator_that_dies_while_its_journal_is_made_starts_the_next_t
         for point in points:
             cluster.ticket(point)
             await cluster.start_coordinator(only)
-            await cluster.has_ended_with(only.child)
+            await cluster.expect_exit(only.child)
             assert cluster.fired(point) == [only.id]
             if point == "file.after_rename":
                 # Its journal is there and whole: it needs no other one. The last point is for one that is made anew.

@@ -43,7 +43,7 @@ async def test_participant_killed_at_this_step_aborts_its_epoch_by_name_and_may_
     """
     cluster.ticket(step, of=VICTIM)
     number = await cluster.begin()
-    await cluster.has_ended_with(cluster.participants[VICTIM])
+    await cluster.expect_exit(cluster.participants[VICTIM])
     assert cluster.fired(step) == [VICTIM]
     record = await cluster.ended(number, 12)
     if record["state"] == "aborted":
@@ -59,7 +59,7 @@ async def test_participant_killed_at_this_step_aborts_its_epoch_by_name_and_may_
     await cluster.join(VICTIM)
     back = await cluster.commit_one()
     assert back["members"][VICTIM]["session"] > old
-    await cluster.judge()
+    await cluster.check_invariants()
 
 
 async def test_silent_participant_is_named_within_the_deadline_and_a_slack(cluster):
@@ -89,7 +89,7 @@ async def test_silent_participant_is_named_within_the_deadline_and_a_slack(clust
     following = await cluster.commit_one()
     assert following["epoch"] == number + 1
     assert following["members"][VICTIM]["session"] == before["members"][VICTIM]["session"], "it kept its session"
-    await cluster.judge()
+    await cluster.check_invariants()
 
 
 async def _why(cluster, number):
@@ -110,7 +110,7 @@ async def test_participant_that_sleeps_past_its_lease_is_fenced_and_ends_with_a_
         assert VICTIM not in without["members"]
     finally:
         cluster.signal(frozen, signal.SIGCONT)
-    await cluster.has_ended_with(frozen, EXIT_ENDED)
+    await cluster.expect_exit(frozen, EXIT_ENDED)
     said = json.loads(await frozen.read_line())
     assert "FencedError" in said["ended"]
     assert re.search(r"session \d+", said["ended"])
@@ -118,7 +118,7 @@ async def test_participant_that_sleeps_past_its_lease_is_fenced_and_ends_with_a_
     await cluster.commit_one()
     await cluster.join(VICTIM)
     await cluster.commit_one()
-    await cluster.judge()
+    await cluster.check_invariants()
 
 
 @pytest.mark.thorough
@@ -135,7 +135,7 @@ async def test_a_join_a_leave_and_a_return_in_the_middle_of_an_epoch(cluster):
     assert record["state"] == "committed", record["abort"]
     assert sorted(record["members"]) == ["bank-1", "bank-2", "bank-3"], "the leaver's last state is in it"
     assert await leaving == {"ok": True}
-    await cluster.has_ended_with(cluster.participants["bank-3"], 0)
+    await cluster.expect_exit(cluster.participants["bank-3"], 0)
     without = await cluster.commit_one()
     assert sorted(without["members"]) == ["bank-1", "bank-2"]
 
@@ -152,5 +152,5 @@ async def test_a_join_a_leave_and_a_return_in_the_middle_of_an_epoch(cluster):
     again = await cluster.commit_one()
     assert sorted(again["members"]) == ["bank-1", "bank-2", "bank-3"]
     assert again["members"][VICTIM]["session"] > record["members"][VICTIM]["session"]
-    history = await cluster.judge()
+    history = await cluster.check_invariants()
     assert {each["state"] for each in history} == {"committed", "aborted"}

@@ -71,7 +71,7 @@ async def test_a_participant_restart_rolls_the_cluster_back_to_the_newest_epoch(
     assert record["incarnation"] == before + 1
     for name in cluster.specs:
         assert (await cluster.ask(name, {"do": "incarnation"}))["incarnation"] == before + 1
-    await cluster.judge()
+    await cluster.check_invariants()
     code, document, _ = await cleancut("status", "--incarnations", "--dir", str(cluster.folder))
     assert code == 0
     assert document["rollbacks"][0]["incarnation"] == before + 1
@@ -87,7 +87,7 @@ async def test_kill_in_the_middle_of_an_epoch_aborts_it_and_goes_back_to_the_one
     last = await recovered(cluster, before + 1)
     assert last["epoch"] in {epoch, number}
     await cluster.commit_one()
-    await cluster.judge()
+    await cluster.check_invariants()
 
 
 @pytest.mark.thorough
@@ -109,7 +109,7 @@ async def test_frozen_zombie_that_wakes_after_its_successor_has_started_ends_wit
     assert "FencedError" in said["ended"] or "fenced" in said["ended"]
     await cluster.commit_one()
     assert await incarnation_of(cluster) == before + 1
-    await cluster.judge()
+    await cluster.check_invariants()
 
 
 @pytest.mark.thorough(but=["restore.halted", "restore.loaded", "restored.after_send"])
@@ -121,14 +121,14 @@ async def test_recovery_survives_a_second_participant_kill_at_each_restore_step(
     cluster.ticket(step, of=other)
     await kill(cluster, VICTIM)
     joining = asyncio.create_task(cluster.join(VICTIM))
-    await cluster.has_ended_with(cluster.participants[other])
+    await cluster.expect_exit(cluster.participants[other])
     assert cluster.fired(step) == [other]
     await cluster.join(other)
     await joining
     last = await recovered(cluster, before + 1)
     assert last["incarnation"] >= before + 1
     await cluster.commit_one()
-    await cluster.judge()
+    await cluster.check_invariants()
 
 
 @pytest.mark.thorough
@@ -140,7 +140,7 @@ async def test_recovery_survives_killing_all_participants_at_once(cluster):
     last = await recovered(cluster, before + 1)
     assert last["epoch"] == epoch
     await cluster.commit_one()
-    await cluster.judge()
+    await cluster.check_invariants()
 
 
 @pytest.mark.thorough
@@ -156,7 +156,7 @@ async def test_an_operator_rolls_back_with_the_cli(cluster):
     await cluster.commit_one()
     code, document, _ = await cleancut("epoch", "restore", "9999", "--yes", "--dir", str(cluster.folder))
     assert code == 3
-    await cluster.judge()
+    await cluster.check_invariants()
 
 
 @pytest.mark.thorough
@@ -176,7 +176,7 @@ async def test_agents_of_one_that_stays_down_go_to_the_others(tmp_path):
         await cluster.join("bank-3")
         record = await cluster.commit_one()
         assert sorted(record["members"]) == ["bank-1", "bank-2", "bank-3"]
-        await cluster.judge()
+        await cluster.check_invariants()
 
 
 @pytest.mark.thorough
@@ -199,7 +199,7 @@ async def test_agent_is_moved_with_its_money_by_the_command(tmp_path):
             code, _, text = await cleancut("agent", "move", agent, target, "--dir", str(cluster.folder))
             assert code == exit_code
             assert words in text
-        await cluster.judge()
+        await cluster.check_invariants()
 
 
 @pytest.mark.thorough
@@ -214,10 +214,10 @@ async def test_recovery_survives_a_leader_kill_at_each_restore_step(tmp_path, st
         cluster.ticket(step)
         await kill(cluster, VICTIM)
         joining = asyncio.create_task(cluster.join(VICTIM))
-        await cluster.has_ended_with(leader.child)
+        await cluster.expect_exit(leader.child)
         await joining
         last = await recovered(cluster, 2)
         assert (last["epoch"], last["incarnation"]) == (epoch, 2)
         await cluster.restart(leader)
         await cluster.commit_one()
-        await cluster.judge()
+        await cluster.check_invariants()

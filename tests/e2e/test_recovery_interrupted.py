@@ -83,7 +83,7 @@ async def test_participant_that_freezes_at_this_step_of_a_restore_and_wakes_afte
     record = await cluster.commit_one()
     assert record["incarnation"] == last["incarnation"], "what woke up has disturbed nobody"
     cluster.ticket(step, of=OTHER).unlink(missing_ok=True)
-    await cluster.judge()
+    await cluster.check_invariants()
 
 
 @pytest.mark.thorough
@@ -118,7 +118,7 @@ async def test_leader_that_freezes_at_this_step_of_a_rollback_wakes_as_a_followe
         await until(follows, f"{leader.id} follows")
         record = await cluster.commit_one()
         assert record["incarnation"] == (await status(cluster))["incarnation"] == last["incarnation"]
-        await cluster.judge()
+        await cluster.check_invariants()
 
 
 @pytest.mark.thorough
@@ -131,14 +131,14 @@ async def test_participant_and_leader_that_are_killed_in_the_same_restore(tmp_pa
         cluster.ticket("restore.loaded", of=OTHER)
         await kill(cluster, VICTIM)
         joining = asyncio.create_task(cluster.join(VICTIM))
-        await cluster.has_ended_with(leader.child)
-        await cluster.has_ended_with(cluster.participants[OTHER])
+        await cluster.expect_exit(leader.child)
+        await cluster.expect_exit(cluster.participants[OTHER])
         await cluster.restart(leader)
         await asyncio.gather(joining, cluster.join(OTHER))
         last = await recovered(cluster, 2)
         assert last["epoch"] == epoch
         await cluster.commit_one()
-        await cluster.judge()
+        await cluster.check_invariants()
 
 
 @pytest.mark.thorough
@@ -191,4 +191,4 @@ async def test_crash_loop_ends_as_recovery_stopped_which_the_command_shows_and_r
         await joining
         await recovered(cluster, document["incarnation"])
         await cluster.commit_one()
-        await cluster.judge()
+        await cluster.check_invariants()

@@ -57,7 +57,7 @@ async def test_a_snapshot_of_six_hosts_restores_on_two_and_on_twelve(tmp_path):
         again = hosts_of(cluster, record["epoch"])
         assert everybody(again) == everybody(six)
         assert sorted(len(agents) for agents in again.values()) == [1] * 9 + [2] * 3, "fair shares"
-        await cluster.judge()
+        await cluster.check_invariants()
 
 
 def hosts_of(cluster, epoch):
@@ -77,7 +77,7 @@ async def others_start(cluster, prefix, count):
     first = next(iter(cluster.specs.values()))
     names = [f"{prefix}-{index + 1}" for index in range(count)]
     specs = [msgspec.structs.replace(first, id=name, agents=(), odd=(), takes=True) for name in names]
-    started = await asyncio.gather(*(cluster.start_alone(spec) for spec in specs))
+    started = await asyncio.gather(*(cluster.start_without_waiting(spec) for spec in specs))
 
     async def there():
         known = (await cluster.call("GET", "/v1/participants?fresh=1"))["participants"]
@@ -103,7 +103,7 @@ async def test_a_returning_host_keeps_its_adopted_agents_without_delay(tmp_path,
         await recovered(cluster, 3)
         placed = hosts_of(cluster, (await cluster.commit_one())["epoch"])
         assert (LATE in placed["bank-3"], placed["late"]) == (True, [])
-        await cluster.judge()
+        await cluster.check_invariants()
 
 
 @pytest.mark.thorough
@@ -118,7 +118,7 @@ async def test_an_agent_returns_to_its_original_host_if_its_adopter_is_lost(tmp_
         placed = hosts_of(cluster, (await cluster.commit_one())["epoch"])
         assert LATE in placed["late"]
         assert sorted(placed) == ["bank-1", "bank-2", "late"]
-        await cluster.judge()
+        await cluster.check_invariants()
 
 
 async def a_newcomer_gives_its_agent_to(cluster, name, *, held):

@@ -26,7 +26,7 @@ async def test_accounts_come_back_under_other_names_with_their_money(tmp_path):
             agents=tuple((kind, name.replace("a", "z") if kind == "account" else name) for kind, name in spec.agents),
             accounts=tuple(names.get(each, each) for each in spec.accounts),
         )
-        newcomer = await cluster.start_alone(renamed)
+        newcomer = await cluster.start_without_waiting(renamed)
 
         async def registered():
             rows = (await cluster.call("GET", "/v1/participants?fresh=1"))["participants"]

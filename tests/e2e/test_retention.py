@@ -128,7 +128,7 @@ async def test_the_next_leader_finishes_a_collection_and_the_one_that_slept_does
         dying = await cluster.leader()
         cluster.ticket("retire.applied")
         await keep(5)
-        await cluster.has_ended_with(dying.child)
+        await cluster.expect_exit(dying.child)
         await cluster.restart(dying)
         await commit_when_left(5)
 
@@ -148,7 +148,7 @@ async def test_the_next_leader_finishes_a_collection_and_the_one_that_slept_does
         listed = (await cluster.call("GET", "/v1/epochs?fresh=1"))["epochs"]
         kept = sorted(each["epoch"] for each in listed if each["state"] == "committed")
         assert len(kept) == 3
-        cluster.judge_store(kept)
+        cluster.check_store(kept)
         stored = {key for prefix in ("epochs/", "snapshots/", "packs/") for key in store.list(prefix)}
         assert stored == {each.key for epoch in kept for each in walk_epoch(store, epoch)}
 

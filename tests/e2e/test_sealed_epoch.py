@@ -48,7 +48,7 @@ async def orphaned(cluster, spoil):
 
     await until(is_about_to_seal, "the leader has read all parts")
     spoil(Path(parts, min(set(os.listdir(parts)) - before)))
-    await cluster.has_ended_with(victim.child)
+    await cluster.expect_exit(victim.child)
     await cluster.wait_leader(other_than=victim.id)
     assert (await cluster.epoch(number))["state"] == "sealed"
     return number, victim
@@ -61,7 +61,7 @@ async def goes_on(cluster, number, victim):
     assert stone.epoch == number
     await cluster.restart(victim)
     assert (await cluster.commit_one())["epoch"] == number + 1
-    await cluster.judge()
+    await cluster.check_invariants()
 
 
 def flip(path):
@@ -117,7 +117,7 @@ async def test_a_leader_that_dies_while_it_gives_up_an_epoch_leaves_that_to_the_
     second.child.ended_on_purpose = True
     cluster.ticket(point)
     await cluster.restart(victim)
-    await cluster.has_ended_with(second.child)
+    await cluster.expect_exit(second.child)
     assert second.id in cluster.fired(point)
     await cluster.wait_leader(other_than=second.id)
     record = await cluster.ended(number)

@@ -51,7 +51,7 @@ async def test_a_full_disk_aborts_the_epoch_with_errno_and_freeing_space_recover
             assert following["epoch"] == number + 1
             leftovers = [path.name for path in (disk / "store").rglob(".tmp-*") if "audit" not in path.parts]
             assert leftovers == [], "what could not be written is gone"
-            await cluster.judge()
+            await cluster.check_invariants()
 
 
 @pytest.mark.thorough
@@ -76,7 +76,7 @@ async def test_folder_that_cannot_be_written_aborts_with_errno_and_the_next_epoc
         cluster.ticket("manifest.before_put")
         assert (await cluster.commit_one())["epoch"] == 4, "a manifest that cannot be written is written later"
         assert cluster.fired("manifest.before_put") == ["c1"]
-        await cluster.judge()
+        await cluster.check_invariants()
 
 
 @pytest.mark.thorough
@@ -106,4 +106,4 @@ async def test_upload_that_ends_after_its_epoch_was_aborted_changes_nothing(tmp_
         assert report["ok"]
         assert after["epoch"] == number + 2
         assert pack not in str((await cluster.epoch(after["epoch"]))["members"])
-        await cluster.judge()
+        await cluster.check_invariants()

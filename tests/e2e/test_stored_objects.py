@@ -46,7 +46,7 @@ async def stored(tmp_path_factory):
     for folder in folders:
         async with real_cluster(folder, participants=2) as made:
             numbers.append([(await made.commit_one())["epoch"] for _ in range(2)])
-            await made.judge()
+            await made.check_invariants()
     assert numbers[0] == numbers[1]
     one, other = folders
     manifest = read_manifest(open_store(str(one / "store"), cluster_name("demo")), numbers[0][-1])

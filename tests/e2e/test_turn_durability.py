@@ -53,7 +53,7 @@ async def comes_back(cluster, before):
     assert after[VICTIM] > before[VICTIM]
     await cluster.commit_one()
     assert await incarnation_of(cluster) == 1
-    await cluster.judge()
+    await cluster.check_invariants()
 
 
 async def test_participant_that_is_killed_continues_and_nobody_else_notices(cluster):
@@ -70,7 +70,7 @@ async def test_death_at_this_step_loses_and_repeats_nothing(cluster, point):
     cluster.ticket(point, of=VICTIM)
     if not point.startswith("log."):
         await cluster.begin()
-    await cluster.has_ended_with(cluster.participants[VICTIM])
+    await cluster.expect_exit(cluster.participants[VICTIM])
     await comes_back(cluster, before)
 
 
@@ -86,12 +86,12 @@ async def test_frozen_zombie_acknowledges_nothing_more_and_ends(cluster):
     await until(lost, "the frozen one is lost")
     await cluster.join(VICTIM)
     cluster.signal(twin, signal.SIGCONT)
-    await cluster.has_ended_with(twin, EXIT_ENDED)
+    await cluster.expect_exit(twin, EXIT_ENDED)
     after = await sessions(cluster)
     assert {name for name in after if after[name] != before[name]} == {VICTIM}
     await cluster.commit_one()
     assert await incarnation_of(cluster) == 1
-    await cluster.judge()
+    await cluster.check_invariants()
 
 
 @pytest.mark.thorough
@@ -101,7 +101,7 @@ async def test_a_lost_disk_rolls_the_cluster_back_to_the_newest_epoch(cluster):
     await cluster.join(VICTIM)
     await recovered(cluster, 2)
     await cluster.commit_one()
-    await cluster.judge()
+    await cluster.check_invariants()
 
 
 @pytest.mark.thorough
@@ -121,4 +121,4 @@ async def test_an_agent_move_survives_restarts_of_both_hosts(tmp_path):
         await cluster.commit_one()
         assert "account/a1" in (await cluster.ask("bank-3", {"do": "incarnation"}))["agents"]
         assert "account/a1" not in (await cluster.ask("bank-1", {"do": "incarnation"}))["agents"]
-        await cluster.judge()
+        await cluster.check_invariants()

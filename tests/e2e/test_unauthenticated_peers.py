@@ -96,7 +96,7 @@ async def unharmed(cluster):
     for number in open_epochs:
         await cluster.ended(number)
     await cluster.commit_one()
-    history = await cluster.judge()
+    history = await cluster.check_invariants()
     assert all(each["state"] == "committed" for each in history)
     rows = (await cluster.call("GET", "/v1/participants?fresh=1"))["participants"]
     assert [(row["id"], row["state"]) for row in rows] == [(name, "member") for name in sorted(cluster.specs)]

@@ -54,7 +54,7 @@ async def test_money_is_conserved_in_each_of_thirty_epochs_under_traffic(cluster
         sums.append(summary.sum_bank(store, number, cluster.keys, accounts=6))
     assert {each.total for each in sums} == {600_000}
     assert all(each.right for each in sums)
-    await cluster.judge()
+    await cluster.check_invariants()
 
 
 async def test_epoch_commits_while_a_handler_awaits_what_never_comes(cluster):
@@ -84,7 +84,7 @@ async def test_epoch_commits_while_a_handler_awaits_what_never_comes(cluster):
     assert later.agent_snapshot("waiter/main").running
     shown = await cluster.call("GET", f"/v1/epochs/{record['epoch']}/state?agent=waiter/main")
     assert shown["fields"] == {"asked": 0, "noted": []}
-    await cluster.judge()
+    await cluster.check_invariants()
 
 
 @pytest.mark.thorough
@@ -105,7 +105,7 @@ async def test_epoch_holds_the_list_as_it_was_at_the_cut_however_it_grows_during
         again.state("grower/main").fields["items"].append(-1)
         assert again.state("grower/main").fields == fields, "what was read is the reader's own"
     assert (await cluster.call("POST", f"/v1/epochs/{number}/verify", {}))["ok"]
-    await cluster.judge()
+    await cluster.check_invariants()
 
 
 async def test_state_that_cannot_be_saved_aborts_its_epoch_by_name_and_nothing_else(cluster):
@@ -139,7 +139,7 @@ async def test_state_that_cannot_be_saved_aborts_its_epoch_by_name_and_nothing_e
     record = await until(committed, "mended")
     state = reader_of(cluster, record["epoch"]).state("hoarder/main").fields
     assert state == {"capture": {"memory": {"tools": ["hammer", "nail"]}}}
-    await cluster.judge()
+    await cluster.check_invariants()
 
 
 @pytest.mark.thorough
@@ -160,7 +160,7 @@ async def test_value_that_does_not_fit_its_field_is_refused_where_it_is_set_and_
     assert "names" in reason
     record = await cluster.commit_one()
     assert reader_of(cluster, record["epoch"]).state("picky/main").fields == {"names": [], "turns": 0}
-    await cluster.judge()
+    await cluster.check_invariants()
 
 
 async def test_all_participants_are_still_running_at_the_end(cluster):

@@ -48,8 +48,8 @@ async def refused(cluster, /, **changes):
 
 async def ended(cluster, /, **changes):
     """Start it; what it says at its end."""
-    child = await cluster.start_alone(changed(cluster, **changes))
-    await cluster.has_ended_with(child, EXIT_ENDED)
+    child = await cluster.start_without_waiting(changed(cluster, **changes))
+    await cluster.expect_exit(child, EXIT_ENDED)
     said = await child.read_line()
     log = child.log.read_text()
     assert "Traceback" not in log, log
@@ -162,7 +162,7 @@ async def test_failpoints_in_a_process_that_must_not_have_them_are_refused(clust
 
 @pytest.mark.thorough
 async def test_the_cluster_is_healthy_after_all_invalid_input(cluster):
-    history = await cluster.judge()
+    history = await cluster.check_invariants()
     assert all(each["state"] == "committed" for each in history)
     rows = (await cluster.call("GET", "/v1/participants?fresh=1"))["participants"]
     assert [row["id"] for row in rows if row["state"] == "member"] == ["bank-1", "bank-2"]

@@ -1,4 +1,4 @@
-"""Nodes and tools that ask about several people, in an order that each start is given anew, as a set of texts
+"""Nodes and tools that ask about several people, in an order that may differ at each start, as a set of texts
 has it.
 """
 

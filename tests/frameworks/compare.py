@@ -1,14 +1,15 @@
-"""Runs a framework's program alone, under Cleancut, and with a kill in each call, and says how the three differ.
+"""Differential tests: runs a framework's program alone, under Cleancut, and with a kill in each call.
 
     python -m tests.frameworks.compare tests.frameworks.compared_langgraph [PROGRAM ...] [--no-kills] [--verbose]
 
-A *program* is a function marked `@program` that returns a `Talk`: an agent of the framework, what the user says to it,
-and what the model answers. Any module can have some, also outside of the repository.
+A *program* is a function marked `@program` that returns a `Scenario`: an agent of the framework, the user's messages,
+and the model's responses. Any module can define programs, even outside the repository.
 
-These must be the same, but for ids that are drawn anew: each request to a model with its whole body, each tool call,
-the questions to people, the answers or errors, and the files in the working folder. So under fire only the call that
-was interrupted is made again. A tool that was cut off must be in doubt unless the talk names it in `repeated`, and
-nothing else may be. A person then says that it did not happen, which is true.
+Apart from random ids and timestamps, the runs must have the same model requests, tool calls, questions, answers or
+errors, and files in the working folder. So after a kill, only the interrupted call may be repeated.
+
+An interrupted tool must be in doubt unless the scenario lists it in `repeated`, and no other step may be. A simulated
+operator then settles it, correctly, as not having happened.
 """
 
 import argparse
@@ -37,15 +38,15 @@ from tests.waiting import block_until
 
 ALONE, HOSTED, KILLED = "alone", "under Cleancut", "with kills"
 PATIENCE = int(os.environ.get("RIG_PATIENCE", "40"))
-"""Seconds for an answer. A turn that fails is tried again for minutes."""
+"""Seconds to wait for an answer. Without a timeout, a failing turn would be retried for minutes."""
 BREAK, OVERFLOW = {"raise": "ConnectionError"}, {"raise": "context_length_exceeded"}
-"""Answers of the model: the connection breaks; the context window is full."""
-_DRAWN = re.compile(
+"""Special model responses: a broken connection, and a full context window."""
+_RANDOM_ID = re.compile(
     r"(?<![0-9a-f])(?:[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{32}|[0-9a-f]{16})(?![0-9a-f])"
 )
 _TIME = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(\.\d+)?")
 _GATE = " begins"
-_talk = _books = None
+_scenario = _observations_file = None
 _warmed = set()
 
 
@@ -55,28 +56,26 @@ def program(function):
 
 
 def programs_of(module):
-    """Their names, read without importing a framework."""
+    """The names of a module's programs, read from its source so that no framework is imported."""
     tree = ast.parse(Path(importlib.util.find_spec(module).origin).read_text())
     return [each.name for each in tree.body if "program" in map(ast.unparse, getattr(each, "decorator_list", ()))]
 
 
-class Talk:
+class Scenario:
     """A conversation. Each framework has a subclass with `alone` and `kind`.
 
     Args:
-        agent: As the framework's users write it.
-        texts: The user's messages. One that ends with an error comes last: what a program alone keeps of it is its own
-        affair.
-        plans: For a part of the user's last message, the model's answer in each round. Past their end it tells the
-            tools' results. A message without a plan is read as `follow_plan` reads it. An answer is what a script of
-            `StandInModel` returns, `BREAK`, `OVERFLOW`, or a function of the call that gives one of these.
-        script: A function of the call that comes before the plans, unless it returns None. ``call.before`` is how often
-        the
-            same request has ended before.
-        person: Gives the answer to a question.
-        repeated: Tools that must be made again after a kill, without a person.
-        fails: The error that ends the talk when it runs alone. Any other means that the program itself is wrong.
-        options: For ``kind``. `alone` gives them to the framework.
+        agent: The framework's agent, without changes for Cleancut.
+        texts: The user's messages. One that fails must be last, because frameworks differ in what they keep of it.
+        plans: Maps a substring of the user's last message to the model's response in each round. After the last round
+            the model replies with the tools' results. Other messages go to `follow_plan`. A response is what a script
+            of `StandInModel` returns, `BREAK`, `OVERFLOW`, or a function of the call that returns one of these.
+        script: A function of the call that overrides the plans unless it returns None. ``call.before`` counts the
+            earlier completions of the same request.
+        person: Returns the answer to a question.
+        repeated: Tools that must be retried after a kill without an operator.
+        fails: The error expected without Cleancut. Any other error means that the program itself is wrong.
+        options: Passed to the adapter by `kind`, and to the framework by `alone`.
     """
 
     def __init__(self, agent, *texts, plans=None, script=None, person=None, repeated=(), fails=None, **options):
@@ -88,7 +87,7 @@ class Talk:
         raise NotImplementedError
 
     def kind(self):
-        """The class of the kind ``talk``."""
+        """The Cleancut agent class, of the kind ``talk``, that wraps the framework's agent."""
         raise NotImplementedError
 
     def send(self, host, text, **settings):
@@ -118,43 +117,42 @@ def plain(value):
     return json.loads(json.dumps(value, default=of))
 
 
-def note(book, what, token=None):
-    """Write into a book that outlasts kills. What has the same token counts once."""
-    if _books:
-        with _books.open("a") as file:
-            file.write(json.dumps([book, plain(what), token]) + "\n")
+def note(category, what, token=None):
+    """Record an observation in a file that survives kills. Observations with the same token count once."""
+    if _observations_file:
+        with _observations_file.open("a") as file:
+            file.write(json.dumps([category, plain(what), token]) + "\n")
 
 
 def gate(tool, arguments):
-    """A place to be killed at, for a tool of a package, which cannot call `act`. It is not counted."""
-    if _books:
+    """Add a kill point to a third-party tool, which cannot call `act`. It does not count as a tool call."""
+    if _observations_file:
         act_blocking(f"{tool} {json.dumps(plain(arguments), sort_keys=True)}{_GATE}")
 
 
-# --- in the process that has the framework
-# ---------------------------------------------------------------------------------
+# --- code that runs in the framework's process ---
 
 
 def prepare(module, name, work):
     """Builds the agent once for all starts."""
-    global _talk  # noqa: PLW0603
+    global _scenario  # noqa: PLW0603
     warmed = False
     try:
         programs = importlib.import_module(module)
         programs.warm_up()
         warmed = True
         with contextlib.chdir(work):
-            _talk = getattr(programs, name)()
+            _scenario = getattr(programs, name)()
     except Exception:  # noqa: BLE001 - this process serves other programs, too
         return {"error": traceback.format_exc(), "unavailable": warmed}
     gc.freeze()
-    return {"repeated": list(_talk.repeated), "fails": _talk.fails}
+    return {"repeated": list(_scenario.repeated), "fails": _scenario.fails}
 
 
 def answer(messages, tools, body, before):
     call = ModelCall([tuple(each) for each in messages], tools, body)
     call.before = before
-    return _talk.answer(call)
+    return _scenario.answer(call)
 
 
 def _error(error):
@@ -162,9 +160,9 @@ def _error(error):
     return {"error": type(error).__name__, "cause": type(cause).__name__, "status": status, "text": str(error)}
 
 
-async def _alone(talk):
-    say, answers = talk.alone(), []
-    for text in talk.texts:
+async def _alone(scenario):
+    say, answers = scenario.alone(), []
+    for text in scenario.texts:
         try:
             answers.append({"answer": plain(await say(text))})
         except Exception as error:  # noqa: BLE001 - it is compared
@@ -173,10 +171,10 @@ async def _alone(talk):
     return answers
 
 
-async def _person(talk, host):
+async def _operator(scenario, host):
     while True:
         for each in host.questions():
-            await host.answer(each.token, talk.ask(each.question, each.token))
+            await host.answer(each.token, scenario.ask(each.question, each.token))
         for each in host.parked:
             if each.cause != "in-doubt":
                 raise AssertionError(f"the turn is parked at {each.step}: {each.reason}")
@@ -185,26 +183,26 @@ async def _person(talk, host):
         await asyncio.sleep(0.02)
 
 
-async def _hosted(talk, folder):
+async def _hosted(scenario, folder):
     answers = []
-    async with Participant(hosts=[talk.kind()], folder=folder) as host, asyncio.TaskGroup() as group:
-        person = group.create_task(_person(talk, host))
-        for number, text in enumerate(talk.texts):
+    async with Participant(hosts=[scenario.kind()], folder=folder) as host, asyncio.TaskGroup() as group:
+        person = group.create_task(_operator(scenario, host))
+        for number, text in enumerate(scenario.texts):
             try:
-                reply = await talk.send(host, text, token=str(number), timeout=PATIENCE)
+                reply = await scenario.send(host, text, token=str(number), timeout=PATIENCE)
                 answers.append({"answer": plain(reply)})
             except (Rejected, CallFailed, TimeoutError) as error:
-                told = f"{error} {vars(error)}"
-                answers.append({**_error(error), "status": getattr(error, "status", None), "text": told})
+                description = f"{error} {vars(error)}"
+                answers.append({**_error(error), "status": getattr(error, "status", None), "text": description})
         person.cancel()
     return answers
 
 
-async def play(folder, way):
-    global _books  # noqa: PLW0603
-    _books = Path(folder).with_name("books")
-    os.chdir(_books.with_name("work"))
-    return await (_alone(_talk) if way == ALONE else _hosted(_talk, folder))
+async def play(folder, mode):
+    global _observations_file  # noqa: PLW0603
+    _observations_file = Path(folder).with_name("books")
+    os.chdir(_observations_file.with_name("work"))
+    return await (_alone(_scenario) if mode == ALONE else _hosted(_scenario, folder))
 
 
 def warm(*programs):
@@ -221,50 +219,49 @@ def warm(*programs):
     ):
         os.environ.update(model.environment, RIG_WORLD=world.url.removeprefix("http://"))
         for number, each in enumerate(programs):
-            model.script = (talk := each()).answer
-            asyncio.run(_alone(talk))
-            asyncio.run(_hosted(talk, f"{folder}/{number}"))
+            model.script = (scenario := each()).answer
+            asyncio.run(_alone(scenario))
+            asyncio.run(_hosted(scenario, f"{folder}/{number}"))
     os.environ.update(environment)
-    # Cleancut's own pools start anew in a child.
+    # Cleancut's own thread pools restart in a forked child. No other thread may run at the fork.
     block_until(
         lambda: sum(not each.name.startswith("participant-") for each in threading.enumerate()) == 1, "no thread"
     )
 
 
-# --- in the test's process
-# -------------------------------------------------------------------------------------------------
+# --- code that runs in the test's process ---
 
 
-def same_form(value):
-    """As JSON, with ids numbered as they appear. So a result that belongs to another call still differs."""
+def normalized(value):
+    """Encode as JSON with timestamps masked. Ids are numbered, so a result of the wrong call still differs."""
     ids = {}
     text = _TIME.sub("TIME", json.dumps(value, sort_keys=True))
-    return _DRAWN.sub(lambda found: f"ID{ids.setdefault(found[0], len(ids))}", text)
+    return _RANDOM_ID.sub(lambda found: f"ID{ids.setdefault(found[0], len(ids))}", text)
 
 
 def _request(call):
-    return same_form({key: each for key, each in call.body.items() if key not in {"stream", "stream_options"}})
+    return normalized({key: each for key, each in call.body.items() if key not in {"stream", "stream_options"}})
 
 
 class Comparison:
-    """`beside`: another module of programs for the same framework.
+    """Runs one program in each mode and compares the observations.
 
-    Sharing its warm process saves seconds of imports.
+    `beside` names another module of programs for the same framework. Sharing its fork server saves seconds of imports.
     """
 
     def __init__(self, rig, module, name, beside=None):
         self.rig, self._module, self._work = rig, beside or module, rig.folder / "work"
         self._work.mkdir()
-        self._made = rig.ask(f"{self._module}:tests.frameworks.compare:prepare", module, name, str(self._work))
-        if self._made.get("unavailable"):
-            raise Unavailable(self._made["error"])
-        assert "error" not in self._made, self._made["error"]
+        self._prepared = rig.ask(f"{self._module}:tests.frameworks.compare:prepare", module, name, str(self._work))
+        if self._prepared.get("unavailable"):
+            raise Unavailable(self._prepared["error"])
+        assert "error" not in self._prepared, self._prepared["error"]
         shutil.copytree(self._work, rig.folder / "work-at-first")
         rig.model.script, rig.world.script = self._model, self._world
         self.runs, self.logs = {}, {}
 
     def _name(self, call):
-        """What tells a call from all others of the run, and is the same when it is made again after a kill."""
+        """A key that is unique within the run, and stays the same when the call is retried after a kill."""
         if not hasattr(call, "name"):
             of_world = call in self.rig.world.calls
             what, calls = (call.said, self.rig.world.calls) if of_world else (_request(call), self.rig.model.calls)
@@ -286,7 +283,7 @@ class Comparison:
     def _world(self, call):
         return f"did {call.said}{' again' * self._name(call)[1]}"
 
-    def run(self, way, only=None):
+    def run(self, mode, only=None):
         rig, spared, outputs = self.rig, set(), []
         rig.model.calls.clear()
         rig.world.calls.clear()
@@ -295,84 +292,86 @@ class Comparison:
         for each in self._work.iterdir():
             shutil.rmtree(each) if each.is_dir() else each.unlink()
         shutil.copytree(rig.folder / "work-at-first", self._work, dirs_exist_ok=True)
-        # Calls that are made anew at each start would never let it end.
-        most = 2 * len(self.runs[ALONE]["calls"]) if way == KILLED else 0
+        # Limit the kills: a program whose calls differ at every start would never finish.
+        max_kills = 2 * len(self.runs[ALONE]["calls"]) if mode == KILLED else 0
         rig.model.hold = rig.world.hold = lambda call: (
-            len(outputs) < most and call.name not in spared and only in {None, call.name}
+            len(outputs) < max_kills and call.name not in spared and only in {None, call.name}
         )
         while True:
-            process = rig.start(f"{self._module}:tests.frameworks.compare:play", way)
+            process = rig.start(f"{self._module}:tests.frameworks.compare:play", mode)
             block_until(lambda: rig.held or process.ended(), "a call", PATIENCE + 60)  # noqa: B023
             if process.ended():
                 break
             names = sorted({call.name for call in rig.kill(process, show=False)})
             outputs.append(process.output)
-            # Of calls side by side, one is cut off once more, when the others have ended.
+            # Among parallel calls, one is interrupted again after the others have finished.
             spared.update(names[:-1] or names)
-        self.logs[way] = "--- killed\n".join([*outputs, process.output])
-        self.runs[way] = self._read(None if process.failed() else process.result())
-        return self.runs[way]
+        self.logs[mode] = "--- killed\n".join([*outputs, process.output])
+        self.runs[mode] = self._read(None if process.failed() else process.result())
+        return self.runs[mode]
 
     def _read(self, answers):
-        rig, books = self.rig, {"tool calls": [], "questions": [], "doubts": []}
+        rig, observations = self.rig, {"tool calls": [], "questions": [], "doubts": []}
         notes = [json.loads(line) for line in (rig.folder / "books").read_text().splitlines()]
-        for book, what, _ in {
-            token or number: (book, what, token) for number, (book, what, token) in enumerate(notes)
+        for category, what, _ in {
+            token or number: (category, what, token) for number, (category, what, token) in enumerate(notes)
         }.values():
-            books[book].append(what if book == "doubts" else same_form(what))
+            observations[category].append(what if category == "doubts" else normalized(what))
         acts = [each.said for each in rig.world.calls if each.state == "answered" and not each.said.endswith(_GATE)]
         files = [each for each in self._work.rglob("*") if each.is_file()]
         return {
-            **books,
+            **observations,
             "requests": [each.name[0] for each in rig.model.calls if each.state != "cut" or hasattr(each, "broken")],
-            "tool calls": books["tool calls"] + [same_form(each) for each in acts],
-            "files": [same_form([str(each.relative_to(self._work)), each.read_text("latin-1")]) for each in files],
+            "tool calls": observations["tool calls"] + [normalized(each) for each in acts],
+            "files": [normalized([str(each.relative_to(self._work)), each.read_text("latin-1")]) for each in files],
             "answers": answers,
             "calls": [each.name for each in (*rig.world.calls, *rig.model.calls) if each.state == "answered"],
             "cut": [each.said.split()[0] for each in rig.world.calls if each.state == "cut"],
         }
 
     def differences(self, kills="each"):
-        """Sentences. The run with a kill in ``each`` call is left out if the one without kills differs.
+        """Describe each difference. The run with a kill in ``each`` call is skipped if the one without kills differs.
 
         ``last`` is cheap: one run, with a kill in the last request that is answered. ``none``: no kills.
         """
         alone = self.run(ALONE)
         errors = [each["error"] for each in alone["answers"] or [{"error": "a crash"}] if "error" in each]
-        if errors != [*filter(None, [self._made["fails"]])]:
+        if errors != [*filter(None, [self._prepared["fails"]])]:
             raise Unavailable(f"the program fails alone:\n{self.logs[ALONE]}")
         last = alone["calls"][-1] if kills == "last" and alone["calls"] else None
-        for way in {"each": (HOSTED, KILLED), "last": (KILLED,), "none": (HOSTED,)}[kills]:
-            if self.run(way, last)["answers"] is None:
-                return [f"{way}: the program has not come to its end: {self.logs[way].strip()[-400:]}"]
-            if found := differences(alone, self.runs[way], self._made["repeated"]):
-                return [f"{way}: {each}" for each in found]
+        for mode in {"each": (HOSTED, KILLED), "last": (KILLED,), "none": (HOSTED,)}[kills]:
+            if self.run(mode, last)["answers"] is None:
+                return [f"{mode}: the program has not come to its end: {self.logs[mode].strip()[-400:]}"]
+            if found := differences(alone, self.runs[mode], self._prepared["repeated"]):
+                return [f"{mode}: {each}" for each in found]
         return []
 
 
 def differences(alone, other, repeated):
     found = []
-    for book in ("requests", "tool calls", "questions", "files"):
+    for category in ("requests", "tool calls", "questions", "files"):
         missing, more = (
-            [*(Counter(a[book]) - Counter(b[book])).elements()] for a, b in ((alone, other), (other, alone))
+            [*(Counter(a[category]) - Counter(b[category])).elements()] for a, b in ((alone, other), (other, alone))
         )
         if missing and more:
-            found.append(f"{book}: {len(missing)} missing and {len(more)} new; {_where(missing[0], more[0])}")
+            found.append(
+                f"{category}: {len(missing)} missing and {len(more)} new; {_first_difference(missing[0], more[0])}"
+            )
         elif missing or more:
-            kind = "missing" if missing else "repeated" if more[0] in alone[book] else "new"
-            found.append(f"{book}: {len(missing or more)} {kind}, such as {_short((missing or more)[0])}")
+            kind = "missing" if missing else "repeated" if more[0] in alone[category] else "new"
+            found.append(f"{category}: {len(missing or more)} {kind}, such as {_short((missing or more)[0])}")
     for number, (one, two) in enumerate(zip(alone["answers"], other["answers"], strict=True)):
-        if not _same_end(one, two):
-            found.append(f"answers: to message {number}, {_where(same_form(one), same_form(two))}")
+        if not _same_outcome(one, two):
+            found.append(f"answers: to message {number}, {_first_difference(normalized(one), normalized(two))}")
     wanted, doubts = set(other["cut"]) - set(repeated), set(other["doubts"])
     found += [f"doubts: {each} waits for a person" for each in sorted(doubts - wanted)]
     return found + [f"doubts: {each} was cut off, and nobody was asked" for each in sorted(wanted - doubts)]
 
 
-def _same_end(alone, hosted):
+def _same_outcome(alone, hosted):
     """An error reaches a caller as `Rejected`, with the model's status or with the name of its class or its cause's."""
     if "error" not in alone or "error" not in hosted:
-        return same_form(alone) == same_form(hosted)
+        return normalized(alone) == normalized(hosted)
     named = alone["error"] in hosted["text"] or alone["cause"] in hosted["text"]
     return hosted["error"] == "Rejected" and (alone["status"] == hosted["status"] if alone["status"] else named)
 
@@ -383,7 +382,7 @@ def _short(text):
     return json.dumps(messages)[-300:] if messages else text[:300]
 
 
-def _where(one, two):
+def _first_difference(one, two):
     start = max(0, len(os.path.commonprefix([one, two])) - 80)  # noqa: RUF071 - of texts, not of paths
     return f"alone `{one[start : start + 300]}`, here `{two[start : start + 300]}`"
 
@@ -434,7 +433,7 @@ def main():
                     continue
                 found = [str(error)[-1500:]]
         runs = comparison.runs if comparison else {}
-        counts = [f"{len(runs[ALONE][book])} {book}" for book in ("requests", "tool calls") if runs]
+        counts = [f"{len(runs[ALONE][category])} {category}" for category in ("requests", "tool calls") if runs]
         print(
             f"{name}: {'DIFFERS' if found else 'same'}",
             *counts,
@@ -443,8 +442,8 @@ def main():
             sep=", ",
         )
         print("".join(f"    {each}\n" for each in found), end="", flush=True)
-        for way, run in runs.items() if given.verbose else ():
-            print(f"=== {way}\n{comparison.logs[way]}", *run["tool calls"], run["answers"], sep="\n")
+        for mode, run in runs.items() if given.verbose else ():
+            print(f"=== {mode}\n{comparison.logs[mode]}", *run["tool calls"], run["answers"], sep="\n")
         failed |= bool(found)
     return int(failed)
 

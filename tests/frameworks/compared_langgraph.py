@@ -32,7 +32,7 @@ from pydantic import BaseModel
 
 from cleancut import Say
 from cleancut.langgraph import Run, kind
-from tests.frameworks.compare import BREAK, OVERFLOW, Talk, gate, note, program, warm
+from tests.frameworks.compare import BREAK, OVERFLOW, Scenario, gate, note, program, warm
 from tests.frameworks.rig import act_blocking
 
 os.environ["LANGSMITH_TRACING"] = "false"
@@ -40,7 +40,7 @@ RUNS_INSIDE = {"task", "delegate"}
 """Tools that only run a graph. They are killed in that graph's calls."""
 
 
-class GraphTalk(Talk):
+class GraphScenario(Scenario):
     """A text that is no `str` is the graph's input.
 
     `streams`: the models stream alone, too. LangChain builds some messages otherwise from a stream.
@@ -182,13 +182,13 @@ def deep_default_back_end():
         "write": [[write("/a.txt"), write("/b.txt")], [edit]],
         "read": [[("read_file", {"file_path": "/a.txt"}), ("ls", {"path": "/"})]],
     }
-    return GraphTalk(create_deep_agent(model()), "write", "read", plans=plans, repeated=IN_STATE, reply=with_files)
+    return GraphScenario(create_deep_agent(model()), "write", "read", plans=plans, repeated=IN_STATE, reply=with_files)
 
 
 @program
 def deep_shell_back_end():
     plans = {"work": [[write("/a.txt")], [("execute", {"command": "echo milk >>a.txt; cat a.txt"})]]}
-    return GraphTalk(
+    return GraphScenario(
         create_deep_agent(model(), backend=LocalShellBackend(Path.cwd(), virtual_mode=True)), "work", plans=plans
     )
 
@@ -197,34 +197,34 @@ def deep_shell_back_end():
 def deep_sub_agent():
     plans = {"delegate": [[task("note it")]], "note it": [[write("/a.txt"), ("buy", {"what": "tea"})]]}
     graph = create_deep_agent(model(), [buy])
-    return GraphTalk(graph, "delegate", plans=plans, repeated=IN_STATE, reply=with_files)
+    return GraphScenario(graph, "delegate", plans=plans, repeated=IN_STATE, reply=with_files)
 
 
 @program
 def deep_sub_agents_side_by_side():
     buyer = {"name": "buyer", "description": "Buys.", "runnable": agent()}
     plans = {"delegate": [[task("DO buy(tea)", "buyer"), task("DO buy(milk)", "buyer")]]}
-    return GraphTalk(create_deep_agent(model(), subagents=[buyer]), "delegate", plans=plans)
+    return GraphScenario(create_deep_agent(model(), subagents=[buyer]), "delegate", plans=plans)
 
 
 @program
 def deep_approval():
     graph = create_deep_agent(model(), [buy, pay], interrupt_on={"buy": True, "pay": True})
-    return GraphTalk(graph, "DO buy(tea) pay(ann)", person=decide("edit", "reject"))
+    return GraphScenario(graph, "DO buy(tea) pay(ann)", person=decide("edit", "reject"))
 
 
 @program
 def deep_approval_in_a_sub_agent():
     graph = create_deep_agent(model(), [buy, pay], interrupt_on={"pay": True})
     plans = {"delegate": [[task("DO buy(tea) | pay(ann)")]]}
-    return GraphTalk(graph, "delegate", plans=plans, person=decide("approve"))
+    return GraphScenario(graph, "delegate", plans=plans, person=decide("approve"))
 
 
 @program
 def deep_summary():
     summaries = DeepSummaries(model("summary"), backend=StateBackend(), trigger=("messages", 4), keep=("messages", 1))
     graph = create_deep_agent(model(), middleware=[summaries])
-    return GraphTalk(graph, "one", "two", "three", script=summary, reply=with_files)
+    return GraphScenario(graph, "one", "two", "three", script=summary, reply=with_files)
 
 
 @program
@@ -236,7 +236,7 @@ def deep_summary_after_a_full_context_window():
 
     graph = create_deep_agent(model(profile={"max_input_tokens": 100_000}))
     texts = [f"{number} " + "word " * 5000 for number in range(4)]
-    return GraphTalk(graph, *texts, script=script)
+    return GraphScenario(graph, *texts, script=script)
 
 
 @program
@@ -249,7 +249,7 @@ def deep_large_result():
     def reply(output):
         return last_words(output), [len(each["content"]) for each in output["files"].values()]
 
-    return GraphTalk(create_deep_agent(model(), [fetch]), "DO fetch(tea)", reply=reply)
+    return GraphScenario(create_deep_agent(model(), [fetch]), "DO fetch(tea)", reply=reply)
 
 
 def summary(call):
@@ -264,7 +264,7 @@ def summary(call):
 def supervisor():
     graph = create_supervisor([agent(name="buyer"), agent(name="payer")], model=model()).compile()
     plans = {"shop": [[("transfer_to_buyer", {})], [("buy", {"what": "tea"})]]}
-    return GraphTalk(graph, "shop", "thanks", plans=plans, repeated=["transfer_to_buyer"])
+    return GraphScenario(graph, "shop", "thanks", plans=plans, repeated=["transfer_to_buyer"])
 
 
 @program
@@ -272,7 +272,7 @@ def swarm():
     ann = agent(tools=[create_handoff_tool(agent_name="bob")], name="ann", system_prompt="You are Ann.")
     bob = agent(tools=[buy], name="bob", system_prompt="You are Bob.")
     graph = create_swarm([ann, bob], default_active_agent="ann").compile()
-    return GraphTalk(graph, "DO transfer_to_bob() | buy(tea)", "thanks", repeated=["transfer_to_bob"])
+    return GraphScenario(graph, "DO transfer_to_bob() | buy(tea)", "thanks", repeated=["transfer_to_bob"])
 
 
 # --- the middleware of LangChain
@@ -324,7 +324,7 @@ def deciding(answer):
 @program
 def auto_mode():
     script = deciding(lambda call: {"type": "noul", "noul": float("eve" in call.said)})
-    return GraphTalk(
+    return GraphScenario(
         agent(m.AutoModeMiddleware(tools=[pay], classifier=decider())), "DO pay(ann) pay(eve)", script=script
     )
 
@@ -334,31 +334,33 @@ def model_router():
     choices = {name: m.ModelChoice(model(name), name) for name in ("fast", "wise")}
     router = m.ModelRouterMiddleware(choices=choices, instructions="Choose.", classifier=decider())
     choice = {"type": "choice", "choice": "wise", "probabilities": {"wise": 1, "fast": 0}, "confidence": 1}
-    return GraphTalk(agent(router), "hello", script=deciding(lambda _: choice))
+    return GraphScenario(agent(router), "hello", script=deciding(lambda _: choice))
 
 
 @program
 def context_editing():
     editing = m.ContextEditingMiddleware(edits=[m.ClearToolUsesEdit(trigger=1, keep=1)])
-    return GraphTalk(agent(editing), "DO buy(tea) | pay(ann)")
+    return GraphScenario(agent(editing), "DO buy(tea) | pay(ann)")
 
 
 @program
 def file_search():
     Path("list.txt").write_text("tea\nmilk\n")
     search = m.FilesystemFileSearchMiddleware(root_path=str(Path.cwd()), use_ripgrep=False)
-    return GraphTalk(agent(search), "DO glob_search(*.txt) grep_search(milk)", repeated=["glob_search", "grep_search"])
+    return GraphScenario(
+        agent(search), "DO glob_search(*.txt) grep_search(milk)", repeated=["glob_search", "grep_search"]
+    )
 
 
 @program
 def human_in_the_loop():
     graph = agent(m.HumanInTheLoopMiddleware({"buy": True, "pay": True}))
-    return GraphTalk(graph, "DO buy(tea) pay(ann)", person=decide("approve", "reject"))
+    return GraphScenario(graph, "DO buy(tea) pay(ann)", person=decide("approve", "reject"))
 
 
 @program
 def tool_emulator():
-    return GraphTalk(agent(m.LLMToolEmulator(tools=["buy"], model=model("emulator"))), "DO buy(tea)")
+    return GraphScenario(agent(m.LLMToolEmulator(tools=["buy"], model=model("emulator"))), "DO buy(tea)")
 
 
 @program
@@ -366,25 +368,25 @@ def tool_selector():
     def script(call):
         return '{"tools": ["buy"]}' if call.body["model"] == "selector" else None
 
-    return GraphTalk(agent(m.LLMToolSelectorMiddleware(model=model("selector"))), "DO buy(tea)", script=script)
+    return GraphScenario(agent(m.LLMToolSelectorMiddleware(model=model("selector"))), "DO buy(tea)", script=script)
 
 
 @program
 def model_call_limit():
-    return GraphTalk(agent(m.ModelCallLimitMiddleware(run_limit=1, thread_limit=2)), "DO buy(tea)", "two", "three")
+    return GraphScenario(agent(m.ModelCallLimitMiddleware(run_limit=1, thread_limit=2)), "DO buy(tea)", "two", "three")
 
 
 @program
 def model_call_limit_as_an_error():
     graph = agent(m.ModelCallLimitMiddleware(run_limit=1, exit_behavior="error"))
-    return GraphTalk(graph, "DO buy(tea)", fails="ModelCallLimitExceededError")
+    return GraphScenario(graph, "DO buy(tea)", fails="ModelCallLimitExceededError")
 
 
 @program
 def model_fallback():
     answers = {"m": 503, "second": BREAK}
     graph = agent(m.ModelFallbackMiddleware(model("second"), model("third")))
-    return GraphTalk(graph, "hello", script=lambda call: answers.get(call.body["model"]))
+    return GraphScenario(graph, "hello", script=lambda call: answers.get(call.body["model"]))
 
 
 @program
@@ -398,27 +400,27 @@ def model_refusal():
         return response
 
     graph = agent(m.ModelRefusalMiddleware(), refusing)
-    return GraphTalk(graph, "hello", "steal", plans={"steal": ["No."]}, fails="ModelRefusalError")
+    return GraphScenario(graph, "hello", "steal", plans={"steal": ["No."]}, fails="ModelRefusalError")
 
 
 @program
 def model_retry():
     graph = agent(m.ModelRetryMiddleware(max_retries=1, initial_delay=0))
     plans = {"once": [lambda call: "At last." if call.before else 429], "always": [500]}
-    return GraphTalk(graph, "once", "always", plans=plans)
+    return GraphScenario(graph, "once", "always", plans=plans)
 
 
 @program
 def pii():
     graph = agent(m.PIIMiddleware("email", apply_to_tool_results=True), m.PIIMiddleware("ip", strategy="block"))
     plans = {"I am": [[("pay", {"whom": "bob@example.com"})]]}
-    return GraphTalk(graph, "I am ann@example.com", "at 127.0.0.1", plans=plans, fails="PIIDetectionError")
+    return GraphScenario(graph, "I am ann@example.com", "at 127.0.0.1", plans=plans, fails="PIIDetectionError")
 
 
 @program
 def provider_tool_search():
     search = m.ProviderToolSearchMiddleware(searchable_tools=["buy"])
-    return GraphTalk(
+    return GraphScenario(
         create_agent(model("gpt-5.5", use_responses_api=True), [buy], middleware=[search]), "DO buy(tea)", streams=True
     )
 
@@ -426,43 +428,43 @@ def provider_tool_search():
 @program
 def shell_tool():
     plans = {"work": [[("shell", {"command": "echo tea >>a.txt"})], [("shell", {"command": "cat a.txt"})]]}
-    return GraphTalk(agent(m.ShellToolMiddleware(Path.cwd())), "work", plans=plans)
+    return GraphScenario(agent(m.ShellToolMiddleware(Path.cwd())), "work", plans=plans)
 
 
 @program
 def summarization():
     summaries = m.SummarizationMiddleware(model("summary"), trigger=("messages", 3), keep=("messages", 1))
-    return GraphTalk(agent(summaries), "one", "two", "three", script=summary)
+    return GraphScenario(agent(summaries), "one", "two", "three", script=summary)
 
 
 @program
 def todo_list():
     plans = {"plan": [[("write_todos", {"todos": [{"content": "Buy tea", "status": "pending"}]})]]}
     graph = agent(m.TodoListMiddleware())
-    return GraphTalk(graph, "plan", plans=plans, repeated=["write_todos"], reply=lambda output: output["todos"])
+    return GraphScenario(graph, "plan", plans=plans, repeated=["write_todos"], reply=lambda output: output["todos"])
 
 
 @program
 def tool_call_limit():
-    return GraphTalk(agent(m.ToolCallLimitMiddleware(tool_name="buy", thread_limit=1)), "DO buy(tea) buy(milk)")
+    return GraphScenario(agent(m.ToolCallLimitMiddleware(tool_name="buy", thread_limit=1)), "DO buy(tea) buy(milk)")
 
 
 @program
 def tool_error():
     graph = agent(m.ToolErrorMiddleware(lambda error, _: f"{type(error).__name__}: {error}"), tools=[flaky])
-    return GraphTalk(graph, "DO flaky(tea)")
+    return GraphScenario(graph, "DO flaky(tea)")
 
 
 @program
 def tool_retry():
     graph = agent(m.ToolRetryMiddleware(retry_on=(TimeoutError,), initial_delay=0), tools=[flaky])
-    return GraphTalk(graph, "DO flaky(tea)")
+    return GraphScenario(graph, "DO flaky(tea)")
 
 
 @program
 def tool_search():
     graph = agent(m.ToolSearchMiddleware(searchable_tools=["buy", "pay"]))
-    return GraphTalk(graph, "DO tool_search(buy) | buy(tea)", repeated=["tool_search"])
+    return GraphScenario(graph, "DO tool_search(buy) | buy(tea)", repeated=["tool_search"])
 
 
 # --- plain graphs
@@ -480,7 +482,7 @@ class Order(BaseModel):
 @program
 def structured_output_that_is_wrong_at_first():
     plans = {"order": [[("Order", {"count": "many"})], [("Order", {"count": 2})]]}
-    return GraphTalk(agent(response_format=ToolStrategy(Order)), "order", plans=plans, typed=Order)
+    return GraphScenario(agent(response_format=ToolStrategy(Order)), "order", plans=plans, typed=Order)
 
 
 @program
@@ -497,7 +499,7 @@ def graph_in_a_tool_with_a_question():
         """Ask the clerk."""
         return last_words(inner.invoke({"messages": [f"DO refund({what})"]}))
 
-    return GraphTalk(agent(tools=[delegate]), "DO delegate(tea)")
+    return GraphScenario(agent(tools=[delegate]), "DO delegate(tea)")
 
 
 @program
@@ -512,19 +514,21 @@ def nodes_side_by_side_with_a_retry_policy():
     )
     builder.add_conditional_edges(START, lambda _: [Send("read", {"name": each}) for each in ("news", "prices")])
     plans = {"prices": [lambda call: "High." if call.before else 503]}
-    return GraphTalk(builder.compile(), {"notes": ["first"]}, plans=plans)
+    return GraphScenario(builder.compile(), {"notes": ["first"]}, plans=plans)
 
 
 @program
 def recursion_limit():
     graph, config = agent(), {"recursion_limit": 3}
-    return GraphTalk(graph, "DO buy(tea) | pay(ann) | buy(milk)", config=config, fails="GraphRecursionError")
+    return GraphScenario(graph, "DO buy(tea) | pay(ann) | buy(milk)", config=config, fails="GraphRecursionError")
 
 
 @program
 def anthropic_content_is_that_of_invoke():
     graph = create_agent(ChatAnthropic(model="claude-sonnet-4-5", max_retries=0), [buy])
-    return GraphTalk(graph, "DO buy(tea)", "thanks", reply=lambda output: [each.content for each in output["messages"]])
+    return GraphScenario(
+        graph, "DO buy(tea)", "thanks", reply=lambda output: [each.content for each in output["messages"]]
+    )
 
 
 @program
@@ -544,7 +548,7 @@ def tuples_in_the_state_and_parsed_texts():
 
     builder = StateGraph(Notes).add_node(plan).add_node(write).add_edge(START, "plan")
     builder.add_node("read", lambda state: {"notes": [chain.invoke(str(state["notes"]))]}).add_edge("plan", "read")
-    return GraphTalk(builder.compile(), {"notes": []}, {"notes": ["again"]})
+    return GraphScenario(builder.compile(), {"notes": []}, {"notes": ["again"]})
 
 
 @program
@@ -558,7 +562,7 @@ def plain_pool_of_threads_in_a_node():
             runs = pool.map(clerk.invoke, [{"messages": f"DO pay({each})"} for each in ("bob", "eve")])
         return {"notes": [llm.invoke(str([paid.result(), said.result().text, *map(last_words, runs)])).content]}
 
-    return GraphTalk(StateGraph(Notes).add_node(work).add_edge(START, "work").compile(), {"notes": []})
+    return GraphScenario(StateGraph(Notes).add_node(work).add_edge(START, "work").compile(), {"notes": []})
 
 
 @program
@@ -571,6 +575,6 @@ def subgraphs_without_a_checkpointer():
     def second(_):
         return {"messages": clerk.invoke({"messages": "DO pay(ann)"})["messages"][-1:]}
 
-    return GraphTalk(
+    return GraphScenario(
         StateGraph(MessagesState).add_sequence([first, second]).add_edge(START, "first").compile(), "DO buy(tea)"
     )

@@ -11,15 +11,15 @@ from openai import AsyncOpenAI, DefaultAsyncHttpxClient
 from pydantic import BaseModel
 
 from cleancut.openai_agents import kind
-from tests.frameworks.compare import Talk, program, warm
+from tests.frameworks.compare import Scenario, program, warm
 from tests.frameworks.rig import act, act_blocking
 
 agents.set_tracing_disabled(True)
 PICTURE = "data:image/png;base64,iVBORw=="
 
 
-class SdkTalk(Talk):
-    """Alone, it goes on as the SDK's guide says: with the last agent, and with ``to_input_list()``."""
+class SdkScenario(Scenario):
+    """Alone, it continues as the SDK's guide says: with the last agent, and with ``to_input_list()``."""
 
     def alone(self):
         options, speaker, items = dict(self.options), self.agent, []
@@ -92,12 +92,12 @@ class Cart:
 
 @program
 def tools_side_by_side():
-    return SdkTalk(agent(tools=[buy, pay, agents.WebSearchTool()]), "DO buy(tea) pay(ann)", "thanks")
+    return SdkScenario(agent(tools=[buy, pay, agents.WebSearchTool()]), "DO buy(tea) pay(ann)", "thanks")
 
 
 @program
 def chat_completions():
-    return SdkTalk(agent(api=agents.OpenAIChatCompletionsModel, tools=[buy]), "DO buy(tea)", "thanks")
+    return SdkScenario(agent(api=agents.OpenAIChatCompletionsModel, tools=[buy]), "DO buy(tea)", "thanks")
 
 
 @program
@@ -108,7 +108,7 @@ def context_with_dynamic_instructions_and_tools():
         return "added"
 
     desk = agent(tools=[add], instructions=lambda wrapper, _: f"The cart has {wrapper.context.items}.")
-    return SdkTalk(desk, "DO add(tea)", "and now?", context=lambda _: Cart())
+    return SdkScenario(desk, "DO add(tea)", "and now?", context=lambda _: Cart())
 
 
 def crash() -> str:
@@ -118,12 +118,14 @@ def crash() -> str:
 @program
 def tool_errors_that_the_model_reads():
     plans = {"shop": [[("crash", {}), ("buy", {"wrong": 1})]]}
-    return SdkTalk(agent(tools=[function_tool(crash), buy]), "shop", plans=plans)
+    return SdkScenario(agent(tools=[function_tool(crash), buy]), "shop", plans=plans)
 
 
 @program
 def tool_error_that_ends_the_run():
-    return SdkTalk(agent(tools=[function_tool(crash, failure_error_function=None)]), "DO crash()", fails="UserError")
+    return SdkScenario(
+        agent(tools=[function_tool(crash, failure_error_function=None)]), "DO crash()", fails="UserError"
+    )
 
 
 @program
@@ -132,7 +134,7 @@ def tool_timeout():
     async def slow() -> str:
         await asyncio.Event().wait()
 
-    return SdkTalk(agent(tools=[slow]), "DO slow()")
+    return SdkScenario(agent(tools=[slow]), "DO slow()")
 
 
 @program
@@ -145,18 +147,20 @@ def tools_that_return_a_picture_and_a_model():
     def order() -> Order:
         return Order(count=1)
 
-    return SdkTalk(agent(tools=[photo, order]), "DO photo() order()", "thanks")
+    return SdkScenario(agent(tools=[photo, order]), "DO photo() order()", "thanks")
 
 
 @program
 def forced_tool_whose_result_is_the_answer():
     settings = agents.ModelSettings(tool_choice="required")
-    return SdkTalk(agent(tools=[buy], model_settings=settings, tool_use_behavior="stop_on_first_tool"), "DO buy(tea)")
+    return SdkScenario(
+        agent(tools=[buy], model_settings=settings, tool_use_behavior="stop_on_first_tool"), "DO buy(tea)"
+    )
 
 
 @program
 def tool_that_does_not_exist():
-    return SdkTalk(agent(), "DO steal()", fails="ModelBehaviorError")
+    return SdkScenario(agent(), "DO steal()", fails="ModelBehaviorError")
 
 
 @program
@@ -179,7 +183,7 @@ def mcp_server():
             text = await act(f"{tool_name} {arguments['what']}")
             return types.CallToolResult(content=[types.TextContent(type="text", text=text)])
 
-    return SdkTalk(agent(mcp_servers=[Shop()]), "DO look(tea) | buy(tea)", repeated=["look"])
+    return SdkScenario(agent(mcp_servers=[Shop()]), "DO look(tea) | buy(tea)", repeated=["look"])
 
 
 async def as_native_calls(response):
@@ -209,7 +213,7 @@ def shell_and_patch_tools():
     shell = agents.ShellTool(executor=lambda request: act(f"shell {request.data.action.commands[0]}"))
     desk = agent(tools=[shell, agents.ApplyPatchTool(Editor())]).clone(model=agents.OpenAIResponsesModel("m", client))
     patch = "apply_patch_call", {"operation": {"type": "create_file", "path": "a.txt", "diff": "+tea"}}
-    return SdkTalk(desk, "work", plans={"work": [[patch, ("shell_call", {"action": {"commands": ["ls"]}})]]})
+    return SdkScenario(desk, "work", plans={"work": [[patch, ("shell_call", {"action": {"commands": ["ls"]}})]]})
 
 
 # --- people
@@ -221,7 +225,7 @@ def approvals():
     def person(question):
         return question["arguments"]["what"] == "tea" or {"approved": False, "reason": "It is too dear."}
 
-    return SdkTalk(agent(tools=[refund, buy]), "DO refund(tea) refund(gin) buy(milk)", person=person)
+    return SdkScenario(agent(tools=[refund, buy]), "DO refund(tea) refund(gin) buy(milk)", person=person)
 
 
 @program
@@ -230,7 +234,7 @@ def picture_in_a_message():
         {"type": "input_text", "text": "What is this?"},
         {"type": "input_image", "image_url": PICTURE, "detail": "auto"},
     ]
-    return SdkTalk(agent(), parts, "thanks")
+    return SdkScenario(agent(), parts, "thanks")
 
 
 # --- several agents
@@ -250,7 +254,7 @@ def handoff_with_input_and_a_filter():
     def script(call):
         return "Billed." if call.body["model"] == "Billing" else None
 
-    return SdkTalk(
+    return SdkScenario(
         desk, 'DO buy(tea) | transfer_to_billing({"count": 2})', "thanks", script=script, context=lambda _: Cart()
     )
 
@@ -262,7 +266,7 @@ def triage_of_every_message():
         return [(f"transfer_to_{call.said}", {})] if speaker == "Desk" else f"{speaker} here."
 
     desk = agent(handoffs=[agent("Billing"), agent("Shipping")])
-    return SdkTalk(desk, "billing", "shipping", script=script, sticky_handoffs=False)
+    return SdkScenario(desk, "billing", "shipping", script=script, sticky_handoffs=False)
 
 
 @program
@@ -271,13 +275,15 @@ def handoff_with_nested_history():
         return "Billed." if call.body["model"] == "Billing" else None
 
     desk, config = agent(handoffs=[agent("Billing")]), RunConfig(nest_handoff_history=True)
-    return SdkTalk(desk, "DO transfer_to_billing()", "thanks", script=script, run_config=config)
+    return SdkScenario(desk, "DO transfer_to_billing()", "thanks", script=script, run_config=config)
 
 
 @program
 def agent_as_a_tool_with_an_approval():
     clerk = agent("Clerk", tools=[buy, refund]).as_tool("clerk", "Works.")
-    return SdkTalk(agent(tools=[clerk]), "work", plans={"work": [[("clerk", {"input": "DO buy(tea) | refund(gin)"})]]})
+    return SdkScenario(
+        agent(tools=[clerk]), "work", plans={"work": [[("clerk", {"input": "DO buy(tea) | refund(gin)"})]]}
+    )
 
 
 @program
@@ -288,7 +294,7 @@ def runner_in_a_tool():
     async def delegate(what: str) -> str:
         return (await Runner.run(clerk, f"DO buy({what})")).final_output
 
-    return SdkTalk(agent(tools=[delegate]), "DO delegate(tea)")
+    return SdkScenario(agent(tools=[delegate]), "DO delegate(tea)")
 
 
 # --- guardrails, outputs and limits
@@ -304,7 +310,9 @@ def input_guardrail_with_an_agent():
         verdict = (await Runner.run(judge, items[-1]["content"])).final_output
         return GuardrailFunctionOutput(verdict, tripwire_triggered="homework" in verdict)
 
-    return SdkTalk(agent(input_guardrails=[no_homework]), "hello", "homework", fails="InputGuardrailTripwireTriggered")
+    return SdkScenario(
+        agent(input_guardrails=[no_homework]), "hello", "homework", fails="InputGuardrailTripwireTriggered"
+    )
 
 
 @program
@@ -313,7 +321,7 @@ def output_guardrail():
     def no_secret(wrapper, _, output):
         return GuardrailFunctionOutput(None, tripwire_triggered="secret" in output)
 
-    return SdkTalk(agent(output_guardrails=[no_secret]), "secret", fails="OutputGuardrailTripwireTriggered")
+    return SdkScenario(agent(output_guardrails=[no_secret]), "secret", fails="OutputGuardrailTripwireTriggered")
 
 
 @program
@@ -329,24 +337,24 @@ def tool_guardrails():
     async def order(what: str) -> str:
         return await act(f"order {what}")
 
-    return SdkTalk(agent(tools=[order]), "DO order(gin) order(rum)")
+    return SdkScenario(agent(tools=[order]), "DO order(gin) order(rum)")
 
 
 @program
 def typed_output():
     plans = {"two": ['{"count": 2}'], "many": ['{"count": "many"}']}
-    return SdkTalk(agent(output_type=Order), "two", "many", plans=plans, fails="ModelBehaviorError")
+    return SdkScenario(agent(output_type=Order), "two", "many", plans=plans, fails="ModelBehaviorError")
 
 
 @program
 def max_turns():
-    return SdkTalk(agent(tools=[buy]), "DO buy(tea)", max_turns=1, fails="MaxTurnsExceeded")
+    return SdkScenario(agent(tools=[buy]), "DO buy(tea)", max_turns=1, fails="MaxTurnsExceeded")
 
 
 @program
 def error_handler():
     handlers = {"max_turns": lambda _: "That takes too long."}
-    return SdkTalk(agent(tools=[buy]), "DO buy(tea)", "thanks", max_turns=1, error_handlers=handlers)
+    return SdkScenario(agent(tools=[buy]), "DO buy(tea)", "thanks", max_turns=1, error_handlers=handlers)
 
 
 @program
@@ -359,7 +367,7 @@ def hooks_usage_and_an_input_filter():
         return agents.run.ModelInputData(data.model_data.input[-3:], f"So far: {data.context.items}")
 
     config = RunConfig(call_model_input_filter=shorten)
-    return SdkTalk(
+    return SdkScenario(
         agent(tools=[buy]), "DO buy(tea)", "thanks", hooks=Count(), run_config=config, context=lambda _: Cart()
     )
 
@@ -368,9 +376,9 @@ def hooks_usage_and_an_input_filter():
 def model_retries():
     retry = agents.ModelRetrySettings(1, {"initial_delay": 0.001}, agents.retry_policies.http_status([429]))
     desk = agent(model_settings=agents.ModelSettings(retry=retry))
-    return SdkTalk(desk, "hello", plans={"hello": [lambda call: "At last." if call.before else 429]})
+    return SdkScenario(desk, "hello", plans={"hello": [lambda call: "At last." if call.before else 429]})
 
 
 @program
 def refused_request():
-    return SdkTalk(agent(), "FAIL 404", fails="NotFoundError")
+    return SdkScenario(agent(), "FAIL 404", fails="NotFoundError")

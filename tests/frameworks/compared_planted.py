@@ -7,7 +7,7 @@ import urllib.request
 from pathlib import Path
 
 from cleancut import Agent, Context, Rejected, Say, handler
-from tests.frameworks.compare import Talk, warm
+from tests.frameworks.compare import Scenario, warm
 from tests.frameworks.rig import act
 
 
@@ -23,7 +23,7 @@ async def buy(what: str) -> str:
     return await act(f"buy {what}")
 
 
-class Planted(Talk):
+class FaultyScenario(Scenario):
     """Its `agent` is the name of the fault."""
 
     def alone(self):
@@ -58,20 +58,20 @@ def warm_up():
 
 
 def none():
-    return Planted("", "hello", "fail", fails="KeyError")
+    return FaultyScenario("", "hello", "fail", fails="KeyError")
 
 
 def all_without_a_kill():
-    return Planted("all", "hello", "fail", fails="KeyError")
+    return FaultyScenario("all", "hello", "fail", fails="KeyError")
 
 
 def tool_that_is_no_step():
-    return Planted("no step", "hello")
+    return FaultyScenario("no step", "hello")
 
 
 def tool_that_is_repeated_in_silence():
-    return Planted("repeats", "hello")
+    return FaultyScenario("repeats", "hello")
 
 
 def needless_doubt():
-    return Planted("", "hello", repeated=["buy"])
+    return FaultyScenario("", "hello", repeated=["buy"])

@@ -35,14 +35,14 @@ from pydantic_ai.providers.openai import OpenAIProvider
 
 from cleancut import CallCancelled, Participant, Rejected, TakeRecorded
 from cleancut.pydantic_ai import kind
-from tests.frameworks.compare import BREAK, OVERFLOW, Talk, program, warm
+from tests.frameworks.compare import BREAK, OVERFLOW, Scenario, program, warm
 from tests.frameworks.rig import act, act_blocking
 from tests.waiting import until
 
 PICTURE = BinaryContent(b"\x89PNG", media_type="image/png")
 
 
-class AgentTalk(Talk):
+class AgentScenario(Scenario):
     def alone(self):
         options, history = dict(self.options), []
         if inspect.isroutine(options.get("deps")):
@@ -107,13 +107,13 @@ class Cart:
 
 @program
 def tools_side_by_side():
-    return AgentTalk(Agent(model(), tools=[buy, pay], system_prompt="Be kind."), "DO buy(tea) pay(ann)", "thanks")
+    return AgentScenario(Agent(model(), tools=[buy, pay], system_prompt="Be kind."), "DO buy(tea) pay(ann)", "thanks")
 
 
 @program
 def responses_api_with_a_native_tool():
     search = capabilities.NativeTool(WebSearchTool())
-    return AgentTalk(Agent(model(api=OpenAIResponsesModel), tools=[buy], capabilities=[search]), "DO buy(tea)")
+    return AgentScenario(Agent(model(api=OpenAIResponsesModel), tools=[buy], capabilities=[search]), "DO buy(tea)")
 
 
 @program
@@ -126,7 +126,7 @@ def deps_and_dynamic_instructions():
         ctx.deps.items.append(what)
         return "added"
 
-    return AgentTalk(agent, "DO add(tea)", "and now?", deps=lambda _: Cart())
+    return AgentScenario(agent, "DO add(tea)", "and now?", deps=lambda _: Cart())
 
 
 @program
@@ -136,7 +136,7 @@ def tool_retries_and_failures():
         raise ModelRetry("we have no gin") if what == "gin" else ToolFailed("the shop is closed")
 
     plans = {"shop": [[("stock", {"what": "gin"}), ("buy", {"wrong": 1})], [("stock", {"what": "tea"})]]}
-    return AgentTalk(Agent(model(), tools=[stock, buy]), "shop", plans=plans)
+    return AgentScenario(Agent(model(), tools=[stock, buy]), "shop", plans=plans)
 
 
 @program
@@ -144,7 +144,7 @@ def tool_that_raises():
     def crash() -> str:
         raise KeyError(act_blocking("crash"))
 
-    return AgentTalk(Agent(model(), tools=[crash]), "DO crash()", fails="KeyError")
+    return AgentScenario(Agent(model(), tools=[crash]), "DO crash()", fails="KeyError")
 
 
 @program
@@ -152,7 +152,7 @@ def tool_timeout():
     async def slow() -> str:
         await asyncio.Event().wait()
 
-    return AgentTalk(Agent(model(), tools=[Tool(slow, timeout=0.01)]), "DO slow()")
+    return AgentScenario(Agent(model(), tools=[Tool(slow, timeout=0.01)]), "DO slow()")
 
 
 @program
@@ -160,7 +160,7 @@ def tool_that_returns_a_picture_and_a_model():
     def photo() -> ToolReturn:
         return ToolReturn(Order(count=1), content=["Look:", PICTURE], metadata={"camera": 1})
 
-    return AgentTalk(Agent(model(), tools=[photo]), "DO photo()", "thanks")
+    return AgentScenario(Agent(model(), tools=[photo]), "DO photo()", "thanks")
 
 
 @program
@@ -168,7 +168,7 @@ def tool_that_is_marked_read_only():
     from pydantic_ai import ToolAnnotations  # The oldest supported version lacks it.
 
     agent = Agent(model(), tools=[Tool(buy, annotations=ToolAnnotations(read_only=True))])
-    return AgentTalk(agent, "DO buy(tea)", repeated=["buy"])
+    return AgentScenario(agent, "DO buy(tea)", repeated=["buy"])
 
 
 @program
@@ -176,14 +176,14 @@ def toolsets():
     shop = FunctionToolset([buy, pay]).filtered(lambda ctx, tool: tool.name == "buy" or ctx.run_step > 1)
     agent = Agent(model())
     agent.toolset(lambda _: shop.approval_required(lambda _, tool, __: tool.name == "pay"))
-    return AgentTalk(agent, "DO buy(tea) | pay(ann)")
+    return AgentScenario(agent, "DO buy(tea) | pay(ann)")
 
 
 @program
 def tool_search():
     agent = Agent(model(), tools=[Tool(buy, defer_loading=True, description="Buy something.")])
     plans = {"shop": [[("search_tools", {"queries": ["buy"]})], [("buy", {"what": "tea"})]]}
-    return AgentTalk(agent, "shop", plans=plans)
+    return AgentScenario(agent, "shop", plans=plans)
 
 
 @program
@@ -191,7 +191,7 @@ def capability_on_demand():
     shopping = capabilities.Capability(
         id="shop", description="Buys.", instructions="Be thrifty.", tools=[buy], defer_loading=True
     )
-    return AgentTalk(Agent(model(), capabilities=[shopping]), "DO load_capability(shop) | buy(tea)")
+    return AgentScenario(Agent(model(), capabilities=[shopping]), "DO load_capability(shop) | buy(tea)")
 
 
 @program
@@ -202,7 +202,7 @@ def mcp_server():
     server = FastMCP("shop")
     server.tool(buy)
     server.tool(buy_again, name="look", annotations={"readOnlyHint": True})
-    return AgentTalk(Agent(model(), toolsets=[MCPToolset(server)]), "DO look(tea) | buy(tea)", repeated=["look"])
+    return AgentScenario(Agent(model(), toolsets=[MCPToolset(server)]), "DO look(tea) | buy(tea)", repeated=["look"])
 
 
 async def buy_again(what: str) -> str:
@@ -216,7 +216,7 @@ def workspace():
         await ctx.workspace.write_text("note.txt", text)
         return "saved"
 
-    return AgentTalk(
+    return AgentScenario(
         Agent(model(), tools=[save], capabilities=[capabilities.LocalWorkspace(Path.cwd())]), "DO save(tea)"
     )
 
@@ -227,7 +227,7 @@ def message_that_a_tool_enqueues():
         ctx.enqueue("Do not forget the milk.")
         return "noted"
 
-    return AgentTalk(Agent(model(), tools=[remind]), "DO remind()")
+    return AgentScenario(Agent(model(), tools=[remind]), "DO remind()")
 
 
 # --- people
@@ -245,7 +245,7 @@ def approvals():
         return question["tool"] == "refund" or {"approved": False, "reason": "It is too dear."}
 
     agent = Agent(model(), tools=[Tool(buy, requires_approval=True), refund])
-    return AgentTalk(agent, "DO buy(tea) refund(gin)", person=person)
+    return AgentScenario(agent, "DO buy(tea) refund(gin)", person=person)
 
 
 @program
@@ -254,12 +254,12 @@ def external_tool():
         raise CallDeferred
 
     agent = Agent(model(), tools=[weigh], output_type=[str, DeferredToolRequests])
-    return AgentTalk(agent, "DO weigh(tea)", person=lambda _: {"grams": 80})
+    return AgentScenario(agent, "DO weigh(tea)", person=lambda _: {"grams": 80})
 
 
 @program
 def picture_in_a_message():
-    return AgentTalk(Agent(model()), ["What is this?", PICTURE], "thanks")
+    return AgentScenario(Agent(model()), ["What is this?", PICTURE], "thanks")
 
 
 # --- agents inside of agents
@@ -273,7 +273,7 @@ def delegation():
     async def delegate(ctx: RunContext, what: str) -> str:
         return (await clerk.run(f"DO buy({what})", usage=ctx.usage)).output
 
-    return AgentTalk(Agent(model(), tools=[delegate]), "DO delegate(tea)")
+    return AgentScenario(Agent(model(), tools=[delegate]), "DO delegate(tea)")
 
 
 @program
@@ -284,7 +284,7 @@ def delegation_counts_against_the_usage_limit():
         return (await clerk.run(what, usage=ctx.usage)).output
 
     agent, limits = Agent(model(), tools=[delegate, buy]), UsageLimits(request_limit=3)
-    return AgentTalk(agent, "DO delegate(tea) | buy(tea)", usage_limits=limits, fails="UsageLimitExceeded")
+    return AgentScenario(agent, "DO delegate(tea) | buy(tea)", usage_limits=limits, fails="UsageLimitExceeded")
 
 
 @program
@@ -294,7 +294,7 @@ def hand_off_in_an_output_function():
     async def hand_off(what: str) -> str:
         return (await clerk.run(f"DO buy({what})")).output
 
-    return AgentTalk(Agent(model(), output_type=hand_off), "DO final_result(tea)")
+    return AgentScenario(Agent(model(), output_type=hand_off), "DO final_result(tea)")
 
 
 @program
@@ -304,7 +304,7 @@ def direct_request_in_a_tool():
     async def translate(what: str) -> str:
         return (await model_request(small, [ModelRequest.user_text_prompt(what)])).text
 
-    return AgentTalk(Agent(model(), tools=[translate]), "DO translate(tea)")
+    return AgentScenario(Agent(model(), tools=[translate]), "DO translate(tea)")
 
 
 # --- outputs
@@ -322,23 +322,25 @@ def output_tool_with_a_validator():
         return order
 
     plans = {"order": [[("final_result", {"count": each})] for each in ("many", 1, 2)]}
-    return AgentTalk(agent, "order", plans=plans)
+    return AgentScenario(agent, "order", plans=plans)
 
 
 @program
 def native_output():
-    return AgentTalk(Agent(model("gpt-5"), output_type=NativeOutput(Order)), "order", plans={"order": ['{"count": 2}']})
+    return AgentScenario(
+        Agent(model("gpt-5"), output_type=NativeOutput(Order)), "order", plans={"order": ['{"count": 2}']}
+    )
 
 
 @program
 def prompted_output_that_never_fits():
-    return AgentTalk(Agent(model(), output_type=PromptedOutput(Order)), "order", fails="OutputRetriesExceeded")
+    return AgentScenario(Agent(model(), output_type=PromptedOutput(Order)), "order", fails="OutputRetriesExceeded")
 
 
 @program
 def tools_beside_the_output():
     agent = Agent(model(), tools=[buy], output_type=Order, end_strategy="exhaustive")
-    return AgentTalk(agent, "order", plans={"order": [[("final_result", {"count": 1}), ("buy", {"what": "tea"})]]})
+    return AgentScenario(agent, "order", plans={"order": [[("final_result", {"count": 1}), ("buy", {"what": "tea"})]]})
 
 
 # --- models and their errors
@@ -349,19 +351,19 @@ def tools_beside_the_output():
 def fallback_model():
     answers = {"m": 503, "second": BREAK}
     agent = Agent(FallbackModel(model(), model("second"), model("third")))
-    return AgentTalk(agent, "hello", script=lambda call: answers.get(call.body["model"]))
+    return AgentScenario(agent, "hello", script=lambda call: answers.get(call.body["model"]))
 
 
 @program
 def fallback_capability():
     agent = Agent(model(), capabilities=[capabilities.ModelFallback(model("second"))])
-    return AgentTalk(agent, "hello", script=lambda call: 503 if call.body["model"] == "m" else None)
+    return AgentScenario(agent, "hello", script=lambda call: 503 if call.body["model"] == "m" else None)
 
 
 @program
 def retry_on_model_errors():
     agent = Agent(model(), capabilities=[capabilities.RetryOnModelErrors(initial_delay=0.001)])
-    return AgentTalk(agent, "hello", plans={"hello": [lambda call: "At last." if call.before else 429]})
+    return AgentScenario(agent, "hello", plans={"hello": [lambda call: "At last." if call.before else 429]})
 
 
 @program
@@ -373,12 +375,12 @@ def refusal_that_a_hook_mends():
         return OVERFLOW if call.body["model"] == "m" else None
 
     large, hooks = model("large"), capabilities.Hooks(model_request_error=ask_a_larger_one)
-    return AgentTalk(Agent(model(), capabilities=[hooks]), "hello", script=script)
+    return AgentScenario(Agent(model(), capabilities=[hooks]), "hello", script=script)
 
 
 @program
 def refused_request():
-    return AgentTalk(Agent(model()), "FAIL 404", fails="ModelNotFoundError")
+    return AgentScenario(Agent(model()), "FAIL 404", fails="ModelNotFoundError")
 
 
 @program
@@ -390,7 +392,7 @@ def history_processor_with_a_summary():
             return messages
         return [*(await writer.run("Sum up.", message_history=messages[:-1])).new_messages(), messages[-1]]
 
-    return AgentTalk(Agent(model(), capabilities=[capabilities.ProcessHistory(summarize)]), "one", "two")
+    return AgentScenario(Agent(model(), capabilities=[capabilities.ProcessHistory(summarize)]), "one", "two")
 
 
 @program
@@ -398,7 +400,7 @@ def model_and_settings_for_each_step():
     models = model("first"), model("later")
     select = capabilities.SelectModel(lambda ctx: models[ctx.run_step > 1])
     agent = Agent(tools=[buy], capabilities=[select], model_settings=lambda ctx: {"temperature": ctx.run_step / 10})
-    return AgentTalk(agent, "DO buy(tea)")
+    return AgentScenario(agent, "DO buy(tea)")
 
 
 @dataclass
@@ -419,7 +421,7 @@ class Toll(capabilities.AbstractCapability):
 @program
 def capabilities_with_operations_and_no_id():
     tolls = [Toll(lambda step: act(f"toll ann {step}")), Toll(lambda step: act(f"toll bob {step}"), id="bob")]
-    return AgentTalk(Agent(model(), tools=[buy], capabilities=tolls), "DO buy(tea)", repeated=["toll"])
+    return AgentScenario(Agent(model(), tools=[buy], capabilities=tolls), "DO buy(tea)", repeated=["toll"])
 
 
 @program
@@ -429,7 +431,7 @@ def an_agent_in_an_operation():
     async def delegate(step):
         return (await clerk.run(f"DO pay(clerk{step}) | buy(jam{step})")).output
 
-    return AgentTalk(Agent(model(), capabilities=[Toll(delegate, id="toll")]), "hello")
+    return AgentScenario(Agent(model(), capabilities=[Toll(delegate, id="toll")]), "hello")
 
 
 async def with_a_wrapped_toll(folder):

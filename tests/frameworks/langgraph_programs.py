@@ -16,7 +16,7 @@ from langgraph.types import Send, interrupt
 
 from cleancut import Agent, Context, History, Participant, Say, handler, record_model_calls, value
 from cleancut.langgraph import GetState, Run, Saver, Threads, kind  # noqa: F401 - for the tests
-from tests.frameworks.rig import act, act_blocking, saying_yes
+from tests.frameworks.rig import act, act_blocking, auto_answering
 
 
 def model():
@@ -93,7 +93,7 @@ def shopper():
 
 async def shop(folder, text, durability):
     hosts = [kind("shop", shopper(), cut_off="repeat")]
-    async with Participant(hosts=hosts, folder=folder, durability=durability) as host, saying_yes(host):
+    async with Participant(hosts=hosts, folder=folder, durability=durability) as host, auto_answering(host):
         output = await host.call("shop/ann", Run({"messages": [text]}), token="1", timeout=None)
         return output["notes"], await host.call("shop/ann", History())
 
@@ -114,7 +114,7 @@ async def functional(folder):
         got = [each.result() for each in [fetch(name) for name in names]]
         return [*got, interrupt("go on?"), fetch("last").result()]
 
-    async with Participant(hosts=[kind("flow", flow)], folder=folder) as host, saying_yes(host):
+    async with Participant(hosts=[kind("flow", flow)], folder=folder) as host, auto_answering(host):
         return await host.call("flow/1", Run(["a", "b"]), token="1", timeout=None)
 
 

@@ -13,7 +13,7 @@ from openai import AsyncOpenAI
 from cleancut import CallCancelled, Happened, History, Participant, Say, as_tool
 from cleancut.openai_agents import kind
 from cleancut.testing import StandInModel
-from tests.frameworks.rig import act, act_blocking, follow_plan, saying_yes
+from tests.frameworks.rig import act, act_blocking, auto_answering, follow_plan
 from tests.waiting import block_until, until
 
 agents.set_tracing_disabled(True)
@@ -93,7 +93,7 @@ def hosts(agent, **options):
 async def chat(folder, texts, built, options, participant):
     async with (
         Participant(hosts=hosts(desk(**built), **options), folder=folder, **participant) as host,
-        saying_yes(host),
+        auto_answering(host),
     ):
         return [await host.call("desk/ann", Say(text), token=text[:99], timeout=None) for text in texts]
 

@@ -51,9 +51,9 @@ class Engine:
 
     async def _ended(self):
         await self.cluster.idle()
-        await self.cluster.advance("10s")  # A request to a model that is away is tried again.
+        await self.cluster.advance("10s")  # A request to an unavailable model is retried.
         done, failed = [await self.cluster.effects.entries([state]) for state in (State.DONE, State.FAILED)]
-        # An entry without a name is a piece of the turn's trail, and no unit.
+        # An entry without a name is part of the turn's replay history, not a unit.
         return EngineRun(
             "run", self.output, [step.name for step in done if step.name], failed=[step.name for step in failed]
         )
@@ -73,7 +73,7 @@ class TestCleancut(DurableEngineSuite):
             async def on_say(self, ctx: Context, say: Say) -> None:
                 try:
                     engine.output = (await engine.agent.run(say.text)).output
-                except Exception as error:  # noqa: BLE001 - the suite judges it
+                except Exception as error:  # noqa: BLE001 - the suite checks it
                     engine.output = error
 
         async with Cluster(Host("main"), local=str(tmp_path_factory.mktemp("local"))) as engine.cluster:

@@ -40,7 +40,7 @@ from cleancut import (
 from cleancut.pydantic_ai import Cleancut, kind
 from cleancut.pydantic_ai.memory import Memory
 from cleancut.testing import Cluster, StandInModel
-from tests.frameworks.rig import act, act_blocking, follow_plan, saying_yes
+from tests.frameworks.rig import act, act_blocking, auto_answering, follow_plan
 from tests.waiting import until
 
 MODEL = "openai-chat:stand-in"
@@ -150,7 +150,7 @@ def rows(lines):
 
 async def chat(folder, text, cut_off="repeat", durability="turn", agent=None, toolsets=()):
     made = hosts(desk(**agent or {}, toolsets=toolsets), cut_off=cut_off)
-    async with Participant(hosts=made, folder=folder, durability=durability) as host, saying_yes(host):
+    async with Participant(hosts=made, folder=folder, durability=durability) as host, auto_answering(host):
         reply = await host.call("desk/ann", Say(text), token="1", timeout=None)
         return reply, rows(await host.call("desk/ann", History()))
 
@@ -215,7 +215,7 @@ async def in_doubt(folder, text):
 
 
 async def rolled_back(folder, text):
-    async with Cluster(hosts=hosts(desk()), local=folder) as cluster, saying_yes(cluster):
+    async with Cluster(hosts=hosts(desk()), local=folder) as cluster, auto_answering(cluster):
         await cluster.call("desk/ann", Say("hello"))
         before = await cluster.epoch()
         await cluster.send("desk/ann", Say(text))
@@ -267,7 +267,7 @@ async def stopped(folder, text):
 async def answers(folder, texts, fallback=False, limit=3):
     capabilities = [ModelFallback(pydantic_ai.Agent("openai-responses:spare").model)] if fallback else []
     made = hosts(desk(capabilities=capabilities), usage_limits=UsageLimits(request_limit=limit))
-    async with Participant(hosts=made, folder=folder) as host, saying_yes(host):
+    async with Participant(hosts=made, folder=folder) as host, auto_answering(host):
         replies = []
         for number, text in enumerate(texts):
             try:
@@ -383,7 +383,7 @@ async def own_handler(folder, text, blocking):
         def on_say(self, ctx, say: Say) -> str:
             return agent.run_sync(say.text, **run).output
 
-    async with Participant(hosts=[Blocking if blocking else Awaiting], folder=folder) as host, saying_yes(host):
+    async with Participant(hosts=[Blocking if blocking else Awaiting], folder=folder) as host, auto_answering(host):
         return await host.call("own/ann", Say(text), token="1", timeout=None)
 
 

@@ -1,4 +1,4 @@
-"""``make recipes``: installs each framework of `examples/recipes` apart, kills its recipe in each call, and counts.
+"""``make recipes``: installs each framework of `examples/recipes` separately and kills its recipe in each call.
 
 ``python -m tests.frameworks.recipes FOLDER [NAME...]`` keeps the environments in that folder.
 """
@@ -69,7 +69,7 @@ def works(name, python):
     with tempfile.TemporaryDirectory() as folder, RecipeRig(folder, python) as rig:
         rig.model.script = script
         try:
-            reply = rig.under_fire("tests.frameworks.recipe_programs:main", "Buy tea and milk, and then jam.")
+            reply = rig.run_with_kills("tests.frameworks.recipe_programs:main", "Buy tea and milk, and then jam.")
         except AssertionError as error:
             reply = str(error)
         answered, cut = rig.model_calls() + rig.tool_calls(), rig.model_calls("cut") + rig.tool_calls("cut")

@@ -1,19 +1,19 @@
-"""Real processes that are killed in the middle of each call of a model or a tool, and the books of these calls.
+"""Runs programs in real processes, kills them during model and tool calls, and counts those calls.
 
 A *program* is a function at the top of a module, async or not. It gets the rig's folder and the test's arguments, and
 returns JSON. The test names it as ``"module:function"``, and so need not import the framework. One process imports the
 module, calls its ``warm_up()`` if it has one (for late imports; it must start no thread), and forks for each start::
 
     async def chat(folder, text):                       # in tests/frameworks/desk_programs.py
-        async with Participant(hosts=[Desk], folder=folder) as host, saying_yes(host):
+        async with Participant(hosts=[Desk], folder=folder) as host, auto_answering(host):
             return await host.call("desk/ann", Say(text), token="1", timeout=None)
 
     def test_...(rig):                                  # the fixture is in conftest.py
-        reply = rig.under_fire("tests.frameworks.desk_programs:chat", "DO buy(tea) buy(milk) | pay()")
+        reply = rig.run_with_kills("tests.frameworks.desk_programs:chat", "DO buy(tea) buy(milk) | pay()")
         assert rig.model_calls() == {"DO buy(tea) buy(milk) | pay() #0": 1, ...}
         assert rig.tool_calls() == {"buy tea": 1, "buy milk": 1, "pay": 1}
 
-Model clients find the stand-in through the environment. A tool does its work with ``await act("buy tea")``.
+Model clients find the fake model through the environment. A tool performs a side effect with ``await act("buy tea")``.
 For a deploy: ``rig.kill_at("buy tea", program, ...)``, and then ``rig.run(program, ...)`` with other arguments.
 """
 
@@ -47,16 +47,16 @@ from protocol.storage.listing import list_sizes
 from tests.waiting import block_until
 
 ROOT = Path(__file__).parents[2]
-LOOKS_AT_REST = 12
-_ASKING = threading.Lock()
+IDLE_POLLS = 12
+_REQUEST_LOCK = threading.Lock()
 
 
 def follow_plan(call):
-    """The default script. For ``DO a(x) b(y) | c()`` it calls a and b side by side, then c, and then tells their
-    results.
+    """The fake model's default script, which reads its plan from the user's message.
 
-    ``x`` goes to the tool's first parameter, unless it is a JSON object. ``FAIL 400`` gets that status. Other texts are
-    repeated. Each text ends with a random word, so an answer that was paid twice differs.
+    For ``DO a(x) b(y) | c()`` it calls a and b in parallel, then c, and then replies with their results. ``x`` is the
+    tool's first argument, unless it is a JSON object. ``FAIL 400`` returns that status. Other messages are echoed.
+    Each reply ends with a random word, so a repeated request gets a different reply.
     """
     if failure := re.match(r"FAIL (\d+)", call.said):
         return int(failure[1])
@@ -74,7 +74,7 @@ def _arguments(schema, given):
 
 
 def act_blocking(what):
-    """A tool's effect on the world outside. It returns ``did WHAT``."""
+    """Perform a side effect that the rig can count and interrupt. Return ``did WHAT``."""
     connection = http.client.HTTPConnection(os.environ["RIG_WORLD"])
     with contextlib.closing(connection):
         connection.request("POST", "/v1/responses", json.dumps({"input": what}))
@@ -86,8 +86,8 @@ async def act(what):
 
 
 @contextlib.asynccontextmanager
-async def saying_yes(participant, answer=True):
-    """A person who answers each question."""
+async def auto_answering(participant, answer=True):
+    """Answer every question of the participant with `answer` while the block runs."""
 
     async def person():
         while True:
@@ -103,7 +103,7 @@ async def saying_yes(participant, answer=True):
 
 
 class Rig:
-    """`model` is the stand-in model: set its `script`. `world` is another one, which stands for what tools act on."""
+    """Two fake servers and the processes that call them: `model` answers prompts, `world` receives side effects."""
 
     def __init__(self, folder, python=sys.executable):
         self.folder, self.python, self.kills = Path(folder), python, 0
@@ -128,20 +128,18 @@ class Rig:
         self.world.__exit__()
 
     def label(self, call):
-        """A tool call is known by what it does, and a model call by the user's last text and its round:
-        ``hello #0``.
-        """
+        """Identify a tool call by its action, and a model call by the last user message and round: ``hello #0``."""
         return call.said if call in self.world.calls else f"{call.said} #{call.round}"
 
     def model_calls(self, state="answered"):
-        """How often each label was answered, or ``cut``, or has ``failed``."""
+        """Count the model calls per label that are in `state`: ``answered``, ``cut`` (interrupted) or ``failed``."""
         return Counter(self.label(call) for call in self.model.calls if call.state == state)
 
     def tool_calls(self, state="answered"):
         return Counter(self.label(call) for call in self.world.calls if call.state == state)
 
     def tokens_read(self):
-        """According to the folder's history. The stand-in says 1 for each request."""
+        """The input tokens that the folder's history records. The fake model reports one per request."""
         store = open_store(str(self.folder / "data" / "store"), "data", writable=False)
         segments = [Segment(store, each) for each in segments_in(list_sizes(store, "history/"))]
         turns = [turn for each in segments for block in range(len(each.spans)) for turn in each.turns(block)]
@@ -149,7 +147,7 @@ class Rig:
         return sum(Lookup(store, list_sizes, {}).task(each).usage.input_tokens for each in origins)
 
     def hold(self, wanted):
-        """From now on hold the calls whose label is this text, or passes this test. None: no calls."""
+        """Block future calls whose label equals `wanted`, or satisfies it if it is a function. None blocks none."""
         test = wanted if callable(wanted) else lambda label: label == wanted
         self.model.hold = self.world.hold = lambda call: test(self.label(call))
 
@@ -163,14 +161,14 @@ class Rig:
             program = f"{program.__module__}:{program.__name__}"
         module, _, function = program.partition(":")
         stem = self.folder / f"process-{len(self._processes)}"
-        order = [function, [str(self.folder / "data"), *arguments], {**os.environ, **self.environment}, str(stem)]
-        self._processes.append(Process(_parent(self.python, module), order, stem))
+        request = [function, [str(self.folder / "data"), *arguments], {**os.environ, **self.environment}, str(stem)]
+        self._processes.append(Process(_fork_server(self.python, module), request, stem))
         return self._processes[-1]
 
     def ask(self, program, *arguments):
-        """Call a function in the process that forks, so that all later starts find what it has made."""
+        """Call a function in the fork server, so that all later processes inherit what it creates."""
         module, _, function = program.partition(":")
-        return _ask(_parent(self.python, module), "call", function, arguments, self.environment)
+        return _ask(_fork_server(self.python, module), "call", function, arguments, self.environment)
 
     def run(self, program, *arguments):
         """Run a program to its end, and return its result."""
@@ -185,8 +183,8 @@ class Rig:
         self.kill(process)
         self.hold(None)
 
-    def under_fire(self, program, *arguments, beside=()):
-        """Start a program again and again until it ends, and return its result. Each call is cut off once by a kill.
+    def run_with_kills(self, program, *arguments, beside=()):
+        """Restart a program until it finishes, killing it once during each call. Return its result.
 
         `beside`: more programs, each as a tuple with its arguments, that are started and killed with it.
         """
@@ -205,21 +203,21 @@ class Rig:
         raise AssertionError(f"new calls after 100 kills: {self.model_calls('cut')}")
 
     def kill(self, *processes, show=True):
-        """Kill -9, once the processes only wait: an answer that is on its way to the disk would rightly be paid twice.
+        """Send SIGKILL once the processes are idle, and return the interrupted calls.
 
-        It returns the calls that it has cut off.
+        An earlier kill could lose a response that is not durable yet, and its call would rightly be repeated.
         """
-        looks, before = 0, None
+        idle_polls, before = 0, None
 
-        def at_rest():
-            nonlocal looks, before
+        def is_idle():
+            nonlocal idle_polls, before
             states = [call.state for call in (*self.model.calls, *self.world.calls)]
             if states != before or "running" in states:
-                looks, before = 0, states
-            looks += all(process.sleeps() for process in processes)
-            return looks >= LOOKS_AT_REST
+                idle_polls, before = 0, states
+            idle_polls += all(process.sleeps() for process in processes)
+            return idle_polls >= IDLE_POLLS
 
-        block_until(at_rest, "the processes come to rest")
+        block_until(is_idle, "the processes come to rest")
         held = self.held
         for process in processes:
             process.kill(show)
@@ -229,9 +227,11 @@ class Rig:
 
 
 class Process:
-    def __init__(self, parent, order, stem):
-        self._parent, self._stem, self._status = parent, stem, None
-        self.pid = _ask(parent, "start", *order)
+    """A child of the fork server. It writes its output to ``STEM.log`` and its result to ``STEM.json``."""
+
+    def __init__(self, parent, request, stem):
+        self._fork_server, self._stem, self._status = parent, stem, None
+        self.pid = _ask(parent, "start", *request)
 
     @property
     def output(self):
@@ -240,7 +240,7 @@ class Process:
 
     def ended(self):
         if self._status is None:
-            self._status = _ask(self._parent, "status", self.pid)
+            self._status = _ask(self._fork_server, "status", self.pid)
         return self._status is not None
 
     def failed(self):
@@ -263,7 +263,7 @@ class Process:
     def sleeps(self):
         """Whether no thread runs, waits for a core or waits for the disk.
 
-        So a busy machine makes no process look idle.
+        Unlike a measure of CPU use, this does not mistake a starved process for an idle one.
         """
         try:
             stats = [each.read_text() for each in Path(f"/proc/{self.pid}/task").glob("*/stat")]
@@ -272,21 +272,20 @@ class Process:
         return all(stat.rpartition(")")[2].split()[0] not in "RD" for stat in stats)
 
 
-# --- the process that imports a module once, and forks
-# -------------------------------------------------------------------
+# --- the fork server, which imports a module once and forks for each start ---
 
 
 @functools.cache
-def _parent(python, module):
+def _fork_server(python, module):
     command = [python, "-m", "tests.frameworks.rig", module]
     parent = subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     atexit.register(parent.communicate)
     return parent
 
 
-def _ask(parent, *order):
-    with _ASKING:
-        print(json.dumps(order), file=parent.stdin, flush=True)
+def _ask(parent, *request):
+    with _REQUEST_LOCK:
+        print(json.dumps(request), file=parent.stdin, flush=True)
         answer = parent.stdout.readline()
     assert answer, f"{parent.args[-1]} cannot be imported: see the captured stderr"
     return json.loads(answer)
@@ -307,7 +306,7 @@ def _child(module, function, arguments, environment, stem, log):
             result = asyncio.run(result)
         Path(f"{stem}.json").write_text(json.dumps(result, default=vars))
         status = 0
-    except BaseException:  # noqa: BLE001 - the child must not go on as the parent
+    except BaseException:  # noqa: BLE001 - the child must not continue as the parent
         traceback.print_exc()
     finally:
         sys.stdout.flush()
@@ -316,7 +315,7 @@ def _child(module, function, arguments, environment, stem, log):
 
 
 def _serve(name):
-    orders, answers = os.fdopen(os.dup(0)), os.fdopen(os.dup(1), "w")
+    requests, answers = os.fdopen(os.dup(0)), os.fdopen(os.dup(1), "w")
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)
     # A client that is made at the import must never fall back on a real service.
@@ -328,20 +327,20 @@ def _serve(name):
     getattr(module, "warm_up", lambda: None)()
     gc.freeze()
     gc.enable()
-    for line in orders:
-        what, *order = json.loads(line)
+    for line in requests:
+        what, *request = json.loads(line)
         if what == "start":
-            log = os.open(f"{order[-1]}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+            log = os.open(f"{request[-1]}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
             if not (answer := os.fork()):
                 answers.close()
-                _child(module, *order, log)
+                _child(module, *request, log)
             os.close(log)
             running.add(answer)
         elif what == "call":
-            os.environ.update(order[2])
-            answer = _find(module, order[0])(*order[1])
+            os.environ.update(request[2])
+            answer = _find(module, request[0])(*request[1])
         else:
-            ended, status = os.waitpid(order[0], os.WNOHANG)
+            ended, status = os.waitpid(request[0], os.WNOHANG)
             running.discard(ended)
             answer = os.waitstatus_to_exitcode(status) if ended else None
         print(json.dumps(answer), file=answers, flush=True)

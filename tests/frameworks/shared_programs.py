@@ -8,7 +8,7 @@ from openai import AsyncOpenAI
 
 from cleancut import Agent, Context, Participant, Say, as_tool, handler
 from cleancut.adapters import ToolRules, approved, model_step, tool_step
-from tests.frameworks.rig import act, saying_yes
+from tests.frameworks.rig import act, auto_answering
 
 
 def warm_up():
@@ -47,5 +47,5 @@ def kind(name, tools, cut_off):
 async def chat(folder, text, cut_off):
     tools = {"buy": buy, "ask_research": as_tool("research/{name}")}
     hosts = [kind("desk", tools, cut_off), kind("research", {}, cut_off)]
-    async with Participant(hosts=hosts, folder=folder) as host, saying_yes(host):
+    async with Participant(hosts=hosts, folder=folder) as host, auto_answering(host):
         return await host.call("desk/ann", text, token="1", timeout=None)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.frameworks.compare import Comparison, same_form
+from tests.frameworks.compare import Comparison, normalized
 
 PLANTED = {
     "none": [],
@@ -29,4 +29,4 @@ def test_one_kill_in_the_last_request_sees_a_tool_that_is_no_step(rig):
 
 def test_ids_may_be_regenerated_but_a_result_must_stay_with_its_call():
     a, b, c = (f"call_{each * 16}" for each in "abc")
-    assert same_form([a, b, a]) == same_form([c, a, c]) != same_form([a, b, b])
+    assert normalized([a, b, a]) == normalized([c, a, c]) != normalized([a, b, b])

@@ -30,7 +30,7 @@ def test_no_middleware_of_langchain_is_left_out(rig):
 @pytest.mark.thorough
 def test_a_kill_in_any_call_repeats_only_that_call(rig):
     text = "DO buy(tea) pay(ann)"
-    notes, lines = rig.under_fire(f"{PROGRAMS}:shop", text, "turn")
+    notes, lines = rig.run_with_kills(f"{PROGRAMS}:shop", text, "turn")
     asked = ["read news #0", "draft #0", "check #0", f"{text} #0", f"{text} #1"]
     assert rig.model_calls("cut") == dict.fromkeys(asked, 1)
     # The draft's prompt has a random id, so it is a new request when its node runs again.

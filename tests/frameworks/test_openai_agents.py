@@ -19,7 +19,7 @@ def test_a_program_behaves_as_it_does_alone(request, name):
 @pytest.mark.thorough
 def test_a_kill_in_any_call_duplicates_no_payment(rig):
     text = "DO buy(tea) buy(milk) | cart() ask_research(prices) | refund(tea)"
-    [reply] = rig.under_fire(CHAT, [text], {"guarded": True}, REPEAT, {})
+    [reply] = rig.run_with_kills(CHAT, [text], {"guarded": True}, REPEAT, {})
     assert reply.startswith("did buy tea, did buy milk, desk/ann has milk and tea, You said: prices")
     asked = {f"{text} #{n}": 1 for n in range(4)} | {"prices #0": 1, "check 1 #0": 1}
     assert rig.model_calls() == rig.model_calls("cut") == asked
@@ -37,7 +37,7 @@ def test_an_agent_as_a_tool_with_an_approval_survives_a_kill_in_each_call(rig):
         return [("refund" if call.results else "buy", {"what": "tea"})]
 
     rig.model.script = script
-    assert rig.under_fire(CHAT, ["go"], {"api": "chat"}, REPEAT, {"durability": "epoch"}) == [
+    assert rig.run_with_kills(CHAT, ["go"], {"api": "chat"}, REPEAT, {"durability": "epoch"}) == [
         "did buy tea, did refund tea"
     ]
     assert rig.model_calls() == {"go #0": 1, "go #1": 1, "work #0": 1, "work #1": 1, "work #2": 1}

@@ -30,7 +30,7 @@ from cleancut.testing import Cluster
 from participant import current
 from participant.state.warn_once import warn_once
 from protocol import LocalProtocolError
-from tests.frameworks.rig import follow_plan, saying_yes
+from tests.frameworks.rig import auto_answering, follow_plan
 from tests.waiting import until
 
 ANN = "desk/ann"
@@ -251,7 +251,7 @@ async def test_a_tool_of_an_mcp_server_is_a_step(sdk, rig, tmp_path):
     agent = sdk.agents.Agent(name="Desk", mcp_servers=[Shop(require_approval="always")])
     async with Cluster(hosts=sdk.hosts(agent), local=str(tmp_path)) as cluster:
         before = await cluster.epoch()
-        async with saying_yes(cluster):
+        async with auto_answering(cluster):
             assert "did order tea" in await cluster.call(ANN, Say("DO order(tea)"))
         lines = await cluster.call(ANN, History())
         await cluster.restore(before)
@@ -501,7 +501,7 @@ async def test_shell_patch_and_custom_tools_are_steps(sdk, tmp_path):
 async def test_after_a_stop_each_special_call_has_an_output_of_its_own_type(sdk, hosting):
     done, hold = [], asyncio.Event()
     agent, inputs = coder(sdk, done, hold)
-    async with hosting(agent) as host, saying_yes(host):
+    async with hosting(agent) as host, auto_answering(host):
         await host.ingest(ANN, Say("work"))
         await until(lambda: "delete" in done)
         await host.call(ANN, Say("so?"), when_busy="cancel")

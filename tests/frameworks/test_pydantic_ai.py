@@ -39,7 +39,7 @@ def test_pydantic_ais_suite_for_durable_engines_passes_whole(rig):
 @pytest.mark.thorough
 def test_a_kill_in_any_call_duplicates_no_payment(rig):
     text = "DO buy(tea) buy(gin) shelf_look(a) ann_look(b) | pay(5) refund(milk) ask_research(prices)"
-    reply, lines = rig.under_fire(P + "chat", text)
+    reply, lines = rig.run_with_kills(P + "chat", text)
     assert rig.model_calls() == rig.model_calls("cut") == rounds(text, 3) | {"prices #0": 1}
     done = dict.fromkeys(["buy tea for ann", "look a", "look b", "pay 5", "refund milk"], 1)
     assert rig.tool_calls() == rig.tool_calls("cut") == done

@@ -18,7 +18,7 @@ def stored(rig):
 
 def test_killed_in_each_request_of_any_client_a_turn_pays_for_each_once_and_stores_no_key(rig):
     asked = ["chat", "messages", "aiohttp", "responses", "blocking messages", "own loop"]
-    texts = rig.under_fire(AT + "all_clients")
+    texts = rig.run_with_kills(AT + "all_clients")
     assert [text.partition(" [")[0] for text in texts] == [f"You said: {each}" for each in asked]
     assert rig.model_calls() == rig.model_calls("cut") == {f"{each} #0": 1 for each in asked}
     assert rig.tokens_read() == len(asked)

@@ -7,7 +7,7 @@ CHAT = "tests.frameworks.shared_programs:chat"
 
 def test_a_kill_in_any_call_duplicates_no_payment(rig):
     text = "DO buy(tea) buy(milk) | ask_research(prices)"
-    reply = rig.under_fire(CHAT, text, {"buy": "repeat"})
+    reply = rig.run_with_kills(CHAT, text, {"buy": "repeat"})
     assert reply.startswith("did buy tea, did buy milk, You said: prices")
     assert rig.model_calls() == rig.model_calls("cut") == {f"{text} #{n}": 1 for n in range(3)} | {"prices #0": 1}
     assert rig.tool_calls() == rig.tool_calls("cut") == {"buy tea": 1, "buy milk": 1}

@@ -1,4 +1,4 @@
-"""A mosquitto of the tests' own: a child process on a free loopback port, ended by its pid."""
+"""Starts Mosquitto for tests: a child process on a free loopback port, ended by its pid."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Real coordinator processes on loopback, and participants that follow a script.
 
-A scripted participant speaks the control protocol over a real WebSocket and writes real local-snapshot objects into the
-store; it has no channels' traffic, so each of its cuts is empty and consistent. What it does with each order can be
-changed by a test.
+A scripted participant speaks the control protocol over a real WebSocket and writes real local snapshots to the store.
+It sends no messages to its peers, so its cuts are empty and consistent. A test can turn off its automatic reports and
+send late or wrong ones instead.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ CLUSTER = "shop"
 PATIENCE = 20.0
 
 
-class Line:
+class LinkProxy:
     """A proxy between one coordinator and another, which can stop passing data without closing anything."""
 
     def __init__(self, port: int, target: int) -> None:
@@ -76,11 +76,11 @@ class Line:
         self._server = await asyncio.start_server(self._connected, "127.0.0.1", self.port)
 
     def cut(self) -> None:
-        """Pass nothing any more, and close nothing."""
+        """Stop forwarding data but keep the connections open, like a network partition."""
         self._open.clear()
 
     def heal(self) -> None:
-        """What was open is reset, new connections pass."""
+        """End the partition: reset the open connections and forward new ones."""
         self._open.set()
         for writer in self._writers:
             writer.transport.abort()
@@ -92,7 +92,7 @@ class Line:
             loop = asyncio.get_running_loop()
             for listening in self._server.sockets:
                 loop.remove_reader(listening.fileno())
-            # What was taken just now has its transport by then; without, its socket would be nobody's.
+            # Close one iteration later, when a socket that was just accepted has a transport. Otherwise it would leak.
             loop.call_soon(self._server.close)
 
     async def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -104,9 +104,9 @@ class Line:
             writer.close()
             return
         self._writers.append(far_writer)
-        await asyncio.gather(self._carry(reader, far_writer), self._carry(far_reader, writer))
+        await asyncio.gather(self._forward(reader, far_writer), self._forward(far_reader, writer))
 
-    async def _carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(ConnectionError):
             while data := await reader.read(1 << 16):
                 await self._open.wait()
@@ -116,7 +116,7 @@ class Line:
 
 
 class Coordinator:
-    """One process."""
+    """One coordinator process, with its configuration file and its log."""
 
     def __init__(self, name: str, config: Path, http: str) -> None:
         self.name = name
@@ -127,7 +127,7 @@ class Coordinator:
         self.log = config.with_suffix(".log")
         self.ready = ""
         self.variables: dict[str, str] = {}
-        """Of the environment, for the next start."""
+        """Extra environment variables for the next start."""
 
     async def start(self, *arguments: str) -> None:
         with self.log.open("ab") as log:
@@ -153,7 +153,7 @@ class Coordinator:
         return self.process is not None and self.process.returncode is None
 
     async def end(self, number: int = signal.SIGTERM) -> int:
-        """Send a signal and wait; the exit code."""
+        """Send a signal, wait for the process to exit, and return its exit code."""
         assert self.process is not None
         if self.process.returncode is None:
             self.process.send_signal(number)
@@ -176,8 +176,8 @@ class Cluster:
         self.keys = ClusterKeys.from_secret(read_secret(self.secret_file))
         names = [f"c{index + 1}" for index in range(count)]
         ports = free_ports(2 * count + count * count)
-        self.lines: dict[tuple[str, str], Line] = {
-            (near, far): Line(ports[2 * count + i * count + j], ports[2 * j + 1])
+        self.lines: dict[tuple[str, str], LinkProxy] = {
+            (near, far): LinkProxy(ports[2 * count + i * count + j], ports[2 * j + 1])
             for i, near in enumerate(names)
             for j, far in enumerate(names)
             if near != far
@@ -195,8 +195,8 @@ class Cluster:
         await asyncio.gather(*(line.start() for line in self.lines.values()))
         await asyncio.gather(*(each.start() for each in self.coordinators))
 
-    def lines_of(self, one: Coordinator) -> list[Line]:
-        """All ways between this coordinator and the others."""
+    def proxies_of(self, one: Coordinator) -> list[LinkProxy]:
+        """The proxies between this coordinator and the others, in both directions."""
         return [line for pair, line in self.lines.items() if one.name in pair]
 
     def _config(self, names: list[str], ports: list[int], index: int, policy: dict[str, Any], extra: str) -> str:
@@ -239,7 +239,7 @@ class Cluster:
     async def call(
         self, method: str, path: str, body: Any = None, *, at: Coordinator | None = None, role: str | None = "operator"
     ) -> tuple[int, Any, dict[str, str]]:
-        """Status, JSON document and headers."""
+        """Send an API request, by default to the first coordinator. Return the status, body and headers."""
         assert self.session is not None
         headers = {"Authorization": f"Bearer {self.keys.token(role)}"} if role else {}
         url = f"{(at or self.c1).url}{path}"
@@ -253,8 +253,8 @@ class Cluster:
         assert status == 200, (status, document)
         return document
 
-    async def wait_in_touch(self, one: Coordinator) -> None:
-        """Until then a follower refuses what it would pass on to the leader."""
+    async def wait_for_leader_contact(self, one: Coordinator) -> None:
+        """Wait until the coordinator reaches the leader. Before that, it refuses requests that it would forward."""
 
         async def answers() -> bool:
             status, _, _ = await self.call("GET", "/v1/status?fresh=1", at=one)
@@ -295,7 +295,7 @@ class Cluster:
 async def cluster(
     folder: Path, count: int = 1, *, extra: str = "", store: str = "", **policy: Any
 ) -> AsyncIterator[Cluster]:
-    """Running coordinators; at the end none runs any more."""
+    """Start `count` coordinators, and kill them on exit."""
     defaults = {"kind": "manual", "pause_ms": 0, "deadline_ms": 8_000, "recovery": "off"}
     made = Cluster(folder, count, {**defaults, **policy}, extra, store)
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=30)) as session:
@@ -305,7 +305,7 @@ async def cluster(
             for each in made.coordinators:
                 assert each.ready, each.text()
             for each in made.coordinators if count > 1 else ():
-                await made.wait_in_touch(each)
+                await made.wait_for_leader_contact(each)
             yield made
         finally:
             for line in made.lines.values():
@@ -317,11 +317,11 @@ async def cluster(
                     await each.end(signal.SIGKILL)
 
 
-class Scripted:
-    """One participant.
+class ScriptedParticipant:
+    """A fake participant that registers, sends heartbeats and reports empty snapshots.
 
     Attributes:
-        answers: Whether it answers start orders with reports by itself.
+        answers: Whether it responds to each `StartEpoch` with a report automatically.
     """
 
     def __init__(self, cluster: Cluster, name: str, agents: tuple[str, ...] = ()) -> None:
@@ -351,7 +351,7 @@ class Scripted:
         await self.vanish()
 
     async def vanish(self) -> None:
-        """End without a goodbye."""
+        """Disconnect without leaving the cluster, as in a crash."""
         self._ended = True
         if self._task is not None:
             self._task.cancel()
@@ -368,7 +368,7 @@ class Scripted:
         await self._socket.send_bytes(encode_control(message))
 
     async def _run(self) -> None:
-        """Connect to whoever leads, again and again."""
+        """Try the coordinators in turn, and reconnect whenever the connection ends."""
         urls = [each.url for each in self.cluster.coordinators]
         async with aiohttp.ClientSession() as session:
             while not self._ended:
@@ -392,7 +392,7 @@ class Scripted:
                     address="memory:",
                 )
             )
-            beat = asyncio.create_task(self._beat())
+            beat = asyncio.create_task(self._send_heartbeats())
             deltas = DeltaDecoder()
             try:
                 async for received in socket:
@@ -404,17 +404,17 @@ class Scripted:
                             continue
                         if isinstance(message, Ingest | Inspect | Consult):
                             return  # it hangs up, so nobody waits for an answer
-                        await self._take(message)
+                        await self._handle(message)
             finally:
                 beat.cancel()
 
-    async def _beat(self) -> None:
+    async def _send_heartbeats(self) -> None:
         while True:
             await asyncio.sleep(0.3)
             if self.session:
                 await self.send(Heartbeat(session=self.session))
 
-    async def _take(self, message: ToParticipant) -> None:
+    async def _handle(self, message: ToParticipant) -> None:
         self.received.append(message)
         match message:
             case Registered(session=session):
@@ -435,7 +435,7 @@ class Scripted:
             case _:
                 pass
 
-    def snapshot(self, order: StartEpoch, **changes: Any) -> LocalSnapshot:
+    def snapshot(self, command: StartEpoch, **changes: Any) -> LocalSnapshot:
         """An empty, consistent part of an epoch."""
         assert self.topology is not None
         topology = Topology(self.topology.version, self.topology.members)
@@ -443,10 +443,10 @@ class Scripted:
         fields: dict[str, Any] = {
             "cluster": CLUSTER,
             "participant": self.name,
-            "incarnation": order.incarnation,
+            "incarnation": command.incarnation,
             "session": self.session,
-            "epoch": order.epoch,
-            "topology": order.topology,
+            "epoch": command.epoch,
+            "topology": command.topology,
             "agents": tuple(AgentSnapshot(id=agent) for agent in sorted(self.agents)),
             "outgoing": tuple(
                 OutgoingCut(target=each.target, sent=0, digest=nothing) for each in topology.outgoing(self.name)
@@ -458,16 +458,16 @@ class Scripted:
         }
         return LocalSnapshot(**{**fields, **changes})
 
-    async def report(self, order: StartEpoch, **changes: Any) -> None:
+    async def report(self, command: StartEpoch, **changes: Any) -> None:
         """Write the local snapshot and report it."""
-        data = encode_local_snapshot(self.snapshot(order, **changes))
+        data = encode_local_snapshot(self.snapshot(command, **changes))
         named = digest(data)
         await asyncio.to_thread(self.store.put, snapshot_key(named), data)
         await self.send(
             LocalReport(
                 session=self.session,
-                incarnation=order.incarnation,
-                epoch=order.epoch,
+                incarnation=command.incarnation,
+                epoch=command.epoch,
                 snapshot=named,
                 state_bytes=10,
                 new_bytes=5,

@@ -33,7 +33,7 @@ CLUSTER = cluster_name("shop")
 
 
 class Token(msgspec.Struct, frozen=True):
-    """Some money on its way; it goes on for so many hops."""
+    """Money in transit, which is forwarded for a number of hops."""
 
     cents: int
     hops: int

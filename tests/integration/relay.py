@@ -1,4 +1,4 @@
-"""A TCP relay on loopback that can fall silent without closing anything, as a network does that drops packets."""
+"""A TCP relay on loopback that can stop forwarding without closing connections, like a network that drops packets."""
 
 import asyncio
 from contextlib import suppress

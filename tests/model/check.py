@@ -44,7 +44,7 @@ def configurations(*, full: bool) -> bool:
 
 
 def mutants() -> bool:
-    """Every planted bug must be caught, by the invariant named."""
+    """Every mutant must be caught by the invariant that it names."""
     good = True
     row("mutant", "broken rule", "switches", "states until caught", "by")
     row("---", "---", "---", "---", "---")

@@ -1,4 +1,4 @@
-"""What is checked, and with what result: the configurations of `cut.pml`, its planted bugs and its rare states."""
+"""The configurations, mutants and rare states of `cut.pml`, each with its expected result."""
 
 from __future__ import annotations
 

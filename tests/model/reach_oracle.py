@@ -11,7 +11,7 @@ demands
 
 Independent of I1 to I3: it counts nothing, and needs neither sequence numbers, epochs on messages nor clocks.
 
-It judges applications whose step is a function of state and message (a handler that draws random numbers or asks a
+It checks applications whose step is a function of state and message (a handler that draws random numbers or asks a
 clock cannot be played again).
 
 Source: Chandy & Lamport 1985, section 4, Theorem 1. Differs: a violated premise (a channel that is not FIFO, a marker
@@ -90,7 +90,7 @@ class Refutation:
         return f"{self.fault.value}: {self.detail}"
 
 
-def judge_reachability(
+def check_reachability(
     *,
     initial: Mapping[str, State],
     history: Sequence[HistoryEvent[Message]],
@@ -99,7 +99,7 @@ def judge_reachability(
     step: Callable[[State, HistoryEvent[Message]], State],
     initial_channels: Mapping[Channel, Sequence[Message]] | None = None,
 ) -> Refutation | None:
-    """Judge one recorded cut.
+    """Check one recorded cut.
 
     Args:
         initial: Participant -> state before the first event. Never changed here.

@@ -1,4 +1,4 @@
-"""One run of spin: generate the search of one configuration, compile it, let it run, read what it says."""
+"""Runs Spin on one configuration: generates the verifier, compiles and runs it, and parses its output."""
 
 from __future__ import annotations
 

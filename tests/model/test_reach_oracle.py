@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.model.reach_oracle import Fault, HistoryEvent, Kind, RecordedCut, judge_reachability
+from tests.model.reach_oracle import Fault, HistoryEvent, Kind, RecordedCut, check_reachability
 from tests.model.token_world import TokenWorld, Transfer, step
 
 SEEDS = 100
@@ -24,7 +24,7 @@ FINAL = {"a": 2, "b": 8}
 
 
 def judge(history=HISTORY, cut=CUT, final=FINAL, initial=None, channels=None):
-    return judge_reachability(
+    return check_reachability(
         initial=initial or {"a": 5, "b": 5}, history=history, cut=cut, final=final, step=step, initial_channels=channels
     )
 

@@ -12,7 +12,7 @@ from tests.model.reach_oracle import (
     Kind,
     RecordedCut,
     Refutation,
-    judge_reachability,
+    check_reachability,
 )
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ class TokenWorld:
             event()
         assert len(self.closed) == len(self.names) * (len(self.names) - 1), "the cut is not complete"
         assert sum(self.balance.values()) == EACH * len(self.names)
-        return judge_reachability(
+        return check_reachability(
             initial=dict.fromkeys(self.names, EACH),
             history=self.history,
             cut=RecordedCut(states=self.states, channels=self.channels),

@@ -1,4 +1,4 @@
-"""Our parsers, each with the errors by which it refuses, and with inputs that it takes.
+"""Our parsers, each with the errors that it may raise and with valid sample inputs.
 
 `test_parsers.py` feeds them seeded changes of those inputs, and `fuzz.py` inputs that coverage guides. The decoders of
 `protocol` come from `test_decoders.py`.

@@ -27,7 +27,7 @@ class Schedule:
     epochs: int
     start_everywhere: bool
     ends: bool = False
-    """Some channels end in order while the run goes on; start orders then go to all, as no marker follows an end."""
+    """Some channels close gracefully during the run. All then get start commands, as no marker follows an end."""
     choices: tuple[int, ...]
 
 
@@ -63,7 +63,7 @@ def play(
     *,
     machine: Callable[..., SnapshotMachine] = SnapshotMachine,
     world_type: type[World] = World,
-    repeat_orders: bool = False,
+    repeat_commands: bool = False,
 ) -> World:
     """Run to the end: all orders obeyed, all channels empty.
 
@@ -102,7 +102,7 @@ def play(
             obey(rest)
         elif schedule.ends and open_channels and rest % 3 == 0:
             world.end(open_channels.pop(rest % len(open_channels)))
-        elif repeat_orders and obeyed:
+        elif repeat_commands and obeyed:
             assert world.start(*obeyed[rest % len(obeyed)]) == ()
     while orders:
         obey(0)
@@ -113,8 +113,8 @@ def play(
     return world
 
 
-def judge(world: World, epochs: int) -> None:
-    """What must hold for every epoch of a finished run; nothing here asks the machines for their opinion.
+def check_epochs(world: World, epochs: int) -> None:
+    """Check every epoch of a finished run, independently of the state machines under test.
 
     Raises:
         AssertionError: With the epoch and what is wrong.

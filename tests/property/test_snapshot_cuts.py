@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hypothesis import given, settings
 
-from tests.property.snapshot_schedules import RepeatingWorld, Schedule, judge, play, schedules
+from tests.property.snapshot_schedules import RepeatingWorld, Schedule, check_epochs, play, schedules
 
 EXAMPLES = settings(max_examples=150)
 
@@ -13,7 +13,7 @@ EXAMPLES = settings(max_examples=150)
 @given(schedules())
 def test_every_epoch_is_the_cut_by_its_definition(schedule: Schedule):
     world = play(schedule)
-    judge(world, schedule.epochs)
+    check_epochs(world, schedule.epochs)
 
 
 @EXAMPLES
@@ -29,8 +29,8 @@ def test_every_epoch_passes_the_cut_check(schedule: Schedule):
 @given(schedules())
 def test_repeated_markers_and_orders_change_nothing(schedule: Schedule):
     plain = play(schedule)
-    repeated = play(schedule, world_type=RepeatingWorld, repeat_orders=True)
-    judge(repeated, schedule.epochs)
+    repeated = play(schedule, world_type=RepeatingWorld, repeat_commands=True)
+    check_epochs(repeated, schedule.epochs)
     for epoch in range(1, schedule.epochs + 1):
         assert repeated.snapshots(epoch) == plain.snapshots(epoch)
 
@@ -63,6 +63,6 @@ def test_each_channel_carries_one_marker_for_each_epoch(schedule: Schedule):
 def test_orderly_ends_of_channels_leave_every_epoch_a_cut(schedule: Schedule):
     """An end is the marker of every open epoch and of all later ones, at both of its ends."""
     world = play(schedule)
-    judge(world, schedule.epochs)
+    check_epochs(world, schedule.epochs)
     for epoch in range(1, schedule.epochs + 1):
         assert world.violation(epoch) is None

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.property.snapshot_schedules import judge
+from tests.property.snapshot_schedules import check_epochs
 from tests.snapshot_world import World, channel
 
 if TYPE_CHECKING:
@@ -71,7 +71,7 @@ def test_every_interleaving_gives_the_cut_by_its_definition(names, channels, tod
     seen = 0
     for world in runs(names, channels, todo):
         seen += 1
-        judge(world, epochs)
+        check_epochs(world, epochs)
         for epoch in range(1, epochs + 1):
             assert world.violation(epoch) is None
     assert seen == count, "a change of this number is a change of what can happen: explain it"

@@ -21,7 +21,7 @@ from protocol.snapshot.chandy_lamport import (
 )
 from tests.conformance import schedule_runner
 from tests.conformance.cos418_runner import OTHERS, Cos418World, read_snap, recorded_draws
-from tests.property.snapshot_schedules import RepeatingWorld, Schedule, judge, play
+from tests.property.snapshot_schedules import RepeatingWorld, Schedule, check_epochs, play
 from tests.snapshot_world import NOW, Process, World, channel
 
 if TYPE_CHECKING:
@@ -251,7 +251,7 @@ def random_schedules(count: int = 80) -> list[Schedule]:
 def oracle_refuses(machine: Callable[..., SnapshotMachine], world_type: type[World] = World) -> bool:
     for schedule in random_schedules():
         try:
-            judge(play(schedule, machine=machine, world_type=world_type, repeat_orders=True), schedule.epochs)
+            check_epochs(play(schedule, machine=machine, world_type=world_type, repeat_commands=True), schedule.epochs)
         except REFUSALS:
             return True
     return False

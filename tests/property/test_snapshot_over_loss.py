@@ -19,7 +19,7 @@ from protocol.channels.items import (
 )
 from protocol.ids import ChannelId, Instant
 from protocol.snapshot.chandy_lamport import ItemsReceived, MarkerReceived
-from tests.property.snapshot_schedules import NAMES, judge
+from tests.property.snapshot_schedules import NAMES, check_epochs
 from tests.snapshot_world import World, channel
 
 if TYPE_CHECKING:
@@ -113,7 +113,7 @@ def test_every_epoch_is_a_cut_whatever_the_network_does(steps: list[tuple[str, i
     for action, number in steps:
         world.act(action, number, epochs)
     world.heal(epochs)
-    judge(world, epochs)
+    check_epochs(world, epochs)
     for epoch in range(1, epochs + 1):
         assert world.violation(epoch) is None
     sent = [entry[1:] for entry in world.log if entry[0] == "send"]

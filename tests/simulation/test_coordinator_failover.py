@@ -12,12 +12,12 @@ NAMES = ("a", "b", "c", "d")
 
 STEPS = {
     "trigger logged": lambda w: w.state_of(2) == "started",
-    "orders sent": lambda w: ("ordered", "b", 2) in w.happened,
+    "orders sent": lambda w: ("ordered", "b", 2) in w.trace,
     "k of n reports": lambda w: w.state_of(2) == "started" and 0 < w.epoch(2).reported_count < len(NAMES),
     "all reports": lambda w: w.state_of(2) == "started" and w.leader.machine._epochs.with_reports(w.epoch(2)).complete,
-    "assembled": lambda w: ("assembled", 2, "CutAssembled") in w.happened,
+    "assembled": lambda w: ("assembled", 2, "CutAssembled") in w.trace,
     "sealed": lambda w: w.state_of(2) == "sealed",
-    "manifest written": lambda w: ("stored", 2) in w.happened,
+    "manifest written": lambda w: ("stored", 2) in w.trace,
     "commit logged": lambda w: w.state_of(2) == "committed",
 }
 """Steps of the second epoch; the first one is the history that must survive."""
@@ -95,7 +95,7 @@ def test_deposed_leader_that_does_not_know_it_proposes_in_vain(step):
     old, new = world.coordinators[:2]
     world.leader = None
     world.term += 1
-    old_proposals = len(world.happened)
+    old_proposals = len(world.trace)
     world.leader = new  # no word to the old one
     new.apply_through(len(world.log))
     from coordinator.leader.events import BecameLeader
@@ -109,7 +109,7 @@ def test_deposed_leader_that_does_not_know_it_proposes_in_vain(step):
     assert world.state_of(2) == "committed"
     assert not old.machine.leading, "it saw another leader's entry"
     assert new.machine.leading
-    assert len(world.happened) > old_proposals
+    assert len(world.trace) > old_proposals
     assert world.replicas_agree()
 
 
@@ -136,16 +136,16 @@ def test_command_of_an_earlier_term_is_refused_whatever_it_is():
 @pytest.mark.parametrize("kind", ["start", "reports", "seal", "commit", "abort"])
 def test_any_command_refused_lost_unanswered_or_doubled_is_applied_once(kind, fate):
     world = cluster("a", "b")
-    world.fates[kind] = fate
+    world.proposal_faults[kind] = fate
     if kind == "abort":
         world.participants["b"].fails = "no space left"
     late = world.participants["b"]
     if kind == "reports":  # they get an entry of their own only while a member is late
         late.reports = False
-        world.later(500 * MS, lambda: late.say(late.report(1)))
+        world.later(500 * MS, lambda: late.send(late.report(1)))
     world.trigger()
     world.run(3)
-    assert not world.fates, "the fault fired"
+    assert not world.proposal_faults, "the fault fired"
     assert world.state_of(1) == ("aborted" if kind == "abort" else "committed")
     assert world.ledger.state.epoch == 1
     assert world.replicas_agree()
@@ -157,7 +157,7 @@ def test_epochs_every_second_while_leaders_come_and_go(seed):
     """Swarm: bad luck with proposals, leaders killed, slept and restarted; then quiet, and everything must be whole."""
     world = cluster("a", "b", "c", policy=EVERY_SECOND, seed=seed, jitter_ns=20 * MS)
     random = world.random
-    world.fate_odds = random.choice([0.0, 0.05, 0.3])
+    world.proposal_fault_rate = random.choice([0.0, 0.05, 0.3])
     for _ in range(8):
         world.run(random.random() * 2)
         leader = world.leader
@@ -178,7 +178,7 @@ def test_epochs_every_second_while_leaders_come_and_go(seed):
                 world.wake(leader)
             case "depose":
                 world.elect(random.choice(others))
-    world.fate_odds = 0.0
+    world.proposal_fault_rate = 0.0
     committed = world.ledger.state.committed
     world.run(12)
     assert world.ledger.state.committed >= committed + 5, "epochs continue"

@@ -34,7 +34,7 @@ def disturb(world: World) -> None:
             from protocol.control.messages import Leave
 
             participant = random.choice(alive)
-            participant.say(Leave(session=participant.session or 1))
+            participant.send(Leave(session=participant.session or 1))
         case "mute":
             participant = random.choice(alive) if alive else None
             if participant is not None:
@@ -93,7 +93,7 @@ def check_names(world: World, asked: Asked) -> None:
 
 
 def heal(world: World) -> None:
-    world.fate_odds = 0.0
+    world.proposal_fault_rate = 0.0
     world.store_fails = ""
     for participant in world.participants.values():
         participant.silent = False
@@ -109,7 +109,7 @@ def play(seed: int) -> World:
     policy = replace_struct(EVERY_SECOND, max_concurrent=1 + seed % 3, interval_ns=300 * MS)
     world = cluster("a", "b", "c", policy=policy, seed=seed, jitter_ns=30 * MS)
     world.digest_every = 50
-    world.fate_odds = world.random.choice([0.0, 0.05, 0.3])
+    world.proposal_fault_rate = world.random.choice([0.0, 0.05, 0.3])
     asked: Asked = []
     operator = Random(seed)  # of its own: what it does changes nothing else of the seed
     for _ in range(15):

@@ -34,7 +34,7 @@ async def test_a_cluster_loses_a_participant_and_its_leader_but_no_money(tmp_pat
         await cluster.wait_leader(other_than=leader.id)
         after = await cluster.commit_one()
         assert after["incarnation"] > before["incarnation"]
-        await cluster.judge()
+        await cluster.check_invariants()
 
         code, shown, errors = await cleancut("epoch", "show", "latest", "--dir", str(tmp_path))
         assert (code, shown.get("epoch")) == (0, after["epoch"]), errors

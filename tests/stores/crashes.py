@@ -3,7 +3,7 @@ root.
 
 The program's folder is on ext4 in an image file. For N = 1, 1 + STEP, ... a child gets SIGKILL before its Nth call that
 changes the disk; between two such calls every kill leaves the same. A copy of the image has only what reached the
-device, as after a power cut. Both the folder and the copy must hold all that was acknowledged, and go on. Children are
+device, as after a power cut. Both the folder and the copy must hold all that was acknowledged, and resume. Children are
 forked, which saves their start-up.
 """
 

@@ -55,7 +55,7 @@ async def test_agents_work_through_half_a_minute_without_the_bucket(url, proxy, 
         await until(healed, "an epoch commits by itself")
         proxy.release.set()
         await rest(cluster)
-        await cluster.judge()
+        await cluster.check_invariants()
 
 
 async def test_checks_and_copies_find_no_damage_while_the_collector_works(url, proxy, tmp_path):
@@ -93,7 +93,7 @@ async def test_a_cluster_moves_from_a_folder_to_a_bucket(url, tmp_path):
         await asyncio.gather(*map(cluster.join, cluster.specs))
         await cluster.commit_one()
         assert (await cluster.call("GET", "/v1/incarnations?fresh=1"))["rollbacks"][0]["epoch"] == last
-        await cluster.judge()
+        await cluster.check_invariants()
         _, found, _ = await cleancut("doctor", "--dir", str(tmp_path))
         assert f"{url} can be written" in str(found)
         assert probed(url, cluster.name) == (True, f"{url} has conditional writes", "")

@@ -25,4 +25,4 @@ async def test_a_bucket_ends_with_the_kept_epochs_and_nothing_else(url, proxy, t
         )
         assert not faults
         await cluster.call("POST", "/v1/store/gc", {"thorough": True})
-        cluster.judge_store(kept)
+        cluster.check_store(kept)

@@ -110,7 +110,7 @@ async def test_each_fault_is_named_and_heals_by_itself(tmp_path, monkeypatch):
             await cluster.commit_one()
             for fault, cause in FAULTS.items():
                 await outlast(cluster, fault(disk, cluster), cause)
-            await cluster.judge()
+            await cluster.check_invariants()
             lost = (await cluster.commit_one())["epoch"]
             cluster.open_store().delete(manifest_key(lost))
             code, found, _ = await cleancut("store", "check", "--dir", str(tmp_path))

@@ -268,7 +268,7 @@ async def test_participants_and_a_single_coordinator_wait(tmp_path, disk):
         await rest(cluster)
         await cluster.commit_one()
         assert await sessions(cluster) == before
-        await cluster.judge()
+        await cluster.check_invariants()
 
 
 @pytest.mark.thorough
@@ -288,13 +288,13 @@ async def test_a_leader_that_waits_hands_its_participants_over_and_comes_back(tm
             with no_space(disks[second.id], cluster):
                 await says(cluster, second, "journal")
                 cluster.signal(second.child, signal.SIGTERM)
-                await cluster.has_ended_with(second.child, 0)
+                await cluster.expect_exit(second.child, 0)
             await cluster.wait_leader(other_than=second.id)
             await rest(cluster)
             await cluster.commit_one()  # the quorum needs the first one
             await cluster.restart(second)
             assert await sessions(cluster) == before
-            await cluster.judge()
+            await cluster.check_invariants()
 
 
 @pytest.mark.thorough
@@ -303,7 +303,7 @@ async def test_a_coordinator_starts_on_a_full_store_and_cleans_it(tmp_path, disk
         leader = await cluster.leader()
         await cluster.commit_one()
         cluster.signal(leader.child, signal.SIGTERM)
-        await cluster.has_ended_with(leader.child, 0)
+        await cluster.expect_exit(leader.child, 0)
         with no_space(disk, cluster):
             await cluster.restart(leader)
             await cluster.wait_leader()
@@ -335,4 +335,4 @@ async def test_io_errors_at_each_fsync_end_neither_a_participant_nor_the_coordin
         await rest(cluster)
         await cluster.commit_one()
         assert await sessions(cluster) == before
-        await cluster.judge()
+        await cluster.check_invariants()

@@ -194,6 +194,6 @@ async def test_hosts_share_nothing_but_the_bucket(url, proxy, tmp_path, monkeypa
         await cluster.commit_one()
         assert (await cluster.call("GET", "/v1/incarnations?fresh=1"))["rollbacks"][0]["epoch"] == last
         proxy.at_random(0)
-        await cluster.judge()
+        await cluster.check_invariants()
     assert not list(tmp_path.rglob("packs"))
     assert not [path for path in tmp_path.rglob("*") if path.is_file() and SECRET.encode() in path.read_bytes()]

@@ -11,7 +11,7 @@ from contextlib import suppress
 from coordinator.runtime.http.access import allowed_roles
 from participant.runtime.network.connection.watchdog import notify
 from protocol.keys import ROLES, ClusterKeys
-from tests.integration.coordinators import Scripted, cluster
+from tests.integration.coordinators import ScriptedParticipant, cluster
 
 READS = (
     "/v1/status",
@@ -36,7 +36,7 @@ WRITES = (
 
 
 async def test_every_role_may_do_its_part_and_nothing_else(tmp_path):
-    async with cluster(tmp_path) as running, Scripted(running, "p1"):
+    async with cluster(tmp_path) as running, ScriptedParticipant(running, "p1"):
         assert (await running.call("POST", "/v1/epochs", {"wait": True}))[0] == 201
         for path in READS:
             for role in ROLES:
@@ -127,7 +127,7 @@ async def test_malformed_requests_get_the_standard_error_format(tmp_path):
 
 
 async def test_hostile_bytes_on_the_port_harm_nothing(tmp_path):
-    async with cluster(tmp_path) as running, Scripted(running, "p1"):
+    async with cluster(tmp_path) as running, ScriptedParticipant(running, "p1"):
         host, port = running.c1.http.split(":")
         for data in (
             b"\0" * 1_000,
@@ -213,7 +213,7 @@ async def test_a_connection_that_never_asks_or_dribbles_is_closed(monkeypatch):
 
 
 async def test_a_watchdog_speaks_only_for_its_own_process(tmp_path):
-    async with cluster(tmp_path) as running, Scripted(running, "p1") as p1:
+    async with cluster(tmp_path) as running, ScriptedParticipant(running, "p1") as p1:
         leader = await running.leader()
         own = p1.boot_id
 

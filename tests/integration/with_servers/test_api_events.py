@@ -11,7 +11,7 @@ from aiohttp import web
 from coordinator.runtime.http import event_stream as events_module
 from coordinator.runtime.http.event_stream import EventLog
 from tests.integration.api_fixture import client, listening
-from tests.integration.coordinators import Scripted, cluster
+from tests.integration.coordinators import ScriptedParticipant, cluster
 
 
 class Reader:
@@ -96,7 +96,7 @@ async def test_readers_are_bounded(monkeypatch):
 
 
 async def test_events_cover_an_epoch_from_start_to_commit(tmp_path):
-    async with cluster(tmp_path) as running, Scripted(running, "p1"):
+    async with cluster(tmp_path) as running, ScriptedParticipant(running, "p1"):
         headers = {"Authorization": f"Bearer {running.keys.token('viewer')}"}
         async with running.session.get(f"{running.c1.url}/v1/events", headers=headers) as response:
             reader = Reader(response)

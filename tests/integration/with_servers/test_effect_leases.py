@@ -20,7 +20,7 @@ from participant.runtime.base.clock import LoopClock
 from participant.sinks.memory import MemorySink
 from protocol.errors import FencedError
 from tests.abrupt import AbruptParticipant
-from tests.integration.coordinators import CLUSTER, Line, cluster
+from tests.integration.coordinators import CLUSTER, LinkProxy, cluster
 from tests.waiting import until
 
 LEASE_NS = 600_000_000
@@ -94,7 +94,7 @@ class Host:
 
     def __init__(self, made, name, book):
         self.outside = Outside(name, book)
-        self.line = Line(0, int(made.c1.http.rpartition(":")[2]))
+        self.line = LinkProxy(0, int(made.c1.http.rpartition(":")[2]))
         self.mount = made.folder / f"mount-{name}"
         self.mails = MemorySink("mails")
         self._store = made.store_url

@@ -20,7 +20,7 @@ from protocol.epochs.digests import LEDGER_KEY
 from protocol.keys import ClusterKeys
 from protocol.tokens import DAY_MS, new_grant, token_of
 from tests.client_program import Refund, Say, Speak, Talker, Utterance
-from tests.integration.coordinators import CLUSTER, Scripted
+from tests.integration.coordinators import CLUSTER, ScriptedParticipant
 from tests.operator_world import Ask, Buyer, shop
 from tests.waiting import until
 
@@ -239,7 +239,7 @@ async def test_a_revoked_token_loses_its_streams_waits_and_connections_everywher
 
         await until(has_lost_it)
         # An order that has been passed on is there once, and so is one whose end its coordinator has not seen.
-        async with Scripted(made, "silent") as silent:
+        async with ScriptedParticipant(made, "silent") as silent:
             silent.answers = False
             order = asyncio.create_task(made.call("POST", "/v1/epochs", {"wait": True}, at=leader))
 

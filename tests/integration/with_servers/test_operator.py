@@ -13,7 +13,7 @@ from cleancut import Agent, handler
 from participant import Happened, StepUndecided
 from participant.runtime.execution.steps.attempts import StepCaller
 from participant.runtime.execution.steps.runner import StepRunner
-from tests.integration.coordinators import Scripted
+from tests.integration.coordinators import ScriptedParticipant
 from tests.operator_world import Ask, Buyer, Order, shop
 from tests.redis_server import RedisServer
 from tests.waiting import until
@@ -352,7 +352,7 @@ def anext_of(events: Any, name: str) -> Any:
 
 
 async def test_a_silent_participant_is_listed_and_its_steps_are_not_called_unknown(tmp_path) -> None:
-    async with shop(tmp_path) as world, Scripted(world.made, "mute", ("buyer/mute",)):
+    async with shop(tmp_path) as world, ScriptedParticipant(world.made, "mute", ("buyer/mute",)):
         one = await world.join("p1", Buyer("a"))
         await world.join("p2", Buyer("b"))
         await one.ingest("buyer/a", Order("o1"))

@@ -28,7 +28,7 @@ from simulations.processes.demo.ports import free_ports
 from tests.abrupt import AbruptParticipant
 from tests.cli_cluster import COMMAND
 from tests.doc_pages import ROOT, blocks
-from tests.integration.coordinators import CLUSTER, Cluster, Line, cluster
+from tests.integration.coordinators import CLUSTER, Cluster, LinkProxy, cluster
 from tests.integration.in_process.test_websocket import theirs
 from tests.integration.with_servers.test_participant_coordinators import DeadDialer, Sink
 from tests.prerequisites import program
@@ -55,12 +55,12 @@ class Scale(Agent, kind="scale"):
         return len(message.text)
 
 
-class Tap(Line):
+class Tap(LinkProxy):
     """The network before a coordinator's own port, with somebody who reads along."""
 
     read = b""
 
-    async def _carry(self, reader, writer):
+    async def _forward(self, reader, writer):
         with suppress(ConnectionError):
             while data := await reader.read(1 << 16):
                 self.read += data
@@ -120,7 +120,7 @@ async def tapped_cluster(folder, stack):
         stack.push_async_callback(each.end, signal.SIGKILL)
     await made.start()
     for each in made.coordinators:
-        await made.wait_in_touch(each)
+        await made.wait_for_leader_contact(each)
     return made, taps
 
 

@@ -21,7 +21,7 @@ from protocol.control.messages import Register, decode_from_coordinator, encode_
 from protocol.errors import FencedError, SnapshotError
 from protocol.keys import ClusterKeys
 from protocol.separate_keys import secret_file
-from tests.integration.coordinators import CLUSTER, Cluster, Line
+from tests.integration.coordinators import CLUSTER, Cluster, LinkProxy
 from tests.integration.with_servers.test_log_backends import sql
 from tests.waiting import until
 
@@ -78,7 +78,7 @@ class Shop:
 
     async def start(self, name, *desks, takes=True, log="", member=True, guest=Guest, **settings):
         made = self.made
-        line = self.lines[name] = Line(0, int(made.c1.http.rpartition(":")[2]))
+        line = self.lines[name] = LinkProxy(0, int(made.c1.http.rpartition(":")[2]))
         await line.start()
         self._stack.callback(line.close)
         self.mails[name] = MemorySink("mails")

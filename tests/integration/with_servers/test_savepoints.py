@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.integration.coordinators import Scripted, cluster
+from tests.integration.coordinators import ScriptedParticipant, cluster
 from tests.waiting import until
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ async def refused(running: Cluster, method: str, path: str, body: Any = None, **
 
 
 async def test_an_invalid_savepoint_is_refused_with_a_reason(tmp_path):
-    async with cluster(tmp_path) as running, Scripted(running, "p1") as one:
+    async with cluster(tmp_path) as running, ScriptedParticipant(running, "p1") as one:
         assert await refused(running, "DELETE", "/v1/savepoints/x") == (
             404,
             "no-savepoint",
@@ -68,7 +68,7 @@ async def test_an_invalid_savepoint_is_refused_with_a_reason(tmp_path):
 
 
 async def test_a_savepoint_name_is_accepted_wherever_an_epoch_is(tmp_path):
-    async with cluster(tmp_path) as running, Scripted(running, "p1"):
+    async with cluster(tmp_path) as running, ScriptedParticipant(running, "p1"):
         first, second = await trigger(running), await trigger(running)
         status, document, _ = await running.call("POST", f"/v1/epochs/{first}/pin", {"name": "golden"})
         assert (status, document["epoch"], document["outcome"]) == (201, first, "pinned")
@@ -126,7 +126,7 @@ async def happened(running: Cluster) -> list[dict[str, Any]]:
 
 @pytest.mark.thorough
 async def test_names_survive_the_restart_of_all_coordinators_and_any_of_them_takes_and_knows_them(tmp_path):
-    async with cluster(tmp_path, 3, recovery="manual") as running, Scripted(running, "p1") as one:
+    async with cluster(tmp_path, 3, recovery="manual") as running, ScriptedParticipant(running, "p1") as one:
         leader = await running.leader()
         follower = next(each for each in running.coordinators if each is not leader)
         number = await trigger(running)

@@ -13,7 +13,7 @@ from protocol.control.messages import Register, RegisterRefused, decode_to_parti
 from protocol.epochs.digests import manifest_key
 from protocol.ids import ClusterName
 from protocol.storage import open_store
-from tests.integration.coordinators import CLUSTER, Scripted, cluster
+from tests.integration.coordinators import CLUSTER, ScriptedParticipant, cluster
 from tests.waiting import until
 
 
@@ -32,7 +32,7 @@ async def test_an_epoch_continues_when_its_leader_is_killed_in_the_middle(tmp_pa
     """D7: one report is in, the leader is killed, the other report goes to the next leader, which commits."""
     async with cluster(tmp_path, 3, deadline_ms=20_000) as running:
         leader = await running.leader()
-        async with Scripted(running, "p1"), Scripted(running, "p2") as slow:
+        async with ScriptedParticipant(running, "p1"), ScriptedParticipant(running, "p2") as slow:
             slow.answers = False
             number = (await trigger(running, at=leader, wait=False))["epoch"]
             order = await until(lambda: slow.orders and slow.orders[-1], "p2 has the start order")
@@ -61,7 +61,7 @@ async def test_an_epoch_continues_when_its_leader_is_killed_in_the_middle(tmp_pa
 async def test_an_epoch_whose_leader_dies_before_any_report_ends_with_a_reason_or_commits(tmp_path):
     async with cluster(tmp_path, 3, deadline_ms=3_000) as running:
         leader = await running.leader()
-        async with Scripted(running, "p1") as one, Scripted(running, "p2"):
+        async with ScriptedParticipant(running, "p1") as one, ScriptedParticipant(running, "p2"):
             one.answers = False
             number = (await trigger(running, at=leader, wait=False))["epoch"]
             await leader.end(signal.SIGKILL)
@@ -83,7 +83,7 @@ async def test_a_leader_that_is_killed_right_after_a_step_leaves_one_manifest_or
     async with cluster(tmp_path, 3, deadline_ms=10_000) as running:
         leader = await running.leader()
         follower = next(each for each in running.coordinators if each is not leader)
-        async with Scripted(running, "p1") as one, Scripted(running, "p2"):
+        async with ScriptedParticipant(running, "p1") as one, ScriptedParticipant(running, "p2"):
             before = await trigger(running, at=leader)
             headers = {"Authorization": f"Bearer {running.keys.token('viewer')}"}
             async with running.session.get(f"{follower.url}/v1/events", headers=headers) as events:
@@ -121,7 +121,7 @@ async def test_a_leader_that_paused_steps_down_and_there_is_one_manifest(tmp_pat
     """D6: the leader is stopped with an epoch open, another one finishes it and one more, then it wakes up."""
     async with cluster(tmp_path, 3, deadline_ms=20_000) as running:
         leader = await running.leader()
-        async with Scripted(running, "p1"), Scripted(running, "p2") as slow:
+        async with ScriptedParticipant(running, "p1"), ScriptedParticipant(running, "p2") as slow:
             slow.answers = False
             number = (await trigger(running, at=leader, wait=False))["epoch"]
             await until(lambda: slow.orders, "p2 has the start order")
@@ -169,11 +169,11 @@ async def test_a_leader_that_is_cut_off_from_the_others_lets_go_and_the_epoch_co
     async with cluster(tmp_path, 3, deadline_ms=20_000) as running:
         leader = await running.leader()
         others = [each for each in running.coordinators if each is not leader]
-        async with Scripted(running, "p1"), Scripted(running, "p2") as slow:
+        async with ScriptedParticipant(running, "p1"), ScriptedParticipant(running, "p2") as slow:
             slow.answers = False
             number = (await trigger(running, at=leader, wait=False))["epoch"]
             order = await until(lambda: slow.orders and slow.orders[-1], "p2 has the start order")
-            for line in running.lines_of(leader):
+            for line in running.proxies_of(leader):
                 line.cut()
             begun = asyncio.get_running_loop().time()
             await until(lambda: _lets_go(running, leader), "it lets go")
@@ -188,7 +188,7 @@ async def test_a_leader_that_is_cut_off_from_the_others_lets_go_and_the_epoch_co
             )
             await slow.report(again)
             record = await running.epoch(number, "committed", at=others[0])
-            for line in running.lines_of(leader):
+            for line in running.proxies_of(leader):
                 line.heal()
             assert (await running.epoch(number, "committed", at=leader))["manifest"] == record["manifest"]
             assert manifests(running) == [manifest_key(number)]
@@ -199,7 +199,7 @@ async def test_followers_answer_reads_and_pass_writes_on(tmp_path):
     async with cluster(tmp_path, 3) as running:
         leader = await running.leader()
         follower = next(each for each in running.coordinators if each is not leader)
-        async with Scripted(running, "p1"):
+        async with ScriptedParticipant(running, "p1"):
             record = await trigger(running, at=follower)
             assert record["state"] == "committed"
             status, document, headers = await running.call("GET", "/v1/status?fresh=1", at=follower)
@@ -274,7 +274,7 @@ async def test_a_coordinator_whose_folder_is_lost_rejoins_and_then_counts_for_th
     """It has all epochs again, and with it and one other the group goes on when the third one dies."""
     async with cluster(tmp_path, 3) as running:
         leader = await running.leader()
-        async with Scripted(running, "p1"), Scripted(running, "p2"):
+        async with ScriptedParticipant(running, "p1"), ScriptedParticipant(running, "p2"):
             first = await trigger(running, at=leader)
             lost = next(each for each in running.coordinators if each is not leader)
             await lost.end(signal.SIGKILL)

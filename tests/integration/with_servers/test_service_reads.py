@@ -8,7 +8,7 @@ import signal
 
 import pytest
 
-from tests.integration.coordinators import Scripted, cluster
+from tests.integration.coordinators import ScriptedParticipant, cluster
 from tests.waiting import until
 
 READS = ("/v1/status", "/v1/participants", "/v1/topology", "/v1/epochs", "/v1/epochs/1", "/v1/epochs/1/why")
@@ -25,7 +25,7 @@ async def trigger(running, *, at, wait=True):
 async def test_a_coordinator_that_cannot_catch_up_answers_no_read_but_readiness_and_doctor(tmp_path):
     async with cluster(tmp_path, 3) as running:
         leader = await running.leader()
-        async with Scripted(running, "p1"):
+        async with ScriptedParticipant(running, "p1"):
             await trigger(running, at=leader)
         for each in running.coordinators:
             await each.end(signal.SIGKILL)
@@ -59,7 +59,7 @@ async def test_a_restarted_follower_never_answers_without_the_newest_epochs(tmp_
     async with cluster(tmp_path, 3) as running:
         leader = await running.leader()
         follower = next(each for each in running.coordinators if each is not leader)
-        async with Scripted(running, "p1"):
+        async with ScriptedParticipant(running, "p1"):
             await trigger(running, at=leader)
             await follower.end(signal.SIGKILL)
             for _ in range(3):
@@ -80,7 +80,7 @@ async def test_a_restarted_follower_never_answers_without_the_newest_epochs(tmp_
 async def test_all_coordinators_killed_at_once_keep_history_and_numbers(tmp_path):
     async with cluster(tmp_path, 3) as running:
         leader = await running.leader()
-        async with Scripted(running, "p1"):
+        async with ScriptedParticipant(running, "p1"):
             kept = await trigger(running, at=leader)
             for each in running.coordinators:
                 await each.end(signal.SIGKILL)
@@ -111,7 +111,7 @@ async def test_a_coordinator_whose_journal_finds_the_disk_full_at_its_fsync_says
             "CLEANCUT_FAILPOINTS": f"journal.before_sync=error:ENOSPC?{ticket}",
         }
         await full.start()
-        async with Scripted(running, "p1"):
+        async with ScriptedParticipant(running, "p1"):
             leader = await running.leader()
             ticket.touch()
             newest = (await trigger(running, at=leader))["epoch"]
@@ -129,7 +129,7 @@ async def test_any_coordinator_serves_the_leaders_live_data(tmp_path):
     async with cluster(tmp_path, 3, deadline_ms=20_000) as running:
         leader = await running.leader()
         follower = next(each for each in running.coordinators if each is not leader)
-        async with Scripted(running, "p1") as slow:
+        async with ScriptedParticipant(running, "p1") as slow:
             slow.answers = False
             number = (await trigger(running, at=follower, wait=False))["epoch"]
             status, document, headers = await running.call("GET", "/v1/participants?fresh=1", at=follower)
@@ -150,7 +150,7 @@ async def test_a_leader_that_does_not_answer_does_not_keep_a_follower_from_answe
     async with cluster(tmp_path, 3) as running:
         leader = await running.leader()
         follower = next(each for each in running.coordinators if each is not leader)
-        async with Scripted(running, "p1"):
+        async with ScriptedParticipant(running, "p1"):
             await trigger(running, at=follower)
             leader.process.send_signal(signal.SIGSTOP)
             status, document, _ = await running.call("GET", "/v1/participants", at=follower)
@@ -168,7 +168,7 @@ async def test_doctor_finds_nothing_wrong_with_an_empty_cluster(tmp_path):
 
 async def test_doctor_says_when_all_participants_are_gone(tmp_path):
     async with cluster(tmp_path, extra="lease_ms = 1000") as running:
-        async with Scripted(running, "p1"):
+        async with ScriptedParticipant(running, "p1"):
             pass
 
         async def wrong():

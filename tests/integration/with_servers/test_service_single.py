@@ -21,7 +21,7 @@ from protocol.epochs.documents import decode_manifest, verify_signature
 from protocol.epochs.manifest import IncomingCut
 from protocol.ids import ClusterName
 from protocol.storage import open_store
-from tests.integration.coordinators import CLUSTER, Scripted, cluster
+from tests.integration.coordinators import CLUSTER, ScriptedParticipant, cluster
 from tests.waiting import until
 
 
@@ -43,7 +43,7 @@ async def trigger(running, *, wait=True, at=None, reason="test"):
 async def test_an_epoch_of_two_participants_commits_and_its_manifest_is_in_the_store(tmp_path):
     async with cluster(tmp_path) as running:
         await running.leader()
-        async with Scripted(running, "p1") as one, Scripted(running, "p2") as two:
+        async with ScriptedParticipant(running, "p1") as one, ScriptedParticipant(running, "p2") as two:
             record = await trigger(running)
             assert record["state"] == "committed"
             assert sorted(record["members"]) == ["p1", "p2"]
@@ -67,7 +67,11 @@ async def test_an_epoch_of_two_participants_commits_and_its_manifest_is_in_the_s
 
 
 async def test_a_report_after_the_end_of_its_epoch_is_refused_and_changes_nothing(tmp_path):
-    async with cluster(tmp_path) as running, Scripted(running, "p1"), Scripted(running, "p2") as late:
+    async with (
+        cluster(tmp_path) as running,
+        ScriptedParticipant(running, "p1"),
+        ScriptedParticipant(running, "p2") as late,
+    ):
         late.answers = False
         number = (await trigger(running, wait=False))["epoch"]
         order = await until(lambda: late.orders and late.orders[-1], "p2 has the start order")
@@ -90,8 +94,8 @@ async def test_a_report_after_the_end_of_its_epoch_is_refused_and_changes_nothin
 async def test_a_silent_participant_is_named_when_the_deadline_is_over(tmp_path):
     async with (
         cluster(tmp_path, deadline_ms=700) as running,
-        Scripted(running, "p1"),
-        Scripted(running, "p2") as silent,
+        ScriptedParticipant(running, "p1"),
+        ScriptedParticipant(running, "p2") as silent,
     ):
         silent.answers = False
         record = await trigger(running)
@@ -104,7 +108,11 @@ async def test_a_silent_participant_is_named_when_the_deadline_is_over(tmp_path)
 
 
 async def test_a_participant_that_fails_its_part_aborts_the_epoch_with_its_cause(tmp_path):
-    async with cluster(tmp_path) as running, Scripted(running, "p1"), Scripted(running, "p2") as failing:
+    async with (
+        cluster(tmp_path) as running,
+        ScriptedParticipant(running, "p1"),
+        ScriptedParticipant(running, "p2") as failing,
+    ):
         failing.answers = False
         number = (await trigger(running, wait=False))["epoch"]
         order = await until(lambda: failing.orders and failing.orders[-1], "p2 has the start order")
@@ -123,7 +131,11 @@ async def test_a_participant_that_fails_its_part_aborts_the_epoch_with_its_cause
 
 
 async def test_a_cut_that_is_not_consistent_is_refused_and_the_channel_named(tmp_path):
-    async with cluster(tmp_path) as running, Scripted(running, "p1"), Scripted(running, "p2") as liar:
+    async with (
+        cluster(tmp_path) as running,
+        ScriptedParticipant(running, "p1"),
+        ScriptedParticipant(running, "p2") as liar,
+    ):
         liar.answers = False
         number = (await trigger(running, wait=False))["epoch"]
         order = await until(lambda: liar.orders and liar.orders[-1], "p2 has the start order")
@@ -139,8 +151,8 @@ async def test_a_cut_that_is_not_consistent_is_refused_and_the_channel_named(tmp
 
 
 async def test_a_participant_that_vanishes_is_lost_and_its_epoch_aborts(tmp_path):
-    async with cluster(tmp_path, extra="lease_ms = 1000") as running, Scripted(running, "p1"):
-        async with Scripted(running, "p2") as leaver:
+    async with cluster(tmp_path, extra="lease_ms = 1000") as running, ScriptedParticipant(running, "p1"):
+        async with ScriptedParticipant(running, "p2") as leaver:
             leaver.answers = False
             number = (await trigger(running, wait=False))["epoch"]
             await until(lambda: leaver.orders, "p2 has the start order")
@@ -159,7 +171,11 @@ async def _committed_alone(running):
 
 
 async def test_an_orderly_leave_takes_effect_between_epochs(tmp_path):
-    async with cluster(tmp_path) as running, Scripted(running, "p1"), Scripted(running, "p2") as leaver:
+    async with (
+        cluster(tmp_path) as running,
+        ScriptedParticipant(running, "p1"),
+        ScriptedParticipant(running, "p2") as leaver,
+    ):
         await leaver.send(Leave(session=leaver.session))
         await until(lambda: [each for each in leaver.received if isinstance(each, Left)], "p2 may go")
         topology = await running.get("/v1/topology")
@@ -168,8 +184,8 @@ async def test_an_orderly_leave_takes_effect_between_epochs(tmp_path):
 
 
 async def test_an_id_that_is_held_by_another_process_is_refused(tmp_path):
-    async with cluster(tmp_path) as running, Scripted(running, "p1") as holder:
-        other = Scripted(running, "p1")
+    async with cluster(tmp_path) as running, ScriptedParticipant(running, "p1") as holder:
+        other = ScriptedParticipant(running, "p1")
         other._task = asyncio.create_task(other._run())
         refused = await until(
             lambda: [each for each in other.received if isinstance(each, RegisterRefused)], "the second is refused"
@@ -204,8 +220,8 @@ async def test_an_id_that_is_held_by_another_process_is_refused(tmp_path):
     ],
 )
 async def test_an_invalid_registration_is_refused_with_its_code(tmp_path, changes, code):
-    async with cluster(tmp_path) as running, Scripted(running, "p1"):
-        other = Scripted(running, "p2")
+    async with cluster(tmp_path) as running, ScriptedParticipant(running, "p1"):
+        other = ScriptedParticipant(running, "p2")
         import aiohttp
 
         from protocol.control.messages import decode_to_participant, encode_control
@@ -229,7 +245,11 @@ async def test_an_invalid_registration_is_refused_with_its_code(tmp_path, change
 
 
 async def test_a_coordinator_that_was_killed_continues_with_its_history_and_the_sessions(tmp_path):
-    async with cluster(tmp_path) as running, Scripted(running, "p1") as one, Scripted(running, "p2") as two:
+    async with (
+        cluster(tmp_path) as running,
+        ScriptedParticipant(running, "p1") as one,
+        ScriptedParticipant(running, "p2") as two,
+    ):
         assert (await trigger(running))["state"] == "committed"
         sessions = (one.session, two.session)
         await running.c1.end(signal.SIGKILL)
@@ -246,7 +266,7 @@ async def test_a_coordinator_that_was_killed_continues_with_its_history_and_the_
 
 
 async def test_the_policy_is_changed_live_and_starts_epochs_by_itself(tmp_path):
-    async with cluster(tmp_path) as running, Scripted(running, "p1"):
+    async with cluster(tmp_path) as running, ScriptedParticipant(running, "p1"):
         assert (await running.get("/v1/policy"))["kind"] == "manual"
         status, document, _ = await running.call("PUT", "/v1/policy", {"kind": "periodic", "interval_ms": 50})
         assert status == 200
@@ -268,7 +288,7 @@ async def test_a_trigger_without_members_and_one_beside_an_open_epoch_are_refuse
         status, document, _ = await running.call("POST", "/v1/epochs", {})
         assert (status, document["error"]["code"]) == (409, "no-members")
         assert document["error"]["hint"]
-        async with Scripted(running, "p1") as silent:
+        async with ScriptedParticipant(running, "p1") as silent:
             silent.answers = False
             await trigger(running, wait=False)
             status, document, _ = await running.call("POST", "/v1/epochs", {})
@@ -276,7 +296,7 @@ async def test_a_trigger_without_members_and_one_beside_an_open_epoch_are_refuse
 
 
 async def test_sigterm_exits_gracefully_with_open_connections(tmp_path):
-    async with cluster(tmp_path) as running, Scripted(running, "p1"):
+    async with cluster(tmp_path) as running, ScriptedParticipant(running, "p1"):
         assert running.c1.ready == f"coordinator c1 of {CLUSTER} ready at {running.c1.url}"
         assert await running.c1.end(signal.SIGTERM) == 0
         assert "ended" in running.c1.text().splitlines()[-1]
@@ -285,7 +305,7 @@ async def test_sigterm_exits_gracefully_with_open_connections(tmp_path):
 
 
 async def test_neither_secret_nor_token_is_in_any_output(tmp_path):
-    async with cluster(tmp_path) as running, Scripted(running, "p1"):
+    async with cluster(tmp_path) as running, ScriptedParticipant(running, "p1"):
         await trigger(running)
         await running.call("GET", "/v1/status", role=None)
         told = [str(await running.call("GET", path)) for path in ("/v1/status", "/v1/doctor", "/metrics", "/healthz")]

@@ -13,7 +13,7 @@ from protocol.epochs.digests import digest, manifest_key, pack_key, snapshot_key
 from protocol.epochs.documents import encode_local_snapshot
 from protocol.epochs.manifest import AgentSnapshot, ChunkRef, FieldRef
 from protocol.epochs.packs import PackBuilder
-from tests.integration.coordinators import CLUSTER, Scripted, cluster
+from tests.integration.coordinators import CLUSTER, ScriptedParticipant, cluster
 from tests.prerequisites import small_disk
 from tests.waiting import until
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-def with_cash(scripted: Scripted, cents: int) -> AgentSnapshot:
+def with_cash(scripted: ScriptedParticipant, cents: int) -> AgentSnapshot:
     """Write a pack with one value; the agent that refers to it."""
     builder = PackBuilder()
     chunk = msgspec.msgpack.encode(cents)
@@ -42,7 +42,7 @@ async def an_epoch_with_state(running, scripted) -> int:
 
 
 async def test_agents_and_their_state_are_read_from_a_committed_epoch(tmp_path):
-    async with cluster(tmp_path) as running, Scripted(running, "p1") as one:
+    async with cluster(tmp_path) as running, ScriptedParticipant(running, "p1") as one:
         number = await an_epoch_with_state(running, one)
         agents = await running.get(f"/v1/epochs/{number}/agents")
         assert [(each["agent"], each["participant"]) for each in agents["agents"]] == [("buyer/p1", "p1")]
@@ -63,7 +63,7 @@ async def test_agents_and_their_state_are_read_from_a_committed_epoch(tmp_path):
 
 
 async def test_damage_is_found_and_named(tmp_path):
-    async with cluster(tmp_path) as running, Scripted(running, "p1") as one:
+    async with cluster(tmp_path) as running, ScriptedParticipant(running, "p1") as one:
         number = await an_epoch_with_state(running, one)
         pack = next((tmp_path / "store" / CLUSTER / "packs").rglob("*/*"))
         data = bytearray(pack.read_bytes())
@@ -83,7 +83,7 @@ async def test_damage_is_found_and_named(tmp_path):
 
 
 async def test_a_snapshot_that_the_store_does_not_have_aborts_the_epoch_with_its_name(tmp_path):
-    async with cluster(tmp_path, deadline_ms=1_500) as running, Scripted(running, "p1") as one:
+    async with cluster(tmp_path, deadline_ms=1_500) as running, ScriptedParticipant(running, "p1") as one:
         one.answers = False
         number = (await running.call("POST", "/v1/epochs", {}))[1]["epoch"]
         order = await until(lambda: one.orders and one.orders[-1], "the start order")
@@ -98,7 +98,7 @@ async def test_a_snapshot_that_the_store_does_not_have_aborts_the_epoch_with_its
 
 async def test_a_folder_that_takes_no_manifest_holds_a_sealed_epoch_up_until_it_is_fixed(tmp_path):
     """ENOTDIR, which even root cannot ignore: the folder of the manifests is a file."""
-    async with cluster(tmp_path, deadline_ms=1_000) as running, Scripted(running, "p1") as one:
+    async with cluster(tmp_path, deadline_ms=1_000) as running, ScriptedParticipant(running, "p1") as one:
         one.answers = False
         number = (await running.call("POST", "/v1/epochs", {}))[1]["epoch"]
         order = await until(lambda: one.orders and one.orders[-1], "the start order")
@@ -140,7 +140,10 @@ async def test_a_full_disk_is_reported_with_its_errno_and_heals_without_a_restar
     with small_disk(tmp_path / "disk", "1m") as disk:
         store = disk / "store"
         store.mkdir()
-        async with cluster(tmp_path, deadline_ms=1_000, store=str(store)) as running, Scripted(running, "p1") as one:
+        async with (
+            cluster(tmp_path, deadline_ms=1_000, store=str(store)) as running,
+            ScriptedParticipant(running, "p1") as one,
+        ):
             assert (await running.call("POST", "/v1/epochs", {"wait": True}))[1]["state"] == "committed"
             one.answers = False
             number = (await running.call("POST", "/v1/epochs", {}))[1]["epoch"]

@@ -13,7 +13,7 @@ from protocol.errors import ConfigError, FencedError, IllegalName, Unreachable
 from protocol.ids import ClusterName
 from protocol.outputs.output import FencingToken
 from protocol.storage import ensure_format
-from tests.integration.coordinators import CLUSTER, Scripted, cluster
+from tests.integration.coordinators import CLUSTER, ScriptedParticipant, cluster
 from tests.integration.in_process.test_sinks import WRITER, Service, lines, output, serving, sql_sink
 from tests.waiting import until
 
@@ -98,7 +98,7 @@ async def test_a_cluster_raises_the_fences_in_its_settings_before_it_restores_an
     await zombie.deliver(WRITER, [output(1)])
     async with serving(service) as url:
         fences = f'fences = {{ receipts = "file:{path}", bank = "{url}/fence" }}'
-        async with cluster(tmp_path, extra=fences, recovery="auto") as made, Scripted(made, "p1") as one:
+        async with cluster(tmp_path, extra=fences, recovery="auto") as made, ScriptedParticipant(made, "p1") as one:
             assert one.session
             writer = WRITER.of(ensure_format(one.store, ClusterName(CLUSTER)))
             await zombie.deliver(writer, [output(1)])

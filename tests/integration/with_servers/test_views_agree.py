@@ -12,7 +12,7 @@ import pytest
 from participant import Agent, Context, keyed, value
 from protocol.keys import ClusterKeys, read_secret
 from tests.abrupt import AbruptParticipant
-from tests.integration.coordinators import CLUSTER, Scripted, cluster
+from tests.integration.coordinators import CLUSTER, ScriptedParticipant, cluster
 from tests.integration.with_servers.test_alerts import cleancut, metrics
 from tests.waiting import until
 
@@ -37,8 +37,8 @@ async def test_all_views_of_all_coordinators_name_a_lost_participant_and_a_lost_
         async def says(name, words):
             return words in (await problems(made, follower)).get(name, "")
 
-        async with Scripted(made, "p1"):
-            async with Scripted(made, "p2"):
+        async with ScriptedParticipant(made, "p1"):
+            async with ScriptedParticipant(made, "p2"):
                 await committed(made, follower)
             await until(lambda: says("recovery", ", until 2"), "recovery waits")
             for at in made.coordinators:

@@ -41,7 +41,7 @@ def test_timers_age_by_the_time_that_passes_and_not_by_a_leaders_wall_clock(hour
         world.run(5)
     lose_b(world, 2)
     passed = (world.now - since) / SECOND
-    order = world.participants["a"].restore_orders[-1]
+    order = world.participants["a"].restore_commands[-1]
     assert passed - 3 < order.elapsed_ns / SECOND < passed + 1
 
 
@@ -55,7 +55,7 @@ def test_wall_clocks_are_the_fallback_if_no_leader_saw_the_epoch_start():
     world.elect(leader)
     world.run(5)
     lose_b(world, 2)
-    assert 20 < world.participants["a"].restore_orders[-1].elapsed_ns / SECOND < 40
+    assert 20 < world.participants["a"].restore_commands[-1].elapsed_ns / SECOND < 40
 
 
 @pytest.mark.parametrize("hours", [1, -1])

@@ -110,7 +110,7 @@ def test_aborted_epoch_tells_participant_phase_cause_and_open_channels():
     world.run(0.1)
     from protocol.control.messages import EpochProgress
 
-    a.say(EpochProgress(session=a.session, epoch=1, phase="channels", open_channels=("c", "nobody", "\x1b[2J")))
+    a.send(EpochProgress(session=a.session, epoch=1, phase="channels", open_channels=("c", "nobody", "\x1b[2J")))
     world.run(until=lambda: world.state_of(1) == "aborted")
     answer = why(world.epoch(1))
     text = " ".join(answer["sentences"])

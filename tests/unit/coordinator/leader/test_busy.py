@@ -57,7 +57,7 @@ def test_a_rollback_waits_for_it_beyond_its_deadline(world, monkeypatch):
     world.participants["b"].restores = False
     world.kill_participant("a")
     world.revive("a")
-    world.run(until=lambda: world.participants["b"].restore_orders)
+    world.run(until=lambda: world.participants["b"].restore_commands)
     busy(world, "b", 30)
     assert world.ledger.state.incarnation == 2
     world.run(15)

@@ -20,7 +20,7 @@ def after_one_epoch():
 
 def ask(world, reason=CALLER_WAITS, by="a"):
     participant = world.participants[by]
-    participant.say(EpochRequested(session=participant.session, reason=reason))
+    participant.send(EpochRequested(session=participant.session, reason=reason))
 
 
 def call_steadily(world, seconds):

@@ -41,7 +41,7 @@ def test_fork_begins_with_its_epoch_as_soon_as_all_agents_have_a_host():
     a = world.add("a")
     world.run(3)
     assert world.ledger.state.origin.cluster == "original"
-    assert a.runs == 0, "nothing runs before the epoch is there"
+    assert a.running_incarnation == 0, "nothing runs before the epoch is there"
     assert not a.topologies
     world.add("b")
     world.run(until=lambda: world.running(2))
@@ -96,4 +96,4 @@ def test_folders_of_another_cluster_are_no_fork_and_whoever_comes_is_told():
     original.elect(other)
     original.run(3)
     assert original.ledger.state.origin is None
-    assert any("empty folders" in each for each in original.participants["a"].told)
+    assert any("empty folders" in each for each in original.participants["a"].refusal_messages)

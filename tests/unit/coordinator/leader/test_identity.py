@@ -24,7 +24,7 @@ def begun(**how) -> World:
 def test_registration_returns_the_cluster_identity(fate):
     world = begun()
     if fate:
-        world.fates["identify"] = fate
+        world.proposal_faults["identify"] = fate
     a, b = world.add("a"), world.add("b")
     world.run(until=world.ready)
     assert world.ledger.state.identity == IDENTITY
@@ -36,7 +36,7 @@ def test_registration_returns_the_cluster_identity(fate):
 def test_registration_returns_the_initial_policy(fate):
     policy = msgspec.structs.replace(RECOVERING, keep_history_ns=10**12)
     world = World(policy=policy, identity=IDENTITY)
-    world.fates["configure"] = fate
+    world.proposal_faults["configure"] = fate
     world.elect(world.coordinators[0])
     a = world.add("a")
     world.run(until=world.ready)
@@ -45,7 +45,7 @@ def test_registration_returns_the_initial_policy(fate):
 
 def test_the_next_leader_assigns_the_identity_if_the_first_dies():
     world = begun()
-    world.fates["identify"] = "lose"
+    world.proposal_faults["identify"] = "lose"
     a = world.add("a")
     world.run(0.01)
     world.kill(world.leader)

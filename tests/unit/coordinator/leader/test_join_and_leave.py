@@ -51,7 +51,7 @@ def test_one_without_agents_that_comes_and_goes_stops_no_epochs(seed):
     policy = replace_struct(RECOVERING, kind="periodic", interval_ns=SECOND)
     world = cluster("a", "b", policy=policy, seed=seed, jitter_ns=5 * MS, identity="5" * IDENTITY_CHARS)
     manner = [{"accepts": False}, {"reports": False}, {}][seed % 3]
-    world.fate_odds = 0.05
+    world.proposal_fault_rate = 0.05
     for _ in range(3):
         before = world.ledger.state.committed
         for _ in range(12):
@@ -73,8 +73,8 @@ def test_only_one_whose_last_epoch_has_committed_hears_that_it_has_left_graceful
     world = with_epoch("a", identity="5" * IDENTITY_CHARS)
     guest = world.add("guest", reports=last_epoch)
     guest.agents = ()
-    world.run(until=lambda: guest.runs and world.ready())
-    guest.say(Suspend(session=guest.session, incarnation=guest.runs, holds_messages=True))
+    world.run(until=lambda: guest.running_incarnation and world.ready())
+    guest.send(Suspend(session=guest.session, incarnation=guest.running_incarnation, holds_messages=True))
     world.run(until=lambda: world.ledger.state.participants["guest"].hands_over)
     guest.silent = not last_epoch
     world.run(until=lambda: not world.ledger.state.participants["guest"].live)

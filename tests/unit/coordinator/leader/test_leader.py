@@ -136,7 +136,7 @@ def test_short_loss_of_connection_costs_nothing():
     world.later(500 * MS, b.connect)
     world.run(until=lambda: world.state_of(1) == "committed")
     assert b.session == 2
-    assert len(b.orders) == 2, "the order is repeated; obeying it twice is one"
+    assert len(b.start_commands) == 2, "the order is repeated; obeying it twice is one"
 
 
 def test_late_report_is_refused_and_its_epoch_stays_aborted():
@@ -146,7 +146,7 @@ def test_late_report_is_refused_and_its_epoch_stays_aborted():
     b.reports = False
     world.trigger()
     world.run(until=lambda: world.state_of(1) == "aborted")
-    b.say(b.report(1))
+    b.send(b.report(1))
     world.run(0.1)
     assert "epoch 1 was aborted" in b.refusals[0].reason
     assert world.state_of(1) == "aborted"
@@ -155,7 +155,7 @@ def test_late_report_is_refused_and_its_epoch_stays_aborted():
 def test_report_of_an_epoch_that_never_was_is_refused():
     world = cluster("a", "b")
     b = world.participants["b"]
-    b.say(LocalReport(session=b.session, incarnation=1, epoch=77, snapshot=digest(b"x")))
+    b.send(LocalReport(session=b.session, incarnation=1, epoch=77, snapshot=digest(b"x")))
     world.run(0.1)
     assert [(r.epoch, r.reason) for r in b.refusals] == [(77, "there is no such epoch")]
 
@@ -176,11 +176,11 @@ def test_report_that_is_not_of_this_epoch_or_not_one_harms_nobody_else(changes):
     b.reports = False
     world.trigger()
     world.run(0.1)
-    b.say(b.report(1, **changes))
+    b.send(b.report(1, **changes))
     world.run(0.1)
     assert len(b.refusals) == 1
     assert world.epoch(1).reported_count == 1
-    b.say(b.report(1))
+    b.send(b.report(1))
     world.run(0.1)
     assert world.state_of(1) == "committed"
 
@@ -192,7 +192,7 @@ def test_second_report_with_another_digest_is_refused_and_the_first_one_stands()
     world.run(until=lambda: world.state_of(1) == "started" and world.epoch(1).reported_count == 2)
     b = world.participants["b"]
     first = world.epoch(1).members["b"].snapshot
-    b.say(b.report(1, snapshot=digest(b"other")))
+    b.send(b.report(1, snapshot=digest(b"other")))
     world.run(0.1)
     assert len(b.refusals) == 1
     assert world.epoch(1).members["b"].snapshot == first
@@ -201,7 +201,7 @@ def test_second_report_with_another_digest_is_refused_and_the_first_one_stands()
 def test_message_for_another_session_on_a_connection_changes_nothing():
     world = cluster("a", "b")
     a, b = world.participants["a"], world.participants["b"]
-    a.say(Leave(session=b.session))
+    a.send(Leave(session=b.session))
     world.run(0.2)
     assert world.ledger.state.participants["b"].state == "member"
     assert a.fenced == "", "only hung up on: the session named is in good health"
@@ -213,9 +213,9 @@ def test_inconsistent_cut_is_refused_named_and_never_sealed():
     b.reports = False
     world.trigger()
     world.run(0.1)
-    incoming = b.snapshot(b.orders[0]).incoming
+    incoming = b.snapshot(b.start_commands[0]).incoming
     orphan = (replace_struct(incoming[0], received=3, closed_at=3),)
-    b.say(b.report(1, snapshot_changes={"incoming": orphan}))
+    b.send(b.report(1, snapshot_changes={"incoming": orphan}))
     world.run(until=lambda: world.state_of(1) == "aborted")
     abort = world.epoch(1).abort
     assert abort.phase == "assemble"
@@ -292,7 +292,7 @@ def test_deadline_of_an_epoch_continues_under_the_next_leader():
     a.reports = c.reports = False
     world.trigger()
     world.run(6)
-    a.say(a.report(1))
+    a.send(a.report(1))
     world.run(until=lambda: world.epoch(1).reported_count == 2)
     world.kill(world.coordinators[0])
     world.elect(world.coordinators[1])
@@ -360,14 +360,14 @@ def test_participants_join_and_leave_during_an_epoch():
     a.reports = False
     world.trigger()
     world.run(0.1)
-    b.say(Leave(session=b.session))
+    b.send(Leave(session=b.session))
     world.add("e")
     world.run(1)
     assert not b.left, "it stays until the epoch has ended"
     assert [m.id for m in world.ledger.state.topology.members] == ["a", "b", "c", "d"]
-    assert world.participants["e"].orders == [], "a newcomer has no part in an open epoch"
+    assert world.participants["e"].start_commands == [], "a newcomer has no part in an open epoch"
     a.reports = True
-    a.say(a.report(1))
+    a.send(a.report(1))
     world.run(until=lambda: world.state_of(1) == "committed")
     assert "b" in world.epoch(1).members
     world.run(until=world.ready)
@@ -419,7 +419,7 @@ def test_a_process_may_wait_for_the_lease_of_a_silent_one(how):
     world.add("a", boot="other-process")
     world.run(0.2)
     assert world.participants["a"].refused == ["full"], "which a participant tries again without end"
-    assert "and is silent: its lease of" in world.participants["a"].told[0]
+    assert "and is silent: its lease of" in world.participants["a"].refusal_messages[0]
 
 
 def test_two_processes_that_register_one_name_at_once_get_one_session():
@@ -544,7 +544,7 @@ def test_participant_with_thousands_of_agents_registers_in_parts_that_each_fit()
     agents = tuple(f"worker/{'y' * 50}-{i:04}" for i in range(3000))
     before = len(world.log)
     world.add("b", agents=agents)
-    world.fates["announce"] = "lose"
+    world.proposal_faults["announce"] = "lose"
     world.run(until=lambda: world.participants["b"].session and world.ready())
     parts = [t for t in world.log[before:] if '"kind":"announce"' in t]
     assert len(parts) >= 7
@@ -617,7 +617,7 @@ def test_nothing_is_acted_on_before_the_own_entry_is_applied():
 
 def test_request_on_its_way_when_leadership_is_lost_is_answered_as_unknown():
     world = cluster("a", "b")
-    world.fates["start"] = "lose"
+    world.proposal_faults["start"] = "lose"
     request = world.trigger()
     world.run(0.01)
     world.leader.feed(LostLeadership(leader=""))
@@ -678,10 +678,10 @@ def test_agent_that_asks_for_an_epoch_gets_one_as_soon_as_one_can_start():
     b.reports = False
     world.trigger()
     world.run(0.1)
-    a.say(EpochRequested(session=a.session, reason="before the big payment"))
+    a.send(EpochRequested(session=a.session, reason="before the big payment"))
     world.run(0.1)
     b.reports = True
-    b.say(b.report(1))
+    b.send(b.report(1))
     world.run(until=lambda: world.state_of(2) == "committed")
     assert world.epoch(2).reason == "requested: a: before the big payment"
 
@@ -721,13 +721,13 @@ def test_failures_beyond_the_tolerable_number_slow_the_policy_down_until_one_com
 
 def test_the_start_command_is_sent_only_after_its_entry_is_applied():
     world = cluster("a", "b")
-    world.fates["start"] = "lose"
+    world.proposal_faults["start"] = "lose"
     world.trigger()
     world.run(0.05)
-    assert world.participants["a"].orders == []
+    assert world.participants["a"].start_commands == []
     world.run(0.5)
-    assert [o.epoch for o in world.participants["a"].orders] == [1]
-    order = world.participants["a"].orders[0]
+    assert [o.epoch for o in world.participants["a"].start_commands] == [1]
+    order = world.participants["a"].start_commands[0]
     assert (order.term, order.session, order.incarnation, order.topology) == (1, 1, 1, 1)
     assert 0 < order.deadline_ns <= 2 * SECOND
 
@@ -750,7 +750,7 @@ def test_each_member_hears_of_seal_and_commit_and_a_repeated_report_is_answered_
     a = world.participants["a"]
     assert a.sealed == [1]
     heard = len(a.received)
-    a.say(a.report(1))
+    a.send(a.report(1))
     world.run(0.1)
     assert [type(m) for m in a.received[heard:]] == [EpochCommitted]
 
@@ -771,7 +771,7 @@ def test_participant_that_missed_the_end_is_told_when_it_comes_back_and_by_its_h
     world.run(until=lambda: world.state_of(2) == "aborted")
     world.run(0.1)
     heard = len(b.received)
-    b.say(Heartbeat(session=b.session, open_epochs=(1, 2)))
+    b.send(Heartbeat(session=b.session, open_epochs=(1, 2)))
     world.run(0.1)
     assert [type(m) for m in b.received[heard:]] == [EpochCommitted, AbortEpoch]
 
@@ -784,11 +784,11 @@ def test_overlapping_epochs_are_sealed_and_committed_in_order():
         world.trigger()
         world.run(0.1)
     assert world.answers[world.trigger()]["code"] == "epoch-open"
-    b.say(b.report(3))
-    b.say(b.report(2))
+    b.send(b.report(3))
+    b.send(b.report(2))
     world.run(0.5)
     assert [world.state_of(n) for n in (1, 2, 3)] == ["started"] * 3, "they wait for the first"
-    b.say(b.report(1))
+    b.send(b.report(1))
     world.run(0.5)
     assert [world.state_of(n) for n in (1, 2, 3)] == ["committed"] * 3
     assert [world.epoch(n).previous for n in (1, 2, 3)] == ["", world.epoch(1).manifest, world.epoch(2).manifest]
@@ -803,7 +803,7 @@ def test_earlier_epoch_that_aborts_lets_the_later_one_continue():
     world.run(0.5)
     world.trigger()
     world.run(0.1)
-    b.say(b.report(2))
+    b.send(b.report(2))
     world.run(3)
     assert [world.state_of(n) for n in (1, 2)] == ["aborted", "committed"]
     assert world.epoch(2).previous == ""
@@ -813,11 +813,11 @@ def test_earlier_epoch_that_aborts_lets_the_later_one_continue():
 def test_timer_is_not_armed_in_the_past_and_not_without_end():
     world = cluster("a", "b", policy=EVERY_SECOND)
     world.run(1)
-    before = len(world.happened)
+    before = len(world.trace)
     steps = next(world.serial)
     world.run(10)
     assert next(world.serial) - steps < 3000, "no spinning"
-    assert len(world.happened) > before
+    assert len(world.trace) > before
 
 
 def test_old_connection_of_a_session_is_closed_when_a_new_one_registers():
@@ -856,10 +856,10 @@ def test_stale_acceptance_does_not_count():
     world.add("c")
     world.run(0.5)
     a = world.participants["a"]
-    a.say(TopologyAccepted(session=a.session, version=1))
+    a.send(TopologyAccepted(session=a.session, version=1))
     world.run(0.1)
     assert not world.ready()
-    a.say(TopologyAccepted(session=a.session, version=2))
+    a.send(TopologyAccepted(session=a.session, version=2))
     world.run(0.1)
     assert world.ready()
 
@@ -948,7 +948,7 @@ def test_repeated_report_of_a_sealed_epoch_is_answered_with_the_seal():
     world = sealed_world()
     world.run(0.1)
     a = world.participants["a"]
-    a.say(a.report(1))
+    a.send(a.report(1))
     world.run(0.1)
     assert a.sealed == [1, 1]
 
@@ -969,7 +969,7 @@ def test_failure_told_of_an_epoch_that_has_ended_or_is_sealed_changes_nothing():
     world = sealed_world()
     a = world.participants["a"]
     for epoch in (1, 8):
-        a.say(EpochFailed(session=a.session, incarnation=1, epoch=epoch, phase="encode", cause="too late"))
+        a.send(EpochFailed(session=a.session, incarnation=1, epoch=epoch, phase="encode", cause="too late"))
     world.run(0.2)
     assert world.state_of(1) == "sealed"
     assert [r.epoch for r in a.refusals] == [8]

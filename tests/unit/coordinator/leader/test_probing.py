@@ -74,7 +74,7 @@ def test_process_whose_control_connection_is_the_first_to_die_is_asked_again():
 
 
 def test_address_that_never_answered_proves_nothing_when_it_refuses():
-    world = listening("a", "b", unwelcome=True)
+    world = listening("a", "b", firewalled=True)
     b = world.participants["b"]
     b.disconnect("cable")
     world.later(500 * MS, b.connect)
@@ -89,7 +89,7 @@ def test_refusal_without_a_connection_before_it_proves_nothing_though_it_comes_o
     world = World(policy=RECOVERING)
     world.elect(world.coordinators[0])
     world.add("a", address="ws://a:7000")
-    b = world.add("b", address="ws://b:7000", unwelcome=True)
+    b = world.add("b", address="ws://b:7000", firewalled=True)
     world.run(until=lambda: world.ledger.state.participants.get("b") is not None and b.session)
     probes = len(b.probes)
     b.disconnect("cable")
@@ -105,7 +105,7 @@ def test_another_address_of_the_same_session_has_to_answer_itself():
     b = world.participants["b"]
     b.disconnect("cable")
     world.run(0.04)  # it has been asked once, and will be again
-    b.address, b.unwelcome = "ws://b:7001", True
+    b.address, b.firewalled = "ws://b:7001", True
     b.connect()
     world.run(1)
     assert world.ledger.state.participants["b"].address == "ws://b:7001"
@@ -116,7 +116,7 @@ def test_another_address_of_the_same_session_has_to_answer_itself():
 def test_no_answer_is_no_evidence():
     world = listening("a", "b")
     b = world.participants["b"]
-    b.reached = False
+    b.reachable = False
     world.kill_participant("b")
     assert seconds_until_lost(world, "b") > LEASE_S - 0.5
     assert "its lease is" in world.ledger.state.participants["b"].cause
@@ -142,7 +142,7 @@ def test_no_probe_is_sent_if_its_result_would_change_nothing():
 def test_refusal_that_is_wrong_costs_a_rollback_and_nothing_else():
     world = listening("a", "b")
     b = world.participants["b"]
-    b.unwelcome = True  # a firewall, from now on
+    b.firewalled = True  # a firewall, from now on
     b.disconnect("cable")
     world.later(300 * MS, b.connect)
     assert seconds_until_lost(world, "b") < 0.1
@@ -206,7 +206,7 @@ def test_leader_that_leads_again_starts_from_nothing():
     b = world.participants["b"]
     world.elect(world.coordinators[1])
     world.run(until=world.ready)
-    b.unwelcome = True
+    b.firewalled = True
     world.elect(world.coordinators[0])
     world.run(until=world.ready)
     world.run(0.1)

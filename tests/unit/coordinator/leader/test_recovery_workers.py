@@ -32,7 +32,7 @@ def orders(world):
 
 def fail(world, name, *, final, lost=None, unfit=False):
     host, lost = world.participants[name], lost or world.participants["a"].session
-    host.say(StandInFailed(session=host.session, participant="a", lost=lost, cause="no", final=final, unfit=unfit))
+    host.send(StandInFailed(session=host.session, participant="a", lost=lost, cause="no", final=final, unfit=unfit))
     world.run(0.2)
 
 
@@ -68,7 +68,7 @@ def test_only_the_asked_host_can_refuse_and_only_for_the_lost_session(world):
 def test_the_recovery_command_survives_losing_a_connection_and_its_host(world):
     world.run(6)
     host = world.participants["b"]
-    host.hung_up(host.connection)
+    host.on_closed(host.connection)
     world.run(1)
     assert orders(world) == {"b": 2}
     world.kill_participant("b")

@@ -43,7 +43,7 @@ def waiting_for_c():
 @pytest.mark.parametrize("identity", [IDENTITY, ""])
 def test_a_small_epoch_has_three_entries(fate, identity):
     world = cluster(*"abcd", identity=identity, jitter_ns=5 * MS)
-    world.fates["seal"] = fate
+    world.proposal_faults["seal"] = fate
     world.trigger()
     commit(world)
     assert kinds(world) == ["start", "seal", "commit"]
@@ -62,7 +62,7 @@ def test_reports_enter_the_ledger_after_the_time_limit_and_the_seal_carries_the_
     world = waiting_for_c()
     world.run(REPORT_WAIT_NS / SECOND)
     assert world.epoch(1).reported_count == 2
-    world.participants["c"].say(world.participants["c"].report(1))
+    world.participants["c"].send(world.participants["c"].report(1))
     commit(world)
     assert [len(each.get("reports", ())) for each in entries(world)] == [0, 2, 1, 0]
 
@@ -90,8 +90,8 @@ def test_an_aborted_epoch_says_who_had_reported():
 def test_the_first_of_two_different_reports_counts():
     world = waiting_for_c()
     a, c = world.participants["a"], world.participants["c"]
-    a.say(msgspec.structs.replace(a.report(1), snapshot="b3:" + "0" * 64))
-    c.say(c.report(1))
+    a.send(msgspec.structs.replace(a.report(1), snapshot="b3:" + "0" * 64))
+    c.send(c.report(1))
     commit(world)
     assert "conflicts" in a.refusals[0].reason
 
@@ -103,8 +103,8 @@ def test_an_epoch_commits_though_its_leader_dies(step):
     world = waiting_for_c()
     c = world.participants["c"]
     c.reports = True
-    c.say(c.report(1))
-    world.run(until=lambda: step in world.happened)
+    c.send(c.report(1))
+    world.run(until=lambda: step in world.trace)
     world.kill(world.leader)
     world.elect(world.coordinators[1])
     commit(world)

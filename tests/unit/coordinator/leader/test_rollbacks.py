@@ -41,7 +41,7 @@ def test_participant_that_comes_back_takes_the_cluster_to_the_newest_epoch():
     record = world.ledger.state.rollback
     assert (record.state, record.epoch, record.incarnation) == ("done", 1, 2)
     assert "b lost: its connection closed" in record.cause
-    assert [order.epoch for order in world.participants["a"].restore_orders] == [1]
+    assert [order.epoch for order in world.participants["a"].restore_commands] == [1]
     world.run(until=world.ready)
     commit(world, 2)
     assert world.epoch(2).incarnation == 2
@@ -77,7 +77,7 @@ def test_without_an_epoch_everybody_goes_back_to_the_start():
     world.kill_participant("a")
     world.revive("a")
     world.run(until=recovered(world, 2))
-    assert world.participants["b"].restore_orders[0].epoch == 0
+    assert world.participants["b"].restore_commands[0].epoch == 0
 
 
 def test_others_continue_until_the_lost_one_is_back():
@@ -85,7 +85,7 @@ def test_others_continue_until_the_lost_one_is_back():
     world.kill_participant("b")
     world.run(4)
     assert world.ledger.state.incarnation == 1
-    assert world.participants["a"].runs == 1
+    assert world.participants["a"].running_incarnation == 1
     assert world.leader.machine.live(world.now).recovery()[0] == "waiting"
     assert "worker/b" in world.leader.machine.live(world.now).recovery()[1]
     world.revive("b")
@@ -105,7 +105,7 @@ def test_agents_of_one_that_stays_down_go_to_those_that_can_take_them():
     assert world.participants["b"].placed == ("worker/b",)
     # The one that was given up comes back as a spare: its agent stays where it is.
     world.revive("c")
-    world.run(until=lambda: world.participants["c"].runs == 2)
+    world.run(until=lambda: world.participants["c"].running_incarnation == 2)
     assert world.participants["c"].placed == ()
 
 
@@ -158,7 +158,7 @@ def test_false_suspicion_costs_a_rollback_and_nothing_else():
     world.run(until=recovered(world, 2))
     # What the zombie still says is for a session that has ended.
     zombie.silent = False
-    zombie.say(Restored(session=zombie.session, incarnation=2, state="b3:" + "0" * 64))
+    zombie.send(Restored(session=zombie.session, incarnation=2, state="b3:" + "0" * 64))
     world.run(1)
     assert world.ledger.state.rollback.members["b"].session == world.participants["b"].session
 
@@ -191,7 +191,7 @@ def test_leader_that_dies_during_a_restore(when):
         record = world.ledger.state.rollback
         match when:
             case "proposed":
-                return ("proposed", "rollback") in world.happened
+                return ("proposed", "rollback") in world.trace
             case "applied":
                 return record is not None
             case "fenced":
@@ -217,16 +217,16 @@ def test_repeated_command_after_a_change_of_leader_is_acknowledged_again():
     world = with_epoch("a", "b")
     lost = []
     a = world.participants["a"]
-    say = a.say
-    a.say = lambda message: lost.append(message) if isinstance(message, Restored) else say(message)
+    say = a.send
+    a.send = lambda message: lost.append(message) if isinstance(message, Restored) else say(message)
     world.kill_participant("b")
     world.revive("b")
     world.run(until=lambda: lost)
-    a.say = say
+    a.send = say
     world.kill(world.leader)
     world.elect(world.coordinators[2])
     world.run(until=recovered(world, 2))
-    assert len(a.restore_orders) >= 2
+    assert len(a.restore_commands) >= 2
 
 
 def test_fence_that_fails_is_raised_again_and_no_order_leaves_before():
@@ -236,7 +236,7 @@ def test_fence_that_fails_is_raised_again_and_no_order_leaves_before():
     world.revive("b")
     world.run(5)
     assert world.ledger.state.rollback.state == "fencing"
-    assert world.participants["a"].restore_orders == []
+    assert world.participants["a"].restore_commands == []
     assert "EIO" in world.leader.machine.live(world.now).recovery()[1]
     world.fence_fails = ""
     world.run(until=recovered(world, 2))
@@ -423,7 +423,7 @@ def test_next_leader_in_the_middle_of_a_rollback_lists_no_store_either(monkeypat
     world.revive("b")
     world.run(
         until=lambda: (
-            ("proposed", "rollback") in world.happened
+            ("proposed", "rollback") in world.trace
             if when == "proposed"
             else world.ledger.state.rollback is not None and world.ledger.state.rollback.state == "restoring"
         )
@@ -434,7 +434,7 @@ def test_next_leader_in_the_middle_of_a_rollback_lists_no_store_either(monkeypat
     world.run(until=recovered(world, 2))
     assert world.ledger.state.rollback.terms[-1] > 1
     assert world.ledger.state.rollback.epoch == 2
-    assert {order.epoch for name in "abc" for order in world.participants[name].restore_orders} == {2}
+    assert {order.epoch for name in "abc" for order in world.participants[name].restore_commands} == {2}
     assert asked == []
 
 
@@ -460,7 +460,7 @@ def test_part_that_does_not_fit_the_code_stops_recovery_until_other_code_comes()
     state, why = world.leader.machine.live(world.now).recovery()
     assert state == "stopped"
     assert "no field x" in why
-    assert world.participants["a"].runs == 0 or world.participants["a"].runs == 1
+    assert world.participants["a"].running_incarnation == 0 or world.participants["a"].running_incarnation == 1
     world.kill_participant("b")
     world.revive("b")
     world.run(until=recovered(world, 3))
@@ -544,8 +544,8 @@ def test_operator_moves_an_agent_with_a_rollback_to_the_newest_epoch():
     # Back again before any epoch of where it was: its host is told, in each order that says it.
     world.restore(None, "move", (("worker/a", "a"),))
     world.run(until=recovered(world, 3))
-    assert [order.elsewhere for order in world.participants["b"].restore_orders] == [{}, {}]
-    assert [order.elsewhere for order in world.participants["a"].restore_orders] == [{}, {"b": ("worker/a",)}]
+    assert [order.elsewhere for order in world.participants["b"].restore_commands] == [{}, {}]
+    assert [order.elsewhere for order in world.participants["a"].restore_commands] == [{}, {"b": ("worker/a",)}]
     world.run(until=world.ready)
     commit(world, 2)
 
@@ -581,7 +581,7 @@ def test_any_mixture_of_failures_ends_in_one_incarnation(seed):
     world.add(*names)
     chance = world.random
     world.run(until=world.ready)
-    world.fate_odds = 0.1
+    world.proposal_fault_rate = 0.1
     for _ in range(12):
         match chance.choice(["kill", "kill", "leader", "epoch", "cable", "wait"]):
             case "kill":
@@ -610,7 +610,7 @@ def test_any_mixture_of_failures_ends_in_one_incarnation(seed):
             case _:
                 pass
         world.run(chance.random() * 1.5)
-    world.fate_odds = 0.0
+    world.proposal_fault_rate = 0.0
     for name in names:
         participant = world.participants[name]
         if participant.fenced or participant.refused:
@@ -638,7 +638,7 @@ def test_any_mixture_of_failures_ends_in_one_incarnation(seed):
 def test_epoch_follows_a_leave_so_that_a_rollback_does_not_need_who_has_left():
     world = with_epoch("a", "b", "c")
     c = world.participants["c"]
-    c.say(Leave(session=c.session))
+    c.send(Leave(session=c.session))
     world.run(until=lambda: world.state_of(2) == "committed")
     assert sorted(world.epoch(2).members) == ["a", "b"]
     assert world.epoch(2).reason == "a participant has left"
@@ -651,15 +651,15 @@ def test_epoch_follows_a_leave_so_that_a_rollback_does_not_need_who_has_left():
 def test_all_participants_learn_the_incarnations_ancestry_even_if_absent_at_its_start():
     world = with_epoch("a", "b")
     world.add("c")
-    world.run(until=lambda: world.participants["c"].runs == 1)
+    world.run(until=lambda: world.participants["c"].running_incarnation == 1)
     world.kill_participant("c")
     world.run(until=recovered(world, 2))
     assert sorted(member.id for member in world.ledger.state.topology.members) == ["a", "b"]
     ancestry = Ancestry(incarnation=2, through=((1, 1),))
-    assert world.participants["a"].restore_orders[-1].ancestry == ancestry
+    assert world.participants["a"].restore_commands[-1].ancestry == ancestry
     world.revive("c")
-    world.run(until=lambda: world.participants["c"].runs == 2)
-    assert world.participants["c"].restore_orders == []
+    world.run(until=lambda: world.participants["c"].running_incarnation == 2)
+    assert world.participants["c"].restore_commands == []
     assert [each.ancestry for each in world.participants["c"].received if isinstance(each, Registered)] == [ancestry]
 
 
@@ -680,7 +680,7 @@ def test_agent_comes_back_under_another_name_and_keeps_it_over_crashes():
     world.run(until=recovered(world, 2))
     assert world.answers[request]["outcome"] == "begun"
     assert world.ledger.state.rollback.renames == (("worker/b", "worker/z"),)
-    assert world.participants["a"].restore_orders[-1].renames == (("worker/b", "worker/z"),)
+    assert world.participants["a"].restore_commands[-1].renames == (("worker/b", "worker/z"),)
     # Before the next epoch a crash goes back to the same one: its agent has the new name still.
     world.kill_participant("a")
     world.revive("a")
@@ -742,7 +742,7 @@ def test_unclaimed_agents_are_dropped_only_on_request():
     assert world.ledger.state.rollback.dropped == ("worker/b",)
     # Who hosts them again gets them again.
     world.revive("b")
-    world.run(until=lambda: world.participants["b"].runs == 3)
+    world.run(until=lambda: world.participants["b"].running_incarnation == 3)
     world.restore(1)
     world.run(until=recovered(world, 4))
     assert world.ledger.state.rollback.dropped == ()
@@ -885,7 +885,7 @@ def test_back_at_the_start_an_operator_s_names_come_on_top_of_those_that_were_gi
     world.run(until=recovered(world, 3))
     record = world.ledger.state.rollback
     assert (record.epoch, record.renames) == (0, (("worker/b", "worker/z"),))
-    order = world.participants["a"].restore_orders[-1]
+    order = world.participants["a"].restore_commands[-1]
     assert order.ancestry.first_name("worker/z") == "worker/b"
     assert order.ancestry.current_name("worker/y", 2) == "worker/z"
 
@@ -916,7 +916,7 @@ def test_agent_that_was_given_up_and_is_hosted_again_is_not_given_up_once_more()
     world.restore(1, allow_unclaimed=True)
     world.run(until=recovered(world, 2))
     world.revive("b")
-    world.run(until=lambda: world.participants["b"].runs == 2)
+    world.run(until=lambda: world.participants["b"].running_incarnation == 2)
     world.kill_participant("a")
     world.revive("a")
     world.run(until=recovered(world, 3))
@@ -1018,7 +1018,7 @@ def test_a_participant_with_an_inconsistent_turn_log_is_no_longer_awaited():
     world.run(until=lambda: world.ledger.state.participants["b"].state == "member" and world.ready())
     speaker, broken = world.participants["a"], world.participants["b"]
     broken.dead = True
-    speaker.say(StreamBroken(session=speaker.session, peer="b", peer_session=broken.session, cause="it has less"))
+    speaker.send(StreamBroken(session=speaker.session, peer="b", peer_session=broken.session, cause="it has less"))
     world.run(until=recovered(world, 2), limit=10)
     assert world.ledger.state.participants["b"].damaged
 
@@ -1055,7 +1055,7 @@ def test_each_is_told_whether_an_earlier_process_of_it_was_lost():
     world.revive("b")
     world.add("c")
     world.run(until=recovered(world, 2))
-    told = {name: [order.returns for order in each.restore_orders] for name, each in world.participants.items()}
+    told = {name: [order.returns for order in each.restore_commands] for name, each in world.participants.items()}
     assert told["a"] == [False]
     assert told["b"] == [True]
     assert set(told["c"]) <= {False}
@@ -1114,7 +1114,7 @@ def test_agent_that_was_given_away_and_has_left_does_not_begin_where_it_was_befo
     world = given_away()
     commit(world, 2)
     b = world.participants["b"]
-    b.say(Leave(session=b.session))
+    b.send(Leave(session=b.session))
     world.run(until=lambda: world.ledger.state.participants["b"].state == "left")
     world.participants["a"].disconnect("cable")
     world.later(100 * MS, world.participants["a"].connect)
@@ -1270,7 +1270,7 @@ def test_unsaved_agent_begins_as_it_began_where_it_is_undone():
     world = late_and_given_away()
     world.add("e", agents=("other/e",), kinds=("worker",))
     d = world.participants["d"]
-    d.say(Leave(session=d.session))
+    d.send(Leave(session=d.session))
     world.run(until=lambda: world.ledger.state.participants["d"].state == "left")
     d.dead = True
     world.revive("d")

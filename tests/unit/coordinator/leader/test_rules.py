@@ -33,7 +33,7 @@ def asked(host):
 
 def answer(world, state, says="", host=None):
     host = host or world.judge
-    host.say(RuleAnswered(session=host.session, rule="budget", epoch=asked(host)[-1], state=state, says=says))
+    host.send(RuleAnswered(session=host.session, rule="budget", epoch=asked(host)[-1], state=state, says=says))
     world.run(0.2)
 
 

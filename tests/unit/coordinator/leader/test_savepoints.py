@@ -48,11 +48,11 @@ def test_concurrent_requests_are_serialized_per_name():
 @pytest.mark.parametrize("fate", ["refuse", "lose", "silent", "twice"])
 def test_whatever_becomes_of_the_proposal_the_name_is_given_once_and_taken_back_once(fate):
     world = committed()
-    world.fates["pin"] = fate
+    world.proposal_faults["pin"] = fate
     request = pin(world, 1, "x")
     world.run(until=lambda: request in world.answers)
     assert world.answers[request]["outcome"] == "pinned"
-    world.fates["unpin"] = fate
+    world.proposal_faults["unpin"] = fate
     request = unpin(world, "x")
     world.run(until=lambda: request in world.answers)
     assert world.answers[request]["epoch"] == 1
@@ -73,7 +73,7 @@ def test_a_ledger_refusal_is_returned_to_the_caller():
 
 def test_request_on_its_way_when_leadership_is_lost_is_answered_as_unknown_and_may_be_asked_again():
     world = committed()
-    world.fates["pin"] = "lose"
+    world.proposal_faults["pin"] = "lose"
     request = pin(world, 1, "x")
     world.run(0.01)
     world.leader.feed(LostLeadership(leader=""))

@@ -61,7 +61,7 @@ def test_common_setting_formats_are_accepted():
 
 def tell(world, name, **what):
     participant = world.participants[name]
-    participant.say(Activity(session=participant.session, **{"epoch": 1, "changed": False, **what}))
+    participant.send(Activity(session=participant.session, **{"epoch": 1, "changed": False, **what}))
 
 
 def at_rest(policy):

@@ -24,7 +24,7 @@ def orphaned(*, coordinators=3, **attributes):
     """
     world = cluster("a", "b", coordinators=coordinators, **attributes)
     world.trigger()
-    world.run(until=lambda: ("proposed", "seal") in world.happened)
+    world.run(until=lambda: ("proposed", "seal") in world.trace)
     world.store_fails = "EIO: input/output error"
     world.run(until=lambda: world.state_of(1) == "sealed")
     dying = world.leader.machine._epochs.notes[1].assembled.manifest
@@ -100,7 +100,7 @@ def test_put_of_the_previous_leader_that_comes_first_wins_and_the_epoch_commits(
     world.run(at)
     put_manifest(world.store, manifest_key(1), dying)
     world.run(until=lambda: world.state_of(1) == "committed", limit=10)
-    assert ("found", 1) in world.happened
+    assert ("found", 1) in world.trace
     world.run(0.2)
     assert world.participants["a"].ends == {1: "committed"}
 
@@ -111,8 +111,8 @@ def test_leader_that_finds_the_key_taken_abandons_although_it_could_make_the_man
     good = world.store.get(spoil_key := snapshot_key(world.epoch(1).members["a"].snapshot), size_max=1 << 20)
     world.store.replace_for_test(spoil_key, b"{}")
     next_leader(world)
-    world.fates["forsake"] = "lose"
-    world.run(until=lambda: ("proposed", "forsake") in world.happened, limit=10)
+    world.proposal_faults["forsake"] = "lose"
+    world.run(until=lambda: ("proposed", "forsake") in world.trace, limit=10)
     world.run(0.05)
     world.kill(world.coordinators[1])
     assert world.state_of(1) == "sealed"
@@ -127,7 +127,7 @@ def test_manifest_of_another_cluster_in_its_place_is_the_end_of_an_epoch_and_not
     world = cluster("a", "b")
     data = sign_manifest(plain_manifest(1, cluster="shop", participant="z"), KEYS)
     world.store.put(manifest_key(1), data)
-    world.watched = 10**9  # the world's own rule asks for a tombstone
+    world.checked_through = 10**9  # the world's own rule asks for a tombstone
     world.trigger()
     world.run(until=lambda: world.state_of(1) == "aborted", limit=2)
     assert "different content" in world.epoch(1).abort.cause
@@ -186,7 +186,7 @@ def test_damage_that_was_seen_twice_however_far_apart_is_not_final_yet():
     key = snapshot_key(world.epoch(1).members["a"].snapshot)
     good = world.store.get(key, size_max=1 << 20)
     world.store.replace_for_test(key, b"{}")
-    seen = lambda: world.happened.count(("assembled", 1, "CutRefused"))  # noqa: E731
+    seen = lambda: world.trace.count(("assembled", 1, "CutRefused"))  # noqa: E731
     next_leader(world)
     world.run(until=lambda: seen() == 1)
     world.store_fails = "EIO: input/output error"
@@ -202,7 +202,7 @@ def test_leader_that_dies_at_any_step_of_abandoning_leaves_it_to_the_next():
         world, _ = orphaned()
         spoil(world)
         next_leader(world)
-        world.run(until=lambda w=world, s=step: s in w.happened, limit=10)
+        world.run(until=lambda w=world, s=step: s in w.trace, limit=10)
         world.kill(world.coordinators[1])
         world.restart(world.coordinators[0])
         world.elect(world.coordinators[2])
@@ -219,7 +219,7 @@ def test_lost_member_is_brought_back_after_a_sealed_epoch_was_abandoned():
     spoil(world)
     world.kill_participant("b")
     next_leader(world)
-    world.run(until=lambda: ("proposed", "mark-lost") in world.happened)
+    world.run(until=lambda: ("proposed", "mark-lost") in world.trace)
     world.run(1)
     world.revive("b")
     world.run(until=lambda: world.running(2), limit=40)
@@ -304,7 +304,7 @@ def test_operator_who_asks_while_it_is_being_abandoned_is_answered_too():
     world, _ = orphaned()
     spoil(world)
     next_leader(world)
-    world.run(until=lambda: ("proposed", "forsake") in world.happened, limit=10)
+    world.run(until=lambda: ("proposed", "forsake") in world.trace, limit=10)
     request = world.abort(1)
     world.run(0.5)
     assert world.state_of(1) == "aborted"
@@ -323,9 +323,13 @@ def test_a_healthy_epoch_takes_no_extra_step():
     world = cluster("a", "b")
     world.trigger()
     world.run(until=lambda: world.state_of(1) == "committed")
-    of_leader = [each for each in world.store.operations if not each[1].startswith("snapshots/") and each[0] != "size"]
+    of_leader = [
+        operation
+        for operation in world.store.operations
+        if not operation[1].startswith("snapshots/") and operation[0] != "size"
+    ]
     assert of_leader == [("put", manifest_key(1))]
-    kinds = [each[1] for each in world.happened if each[0] == "proposed"]
+    kinds = [event[1] for event in world.trace if event[0] == "proposed"]
     assert [kind for kind in kinds[kinds.index("start") :] if kind != "reports"] == ["start", "seal", "commit"]
 
 
@@ -368,7 +372,7 @@ def test_later_epoch_that_is_sealed_already_commits_behind_one_that_is_abandoned
 
     world.store.before_operation = full
     world.trigger()
-    world.run(until=lambda: ("proposed", "seal") in world.happened)
+    world.run(until=lambda: ("proposed", "seal") in world.trace)
     world.trigger()
     world.run(until=lambda: world.ledger.epochs.get(2) and world.state_of(2) == "sealed", limit=5)
     assert world.state_of(1) == "sealed"
@@ -396,9 +400,9 @@ def test_answer_about_another_manifest_abandons_nothing():
     next_leader(world)
     world.run(1)
     effects = world.leader.machine.step(ManifestForsaken(epoch=1, digest=digest(b"other")), Instant(world.now))
-    assert not [each for each in effects if isinstance(each, Propose)]
+    assert not [effect for effect in effects if isinstance(effect, Propose)]
     effects = world.leader.machine.step(ManifestStored(epoch=1, digest=digest(b"other")), Instant(world.now))
-    assert not [each for each in effects if isinstance(each, Propose)]
+    assert not [effect for effect in effects if isinstance(effect, Propose)]
 
 
 @pytest.mark.parametrize("asked_again", [False, True])
@@ -418,7 +422,7 @@ def test_answer_that_comes_after_its_leader_has_restarted_counts(asked_again):
     if asked_again:
         world.abort(1)
         world.leader.feed(ManifestFailed(epoch=1, cause="EIO, of a put before that"))
-    world.leader.feed(world._forsake_manifest(held[0]))
+    world.leader.feed(world._abandon_manifest(held[0]))
     world.run(0.5)
     assert world.state_of(1) == "aborted"
     assert world.epoch(1).abort.phase == "manifest"

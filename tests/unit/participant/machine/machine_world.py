@@ -1,7 +1,8 @@
-"""Participants' machines on a network in memory, with time and loss in the test's hands, and a check of each cut.
+"""Participant state machines on an in-memory network, where the test controls time and frame loss.
 
-Each participant hosts one agent, ``agent/<id>``, that holds an amount of money. A message moves some of it. No driver,
-no hosts, no stores: what is tested is the machine.
+Each participant hosts one agent, ``agent/<id>``, with a balance, and a message transfers money. `World.check` verifies
+that an epoch is a consistent cut and conserves the total. Only the state machine is real: there is no driver, agent
+host or store.
 """
 
 from __future__ import annotations
@@ -67,8 +68,8 @@ def amount_of(envelope: Envelope) -> int:
     return msgspec.msgpack.decode(envelope.body, type=int)
 
 
-class Part:
-    """One participant of the world and what its machine ordered."""
+class Node:
+    """One participant: its state machine, and a record of the effects that the machine has returned."""
 
     def __init__(self, world: World, name: str, **options) -> None:
         self.world = world
@@ -80,7 +81,7 @@ class Part:
         self.announced: list[AnnounceEpoch] = []
         self.dropped: list[DropLocal] = []
         self.kept: list[int] = []
-        self.dead: list[DeadLetter] = []
+        self.dead_letters: list[DeadLetter] = []
         self.topologies: list[EnterTopology] = []
         self.ended: list[str] = []
         self.timer: int | None = None
@@ -123,7 +124,7 @@ class Part:
                 case KeepLocal():
                     self.kept.append(effect.epoch)
                 case DeadLetter():
-                    self.dead.append(effect)
+                    self.dead_letters.append(effect)
                 case EnterTopology():
                     self.topologies.append(effect)
                 case EndParticipant():
@@ -137,7 +138,8 @@ class Part:
         defaults = {"term": self.world.term, "session": self.world.sessions[self.name]}
         return self.step(ControlArrived(message=kind(**{**defaults, **fields})))
 
-    def said(self, kind: type) -> list:
+    def sent_controls(self, kind: type) -> list:
+        """The control messages of this type that it has sent to the coordinator."""
         return [one for one in self.controls if isinstance(one, kind)]
 
     def local_snapshot(self, epoch: int) -> LocalSnapshot:
@@ -166,30 +168,30 @@ class Part:
 
 
 class World:
-    """Machines, a network between them, and the orders of a coordinator that the test writes."""
+    """The participants and their network. The test acts as the coordinator with `start`, `commit` and `abort`."""
 
     def __init__(self, names: str, *, links: dict[str, str] | None = None, money: int = 100, **options) -> None:
-        """`names`: one letter each; `links`: participant -> its targets, None: all."""
+        """`names` has one letter per participant. `links` maps each to its targets, and None is a full mesh."""
         self.now = 1_000 * MILLISECOND
         self.term = 1
         self.version = 0
         self.links = links
         self.auto_persist = True
-        self.later: list[tuple[Part, int]] = []
-        self.parts = {name: Part(self, name, **options) for name in names}
+        self.later: list[tuple[Node, int]] = []
+        self.nodes = {name: Node(self, name, **options) for name in names}
         self.sessions = {name: number for number, name in enumerate(names, 1)}
         self.network: deque[tuple[str, SendFrame]] = deque()
         self.lose: Callable[[str, SendFrame], bool] = lambda _source, _frame: False
-        for name, part in self.parts.items():
-            part.balance = money
-            part.control(Registered, incarnation=1, lease_ns=3_000 * MILLISECOND)
+        for name, node in self.nodes.items():
+            node.balance = money
+            node.control(Registered, incarnation=1, lease_ns=3_000 * MILLISECOND)
             for other in names:
                 if other != name:
-                    part.step(PeerConnected(peer=other))
+                    node.step(PeerConnected(peer=other))
         self.set_topology()
 
-    def __getitem__(self, name: str) -> Part:
-        return self.parts[name]
+    def __getitem__(self, name: str) -> Node:
+        return self.nodes[name]
 
     def members(self) -> tuple[Member, ...]:
         return tuple(
@@ -200,13 +202,13 @@ class World:
                 agents=(f"agent/{name}",),
                 targets=None if self.links is None else tuple(self.links.get(name, "")),
             )
-            for name in self.parts
+            for name in self.nodes
         )
 
     def set_topology(self) -> None:
         self.version += 1
-        for part in self.parts.values():
-            part.control(TopologyChanged, incarnation=1, version=self.version, members=self.members())
+        for node in self.nodes.values():
+            node.control(TopologyChanged, incarnation=1, version=self.version, members=self.members())
 
     def post(self, source: str, frame: SendFrame) -> None:
         if not self.lose(source, frame):
@@ -227,14 +229,14 @@ class World:
         )
 
     def deliver(self, count: int | None = None) -> None:
-        """Move frames that are on the network now, or the first `count`."""
+        """Deliver the frames that are in flight now, or only the first `count`."""
         for _ in range(len(self.network) if count is None else count):
             source, frame = self.network.popleft()
-            self.parts[frame.target].step(FrameArrived(self.header(source, frame), frame.body))
+            self.nodes[frame.target].step(FrameArrived(self.header(source, frame), frame.body))
 
     def flush(self) -> None:
-        for part in self.parts.values():
-            part.flush()
+        for node in self.nodes.values():
+            node.flush()
 
     def run(self, *, rounds: int = 50) -> None:
         """Flush, deliver and let time pass until everything has arrived and is acknowledged."""
@@ -244,32 +246,32 @@ class World:
             self.persist()
             self.flush()
             if not self.network:
-                self.pass_time(6)
-                if not self.network and not any(part.machine.outgoing_bytes for part in self.parts.values()):
+                self.advance_time(6)
+                if not self.network and not any(node.machine.outgoing_bytes for node in self.nodes.values()):
                     return
 
     def persist(self) -> None:
         later, self.later = self.later, []
-        for part, epoch in later:
-            part.step(LocalPersisted(epoch=epoch, snapshot=f"b3:{part.name}{epoch}", timings={"record": 1}))
+        for node, epoch in later:
+            node.step(LocalPersisted(epoch=epoch, snapshot=f"b3:{node.name}{epoch}", timings={"record": 1}))
 
-    def pass_time(self, milliseconds: float) -> None:
-        """Let time pass, timers fire on their way."""
+    def advance_time(self, milliseconds: float) -> None:
+        """Advance virtual time and fire the timers that become due."""
         end = self.now + int(milliseconds * MILLISECOND)
         while True:
-            due = sorted((part.timer, part.name) for part in self.parts.values() if part.timer is not None)
+            due = sorted((node.timer, node.name) for node in self.nodes.values() if node.timer is not None)
             if not due or due[0][0] > end:
                 break
             self.now = max(self.now, due[0][0])
-            part = self.parts[due[0][1]]
-            part.timer = None
-            part.step(TimerFired())
-            part.flush()
+            node = self.nodes[due[0][1]]
+            node.timer = None
+            node.step(TimerFired())
+            node.flush()
         self.now = end
 
     def start(self, epoch: int, names: str | None = None, *, deadline_ms: int = 60_000) -> None:
-        for name in names or self.parts:
-            self.parts[name].control(
+        for name in names or self.nodes:
+            self.nodes[name].control(
                 StartEpoch,
                 incarnation=1,
                 epoch=epoch,
@@ -278,42 +280,46 @@ class World:
             )
 
     def commit(self, epoch: int) -> None:
-        for part in self.parts.values():
-            part.control(EpochCommitted, epoch=epoch, manifest="b3:m", ended_through=epoch)
+        for node in self.nodes.values():
+            node.control(EpochCommitted, epoch=epoch, manifest="b3:m", ended_through=epoch)
 
     def abort(self, epoch: int, names: str | None = None) -> None:
-        for name in names or self.parts:
-            self.parts[name].control(AbortEpoch, epoch=epoch, reason="test", ended_through=0)
+        for name in names or self.nodes:
+            self.nodes[name].control(AbortEpoch, epoch=epoch, reason="test", ended_through=0)
 
     def break_between(self, one: str, other: str) -> None:
-        self.parts[one].step(PeerDisconnected(peer=other))
-        self.parts[other].step(PeerDisconnected(peer=one))
+        self.nodes[one].step(PeerDisconnected(peer=other))
+        self.nodes[other].step(PeerDisconnected(peer=one))
         self.network = deque(item for item in self.network if {item[0], item[1].target} != {one, other})
 
-    def mend(self, one: str, other: str) -> None:
-        self.parts[one].step(PeerConnected(peer=other))
-        self.parts[other].step(PeerConnected(peer=one))
+    def reconnect(self, one: str, other: str) -> None:
+        self.nodes[one].step(PeerConnected(peer=other))
+        self.nodes[other].step(PeerConnected(peer=one))
 
     def reports(self, epoch: int) -> list[str]:
         return [
-            name for name, part in self.parts.items() if any(report.epoch == epoch for report in part.said(LocalReport))
+            name
+            for name, node in self.nodes.items()
+            if any(report.epoch == epoch for report in node.sent_controls(LocalReport))
         ]
 
     def failures(self) -> list[EpochFailed]:
-        return [failure for part in self.parts.values() for failure in part.said(EpochFailed)]
+        return [failure for node in self.nodes.values() for failure in node.sent_controls(EpochFailed)]
 
     def check(self, epoch: int, *, total: int) -> int:
-        """The cut is consistent and holds all the money. Returns how much was in flight."""
+        """Assert that the cut is consistent and conserves `total`. Return the amount in flight."""
         topology = Topology(self.version, self.members())
-        violation = check_cut(topology, {name: part.local_snapshot(epoch) for name, part in self.parts.items()})
+        violation = check_cut(topology, {name: node.local_snapshot(epoch) for name, node in self.nodes.items()})
         assert violation is None, str(violation)
-        states = sum(part.recorded[epoch][1] for part in self.parts.values())
-        flying = sum(
+        states = sum(node.recorded[epoch][1] for node in self.nodes.values())
+        in_flight = sum(
             amount_of(decode_envelope(message_payload(item)))
-            for part in self.parts.values()
-            for channel in part.channels[epoch].channels
+            for node in self.nodes.values()
+            for channel in node.channels[epoch].channels
             for item in channel.items
             if item[0] == 1
         )
-        assert states + flying == total, f"epoch {epoch}: {states} in states, {flying} in flight, {total} expected"
-        return flying
+        assert states + in_flight == total, (
+            f"epoch {epoch}: {states} in states, {in_flight} in flight, {total} expected"
+        )
+        return in_flight

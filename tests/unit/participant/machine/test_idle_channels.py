@@ -14,19 +14,19 @@ from tests.unit.participant.machine.machine_world import World
 
 
 def start(world: World, epoch: int, names: str = "", *, defer: bool = True) -> None:
-    for name in names or world.parts:
+    for name in names or world.nodes:
         world[name].control(
             StartEpoch, incarnation=1, epoch=epoch, topology=world.version, deadline_ns=10**12, defer_markers=defer
         )
 
 
 def answer(world: World, epoch: int, names: str = "") -> None:
-    marked = MarkedChannels(world.parts)
-    for name, part in world.parts.items():
-        for progress in part.said(EpochProgress):
+    marked = MarkedChannels(world.nodes)
+    for name, part in world.nodes.items():
+        for progress in part.sent_controls(EpochProgress):
             if progress.epoch == epoch:
                 marked.report(name, progress.marked)
-    for name in names or world.parts:
+    for name in names or world.nodes:
         world[name].control(AwaitMarkers, epoch=epoch, sources=tuple(marked.awaited(name)))
 
 
@@ -47,7 +47,7 @@ def test_only_a_channel_in_use_gets_a_marker() -> None:
     start(world, 1)
     answer(world, 1)
     assert on_the_way(world) == [("ab", KIND_MESSAGE), ("ab", KIND_MARKER)]
-    assert [name for name, part in world.parts.items() if 1 in part.channels] == ["a", "c"]
+    assert [name for name, part in world.nodes.items() if 1 in part.channels] == ["a", "c"]
     world.run()
     assert world.check(1, total=300) == 5
     world.commit(1)
@@ -90,7 +90,7 @@ def test_an_epoch_completes_under_a_next_leader_that_does_not_know_the_rule() ->
     world = World("abc")
     start(world, 1)
     answer(world, 1, "a")
-    for part in world.parts.values():
+    for part in world.nodes.values():
         part.control(Registered, term=2, incarnation=1, lease_ns=1)
     world.run()
     assert world.check(1, total=300) == 0
@@ -137,7 +137,7 @@ def test_the_cut_is_bit_for_bit_that_with_all_markers(seed: int) -> None:
         answer(world, 1)
         world.run()
         cuts.append(
-            [(part.recorded[1][0].outgoing, part.recorded[1][1], part.channels) for part in world.parts.values()]
+            [(part.recorded[1][0].outgoing, part.recorded[1][1], part.channels) for part in world.nodes.values()]
         )
     assert cuts[0] == cuts[1]
 
@@ -161,12 +161,12 @@ def test_overlapping_epochs_are_consistent_over_a_network_that_loses_and_reorder
                 world.flush()
                 dice.shuffle(world.network)
                 world.deliver(dice.randint(0, len(world.network)))
-                world.pass_time(100)
+                world.advance_time(100)
         for epoch in (1, 2, 3):
             start(world, epoch)
             answer(world, epoch)
         for one, other in ("ab", "ac", "bc"):
-            world.mend(one, other)
+            world.reconnect(one, other)
         world.run()
         for epoch in (1, 2, 3):
             world.check(epoch, total=300)

@@ -36,7 +36,7 @@ from protocol.control.messages import (
     TopologyChanged,
 )
 from protocol.restore.ancestry import Ancestry
-from tests.unit.participant.machine.machine_world import Part, World, message
+from tests.unit.participant.machine.machine_world import Node, World, message
 
 
 def order(world: World, name: str, incarnation: int = 2, **fields) -> list:
@@ -53,11 +53,11 @@ def order(world: World, name: str, incarnation: int = 2, **fields) -> list:
 
 def begin(world: World, incarnation: int = 2) -> None:
     world.version += 1
-    for part in world.parts.values():
+    for part in world.nodes.values():
         part.control(TopologyChanged, incarnation=incarnation, version=world.version, members=world.members())
 
 
-def restored(part: Part, incarnation: int = 2, **fields) -> list:
+def restored(part: Node, incarnation: int = 2, **fields) -> list:
     return part.step(LocalRestored(incarnation=incarnation, **{"state": f"b3:{part.name}", **fields}))
 
 
@@ -115,9 +115,9 @@ def test_a_restore_command_halts_agents_loads_state_and_is_acknowledged() -> Non
     world = World("ab")
     effects = order(world, "a")
     assert kinds(effects) == ["HaltAgents", "RestoreLocal"]
-    assert world["a"].said(Restored) == []
+    assert world["a"].sent_controls(Restored) == []
     restored(world["a"])
-    assert [(answer.incarnation, answer.state) for answer in world["a"].said(Restored)] == [(2, "b3:a")]
+    assert [(answer.incarnation, answer.state) for answer in world["a"].sent_controls(Restored)] == [(2, "b3:a")]
     assert not [entry for entry in world["a"].topologies if entry.restored]
     restored_topologies = []
     order(world, "b")
@@ -125,7 +125,7 @@ def test_a_restore_command_halts_agents_loads_state_and_is_acknowledged() -> Non
     begin(world)
     restored_topologies = [entry for entry in world["a"].topologies if entry.restored]
     assert [entry.first for entry in restored_topologies] == [True]
-    assert world["a"].said(TopologyAccepted)[-1].version == 2
+    assert world["a"].sent_controls(TopologyAccepted)[-1].version == 2
 
 
 def test_incarnation_is_on_the_disk_before_anything_is_loaded() -> None:
@@ -159,7 +159,7 @@ def test_repeated_command_is_answered_again_and_changes_nothing() -> None:
     assert order(world, "a") == []
     restored(world["a"])
     (again,) = order(world, "a")
-    assert again.message == world["a"].said(Restored)[0]
+    assert again.message == world["a"].sent_controls(Restored)[0]
     order(world, "b")
     restored(world["b"])
     begin(world)
@@ -172,7 +172,7 @@ def test_failure_is_resent_too_and_no_topology_begins_it() -> None:
     order(world, "a")
     world["a"].step(LocalNotRestored(incarnation=2, kind="unfit", cause="agent x/y: no field z"))
     order(world, "a")
-    assert [failed.cause for failed in world["a"].said(RestoreFailed)] == ["agent x/y: no field z"] * 2
+    assert [failed.cause for failed in world["a"].sent_controls(RestoreFailed)] == ["agent x/y: no field z"] * 2
     begin(world)
     assert world["a"].machine.topology is None
     assert world["a"].topologies[-1].topology.version == 1
@@ -185,7 +185,7 @@ def test_a_newer_command_supersedes_the_running_one() -> None:
     assert restored(world["a"], 2) == []
     assert order(world, "a", 2) == []
     restored(world["a"], 3)
-    assert [answer.incarnation for answer in world["a"].said(Restored)] == [3]
+    assert [answer.incarnation for answer in world["a"].sent_controls(Restored)] == [3]
 
 
 def test_topology_before_the_part_is_there_does_not_begin() -> None:
@@ -220,7 +220,7 @@ def test_early_frames_of_a_new_incarnation_are_buffered_and_delivered_once() -> 
     world["b"].pay("a", 5)
     world["b"].flush()
     world.deliver()
-    world.pass_time(600)
+    world.advance_time(600)
     world.deliver()
     assert world["a"].received == []
     world["a"].control(TopologyChanged, incarnation=2, version=world.version, members=members)
@@ -294,7 +294,7 @@ def test_a_participant_that_wanted_to_leave_says_so_again_in_the_new_incarnation
         order(world, name)
         restored(world[name])
     begin(world)
-    assert len(world["a"].said(Leave)) == 2
+    assert len(world["a"].sent_controls(Leave)) == 2
 
 
 @pytest.mark.parametrize("seed", range(60))
@@ -361,7 +361,7 @@ def test_start_command_while_it_comes_back_is_refused_at_once_and_not_met_with_s
     if loaded:
         restored(world["a"])
     world["a"].control(StartEpoch, incarnation=2, epoch=4, topology=world.version + 1, deadline_ns=10**9)
-    (failed,) = world["a"].said(EpochFailed)
+    (failed,) = world["a"].sent_controls(EpochFailed)
     assert (failed.epoch, failed.incarnation, failed.phase) == (4, 2, "order")
     assert f"a is in topology 0, the epoch in {world.version + 1}" in failed.cause
     assert world["a"].recorded == {}
@@ -371,6 +371,6 @@ def test_start_command_while_it_comes_back_is_refused_at_once_and_not_met_with_s
     order(world, "b")
     restored(world["b"])
     begin(world)
-    for part in world.parts.values():
+    for part in world.nodes.values():
         part.control(StartEpoch, incarnation=2, epoch=5, topology=world.version, deadline_ns=10**9)
     assert set(world["a"].recorded) == {5}

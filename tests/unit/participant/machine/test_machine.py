@@ -60,14 +60,14 @@ from tests.unit.participant.machine.machine_world import MILLISECOND, World, enc
 
 def test_a_participant_accepts_the_topology_that_names_it() -> None:
     world = World("ab")
-    assert [accepted.version for accepted in world["a"].said(TopologyAccepted)] == [1]
+    assert [accepted.version for accepted in world["a"].sent_controls(TopologyAccepted)] == [1]
     assert [(entered.first, dict(entered.peers)) for entered in world["a"].topologies] == [(True, {"b": "memory:b"})]
 
 
 def test_a_repeated_topology_is_accepted_again_and_entered_once() -> None:
     world = World("ab")
     world["a"].control(TopologyChanged, incarnation=1, version=1, members=world.members())
-    assert len(world["a"].said(TopologyAccepted)) == 2
+    assert len(world["a"].sent_controls(TopologyAccepted)) == 2
     assert len(world["a"].topologies) == 1
 
 
@@ -92,7 +92,7 @@ def test_a_topology_that_is_not_for_us_changes_nothing(members: tuple[Member, ..
     world = World("ab")
     world["a"].control(TopologyChanged, incarnation=1, version=2, members=members)
     assert world["a"].machine.topology.version == 1
-    assert len(world["a"].said(TopologyAccepted)) == 1
+    assert len(world["a"].sent_controls(TopologyAccepted)) == 1
 
 
 def test_commands_for_another_session_or_a_lower_term_are_ignored() -> None:
@@ -144,7 +144,7 @@ def test_leaving_is_resent_after_a_reconnect_and_ends_the_channels() -> None:
     world = World("ab")
     world["a"].step(LeaveRequested())
     world["a"].control(Registered, incarnation=1, lease_ns=1)
-    assert len(world["a"].said(Leave)) == 2
+    assert len(world["a"].sent_controls(Leave)) == 2
     world["a"].control(Left)
     assert world["a"].ended == [""]
     world["a"].flush()
@@ -155,7 +155,7 @@ def test_leaving_is_resent_after_a_reconnect_and_ends_the_channels() -> None:
 def test_asking_for_an_epoch_goes_to_the_coordinator() -> None:
     world = World("ab")
     world["a"].step(EpochWanted(reason="before the deploy"))
-    assert world["a"].said(EpochRequested)[0].reason == "before the deploy"
+    assert world["a"].sent_controls(EpochRequested)[0].reason == "before the deploy"
 
 
 # --- routing --------------------------------------------------------------------------------------------------------
@@ -191,11 +191,11 @@ def test_outside_input_reaches_agents_anywhere() -> None:
 def test_a_message_that_no_channel_can_carry_is_a_dead_letter() -> None:
     world = World("abc", links={"a": "b", "b": "c", "c": "a"})
     world["a"].pay("c", 1)
-    assert "no channel" in world["a"].dead[0].reason
+    assert "no channel" in world["a"].dead_letters[0].reason
     huge = message("a", "b", 1)[0]
     huge = type(huge)(huge.id, huge.source, huge.target, "Pay", 1, bytes(MESSAGE_BYTES_MAX))
     world["a"].step(TurnCommitted([(huge, encode(huge))]))
-    assert "exceeds the limit" in world["a"].dead[1].reason
+    assert "exceeds the limit" in world["a"].dead_letters[1].reason
 
 
 def test_a_message_to_an_agent_that_nobody_hosts_waits_for_a_topology_that_has_it() -> None:
@@ -220,7 +220,7 @@ def test_accepted_messages_to_nobody_all_wait_and_more_are_refused(monkeypatch: 
     for _ in range(3):
         world["a"].pay("c", 1)
     machine = world["a"].machine
-    assert not world["a"].dead
+    assert not world["a"].dead_letters
     assert machine.router.backlogs["agent/c"].senders == {"agent/a": 3}
     assert "unrouted messages is full" in str(machine.refusal("agent/c", 1))
     machine.router.suspended = frozenset({"agent/c"})
@@ -275,7 +275,7 @@ def test_a_reconnect_sends_what_was_not_acknowledged() -> None:
     world["a"].pay("b", 2)
     world["a"].flush()
     assert not world.network
-    world.mend("a", "b")
+    world.reconnect("a", "b")
     world["a"].flush()
     world.deliver()
     assert [amount for _, amount in world["b"].received] == [1, 2]
@@ -292,7 +292,7 @@ def test_acknowledgements_are_piggybacked_or_sent_alone() -> None:
     world.deliver()
     world["a"].flush()
     assert not world.network
-    world.pass_time(5)
+    world.advance_time(5)
     assert [(frame.kind, frame.ack) for _, frame in world.network] == [(KIND_ACK, 1)]
 
 
@@ -403,7 +403,7 @@ def test_a_channel_that_comes_and_goes_with_the_topology_restarts() -> None:
     world.links = {"a": "", "b": "a"}
     world.set_topology()
     world["a"].pay("b", 1)
-    assert len(world["a"].dead) == 1
+    assert len(world["a"].dead_letters) == 1
     world.links = None
     world.set_topology()
     world["a"].pay("b", 2)
@@ -516,7 +516,7 @@ def test_a_broken_connection_in_the_middle_of_an_epoch_loses_nothing_of_it() -> 
     world.flush()
     world.break_between("a", "b")
     world["a"].pay("b", 6)
-    world.mend("a", "b")
+    world.reconnect("a", "b")
     world.run()
     world.start(1, "a")
     assert world.check(1, total=200) == 11
@@ -531,8 +531,8 @@ def test_reports_and_failures_are_reported_again_after_a_reconnect_until_they_ar
     world["a"].step(LocalFailed(epoch=2, phase="encode", cause="agent/a: state.x of type socket cannot be saved"))
     world["a"].controls.clear()
     world["a"].control(Registered, incarnation=1, lease_ns=1)
-    assert [failed.epoch for failed in world["a"].said(EpochFailed)] == [2]
-    assert [report.epoch for report in world["a"].said(LocalReport)] == [1]
+    assert [failed.epoch for failed in world["a"].sent_controls(EpochFailed)] == [2]
+    assert [report.epoch for report in world["a"].sent_controls(LocalReport)] == [1]
     world.abort(2)
     world.commit(1)
     world["a"].controls.clear()
@@ -545,7 +545,7 @@ def test_a_repeated_start_command_is_answered_with_the_report_again() -> None:
     world.start(1)
     world.run()
     world.start(1, "a")
-    assert len(world["a"].said(LocalReport)) == 2
+    assert len(world["a"].sent_controls(LocalReport)) == 2
     assert len([effect for effect in world["a"].log if isinstance(effect, RecordLocal)]) == 1
 
 
@@ -571,7 +571,7 @@ def test_a_part_that_becomes_durable_after_its_epoch_was_aborted_is_not_reported
     world.run()
     world.abort(1)
     world["a"].step(LocalPersisted(epoch=1, snapshot="b3:x", timings={}))
-    assert not world["a"].said(LocalReport)
+    assert not world["a"].sent_controls(LocalReport)
     assert world["a"].machine.statistics()["parts_late"] == 1
 
 
@@ -581,11 +581,11 @@ def test_a_participant_that_hears_nothing_gives_the_epoch_up_by_itself() -> None
     world.network.clear()
     world.lose = lambda _source, _frame: True
     world["a"].flush()
-    world.pass_time(1_900)
+    world.advance_time(1_900)
     assert world["a"].machine.open_epochs == (1,)
-    world.pass_time(200)
+    world.advance_time(200)
     assert world["a"].machine.open_epochs == ()
-    (failed,) = world["a"].said(EpochFailed)
+    (failed,) = world["a"].sent_controls(EpochFailed)
     assert (failed.phase, failed.epoch) == ("deadline", 1)
     assert "no marker came from b" in failed.cause
     assert [drop.epoch for drop in world["a"].dropped] == [1]
@@ -595,14 +595,14 @@ def test_news_of_an_epoch_prolongs_the_wait() -> None:
     world = World("ab")
     world.start(1, deadline_ms=2_000)
     world.run()
-    world.pass_time(1_500)
-    for part in world.parts.values():
+    world.advance_time(1_500)
+    for part in world.nodes.values():
         part.control(EpochSealed, epoch=1)
-    world.pass_time(1_500)
+    world.advance_time(1_500)
     assert world["a"].machine.open_epochs == (1,)
-    world.pass_time(1_500)
+    world.advance_time(1_500)
     assert world["a"].machine.open_epochs == ()
-    assert "did not say how it ended" in world["a"].said(EpochFailed)[0].cause
+    assert "did not say how it ended" in world["a"].sent_controls(EpochFailed)[0].cause
 
 
 def test_recording_past_the_limit_fails_the_epoch_and_names_the_channel() -> None:
@@ -612,7 +612,7 @@ def test_recording_past_the_limit_fails_the_epoch_and_names_the_channel() -> Non
         world["a"].pay("b", 1)
     world["a"].flush()
     world.deliver()
-    (failed,) = world["b"].said(EpochFailed)
+    (failed,) = world["b"].sent_controls(EpochFailed)
     assert failed.phase == "record"
     assert "a->b passed the limit of 200" in failed.cause
     assert len(world["b"].received) == 20
@@ -621,7 +621,7 @@ def test_recording_past_the_limit_fails_the_epoch_and_names_the_channel() -> Non
 def test_a_start_command_in_a_topology_that_is_not_here_fails_at_once() -> None:
     world = World("ab")
     world["a"].control(StartEpoch, incarnation=1, epoch=1, topology=9, deadline_ns=1)
-    (failed,) = world["a"].said(EpochFailed)
+    (failed,) = world["a"].sent_controls(EpochFailed)
     assert (failed.phase, failed.cause) == ("order", "a is in topology 1, the epoch in 9")
 
 
@@ -671,7 +671,7 @@ def test_a_newcomer_takes_no_part_in_an_epoch_that_was_started_before_it_came() 
 def test_progress_is_reported_with_the_channels_that_are_open() -> None:
     world = World("abc")
     world.start(1, "a")
-    (recorded,) = world["a"].said(EpochProgress)
+    (recorded,) = world["a"].sent_controls(EpochProgress)
     assert (recorded.phase, recorded.open_channels) == ("channels", ("b", "c"))
     world["a"].flush()
     world.deliver(1)
@@ -683,7 +683,7 @@ def test_progress_is_reported_with_the_channels_that_are_open() -> None:
     assert [progress.open_channels for progress in world["a"].machine.still_recording()] == [("c",)]
     world.lose = lambda _source, _frame: False
     world.run()
-    assert [progress.phase for progress in world["a"].said(EpochProgress)] == ["channels", "encode"]
+    assert [progress.phase for progress in world["a"].sent_controls(EpochProgress)] == ["channels", "encode"]
     assert world["a"].machine.still_recording() == []
 
 
@@ -691,10 +691,10 @@ def test_a_part_that_is_encoded_before_its_markers_are_in_still_waits_for_them()
     world = World("ab")
     world.start(1, "a")
     world["a"].step(LocalProgressed(epoch=1, phase="encode"))
-    assert [told.phase for told in world["a"].said(EpochProgress)] == ["channels"]
+    assert [told.phase for told in world["a"].sent_controls(EpochProgress)] == ["channels"]
     assert [told.phase for told in world["a"].machine.still_recording()] == ["channels"]
     world.run()
-    assert [told.phase for told in world["a"].said(EpochProgress)][1:] == ["upload"]
+    assert [told.phase for told in world["a"].sent_controls(EpochProgress)][1:] == ["upload"]
 
 
 def test_a_marker_behind_an_end_is_counted_and_starts_nothing() -> None:
@@ -741,7 +741,7 @@ def test_a_message_to_an_agent_that_has_moved_is_passed_on() -> None:
         Member(id="b", session=2, agents=()),
         Member(id="c", session=3, agents=("agent/c", "agent/b")),
     )
-    for part in world.parts.values():
+    for part in world.nodes.values():
         part.control(TopologyChanged, incarnation=1, version=2, members=members)
     world["b"].step(FrameArrived(world.header(source, frame), frame.body))
     world.run()
@@ -756,9 +756,9 @@ def test_an_unreachable_peer_gets_its_acknowledgement_when_it_is_back() -> None:
     world.deliver()
     world["b"].flush()
     world.break_between("a", "b")
-    world.pass_time(2_000)
+    world.advance_time(2_000)
     assert not world.network
-    world.mend("a", "b")
+    world.reconnect("a", "b")
     world.run()
     assert world["a"].machine.outgoing_bytes == 0
     assert world["b"].received == [("agent/a", 1)]
@@ -798,7 +798,7 @@ def test_an_older_epoch_gives_way_at_the_bound_and_says_why() -> None:
     world = World("ab", max_concurrent_epochs=1)
     world.start(1, "a")
     world.start(2, "a")
-    (failed,) = world["a"].said(EpochFailed)
+    (failed,) = world["a"].sent_controls(EpochFailed)
     assert (failed.epoch, failed.phase) == (1, "channels")
     assert "a newer epoch started" in failed.cause
     assert world["a"].machine.open_epochs == (2,)
@@ -810,7 +810,7 @@ def test_failures_that_nobody_answers_are_bounded() -> None:
         world["a"].control(StartEpoch, incarnation=1, epoch=epoch, topology=9, deadline_ns=1)
     world["a"].controls.clear()
     world["a"].control(Registered, incarnation=1, lease_ns=1)
-    said = [failed.epoch for failed in world["a"].said(EpochFailed)]
+    said = [failed.epoch for failed in world["a"].sent_controls(EpochFailed)]
     assert len(said) < 50
     assert said[-1] == 199
 

@@ -289,7 +289,7 @@ def test_damage_in_one_part_leaves_the_others_and_ends_when_it_restarts(hit, whe
     written(log, 4, parts=others)
     with pytest.raises(CorruptLog, match=f"records of {hit} do not verify"):
         found_in(files, part=hit)
-    written(log, 9, parts=(hit,), anew=20)
+    written(log, 9, parts=(hit,), restart_at=20)
     log.drop(hit, 0)
     assert [found_in(files, part=part) for part in (hit, *others)] == [[9], [1, 2, 3, 4], [1, 2, 3, 4]]
 
@@ -403,7 +403,7 @@ def test_a_log_that_restarts_forgets_what_was_before():
     files = disk()
     log, _ = opened(files)
     written(log, 1, 2, 3)
-    written(log, 10, 11, anew=4)
+    written(log, 10, 11, restart_at=4)
     written(log, 12)
     assert found_in(files) == [10, 11, 12]
     log.drop(TURNS, 0)
@@ -416,7 +416,7 @@ def test_a_rolled_back_log_continues_at_the_number_of_the_epoch():
     log, _ = opened(files)
     written(log, 1, 2, 3, 4)
     log, _ = opened(files, incarnation=2, session=2, after=2)
-    written(log, 30, anew=3)
+    written(log, 30, restart_at=3)
     assert found_in(files, after=2) == [30]
     assert log.extent(TURNS).next == 4
 
@@ -429,7 +429,7 @@ def test_a_crash_while_a_log_restarts_leaves_the_old_or_the_new_one():
         written(log, 1, 2)
         files.die_at = files.operations + 1
         with pytest.raises(ProcessDied):
-            written(log, 10, anew=3)
+            written(log, 10, restart_at=3)
         files.lose_power()
         outcomes.add(tuple(found_in(files)))
     assert outcomes == {(1, 2), (10,)}
