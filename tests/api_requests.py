@@ -46,28 +46,28 @@ def fuzz(url, token, document, there):
             # 503 says "not now", as during a rollback.
             case.validate_response(answer, checks=wanted + [not_a_server_error] * (answer.status_code != 503))
         except FailureGroup as group:
-            said = "; ".join(f"{each.title}: {each.message[:400]}" for each in group.exceptions)
+            said = "; ".join(f"{exception.title}: {exception.message[:400]}" for exception in group.exceptions)
             failures.setdefault(
                 label, f"{case.path_parameters} {case.query} {case.body!r}: {answer.text[:300]}: {said}"
             )
         return answer.status_code
 
-    operations = [each.ok() for each in schemathesis.openapi.from_dict(document).get_all_operations()]
-    operations = [each for each in operations if each.path not in ENDLESS]
+    operations = [parsed.ok() for parsed in schemathesis.openapi.from_dict(document).get_all_operations()]
+    operations = [api_operation for api_operation in operations if api_operation.path not in ENDLESS]
     operations.sort(key=lambda each: (each.method != "get", each.path.endswith(LAST), each.method == "delete"))
     for operation in operations:
         special = there.get(operation.label, {})
-        names = {each.name: "" for each in operation.path_parameters}
+        names = {path_parameter.name: "" for path_parameter in operation.path_parameters}
         parts = {key: special[key] for key in ("query", "body") if key in special}
         # What the document requires is needed, and is enough.
         body, label = parts.get("body", {}), operation.label
         content = operation.definition.raw.get("requestBody", {}).get("content", {})
         schema = content.get("application/json", {}).get("schema", {})
-        either = [key for each in schema.get("anyOf", ()) for key in each["required"] if key in body]
+        either = [key for alternative in schema.get("anyOf", ()) for key in alternative["required"] if key in body]
         if sorted(body) != sorted([*schema.get("required", ()), *either]):
             failures[label] = f"the test's body has {sorted(body)}, which is not what the document requires"
         for key in body:
-            less = {name: each for name, each in body.items() if name != key}
+            less = {name: field_value for name, field_value in body.items() if name != key}
             if send(operation.Case(path_parameters=names, body=less), real=True) != 400:
                 failures[label] = f"{key} is not required"
         refused = send(operation.Case(path_parameters=names, **parts), real=True) == 400
@@ -94,7 +94,7 @@ def fuzz(url, token, document, there):
             drawn()
             for number, case in enumerate(sent):
                 send(case, real=bool(number % 2))
-    return failures, sorted(succeeded), sorted({each.label for each in operations} - succeeded)
+    return failures, sorted(succeeded), sorted({api_operation.label for api_operation in operations} - succeeded)
 
 
 if __name__ == "__main__":

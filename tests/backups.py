@@ -16,7 +16,7 @@ _names = itertools.count()
 
 
 def thorough(*values):
-    return [pytest.param(each, marks=pytest.mark.thorough) for each in values]
+    return [pytest.param(value, marks=pytest.mark.thorough) for value in values]
 
 
 def sql(server, statement, database="postgres"):
@@ -34,7 +34,7 @@ def new_database(server, options=""):
 
 
 def url_of(database, *servers):
-    return f"postgresql://team@{','.join(f'127.0.0.1:{each.port}' for each in servers)}/{database}"
+    return f"postgresql://team@{','.join(f'127.0.0.1:{server.port}' for server in servers)}/{database}"
 
 
 def dump(url, *options):

@@ -67,7 +67,7 @@ def change(root, how, name, text):
             point()
         return
     path = Path(root, name)
-    for folder in (Path(root, each) for each in reversed(Path(name).parents)):
+    for folder in (Path(root, parent) for parent in reversed(Path(name).parents)):
         if folder.is_symlink() or not folder.is_dir():
             remove(folder)
             folder.mkdir()

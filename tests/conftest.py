@@ -74,7 +74,7 @@ def _is_thorough(item: pytest.Item) -> bool:
 
 @functools.cache
 def _names_beside(module: pytest.Collector) -> set[str]:
-    return {each.name for each in module.collect()}
+    return {item.name for item in module.collect()}
 
 
 def pytest_collection_finish() -> None:

@@ -407,7 +407,7 @@ class FakeParticipant:
 
     def report(self, epoch: int, **changes: Any) -> LocalReport:
         """Write the local snapshot to the store and return its report. Repeated calls give the same report."""
-        command = next(each for each in self.start_commands if each.epoch == epoch)
+        command = next(start_command for start_command in self.start_commands if start_command.epoch == epoch)
         snapshot = replace_struct(self.snapshot(command), **changes.pop("snapshot_changes", {}))
         data = encode_local_snapshot(snapshot)
         self.world.store.put(snapshot_key(digest(data)), data)
@@ -691,7 +691,7 @@ class World:
             self.stop_when()
 
     def _probe(self, effect: Probe) -> Probed:
-        (target,) = (each for each in self.participants.values() if each.address == effect.address)
+        (target,) = (participant for participant in self.participants.values() if participant.address == effect.address)
         refuses = target.dead or target.firewalled
         found = ("refuses" if refuses else "listens") if target.reachable else ""
         target.probes.append(found)
@@ -840,10 +840,10 @@ class World:
 
     def replicas_agree(self) -> bool:
         """Check that all running replicas have equal digests once they have applied the whole log (I21)."""
-        up = [each for each in self.coordinators if each.up and each.asleep is None]
-        for each in up:
-            each.apply_through(len(self.log))
-        return len({each.ledger.digest() for each in up}) == 1
+        up = [coordinator for coordinator in self.coordinators if coordinator.up and coordinator.asleep is None]
+        for coordinator in up:
+            coordinator.apply_through(len(self.log))
+        return len({coordinator.ledger.digest() for coordinator in up}) == 1
 
     # queries
 

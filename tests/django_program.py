@@ -75,7 +75,7 @@ async def a_connection_that_cannot_be_closed(cluster, owner):
     HELD[-1].db._thread_ident = 0
     renew_for_async()
     await sync_to_async(int)()  # that thread works in order
-    assert ["'default' cannot be closed" in each.getMessage() for each in records.buffer] == [True]
+    assert ["'default' cannot be closed" in record.getMessage() for record in records.buffer] == [True]
 
 
 async def main():

@@ -221,12 +221,12 @@ async def run(seed: int, root: Path) -> Counter:
 if __name__ == "__main__":
     logging.disable(logging.WARNING)
     total = Counter()
-    for each in range(int(sys.argv[1]), int(sys.argv[2]) + 1):
+    for index in range(int(sys.argv[1]), int(sys.argv[2]) + 1):
         with tempfile.TemporaryDirectory() as temporary:
             try:
-                total += asyncio.run(run(each, Path(temporary)))
+                total += asyncio.run(run(index, Path(temporary)))
             except (AssertionError, TimeoutError) as error:
                 total["FAILED"] += 1
-                print(each, repr(error), flush=True)
+                print(index, repr(error), flush=True)
     print(dict(total))
     sys.exit("FAILED" in total)

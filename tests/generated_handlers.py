@@ -120,7 +120,7 @@ class Way:
     async def walk(self, node: tuple, place: str) -> str:
         form, *below = node
         if below:
-            walks = [functools.partial(self.walk, each, f"{place}.{index}") for index, each in enumerate(below)]
+            walks = [functools.partial(self.walk, child, f"{place}.{index}") for index, child in enumerate(below)]
             result = await self.branch(form, walks, place)
         else:
             try:
@@ -142,7 +142,7 @@ class Way:
             case "partial":
                 return await ctx.step(functools.partial(work, place))
             case "method":
-                both = (ctx.step(each.create, place, key=place) for each in (Charges(), Refunds()))
+                both = (ctx.step(service.create, place, key=place) for service in (Charges(), Refunds()))
                 charge, refund = await asyncio.gather(*both)
                 assert ("charge" in charge, "refund" in refund) == (True, True)
                 return charge, refund
@@ -189,7 +189,7 @@ class Way:
             case "completed":
                 tasks = [asyncio.create_task(walk()) for walk in walks]
                 try:
-                    return [await each for each in asyncio.as_completed(tasks)]
+                    return [await future for future in asyncio.as_completed(tasks)]
                 finally:
                     for task in tasks:
                         task.cancel()
@@ -250,10 +250,10 @@ async def until_all_ask(team: Participant, seeds: range, runs: int) -> None:
             if isinstance(question.question, str):
                 await team.answer(question.token, chance.randrange(10**6))
         assert not team.parked, team.parked[0].reason
-        failed = [each.reason for each in team.dead_letters if each.agent.startswith("drawn")]
+        failed = [letter.reason for letter in team.dead_letters if letter.agent.startswith("drawn")]
         assert not failed, failed
-        last = sum(isinstance(each.question, dict) for each in team.questions())
-        return last == len(seeds) and all(len(each) >= runs for each in ways().values())
+        last = sum(isinstance(open_question.question, dict) for open_question in team.questions())
+        return last == len(seeds) and all(len(way) >= runs for way in ways().values())
 
     await until(all_ask, "the handlers' last questions")
 

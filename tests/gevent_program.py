@@ -17,7 +17,7 @@ folder = sys.argv[1]
 with BlockingClient(folder=folder) as team, BlockingClient(folder=folder) as other:
     refund = gevent.spawn(team.call, "talker/ann", Refund())
     calls = [gevent.spawn(other.call, "talker/bob", Say("hi")) for _ in range(20)]
-    assert sorted(each.get().number for each in calls) == list(range(1, 21))
+    assert sorted(call.get().number for call in calls) == list(range(1, 21))
     assert asyncio._get_running_loop() is None, "Django would refuse its queries"
     with gevent.Timeout(0.05, False):
         team.call("talker/ann", Say("behind the question"))

@@ -30,8 +30,8 @@ class DistantStore(MemoryStore):
                 try:
                     barriers[number].wait(timeout=60)
                 except threading.BrokenBarrierError:
-                    for each in barriers:
-                        each.abort()
+                    for open_barrier in barriers:
+                        open_barrier.abort()
 
         self.before_operation = arrive
         try:
@@ -39,4 +39,4 @@ class DistantStore(MemoryStore):
         finally:
             self.before_operation = None
         assert len(requests) == len(barriers), requests
-        assert not any(each.broken for each in barriers), requests
+        assert not any(open_barrier.broken for open_barrier in barriers), requests

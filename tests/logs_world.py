@@ -38,7 +38,7 @@ def opened(
 
 def numbers_in(log: LogFiles, part: PartName, after: int | None = None) -> list[int]:
     batches = log.read(part, log.extent(part).first - 1 if after is None else after)
-    records = (each for batch in batches for each in enumerate(msgspec.msgpack.decode(batch.body), batch.first))
+    records = (numbered for batch in batches for numbered in enumerate(msgspec.msgpack.decode(batch.body), batch.first))
     return [item[0] for number, item in records if number > (after or 0)]
 
 
@@ -65,7 +65,7 @@ def damage(folder: Path, part: PartName) -> None:
     log.open()
     *_, batch = log.read(part, log.extent(part).first - 1)
     wanted = bytes(msgspec.msgpack.decode(batch.body, type=list[msgspec.Raw])[-1])
-    path = max(each for each in (folder / "log").glob("*.log") if wanted in each.read_bytes())
+    path = max(child_path for child_path in (folder / "log").glob("*.log") if wanted in child_path.read_bytes())
     data = bytearray(path.read_bytes())
     data[data.rindex(wanted) + len(wanted) // 2] ^= 1
     path.write_bytes(data)

@@ -14,7 +14,7 @@ TOOLS = ("editables", "hatchling", "hypothesis", "pytest", "pytest-asyncio", "py
 def at_lower_bound(text: str) -> str:
     """``aiohttp>=3.14,<4`` becomes ``aiohttp==3.14``."""
     requirement = Requirement(text)
-    bounds = [each.version for each in requirement.specifier if each.operator in {">=", "=="}]
+    bounds = [clause.version for clause in requirement.specifier if clause.operator in {">=", "=="}]
     if len(bounds) != 1:
         raise ValueError(f"{text} in pyproject.toml needs one lower bound, written with >= or ==")
     return f"{requirement.name}=={bounds[0]}" + (f"; {requirement.marker}" if requirement.marker else "")
@@ -25,7 +25,11 @@ def requirements() -> list[str]:
     lock = (ROOT / "requirements.lock").read_text(encoding="utf-8")
     tools = re.findall(rf"^(?:{'|'.join(TOOLS)})==\S+", lock, re.MULTILINE)
     # Its models ask the most of msgspec.
-    [pydantic] = [each for each in project["optional-dependencies"]["dev"] if Requirement(each).name == "pydantic"]
+    [pydantic] = [
+        requirement
+        for requirement in project["optional-dependencies"]["dev"]
+        if Requirement(requirement).name == "pydantic"
+    ]
     return [*map(at_lower_bound, [*project["dependencies"], pydantic]), *tools]
 
 

@@ -40,7 +40,7 @@ class Shop(Agent, kind="shop"):
         if buy.order == "asks":
             receipt += await ctx.ask("and?", answer=str)
         (self.files.path / buy.order).write_text(receipt)
-        return sorted(each.read_text() for each in self.files.path.iterdir())
+        return sorted(path.read_text() for path in self.files.path.iterdir())
 
 
 class Till(Counter, kind="till"):

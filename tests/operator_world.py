@@ -103,7 +103,7 @@ class Shop:
                 *agents,
                 id=name,
                 cluster=CLUSTER,
-                coordinators=[each.http for each in self.made.coordinators],
+                coordinators=[coordinator.http for coordinator in self.made.coordinators],
                 store=self.made.store_url,
                 secret_file=str(self.made.secret_file),
                 **{"local": str(self.local), **options},

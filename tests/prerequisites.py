@@ -78,7 +78,7 @@ def others_cases(relative: str) -> list[dict[str, Any]]:
 def program(name: str) -> str:
     """The path of a program that the test starts as its child; without it the test is left out."""
     # Debian keeps daemons out of an ordinary user's PATH.
-    postgresql = "".join(f":{each}" for each in Path("/usr/lib/postgresql").glob("*/bin"))
+    postgresql = "".join(f":{path}" for path in Path("/usr/lib/postgresql").glob("*/bin"))
     found = shutil.which(name, path=f"{os.environ['PATH']}:/usr/local/sbin:/usr/sbin:/sbin{postgresql}")
     if found is None:
         package = DEBIAN_PACKAGES.get(name, name)

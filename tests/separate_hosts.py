@@ -31,7 +31,7 @@ def main(folder):
             for worker, address in zip(workers.all, network.addresses.values(), strict=True):
                 assert worker.address.startswith(f"ws://{address}:"), worker.address
             workers.wait_spread(workers.all)
-            agents = [workers.agent_at(each) for each in workers.all]
+            agents = [workers.agent_at(member) for member in workers.all]
             assert first.call(agents[1], Pass("hello", agents[2])) == "hello"
             assert [others[0].call(agent, Add()) for agent in agents] == [1, 1, 1]
             assert workers.api("/v1/status", at=f"https://{network.addresses['c']}:7400")["cluster"] == "cleancut"

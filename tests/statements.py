@@ -43,7 +43,7 @@ def measure(commands, data_file):
             words = [sys.executable, "-m", "coverage", "run", f"--rcfile={settings}", "-m", *command.split()]
             subprocess.run(words, cwd=ROOT, stdout=sys.stderr, check=True)
         coverage = Coverage(data_file=data_file, config_file=False)
-        coverage.combine([str(each) for each in Path(folder).glob("data.*")], strict=True)
+        coverage.combine([str(path) for path in Path(folder).glob("data.*")], strict=True)
     coverage.save()
     return coverage
 

@@ -68,9 +68,9 @@ def fill(folder, cases):
     for at in range(0, len(blocks), SEGMENT_BLOCKS):
         store.put(*encode_segment(TURNS, blocks[at : at + SEGMENT_BLOCKS], {}))
     print(
-        sum(len(each.data) for each in blocks),
+        sum(len(block.data) for block in blocks),
         "bytes of records,",
-        sum(len(each.summary) for each in blocks),
+        sum(len(block.summary) for block in blocks),
         "of summaries",
     )
 

@@ -92,4 +92,4 @@ if __name__ == "__main__":
     settings = json.loads(sys.argv[1])
     die_before_the_log_begins(settings.pop("dies_in", 0))
     participant = Participant(*map(Desk, settings.pop("desks", ())), hosts=[Counter], takes=[Desk], **settings)
-    asyncio.run(serve(participant, {each.__name__: each for each in (Add, Where, Crash, Wait, Draw)}))
+    asyncio.run(serve(participant, {cls.__name__: cls for cls in (Add, Where, Crash, Wait, Draw)}))

@@ -17,20 +17,20 @@ SECONDS = 60
 
 
 def count(server, workers, number):
-    started = [workers.start(database=f"{workers.url}?application_name=w{each}")[0] for each in range(number)]
+    started = [workers.start(database=f"{workers.url}?application_name=w{index}")[0] for index in range(number)]
     workers.wait_spread(started)
-    for each in range(20):
-        started[0].call(f"counter/{each}", Add())
+    for index in range(20):
+        started[0].call(f"counter/{index}", Add())
     time.sleep(SECONDS / 2)
     with (server.data.parent / "log").open(errors="replace") as log:
         log.seek(0, io.SEEK_END)
         time.sleep(SECONDS)
         statements = Counter(re.findall(r"(?m)^(w\d+) LOG:  (?:execute|statement)", log.read()))
     connections = dict(workers.pool.run("SELECT application_name, count(*) FROM pg_stat_activity GROUP BY 1"))
-    for each, worker in enumerate(started):
+    for index, worker in enumerate(started):
         role = "leader" if worker is workers.leader(started) else "other"
-        rate = statements[f"w{each}"] / SECONDS
-        yield f"{role}: {connections[f'w{each}']} connections, {rate:.1f} statements a second"
+        rate = statements[f"w{index}"] / SECONDS
+        yield f"{role}: {connections[f'w{index}']} connections, {rate:.1f} statements a second"
 
 
 if __name__ == "__main__":

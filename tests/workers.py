@@ -90,7 +90,7 @@ class Workers:
         environment = {**os.environ, "TMPDIR": str(self.folder), **dict(env)}
         for _ in range(count):
             self.all.append(Worker(command, self.folder / f"worker-{len(self.all)}.log", environment))
-        return [each.wait_member() if wait else each for each in self.all[-count:]]
+        return [member.wait_member() if wait else member for member in self.all[-count:]]
 
     @property
     def cluster(self):
@@ -109,7 +109,7 @@ class Workers:
 
         def holder():
             name = self.head.holder.rpartition(".")[0]
-            return next((each for each in among if each.id == name), None)
+            return next((member for member in among if member.id == name), None)
 
         return block_until(holder)
 
@@ -118,10 +118,10 @@ class Workers:
 
         def spread():
             state = self.ledger.state
-            shares = {each.id: min(each.shards.counts().values(), default=0) for each in state.topology.members}
-            even = shares.keys() == {each.id for each in among} and max(shares.values()) - min(shares.values()) < len(
-                among
-            )
+            shares = {member.id: min(member.shards.counts().values(), default=0) for member in state.topology.members}
+            even = shares.keys() == {member.id for member in among} and max(shares.values()) - min(
+                shares.values()
+            ) < len(among)
             return even and all(shares.values()) and not state.suspended
 
         block_until(spread)
@@ -141,7 +141,7 @@ class Workers:
             return json.load(answer)
 
     def close(self):
-        for each in self.all:
-            each.kill()
-            print(f"--- {each.log.name}\n{each.log.read_text()}")
+        for member in self.all:
+            member.kill()
+            print(f"--- {member.log.name}\n{member.log.read_text()}")
         self.pool.close()

@@ -90,7 +90,7 @@ def test_the_readme_names_the_machine_of_each_of_its_rows_and_no_other():
 
     for name in PEERS_OF:
         footer = write(name, "x", ours=1)
-    on_x, on_y, on_z = (table.measured_on(MACHINE | {"processor": each}) for each in "xyz")
+    on_x, on_y, on_z = (table.measured_on(MACHINE | {"processor": cpu}) for cpu in "xyz")
     assert footer == write("load", "z", ours=1) == [on_x]
     assert write("call-folder", "y") == [f"- Rows 1 and 3: {on_x}", f"- Row 2: {on_y}"]
     assert write("load", "z") == [f"- Rows 1 and 3: {on_x}", f"- Row 2: {on_y}", f"- Row 4: {on_z}"]

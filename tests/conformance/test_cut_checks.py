@@ -44,12 +44,14 @@ def ours(name: str, *reasons: str, spoil: Callable[[dict[str, Any]], object] = l
     """`GOOD` with one wrong fact, and the violation that the checker must name."""
     reports = deepcopy(GOOD)
     spoil(reports)
-    amounts = [message[2] for each in reports.values() for held in each["recorded"].values() for message in held or ()]
+    amounts = [
+        message[2] for report in reports.values() for held in report["recorded"].values() for message in held or ()
+    ]
     return {
         "name": name,
         "verdict": "inconsistent" if reasons else "consistent",
         "reasons": reasons,
-        "total_matches": sum(each["state"] for each in reports.values()) + sum(amounts) == 90,
+        "total_matches": sum(report["state"] for report in reports.values()) + sum(amounts) == 90,
         "processes": ["a", "b", "c"],
         "channels": [["a", "b"], ["b", "a"], ["b", "c"], ["c", "a"]],
         "reports": reports,

@@ -265,15 +265,15 @@ async def test_an_entry_lives_as_long_as_a_kept_epoch_could_bring_its_position_b
 
 async def test_old_entries_expire_unless_they_have_a_key_or_a_dead_letter(effects: EffectBackend, reopen: Reopen):
     entries = [replace(entry(ordinal), key=b"k" * (ordinal % 2)) for ordinal in range(1_100)]
-    for each in entries:
-        await effects.claim(each, FENCE)
+    for ledger_entry in entries:
+        await effects.claim(ledger_entry, FENCE)
     await effects.spare([entries[0].token], FENCE)
-    await effects.close_turn([each.token for each in entries], 4, FENCE)
+    await effects.close_turn([ledger_entry.token for ledger_entry in entries], 4, FENCE)
     await effects.close_turn([entries[2].token], 5, FENCE)
     await effects.expire(5, FENCE)
     successor = await reopen()
     await successor.open(LATER)
-    assert {each.ordinal for each in await successor.entries()} == {0, 2, *range(1, 1_100, 2)}
+    assert {ledger_entry.ordinal for ledger_entry in await successor.entries()} == {0, 2, *range(1, 1_100, 2)}
     assert await successor.prune(6, LATER) == 552
 
 
@@ -366,13 +366,13 @@ async def test_what_may_have_another_place_is_found(effects: EffectBackend):
     place = Place("f" * 32, "buyer/main", b"n" * 16, after=4, participant="p1", incarnation=1, session=3)
     entries = [entry(ordinal) for ordinal in range(5)]
     entries[3].places = (place,)
-    for each in entries:
-        await effects.claim(each, FENCE)
-    await effects.close_turn([each.token for each in entries[1:]], 4, FENCE)
+    for ledger_entry in entries:
+        await effects.claim(ledger_entry, FENCE)
+    await effects.close_turn([ledger_entry.token for ledger_entry in entries[1:]], 4, FENCE)
     await effects.place(entries[2].token, entries[2].placed(place), FENCE)
     assert [found.ordinal for found in await effects.loose()] == [0, 2, 3]
     await effects.reopen(4, NEWER)
     assert [found.ordinal for found in await effects.loose()] == [0, 1, 2, 3, 4]
-    await effects.close_turn([each.token for each in entries], 4, NEWER)
+    await effects.close_turn([ledger_entry.token for ledger_entry in entries], 4, NEWER)
     await effects.prune(5, NEWER)
     assert await effects.loose() == []

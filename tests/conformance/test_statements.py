@@ -132,7 +132,7 @@ def change_a_file(random, folder, files):
     assert folder.get(name) == files.get(name)
     if name in files and name.startswith("b/"):
         assert folder.files("b").read_head(name[2:], 1) == files[name][:1]
-    assert folder.names("b/") == sorted(each for each in files if each.startswith("b/"))
+    assert folder.names("b/") == sorted(file for file in files if file.startswith("b/"))
 
 
 def change_records(random, home, records):
@@ -169,7 +169,7 @@ def draw_logs(rig):
             old.home.write({PartName.TURNS: RecordRun(1, 1, b"\x01", resets=True)}, sync=True)
         for part, wanted in records.items():
             batches = writer.home.read(part, min(wanted, default=1) - 1)
-            found = [pair for each in batches for pair in enumerate(msgspec.msgpack.decode(each.body), each.first)]
+            found = [pair for batch in batches for pair in enumerate(msgspec.msgpack.decode(batch.body), batch.first)]
             assert found[len(found) - len(wanted) :] == list(wanted.items())
             assert writer.home.extent(part) == old.home.extent(part)
         rig.beside.compare(rig.tables)
@@ -234,18 +234,18 @@ async def change_a_step(random, host, model):
 
 
 def tokens_of(entries):
-    return sorted({each.token for each in entries})
+    return sorted({ledger_entry.token for ledger_entry in entries})
 
 
 async def compare_searches(host, model):
     def essence(entries):
-        return {each.token: replace(each, closed_in=0) for each in entries}
+        return {ledger_entry.token: replace(ledger_entry, closed_in=0) for ledger_entry in entries}
 
     rows, entries = host.effects._rows(), list(model.entries.values())
     assert essence(await host.effects.entries(tuple(State))) == essence(entries)
     assert tokens_of(await host.effects.entries()) == tokens_of(x for x in entries if x.state is State.CLAIMED)
     assert tokens_of(await host.effects.loose()) == tokens_of(model.loose())
-    closed = [each for each in entries if 1 <= each.closed_after <= 4]
+    closed = [ledger_entry for ledger_entry in entries if 1 <= ledger_entry.closed_after <= 4]
     assert tokens_of(rows.closed(1, 4)) == tokens_of(closed)
     assert rows.count_steps(1, 4, ()) == sum(x.kind is Kind.STEP and x.state is not State.RELEASED for x in closed)
     for agent in ("", "buyer/李"):
@@ -296,8 +296,8 @@ async def move_and_gap(rig):
     for _ in range(4):
         drawn = {(each := drawn_entry(random, fence)).token: each for _ in range(9)}.values()
         moved = [
-            replace(each, state=random.choice(list(State)), closed_after=random.randint(-1, 2), closed_in=3)
-            for each in drawn
+            replace(original, state=random.choice(list(State)), closed_after=random.randint(-1, 2), closed_in=3)
+            for original in drawn
         ]
         assert rows.add(moved, lambda _: random.random() < 0.3) == len(moved)
         rig.beside.compare(rig.tables)
@@ -322,11 +322,11 @@ def gone_hosts(rig):
     """
     folders = {name: rig.folder(name) for name in ("gone", "back", "taken")}
     waiting = rig.folder("taken")
-    for each in folders.values():
-        each.home.begin(WriterId(1, 1))
-        each.home.write({PartName.INPUTS: RecordRun(1, 1, b"\xc0")}, sync=True)
-        each.replace("base", b"1")
-        each.note_left(WriterId(1, 1), 5)
+    for folder in folders.values():
+        folder.home.begin(WriterId(1, 1))
+        folder.home.write({PartName.INPUTS: RecordRun(1, 1, b"\xc0")}, sync=True)
+        folder.replace("base", b"1")
+        folder.note_left(WriterId(1, 1), 5)
     rig.folder("back")
     waiting.take_over(WriterId(1, 2))
     for horizon, kept in ((5, {"gone", "back", "taken"}), (6, {"back", "taken"})):
@@ -377,7 +377,7 @@ async def test_each_statement_of_the_product_does_what_the_product_relies_on(rig
     rig.beside.compare(rig.tables)
     assert len(places_that_send()) > 30
     left_out = [
-        (path, lines) for path, lines in places_that_send() if all((path, each) not in rig.lines for each in lines)
+        (path, lines) for path, lines in places_that_send() if all((path, line) not in rig.lines for line in lines)
     ]
     assert not left_out, f"these send statements that this test does not run: {left_out}"
     known = (*tables._CLUSTER_STATEMENTS, *tables._READS, *tables._WRITES, *tables._CHANGES, *step_tables.STATEMENTS)

@@ -154,7 +154,7 @@ async def main(how: str, folder: str, **settings: str) -> None:
             await shop.call("desk/a", Order("later"))
         for desk, message in (("a", Order("book")), ("a", Remind("now")), ("b", Order("lamp"))):
             await shop.ingest(f"desk/{desk}", message)
-        while sum(each.kind == "question" or each.name == "ship" for each in await shop.effects()) < 2:  # noqa: ASYNC110
+        while sum(effect.kind == "question" or effect.name == "ship" for effect in await shop.effects()) < 2:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         print("open", flush=True)
         if how in {"killed", "undone"}:
@@ -166,4 +166,4 @@ async def main(how: str, folder: str, **settings: str) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(main(*sys.argv[1:3], **dict(each.split("=", 1) for each in sys.argv[3:])))
+    asyncio.run(main(*sys.argv[1:3], **dict(argument.split("=", 1) for argument in sys.argv[3:])))

@@ -28,7 +28,7 @@ class Coder(Agent, kind="coder"):
     async def on_work(self, ctx: Context, work: Work) -> str:
         with (self.files / "turns").open("a") as turns:
             turns.write("x")
-        return [await ctx.step(shell, each, self.files.path, repeatable=True) for each in work.commands][-1]
+        return [await ctx.step(shell, command, self.files.path, repeatable=True) for command in work.commands][-1]
 
 
 async def main(settings: str, token: str, *commands: str) -> None:

@@ -58,7 +58,7 @@ def revert_late(agent):
 async def main():
     if agent := os.environ.get("EDITOR_REVERTS_LATE"):
         revert_late(agent)
-    settings = dict(each.split("=", 1) for each in sys.argv[2:])
+    settings = dict(argument.split("=", 1) for argument in sys.argv[2:])
     async with Participant(folder=sys.argv[1], hosts=[Editor], **settings) as team:
         print("ready", flush=True)
         while line := await asyncio.to_thread(sys.stdin.readline):

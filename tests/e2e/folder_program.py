@@ -17,7 +17,7 @@ from participant.runtime.execution.steps.runner import StepRunner
 from participant.sinks import FileSink
 
 FOLDER = Path(sys.argv[1])
-GIVEN = dict(each.split("=") for each in sys.argv[2:])
+GIVEN = dict(argument.split("=") for argument in sys.argv[2:])
 if GIVEN.pop("expiry", "") == "never":
     # Old steps expire some seconds after their epochs. With this, a slow test finds the same steps as a quick one.
     StepRunner.expire = lambda *_, **__: None

@@ -161,7 +161,7 @@ def make():
 
 def report(team):
     say(
-        dead={each.agent: each.reason for each in team.dead_letters},
+        dead={letter.agent: letter.reason for letter in team.dead_letters},
         stopped=dict(team.stopped),
         questions=len(team.questions()),
     )

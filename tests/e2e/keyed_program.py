@@ -34,7 +34,7 @@ class Diary(Agent, kind="diary", serializer=os.environ.get("SERIALIZER", "msgpac
 
 async def main(folder: str, name: str, agent: str, *more: str) -> None:
     logging.basicConfig(filename=f"{name}.log", level=logging.INFO)
-    settings = dict(each.split("=") for each in more)
+    settings = dict(setting.split("=") for setting in more)
     own = Diary(agent)
     async with Participant(own, folder=folder, id=name, takes=[Diary], allow_cloudpickle=True, **settings) as host:
         await host.wait_member()
@@ -42,7 +42,7 @@ async def main(folder: str, name: str, agent: str, *more: str) -> None:
             for to, how, text in re.findall(r"(\w+)([=?])(\S+)", line):
                 message = Tell(f"diary/{to}", text)
                 await (host.ingest(own.id, message) if how == "=" else host.call(message.to, message))
-            heard = {each.id.partition("/")[2]: list(each.heard) for each in host.agents}
+            heard = {agent_entry.id.partition("/")[2]: list(agent_entry.heard) for agent_entry in host.agents}
             print(json.dumps({**heard, **host.statistics()}), flush=True)
 
 

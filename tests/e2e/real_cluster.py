@@ -109,7 +109,7 @@ class RealCluster(LocalCluster):
             self.specs[name] = OddSpec(
                 id=name,
                 cluster=self.name,
-                coordinators=tuple(each.http for each in self.coordinators),
+                coordinators=tuple(coordinator.http for coordinator in self.coordinators),
                 transport="websocket",
                 store=self.store,
                 secret_file=self.secret_file,
@@ -253,18 +253,20 @@ class RealCluster(LocalCluster):
         until it is restored.)
         """
         listed = (await self.call("GET", "/v1/epochs?limit=1000&fresh=1"))["epochs"]
-        history = sorted(listed, key=lambda each: each["epoch"])
-        assert [each["epoch"] for each in history] == list(range(1, len(history) + 1)), "a number is missing or twice"
-        for each in history:
-            assert each["state"] in ENDED, each
-            if each["state"] == "aborted":
-                assert each["abort"]["phase"], each
-                assert each["abort"]["cause"], each
-                assert each["abort"]["participant"] or each["abort"]["phase"] in {"operator", "rollback"}, each
-                assert each["manifest"] is None
-            why = (await self.call("GET", f"/v1/epochs/{each['epoch']}/why"))["sentences"]
-            assert why, each
-        committed = [each["epoch"] for each in history if each["state"] == "committed"]
+        history = sorted(listed, key=lambda row: row["epoch"])
+        assert [record["epoch"] for record in history] == list(range(1, len(history) + 1)), (
+            "a number is missing or twice"
+        )
+        for record in history:
+            assert record["state"] in ENDED, record
+            if record["state"] == "aborted":
+                assert record["abort"]["phase"], record
+                assert record["abort"]["cause"], record
+                assert record["abort"]["participant"] or record["abort"]["phase"] in {"operator", "rollback"}, record
+                assert record["manifest"] is None
+            why = (await self.call("GET", f"/v1/epochs/{record['epoch']}/why"))["sentences"]
+            assert why, record
+        committed = [record["epoch"] for record in history if record["state"] == "committed"]
         self.check_store(committed)
         return history
 

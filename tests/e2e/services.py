@@ -53,7 +53,10 @@ class Services:
         return (await self.made.get("/v1/status"))["incarnation"]
 
     async def states(self):
-        return {each["id"]: each["state"] for each in (await self.made.get("/v1/participants"))["participants"]}
+        return {
+            participant["id"]: participant["state"]
+            for participant in (await self.made.get("/v1/participants"))["participants"]
+        }
 
     async def fields(self):
         """Agent -> its fields, in an epoch that begins now."""

@@ -43,7 +43,7 @@ def held(cluster, how):
 
 def alerts(cluster):
     found = cluster.document("status")["alerts"]
-    return found and [(each["agent"], each["detail"]) for each in found["listed"]]
+    return found and [(row["agent"], row["detail"]) for row in found["listed"]]
 
 
 def log(cluster, name):

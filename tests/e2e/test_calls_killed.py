@@ -50,4 +50,4 @@ def test_each_call_counts_once_and_replies_stay(tmp_path, durability):
 
     before, after = run(4), run(0)
     assert before == after[:2]
-    assert [each.partition(":")[0] for each in after] == list("123456")
+    assert [line.partition(":")[0] for line in after] == list("123456")

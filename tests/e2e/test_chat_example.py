@@ -166,12 +166,12 @@ def test_an_answer_streams_through_a_reload_and_a_stop_keeps_its_words(site, ope
     tab.has_draft("You")
     tab.page.reload()
     other = open_tab(tab.page.url)
-    for each in (tab, other):
-        each.has_draft("You")
-        each.shows("slowly")
+    for browser_tab in (tab, other):
+        browser_tab.has_draft("You")
+        browser_tab.shows("slowly")
     site.release()
-    for each in (tab, other):
-        each.shows("slowly", "You said: slowly")
+    for browser_tab in (tab, other):
+        browser_tab.shows("slowly", "You said: slowly")
 
     tab.say("slowly again")
     tab.has_draft("You")

@@ -94,7 +94,7 @@ class Shop:
         for code, (wanted, *words) in cases.items():
             text, _, said = said.partition("ended with ")
             exit_code, _, said = said.partition("\n")
-            assert (int(exit_code), [each for each in words if each not in text]) == (wanted, []), f"{code}: {text}"
+            assert (int(exit_code), [word for word in words if word not in text]) == (wanted, []), f"{code}: {text}"
             assert ("this code is compatible with" in text) == ("this code is compatible with" in words), (
                 f"{code}: {text}"
             )

@@ -34,7 +34,7 @@ async def cleancut(world: Shop, *arguments: str) -> Ended:
         "-m",
         "coordinator.cli",
         "--coordinators",
-        ",".join(each.http for each in world.made.coordinators),
+        ",".join(coordinator.http for coordinator in world.made.coordinators),
         "--secret-file",
         str(world.made.secret_file),
         *arguments,
@@ -106,9 +106,9 @@ async def test_an_operator_settles_a_waiting_step_and_a_second_decision_is_refus
         assert "buyer/a (in-doubt)" in (await cleancut(world, "participants")).out
         assert f"in-doubt: charge ({token})" in (await cleancut(world, "agent", "list")).out
         listed = await cleancut(world, "effects", "list", "--in-doubt", "--json")
-        assert [each["token"] for each in listed.document["effects"]] == [token]
+        assert [effect["token"] for effect in listed.document["effects"]] == [token]
         offline = await cleancut(world, "effects", "list", "--in-doubt", "--local", str(world.local), "--json")
-        assert [each["token"] for each in offline.document["effects"]] == [token]
+        assert [effect["token"] for effect in offline.document["effects"]] == [token]
 
         for arguments, code, said in [
             (("effects", "settle", "f" * 32, "--did-not-happen"), 3, "there is no effect"),
@@ -161,7 +161,9 @@ async def test_a_history_is_read_at_any_coordinator_and_from_the_store_when_none
         participant = await world.join("p1", Buyer("a"))
         await participant.ingest("buyer/a", Order("4711", "works"), token="order 4711")
         await participant.wait_idle()
-        answers = [await world.call("GET", "/v1/tasks/order%204711", at=each) for each in world.made.coordinators]
+        answers = [
+            await world.call("GET", "/v1/tasks/order%204711", at=coordinator) for coordinator in world.made.coordinators
+        ]
         assert answers == [answers[0]] * 3
         assert answers[0][1]["turns"][0]["steps"][0]["result"] == {"number": 1, "note": ""}
         edges = [{"source": "outside", "target": "buyer", "messages": 1}]
@@ -174,7 +176,7 @@ async def test_a_history_is_read_at_any_coordinator_and_from_the_store_when_none
         *command, cwd=ROOT, env=ENVIRONMENT | stopped, stdout=asyncio.subprocess.PIPE
     )
     stored = json.loads((await child.communicate())[0])
-    assert [each["participant"] for each in stored["unanswered"]] == ["p1"], "the store does not have its log"
+    assert [missing["participant"] for missing in stored["unanswered"]] == ["p1"], "the store does not have its log"
     assert stored | {"unanswered": []} == answers[0][1]
 
 
@@ -196,8 +198,12 @@ async def test_what_an_agent_did_is_read_over_the_api_and_from_the_disk_of_one_t
 
         await until(lost, "p1 is lost")
         offline = await cleancut(world, "agent", "history", "buyer/a", "--local", str(world.local), "--json")
-        assert [(each["number"], each["outcome"], each.get("outputs", [])) for each in offline.document["turns"]] == [
-            (each["number"], each["outcome"], each["outputs"]) for each in live.document["turns"]
+        assert [
+            (turn_record["number"], turn_record["outcome"], turn_record.get("outputs", []))
+            for turn_record in offline.document["turns"]
+        ] == [
+            (turn_record["number"], turn_record["outcome"], turn_record["outputs"])
+            for turn_record in live.document["turns"]
         ]
 
         async def said() -> bool:
@@ -213,7 +219,7 @@ async def test_without_a_quorum_no_empty_in_doubt_list_is_reported(tmp_path: Pat
         leader = await world.made.leader()
         assert (await cleancut(world, "effects", "list")).code == 0
         await leader.end(signal.SIGKILL)
-        others = [each for each in world.made.coordinators if each.running]
+        others = [coordinator for coordinator in world.made.coordinators if coordinator.running]
         await others[0].end(signal.SIGKILL)
         ended = await cleancut(world, "effects", "list", "--in-doubt", "--timeout", "4")
         assert ended.code == 5
@@ -231,7 +237,7 @@ class Victim:
         self._arguments = [
             name,
             ",".join(agents),
-            ",".join(each.http for each in made.coordinators),
+            ",".join(coordinator.http for coordinator in made.coordinators),
             made.store_url,
             str(made.secret_file),
             str(world.local),
@@ -283,7 +289,7 @@ async def test_what_a_killed_participant_left_in_doubt_is_found_and_settled_afte
             await victim.kill()
 
             offline = await cleancut(world, "effects", "list", "--in-doubt", "--local", str(world.local), "--json")
-            assert [each["token"] for each in offline.document["effects"]] == [row["token"]]
+            assert [effect["token"] for effect in offline.document["effects"]] == [row["token"]]
 
             async def named() -> bool:
                 return "p1 is not in this list" in (await cleancut(world, "effects", "list", "--in-doubt")).err

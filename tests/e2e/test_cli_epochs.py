@@ -39,10 +39,10 @@ def test_epochs_of_a_running_cluster_from_trigger_to_offline_proof(cluster: CliC
     assert sorted(second["members"]) == ["left", "right"]
     number = str(second["epoch"])
 
-    assert [each["id"] for each in cluster.document("participants")["participants"]] == ["left", "right"]
+    assert [participant["id"] for participant in cluster.document("participants")["participants"]] == ["left", "right"]
     assert cluster.document("topology")["channels"] == [["left", "right"], ["right", "left"]]
     listed = cluster.document("epoch", "list")["epochs"]
-    assert [each["epoch"] for each in listed] == [second["epoch"], first["epoch"]]
+    assert [row["epoch"] for row in listed] == [second["epoch"], first["epoch"]]
     assert listed[1]["reason"] == "first"
     assert cluster.document("epoch", "show", "latest")["epoch"] == second["epoch"]
     assert f"Epoch {number}" in cluster.cleancut("epoch", "why", number).stdout

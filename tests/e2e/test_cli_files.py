@@ -82,7 +82,9 @@ def test_a_copy_is_exact_and_overwrites_nothing(cleancut, tmp_path):
 
 
 def test_replaced_files_can_be_retrieved(cleancut):
-    [line] = [each for each in cleancut("files list coder/ann --trees").splitlines() if "replaced" in each]
+    [line] = [
+        text_line for text_line in cleancut("files list coder/ann --trees").splitlines() if "replaced" in text_line
+    ]
     assert cleancut(f"files show coder/ann draft --tree {line[3:15]}") == "given up"
 
 

@@ -70,13 +70,13 @@ async def test_clock_that_jumps_an_hour_back_and_forth_during_epochs_changes_no_
             assert record["state"] == "committed", record["abort"]
             assert 0 < record["duration_ms"] < 15_000
             records.append(record)
-        assert [each["epoch"] for each in records] == [1, 2, 3, 4]
-        starts = [summary.read_manifest(cluster.open_store(), each["epoch"]).started_at for each in records]
+        assert [entry["epoch"] for entry in records] == [1, 2, 3, 4]
+        starts = [summary.read_manifest(cluster.open_store(), entry["epoch"]).started_at for entry in records]
         assert starts != sorted(starts), "the clock did go back: the processes believed it"
         assert max(starts) - min(starts) > HOUR_NS
         history = await cluster.check_invariants()
-        assert all(each["duration_ms"] >= 0 for each in history)
-        sessions = [tuple(one["session"] for _, one in sorted(each["members"].items())) for each in records]
+        assert all(entry["duration_ms"] >= 0 for entry in history)
+        sessions = [tuple(one["session"] for _, one in sorted(entry["members"].items())) for entry in records]
         assert len(set(sessions)) == 1, "no lease was measured by the wall clock"
 
 

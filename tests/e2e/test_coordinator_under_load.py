@@ -32,7 +32,9 @@ def _few_files(count):
 
 async def _sessions(cluster):
     document = await cluster.call("GET", "/v1/participants")
-    return {each["id"]: (each["session"], each["state"]) for each in document["participants"]}
+    return {
+        participant["id"]: (participant["session"], participant["state"]) for participant in document["participants"]
+    }
 
 
 @pytest.mark.thorough
@@ -103,7 +105,7 @@ async def test_leader_that_pauses_longer_than_all_leases_costs_nobody_its_sessio
         everybody = cluster.coordinators
         cluster.signal(sleeper.child, signal.SIGSTOP)
         try:
-            cluster.coordinators = [each for each in everybody if each is not sleeper]
+            cluster.coordinators = [participant for participant in everybody if participant is not sleeper]
             await cluster.commit_one()
             await asyncio.sleep(7)  # more than two leases of 3 s, on the sleeper's clock
             await cluster.commit_one()

@@ -39,7 +39,7 @@ async def test_one_coordinator_becomes_three_others_while_the_cluster_works(tmp_
     async def cleancut(*arguments):
         done = await asyncio.to_thread(cluster.cleancut, *arguments, "--timeout", "40", "--json")
         assert done.returncode == 0, done.stderr
-        return {each["id"]: each for each in json.loads(done.stdout)["coordinators"]}
+        return {coordinator["id"]: coordinator for coordinator in json.loads(done.stdout)["coordinators"]}
 
     with closing(CliCluster(folder, 1, "--durability", "turn")) as cluster:
         settings = folder / "c1.toml"
@@ -72,7 +72,9 @@ async def test_one_coordinator_becomes_three_others_while_the_cluster_works(tmp_
 
             async def all_are_up():
                 group = await cleancut("coordinators")
-                return all(each["up"] for each in group.values()) and [n for n in group if group[n]["leader"]]
+                return all(coordinator["up"] for coordinator in group.values()) and [
+                    n for n in group if group[n]["leader"]
+                ]
 
             (leader,) = await until(all_are_up, seconds=60)
             assert set(await cleancut("coordinators", "remove", leader)) == {"a2", "c1", "c3"} - {leader}

@@ -13,11 +13,11 @@ PROGRAM = str(Path(__file__).with_name("sleep_program.py"))
 
 
 def damage(word):
-    packs = [each for each in Path("shop/store").glob("*/packs/*/*") if word in each.read_bytes()]
+    packs = [path for path in Path("shop/store").glob("*/packs/*/*") if word in path.read_bytes()]
     assert packs
-    for each in packs:
-        each.chmod(0o600)
-        each.write_bytes(each.read_bytes().replace(word, word.upper()))
+    for pack in packs:
+        pack.chmod(0o600)
+        pack.write_bytes(pack.read_bytes().replace(word, word.upper()))
 
 
 @pytest.mark.thorough(but=["turn"])

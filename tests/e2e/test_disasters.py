@@ -34,8 +34,8 @@ def cluster(start, cleancut, count):
 
     def coordinators(*numbers):
         started = [start("coordinator.runtime.service", "--config", f"shop/c{n}.toml", program="-m") for n in numbers]
-        for each in started:
-            each.stdout.readline()
+        for process in started:
+            process.stdout.readline()
         return started
 
     return coordinators
@@ -43,15 +43,15 @@ def cluster(start, cleancut, count):
 
 def close_gap(cleancut):
     """Returns its name."""
-    (alert,) = block_until(lambda: [each for each in cleancut("status")["alerts"]["listed"] if each["gap"]])
+    (alert,) = block_until(lambda: [row for row in cleancut("status")["alerts"]["listed"] if row["gap"]])
     cleancut(f"effects close-gap {alert['gap']}")
     block_until(lambda: not cleancut("status")["alerts"]["listed"])
     return alert["gap"]
 
 
 def crash(*processes):
-    for each in processes:
-        each.crash()
+    for process in processes:
+        process.crash()
 
 
 @pytest.mark.thorough

@@ -91,7 +91,7 @@ def test_a_wheel_writes_the_same_project(project, tmp_path):
     said(sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", tmp_path, cwd=ROOT)
     shutil.unpack_archive(next(tmp_path.glob("*.whl")), tmp_path / "site", "zip")
     said(sys.executable, "-m", "coordinator.cli", "new", "../other", cwd=tmp_path / "site")
-    one, other = ({each.name: each.read_text() for each in made.iterdir()} for made in (project, tmp_path / "other"))
+    one, other = ({path.name: path.read_text() for path in made.iterdir()} for made in (project, tmp_path / "other"))
     assert one == other
     assert "kustomization.yaml" in said(
         sys.executable, "-m", "coordinator.cli", "new", "../raft", "--fleet", "raft", cwd=tmp_path / "site"
@@ -107,7 +107,7 @@ def test_compose_gives_nobody_the_key_of_the_authority_or_the_password_of_the_su
         (tmp_path / volume).mkdir()
     script = re.sub(r"(?<=[ :])/", f"{tmp_path}/", script)
     said(*shell, f'cleancut() {{ "{sys.executable}" -m cleancut "$@"; }}\n{script}', cwd=ROOT)
-    mounted = {each.split(":")[0] for service in services.values() for each in service["volumes"]}
+    mounted = {mount.split(":")[0] for service in services.values() for mount in service["volumes"]}
     files = {file.name for volume in mounted for file in (tmp_path / volume).rglob("*")}
     assert {"c1.key", "participant.key"} <= files
     assert "ca.key" not in files

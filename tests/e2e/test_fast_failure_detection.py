@@ -19,7 +19,14 @@ AUTO = {"recovery": "auto", "takeover_after_ms": 0, "max_rollbacks": 0}
 
 async def cause_of(cluster, name):
     participants = (await cluster.call("GET", "/v1/participants?fresh=1"))["participants"]
-    return next((each["cause"] for each in participants if each["id"] == name and each["state"] == "lost"), "")
+    return next(
+        (
+            participant["cause"]
+            for participant in participants
+            if participant["id"] == name and participant["state"] == "lost"
+        ),
+        "",
+    )
 
 
 async def test_killed_participants_are_detected_by_probing_their_addresses(tmp_path):

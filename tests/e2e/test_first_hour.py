@@ -55,8 +55,8 @@ async def go_wrong(desk, cleancut):
 async def follow(said, cleancut):
     """What the commands in a text print, if they are run as they stand."""
     commands = dict.fromkeys(re.findall(r"`cleancut (.*?)`", said))
-    assert all("--dir" in each for each in commands), commands
-    return "".join([await cleancut(each, place=()) for each in commands])
+    assert all("--dir" in command for command in commands), commands
+    return "".join([await cleancut(command, place=()) for command in commands])
 
 
 async def test_each_waiting_item_links_to_its_task_and_each_printed_command_runs(cleancut, caplog):
@@ -68,7 +68,7 @@ async def test_each_waiting_item_links_to_its_task_and_each_printed_command_runs
         assert re.search(r'last\):\n +File "[^/]\S*.py", line \d+, in on_claim\n +return claim.cents // 0', letter)
         assert "desk/main: Claim" in await follow(letter.partition("try again")[0], cleancut)
         assert TASK in await follow(await cleancut("rules list"), cleancut)
-        said = "".join([await cleancut(each, codes=(0, 1)) for each in LOOKS])
+        said = "".join([await cleancut(command, codes=(0, 1)) for command in LOOKS])
         assert not OF_CLUSTERS.search(said), said
         return said
 

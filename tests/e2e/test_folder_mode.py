@@ -106,9 +106,10 @@ def test_a_second_process_is_refused_and_neither_a_held_loop_nor_a_forked_child_
     assert f"is in use by process {program.pid}: stop it first; for several processes" in start(folder).end()
     block_until(lambda: cleancut("participants", folder)["participants"][0]["heartbeat_age_ms"] > 1.2 * LEASE_NS / 1e6)
     assert list(program.order()["buyer/a"]) == ["block"]
-    assert [(each["session"], each["state"]) for each in cleancut("participants", folder)["participants"]] == [
-        (1, "member")
-    ]
+    assert [
+        (participant["session"], participant["state"])
+        for participant in cleancut("participants", folder)["participants"]
+    ] == [(1, "member")]
     program.order("fork")
     program.crash()
     assert cleancut("status", folder)["leader"] is None
@@ -124,8 +125,8 @@ def test_commands_give_the_same_output_for_a_running_and_a_stopped_program(start
             "epochs": cleancut("epoch list")["epochs"][-2:],
             "shown": cleancut("epoch show gold"),
             "state": cleancut("epoch state gold buyer/a"),
-            "effects": [each["arguments"] for each in cleancut("effects list")["effects"]],
-            "questions": [each["token"] for each in cleancut("questions list")["questions"]],
+            "effects": [effect["arguments"] for effect in cleancut("effects list")["effects"]],
+            "questions": [question["token"] for question in cleancut("questions list")["questions"]],
             "letters": cleancut("dead-letters list")["dead_letters"],
         }
 
@@ -139,7 +140,7 @@ def test_commands_give_the_same_output_for_a_running_and_a_stopped_program(start
     program.order("bad3 large")
     cleancut(f"dead-letters drop {cleancut('dead-letters list')['dead_letters'][-1]['id']}")
     running = look()
-    assert [each["body"]["name"] for each in running["letters"]] == ["bad3", "bad2"]
+    assert [letter["body"]["name"] for letter in running["letters"]] == ["bad3", "bad2"]
     program.crash()
     before = files()
     assert look() == running
@@ -152,7 +153,7 @@ def test_commands_give_the_same_output_for_a_running_and_a_stopped_program(start
     block_until(lambda: lines("receipts") == ["o1", "large"])
     assert program.end() == ""
     assert look()["letters"] == running["letters"]
-    assert [(each["agent"], each["participant_state"]) for each in cleancut("agent list")["agents"]] == [
+    assert [(agent["agent"], agent["participant_state"]) for agent in cleancut("agent list")["agents"]] == [
         ("buyer/a", "left")
     ]
 

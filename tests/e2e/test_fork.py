@@ -51,7 +51,7 @@ async def start_fork(original: RealCluster, folder: Path, number: int, hosts: in
             first,
             id=name,
             cluster=fork.name,
-            coordinators=tuple(each.http for each in fork.coordinators),
+            coordinators=tuple(coordinator.http for coordinator in fork.coordinators),
             store=fork.store,
             secret_file=fork.secret_file,
             agents=tuple(agents[index::hosts]),

@@ -26,7 +26,7 @@ from tests.waiting import until
 async def test_a_signal_makes_a_participant_leave_however_its_program_is_written(tmp_path):
     async with services(tmp_path) as running:
         manners = {"a": "run", "b": "run", "c": "with", "d": "events", "e": "own"}
-        for child in await asyncio.gather(*(running.start(*each) for each in manners.items())):
+        for child in await asyncio.gather(*(running.start(*manner) for manner in manners.items())):
             child.signal(signal.SIGINT if child.name == "b" else signal.SIGTERM)
             assert await ended(child) == 0, child.last_lines()
             assert await said(child) == ("own handler" if child.name == "e" else "cleaned up")
@@ -102,7 +102,7 @@ async def test_input_of_a_killed_participant_without_agents_is_handled_once_and_
         await asyncio.gather(running.start("gateway", "gateway:"), running.start("late"))
 
         async def all_once():
-            seen = {job: n for each in (await running.fields()).values() for job, n in each.get("seen", {}).items()}
+            seen = {job: n for field in (await running.fields()).values() for job, n in field.get("seen", {}).items()}
             assert set(seen.values()) == {1}
             return seen.keys() >= {line.split()[1] for line in accepted}
 

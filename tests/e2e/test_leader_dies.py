@@ -110,11 +110,11 @@ async def test_every_participant_saw_the_same_end_of_each_epoch_and_none_was_res
     rows = (await cluster.call("GET", "/v1/participants?fresh=1"))["participants"]
     assert [(row["id"], row["state"]) for row in rows] == [(name, "member") for name in sorted(cluster.specs)]
     history = await cluster.check_invariants()
-    members = [(await cluster.epoch(each["epoch"]))["members"] for each in history]
-    assert len({tuple((name, one["session"]) for name, one in sorted(each.items())) for each in members}) == 1
+    members = [(await cluster.epoch(record["epoch"]))["members"] for record in history]
+    assert len({tuple((name, one["session"]) for name, one in sorted(member.items())) for member in members}) == 1
 
     async def closed():
         found = [await cluster.statistics(name) for name in cluster.specs]
-        return all(each["capture_parts_open"] == each["snapshot_open_epochs"] == 0 for each in found)
+        return all(entry["capture_parts_open"] == entry["snapshot_open_epochs"] == 0 for entry in found)
 
     await until(closed, "no participant holds on to an epoch that has ended")

@@ -35,7 +35,7 @@ async def test_leader_that_pauses_after_all_reports_wakes_up_deposed(tmp_path):
             record = await cluster.epoch(number)
             assert (record["state"], record["reported_count"]) == (state, 2)
             cluster.signal(sleeper.child, signal.SIGSTOP)
-            others = [each for each in cluster.coordinators if each is not sleeper]
+            others = [coordinator for coordinator in cluster.coordinators if coordinator is not sleeper]
             try:
                 record, following = await _go_on_without(cluster, others, number)
             finally:

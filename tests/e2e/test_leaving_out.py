@@ -40,7 +40,7 @@ def editors(start):
 
 
 def tasks(cleancut):
-    return {each["token"]: (each["state"], each["reason"][:8]) for each in cleancut("task list")["tasks"]}
+    return {task["token"]: (task["state"], task["reason"][:8]) for task in cleancut("task list")["tasks"]}
 
 
 @pytest.mark.thorough(but=["turn"])
@@ -139,7 +139,7 @@ def test_a_cluster_leaves_out_the_input_of_a_host_that_is_down(home, start, edit
     cleancut(f"keys init shop --cluster shop --coordinators {seat}", None)
     start("cleancut", "coordinator", "--config", "shop/c1.toml", program="-m")
     one, two = (editors(f"id={name}", *home) for name in ("one", "two"))
-    block_until(lambda: all(each["shards"] for each in cleancut("participants")["participants"]))
+    block_until(lambda: all(participant["shards"] for participant in cleancut("participants")["participants"]))
     names = "abcdef"
     for name in names:
         call(one, f"good-{name} {name} a one")
@@ -148,7 +148,7 @@ def test_a_cluster_leaves_out_the_input_of_a_host_that_is_down(home, start, edit
         call(two, f"bad-{name} {name} a BAD")
     assert cleancut("epoch restore good --check --leave-out-all")["inputs"]["left_out"] == len(names)
     two.crash()
-    block_until(lambda: "lost" in [each["state"] for each in cleancut("participants")["participants"]])
+    block_until(lambda: "lost" in [participant["state"] for participant in cleancut("participants")["participants"]])
     preview = cleancut("epoch restore good --check --leave-out-all")
     if home:  # a log in PostgreSQL can be read while its host is down
         assert (preview["inputs"]["left_out"], preview["notes"]) == (len(names), [])

@@ -12,7 +12,7 @@ PROGRAM = str(Path(__file__).with_name("long_value_program.py"))
 
 
 def logged():
-    return sum(len(each.read_bytes().rstrip(b"\0")) for each in Path("shop/local/main/log").iterdir())
+    return sum(len(path.read_bytes().rstrip(b"\0")) for path in Path("shop/local/main/log").iterdir())
 
 
 def test_small_changes_are_logged_alone_and_replayed_onto_the_epoch(start, cleancut):  # noqa: F811

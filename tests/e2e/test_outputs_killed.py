@@ -51,7 +51,7 @@ class Shop:
         given = {
             "id": name,
             "cluster": CLUSTER,
-            "coordinators": [each.http for each in self.made.coordinators],
+            "coordinators": [coordinator.http for coordinator in self.made.coordinators],
             "store": self.made.store_url,
             "secret_file": str(self.made.secret_file),
             "local": str(self.folder / "local"),
@@ -126,7 +126,7 @@ class Shop:
         raise AssertionError(f"{len(self.lines())} lines of {count}: {self.lines()}")
 
     def lines(self) -> list[tuple[str, int]]:
-        return [(each["till"], each["number"]) for each in map(json.loads, self.out.read_bytes().splitlines())]
+        return [(row["till"], row["number"]) for row in map(json.loads, self.out.read_bytes().splitlines())]
 
 
 @asynccontextmanager

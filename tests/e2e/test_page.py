@@ -241,8 +241,8 @@ def test_a_step_in_doubt_or_that_has_diverged_is_settled(shop, tab):
     tab.shows("has your decision")
     block_until(
         lambda: any(
-            each["claimed_at_ms"] > before["claimed_at_ms"] and each["waits"]
-            for each in shop.api("effects?in_doubt=1")["effects"]
+            effect["claimed_at_ms"] > before["claimed_at_ms"] and effect["waits"]
+            for effect in shop.api("effects?in_doubt=1")["effects"]
         )
     )
     tab.page.reload()
@@ -415,7 +415,7 @@ def test_an_epoch_is_drawn_with_its_messages_in_flight_which_open(shop, tab):
     block_until((shop.folder / "rushing").exists)
     number = shop.api("epochs", {})["epoch"]
     block_until(
-        lambda: [each["phase"] for each in shop.api(f"epochs/{number}")["members"].values()].count("channels") == 2
+        lambda: [member["phase"] for member in shop.api(f"epochs/{number}")["members"].values()].count("channels") == 2
     )
     (shop.folder / "rush").touch()
 
@@ -442,8 +442,8 @@ def test_an_epoch_is_drawn_with_its_messages_in_flight_which_open(shop, tab):
 def test_no_label_of_a_crowded_cut_covers_another(open_tab, shop, width):
     def crowd(route):
         found = route.fetch().json()
-        for each in found["channels"]:
-            each.update(in_flight=1_500, messages=[{**each, "id": str(n), "type": "Paid"} for n in range(4)])
+        for channel in found["channels"]:
+            channel.update(in_flight=1_500, messages=[{**channel, "id": str(n), "type": "Paid"} for n in range(4)])
         route.fulfill(json=found)
 
     with open_tab(shop.link()) as tab:
@@ -654,7 +654,9 @@ def test_over_https_the_page_outlasts_the_one_coordinator_that_was_named_and_its
         (token := tmp_path / "token").touch(0o600)
         token.write_text(ClusterKeys.from_secret(read_secret(made.folder / "cluster.secret")).token("operator"))
         client = Session(given=ConnectionFlags(folder=made.folder)).client
-        (leader,) = block_until(lambda: [each for each in client.get("status")["coordinators"] if each["leader"]])
+        (leader,) = block_until(
+            lambda: [coordinator for coordinator in client.get("status")["coordinators"] if coordinator["leader"]]
+        )
         through = f"https://{leader['address']}"
         ui = Ui(cleanup, None, f"--coordinators={through}", f"--token={token}", f"--ca={made.folder}/tls/ca.pem")
         block_until(lambda: ui.ask("/v1/status")[1].get("through") == through)

@@ -153,4 +153,4 @@ async def test_a_join_a_leave_and_a_return_in_the_middle_of_an_epoch(cluster):
     assert sorted(again["members"]) == ["bank-1", "bank-2", "bank-3"]
     assert again["members"][VICTIM]["session"] > record["members"][VICTIM]["session"]
     history = await cluster.check_invariants()
-    assert {each["state"] for each in history} == {"committed", "aborted"}
+    assert {entry["state"] for entry in history} == {"committed", "aborted"}

@@ -35,7 +35,7 @@ def until_it_lives(tmp_path, *arguments, deaths_max):
     for deaths in range(deaths_max + 1):
         code, said = run(tmp_path, *arguments)
         if not code:
-            return deaths, [each for each in said if "dead" in each]
+            return deaths, [line for line in said if "dead" in line]
     raise AssertionError(f"it still dies after {deaths_max} deaths")
 
 
@@ -94,7 +94,7 @@ def interrupt(tmp_path, number, *arguments):
 def wait_asleep(pid):
     """Wait until no thread of a process runs, where the system tells."""
     while any(
-        each.read_text().rpartition(")")[2].split()[0] == "R" for each in Path(f"/proc/{pid}/task").glob("*/stat")
+        path.read_text().rpartition(")")[2].split()[0] == "R" for path in Path(f"/proc/{pid}/task").glob("*/stat")
     ):
         time.sleep(0.001)
 

@@ -21,8 +21,8 @@ class Newcomer:
 
     def __init__(self, folder):
         self.project, self.temporary, self.site = (folder / name for name in ("project", "tmp", "site"))
-        for each in (self.project, self.temporary, self.site):
-            each.mkdir()
+        for path in (self.project, self.temporary, self.site):
+            path.mkdir()
         (self.project / "agents.py").write_text("raise SystemExit('a file of the user has been imported')")
         self.environment = os.environ | {
             "TMPDIR": str(self.temporary),
@@ -53,7 +53,7 @@ class Newcomer:
         return [*filter(is_ours, Path("/proc").glob("[0-9]*/environ"))]
 
     def left_behind(self):
-        files = [each for each in self.project.iterdir() if each.name != "agents.py"]
+        files = [path for path in self.project.iterdir() if path.name != "agents.py"]
         return [*self.processes(), *self.temporary.iterdir(), *files]
 
 
@@ -95,8 +95,8 @@ def test_from_a_wheel_a_team_of_all_frameworks_pays_twice_only_without_cleancut(
 )
 def test_a_signal_leaves_nothing_behind(newcomer, number, line):
     with newcomer.start("--framework", "plain") as process:
-        assert any(line in each for each in process.stdout)
-        assert any("the shop charges" in each for each in process.stdout)
+        assert any(line in text_line for text_line in process.stdout)
+        assert any("the shop charges" in text_line for text_line in process.stdout)
         process.send_signal(number)
         _, err = process.communicate()
     if number == signal.SIGKILL:  # nobody can remove the folder
@@ -109,7 +109,7 @@ def test_a_signal_leaves_nothing_behind(newcomer, number, line):
 @pytest.mark.thorough
 def test_a_reader_that_goes_away_ends_it_quietly(newcomer):
     with newcomer.start("--framework", "plain") as process:
-        assert any("Without Cleancut" in each for each in process.stdout)
+        assert any("Without Cleancut" in line for line in process.stdout)
         process.stdout.close()
         assert process.stderr.read() == ""
     assert not newcomer.left_behind()

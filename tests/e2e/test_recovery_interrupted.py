@@ -49,7 +49,7 @@ async def cluster(tmp_path_factory):
 async def sessions_of(cluster, name):
     """The newest session that a name was given."""
     known = (await cluster.call("GET", "/v1/participants?fresh=1"))["participants"]
-    return max((each["session"] for each in known if each["id"] == name), default=0)
+    return max((row["session"] for row in known if row["id"] == name), default=0)
 
 
 @pytest.mark.thorough(but=["restore.entered"])
@@ -99,7 +99,7 @@ async def test_leader_that_freezes_at_this_step_of_a_rollback_wakes_as_a_followe
         joining = asyncio.create_task(cluster.join(VICTIM))
         await until(lambda: cluster.fired(step), f"{leader.id} passes {step}")
         cluster.signal(leader.child, signal.SIGSTOP)
-        others = [each for each in cluster.coordinators if each is not leader]
+        others = [coordinator for coordinator in cluster.coordinators if coordinator is not leader]
         cluster.coordinators[:] = others  # Who asks a frozen process waits for it.
         try:
             successor, _ = await cluster.wait_leader(other_than=leader.id)
@@ -171,7 +171,7 @@ async def test_crash_loop_ends_as_recovery_stopped_which_the_command_shows_and_r
         in_words = cleancut_command("status", "--dir", str(cluster.folder))
         assert b"STOPPED" in await asyncio.to_thread(subprocess.check_output, in_words), "scripts look for this word"
         code, document, _ = await cleancut("status", "--incarnations", "--dir", str(cluster.folder))
-        assert [each["automatic"] for each in document["rollbacks"]] == [True] * 3
+        assert [rollback["automatic"] for rollback in document["rollbacks"]] == [True] * 3
 
         await kill(cluster, VICTIM)
         sessions = await sessions_of(cluster, VICTIM)

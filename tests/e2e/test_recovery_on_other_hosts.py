@@ -81,7 +81,7 @@ async def others_start(cluster, prefix, count):
 
     async def there():
         known = (await cluster.call("GET", "/v1/participants?fresh=1"))["participants"]
-        return {each["id"] for each in known if each["state"] in {"joining", "member"}} >= set(names)
+        return {row["id"] for row in known if row["state"] in {"joining", "member"}} >= set(names)
 
     await until(there, f"{count} spares have registered", 90)
     await cluster.call("PUT", "/v1/policy", {"takeover_after_ms": 200})
@@ -172,7 +172,7 @@ async def test_the_adopting_host_resolves_the_charges_of_a_lost_host(tmp_path):
         result = bank.Result(participants=3)
         await bank.verify(cluster, outside, result)
         assert result.problems == []
-        assert [each.order for each in outside.charges()].count(charge.order) == 1
+        assert [bank_charge.order for bank_charge in outside.charges()].count(charge.order) == 1
         assert (result.charges_duplicated, result.charges_lost, result.rollbacks) == (0, 0, 1)
     finally:
         await cluster.stop()
@@ -214,7 +214,7 @@ async def test_twin_that_freezes_inside_a_charge_and_wakes_after_its_successor_c
         result = bank.Result(participants=3)
         await bank.verify(cluster, outside, result)
         assert result.problems == []
-        assert [each.order for each in outside.charges()].count(charge.order) == 1
+        assert [bank_charge.order for bank_charge in outside.charges()].count(charge.order) == 1
         assert result.rollbacks == 1
     finally:
         await cluster.stop()

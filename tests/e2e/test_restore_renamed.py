@@ -24,7 +24,7 @@ async def test_accounts_come_back_under_other_names_with_their_money(tmp_path):
             spec,
             id="bank-4",
             agents=tuple((kind, name.replace("a", "z") if kind == "account" else name) for kind, name in spec.agents),
-            accounts=tuple(names.get(each, each) for each in spec.accounts),
+            accounts=tuple(names.get(account, account) for account in spec.accounts),
         )
         newcomer = await cluster.start_without_waiting(renamed)
 

@@ -137,7 +137,7 @@ async def test_the_next_leader_finishes_a_collection_and_the_one_that_slept_does
         await keep(3)
         await until(lambda: not ticket.exists(), "it is about to delete")
         cluster.signal(sleeper.child, signal.SIGSTOP)
-        cluster.coordinators = [each for each in everybody if each is not sleeper]
+        cluster.coordinators = [participant for participant in everybody if participant is not sleeper]
         try:
             await commit_when_left(3)
         finally:
@@ -146,11 +146,11 @@ async def test_the_next_leader_finishes_a_collection_and_the_one_that_slept_does
         await cluster.commit_one()
         await cluster.call("POST", "/v1/store/gc", {})
         listed = (await cluster.call("GET", "/v1/epochs?fresh=1"))["epochs"]
-        kept = sorted(each["epoch"] for each in listed if each["state"] == "committed")
+        kept = sorted(row["epoch"] for row in listed if row["state"] == "committed")
         assert len(kept) == 3
         cluster.check_store(kept)
         stored = {key for prefix in ("epochs/", "snapshots/", "packs/") for key in store.list(prefix)}
-        assert stored == {each.key for epoch in kept for each in walk_epoch(store, epoch)}
+        assert stored == {stored_object.key for epoch in kept for stored_object in walk_epoch(store, epoch)}
 
 
 @pytest.mark.thorough

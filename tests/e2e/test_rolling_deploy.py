@@ -42,7 +42,7 @@ async def test_a_rolling_deploy_keeps_all_state_and_input_and_rolls_nobody_back(
         async with asyncio.TaskGroup() as clients:
             for index, name in enumerate(names):
                 clients.create_task(load(name, names[index - 1]))
-            await until(lambda: all(len(each) > 10 for each in expected.values()), "all have state")
+            await until(lambda: all(len(items) > 10 for items in expected.values()), "all have state")
             for child in old:
                 began = time.monotonic()
                 child.signal(signal.SIGTERM)

@@ -49,7 +49,7 @@ def test_outputs_wait_for_a_rule_on_another_host_until_an_operator_lets_them_go(
         checked = cluster.cleancut("rules", "check", "--app", "tests.e2e.ruled_shop:rules", "--json")
         first, other = json.loads(checked.stdout)["rules"]
         assert (checked.returncode, first["before"], first["epoch"]) == (1, good, good + 1)
-        assert [each["path"] for each in first["changes"] if each["kind"] == "state"] == [["spent"]]
+        assert [change["path"] for change in first["changes"] if change["kind"] == "state"] == [["spent"]]
         assert (other["state"], other["says"][:19]) == ("unknown", "ConfigError in line")
         checked = cluster.cleancut("rules", "check", "--app", "tests.e2e.ruled_shop", "--at", "now")
         assert "no earlier epoch was checked" in checked.stdout

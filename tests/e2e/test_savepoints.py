@@ -64,7 +64,7 @@ def test_a_savepoint_restores_by_name_after_all_coordinators_were_killed(cluster
     shown = cluster.document("epoch", "show", "before-the-migration", "--timeout", "30")
     assert (shown["epoch"], shown["names"]) == (number, ["before-the-migration"])
     named = cluster.document("epoch", "list", "--named")["epochs"]
-    assert [each["epoch"] for each in named] == [number]
+    assert [entry["epoch"] for entry in named] == [number]
     wrong = cluster.cleancut("epoch", "restore", "before-the-migraton", "--yes")
     assert wrong.returncode == 3
     assert "did you mean before-the-migration?" in wrong.stderr

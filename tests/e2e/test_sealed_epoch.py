@@ -76,7 +76,7 @@ async def test_an_epoch_whose_part_is_corrupt_is_named_given_up_and_followed_by_
 
     async def doctor_names_it():
         async with cluster._session.get(f"http://{leader.http}/v1/doctor") as response:
-            checks = {each["name"]: each for each in (await response.json())["checks"]}
+            checks = {check["name"]: check for check in (await response.json())["checks"]}
         return not checks["epochs"]["ok"] and "cannot be committed" in checks["epochs"]["detail"] and checks["epochs"]
 
     found = await until(doctor_names_it, "doctor says what is wrong")
@@ -109,7 +109,7 @@ async def test_an_operator_aborts_at_once_what_would_be_given_up(cluster):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("point", sorted(each for each in POINTS if not each.startswith("seal.")))
+@pytest.mark.parametrize("point", sorted(failpoint for failpoint in POINTS if not failpoint.startswith("seal.")))
 async def test_a_leader_that_dies_while_it_gives_up_an_epoch_leaves_that_to_the_next(cluster, point):
     number, victim = await orphaned(cluster, flip)
     second = await cluster.leader()

@@ -50,7 +50,7 @@ def test_a_folder_is_encrypted_rotated_while_it_runs_and_moved_by_an_export(star
     keyring.write_text(new)
     cleancut("store check")
     changes = cleancut("epoch diff before latest")["changes"]
-    assert {each["path"][1]: each["change"] for each in changes if each["path"][:1] == ["notes"]} == {
+    assert {change["path"][1]: change["change"] for change in changes if change["path"][:1] == ["notes"]} == {
         "a": "removed",
         "c": "added",
     }

@@ -66,7 +66,7 @@ def status(url, token, body=None, context=None):
 def kind_of_keys(capsys):
     run(["doctor", "--dir", "shop", "--json", "--timeout", "1"])
     checks = json.loads(capsys.readouterr().out)["checks"]
-    return next(each["detail"] for each in checks if each["name"] == "keys").partition(":")[0]
+    return next(check["detail"] for check in checks if check["name"] == "keys").partition(":")[0]
 
 
 def tell(sender, receiver, agent, text):
@@ -118,7 +118,7 @@ def test_after_the_move_old_epochs_restore_and_the_shared_secret_opens_and_signs
     cleancut("store check")
     audit = cleancut("audit")
     assert not audit["unverified"]
-    assert [each for each in audit["entries"] if '"old"' in each["what"] and "restore" not in each["what"]]
+    assert [entry for entry in audit["entries"] if '"old"' in entry["what"] and "restore" not in entry["what"]]
     cleancut("epoch export old --out old.cleancut")
     cleancut("keys public --out shop.pub")
     cleancut("verify old.cleancut --key shop.pub", None)
@@ -202,8 +202,8 @@ def test_pods_share_a_key_load_no_pickle_of_another_and_end_when_it_is_revoked(
     monkeypatch.setenv("SERIALIZER", "cloudpickle")
     a = start("a", "a", "a", program=PROGRAM)
     one, two = (start("workers", f"worker-{n}", f"w{n}", program=PROGRAM) for n in (1, 2))
-    for each in (a, one, two):
-        each.order()
+    for host in (a, one, two):
+        host.order()
     tell(a, one, "w1", "hello")
     assert "#" not in json.dumps(cleancut("participants"))
     assert "transport_frames_unopened" in a.order(), "its channels are sealed"
@@ -221,7 +221,7 @@ def test_pods_share_a_key_load_no_pickle_of_another_and_end_when_it_is_revoked(
     assert "would run code written under another key" in json.dumps(cleancut("agent move diary/w1 a", code=1))
     assert "w1" not in a.order()
 
-    block_until(lambda: {each["name"] for each in cleancut("keys list")["keys"]} == {"a", "worker-*"})
+    block_until(lambda: {key["name"] for key in cleancut("keys list")["keys"]} == {"a", "worker-*"})
     cleancut("keys revoke worker-*")
     block_until(lambda: "the token of worker-* was revoked" in Path("worker-2.log").read_text())
 
@@ -267,8 +267,8 @@ def test_a_host_gets_only_tickets_that_are_good_nowhere_else(start, cleancut):
     request = urllib.request.Request(f"{url}/v1/hosts", headers={"Authorization": f"Bearer {token}"})
     with urllib.request.urlopen(request, context=trust("ca", "workers/ca.pem")) as answer:
         hosts = json.load(answer)["hosts"]
-    assert [each["url"] for each in hosts] == [None, None], "no caller is led to send its own token there"
-    first, second = (each["ticket"] for each in hosts)
+    assert [host_entry["url"] for host_entry in hosts] == [None, None], "no caller is led to send its own token there"
+    first, second = (host_entry["ticket"] for host_entry in hosts)
     for ticket in (first, second):
         shown = ssl.get_server_certificate(("127.0.0.1", int(ticket["url"].rpartition(":")[2])))
         assert sha256(ssl.PEM_cert_to_DER_cert(shown)).hexdigest() == ticket["certificate"]

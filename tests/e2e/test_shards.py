@@ -35,7 +35,7 @@ async def test_each_posted_job_is_done_once_whichever_host_has_its_agent(tmp_pat
         async def works_with(**shards):
             async def placed():
                 members = (await running.made.get("/v1/topology"))["members"]
-                return {each["id"]: each["shards"].get("worker") for each in members} == shards
+                return {member["id"]: member["shards"].get("worker") for member in members} == shards
 
             await until(placed, f"the shards are {shards}", PATIENCE)
             goal = len(jobs) + 10

@@ -174,7 +174,10 @@ async def test_hostile_bytes_in_the_place_of_an_object_are_refused_before_they_a
             assert "Traceback" not in errors, (kind, name)
         modules = set(sys.modules)
         assert verify_epoch(store, stored.epochs[1], keys).findings, (kind, name)
-        assert {each for each in set(sys.modules) - modules if not each.startswith("protocol.")} == set(), (kind, name)
+        assert {module for module in set(sys.modules) - modules if not module.startswith("protocol.")} == set(), (
+            kind,
+            name,
+        )
         path.write_bytes(good)
     assert verify_epoch(store, stored.epochs[1], keys).ok
     assert not mark.exists()

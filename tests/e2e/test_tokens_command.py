@@ -8,7 +8,7 @@ from tests.waiting import block_until
 
 def test_tokens_are_made_renewed_and_revoked_and_that_outlives_the_program(start, cleancut):  # noqa: F811
     def states():
-        return {each["name"]: each["state"] for each in cleancut("keys list")["keys"]}
+        return {key["name"]: key["state"] for key in cleancut("keys list")["keys"]}
 
     assert start("shop").end() == ""
     cleancut("keys token operator --name ann --out ann")
@@ -33,8 +33,8 @@ def test_tokens_are_made_renewed_and_revoked_and_that_outlives_the_program(start
     cleancut("status --token-file new")
     for revoked in ("ann", "lost"):
         assert f"{revoked} was revoked" in cleancut(f"status --token-file {revoked}", code=6)["error"]["message"]
-    assert [each["what"].split()[1] for each in cleancut("audit --who ann --since 1h")["entries"]] == [
+    assert [entry["what"].split()[1] for entry in cleancut("audit --who ann --since 1h")["entries"]] == [
         "/v1/keys/ann/renew",
         "/v1/keys",
     ]
-    assert [each["name"] for each in cleancut("audit --kind refusal")["entries"]] == ["web"]
+    assert [entry["name"] for entry in cleancut("audit --kind refusal")["entries"]] == ["web"]

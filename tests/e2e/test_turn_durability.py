@@ -40,7 +40,7 @@ async def cluster(tmp_path_factory):
 
 async def sessions(cluster):
     listed = (await cluster.call("GET", "/v1/participants?fresh=1"))["participants"]
-    return {each["id"]: each["session"] for each in listed if each["state"] == "member"}
+    return {row["id"]: row["session"] for row in listed if row["state"] == "member"}
 
 
 async def comes_back(cluster, before):

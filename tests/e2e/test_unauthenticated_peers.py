@@ -97,7 +97,7 @@ async def unharmed(cluster):
         await cluster.ended(number)
     await cluster.commit_one()
     history = await cluster.check_invariants()
-    assert all(each["state"] == "committed" for each in history)
+    assert all(record["state"] == "committed" for record in history)
     rows = (await cluster.call("GET", "/v1/participants?fresh=1"))["participants"]
     assert [(row["id"], row["state"]) for row in rows] == [(name, "member") for name in sorted(cluster.specs)]
 
@@ -190,7 +190,7 @@ async def test_a_captured_connection_that_is_played_again_is_refused(cluster, wi
 
     They are refused because the challenge is a new one.
     """
-    captured = await until(lambda: next((bytes(each) for each in wire.captured if len(each) > 2_000), None), "traffic")
+    captured = await until(lambda: next((bytes(data) for data in wire.captured if len(data) > 2_000), None), "traffic")
     assert captured.startswith(b"GET " + PATH.encode())
     for _ in range(3):
         reader, writer = await asyncio.open_connection("127.0.0.1", wire.target)

@@ -23,9 +23,9 @@ ANN, ROUTE = "coder/ann", "/v1/agents/coder/ann"
 def processes():
     started = {}
     yield started
-    for each in started.values():
-        each.kill()
-        each.wait()
+    for process in started.values():
+        process.kill()
+        process.wait()
 
 
 @pytest.mark.timeout(200)
@@ -36,7 +36,9 @@ async def test_two_processes_go_back_together_though_each_is_killed(tmp_path, pr
         processes[name] = subprocess.Popen([sys.executable, undo_program.__file__, name, settings], cwd=tmp_path)
 
     def texts():
-        return [each.decode() for _, each in sorted(read(tmp_path / "projects").items()) if isinstance(each, bytes)]
+        return [
+            content.decode() for _, content in sorted(read(tmp_path / "projects").items()) if isinstance(content, bytes)
+        ]
 
     async with shop(tmp_path, durability=durability, recovery="auto") as world:
         made, web = world.made, await world.join("web", durability=durability)
@@ -50,7 +52,13 @@ async def test_two_processes_go_back_together_though_each_is_killed(tmp_path, pr
         start("bob")
 
         async def both_are_there():
-            return sum(each["state"] == "member" for each in (await made.get("/v1/participants"))["participants"]) == 3
+            return (
+                sum(
+                    participant["state"] == "member"
+                    for participant in (await made.get("/v1/participants"))["participants"]
+                )
+                == 3
+            )
 
         await until(both_are_there)
         way = {"coordinators": made.c1.http, "token": made.keys.token("operator")}
@@ -66,12 +74,12 @@ async def test_two_processes_go_back_together_though_each_is_killed(tmp_path, pr
             for name in ("bob", "ann"):
                 assert await asyncio.to_thread(processes[name].wait, 60) == -9
                 start(name)
-            assert [each.agent for each in (await order).agents] == [ANN, "coder/bob"]
+            assert [agent.agent for agent in (await order).agents] == [ANN, "coder/bob"]
             status, again = await world.call("POST", f"{ROUTE}/undo", {"before": "m2", "token": "u1"})
             assert (status, again["done"], texts()) == (200, True, ["a", "a"])
             task = await made.get("/v1/tasks/m2")
-            assert (task["state"], sum(each.get("taken_back", 0) for each in task["turns"])) == ("undone", 2)
-            assert [each["token"] for each in (await made.get("/v1/tasks?state=undone"))["tasks"]] == ["m2"]
+            assert (task["state"], sum(turn.get("taken_back", 0) for turn in task["turns"])) == ("undone", 2)
+            assert [task_row["token"] for task_row in (await made.get("/v1/tasks?state=undone"))["tasks"]] == ["m2"]
             with BlockingClient(**way) as blocking:
                 await asyncio.to_thread(blocking.redo, ANN)
             assert (await made.get("/v1/tasks/m2"))["state"] == "done"

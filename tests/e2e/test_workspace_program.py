@@ -88,7 +88,7 @@ def test_files_are_encrypted_backed_up_exported_and_collected_and_no_trial_touch
 async def test_pages_and_packs_go_with_their_epochs():
     def size(folder):
         with suppress(FileNotFoundError):
-            return sum(each.stat().st_size for each in Path("data", folder).rglob("*") if each.is_file())
+            return sum(path.stat().st_size for path in Path("data", folder).rglob("*") if path.is_file())
         return math.inf
 
     async with Participant(hosts=[coder_program.Coder], folder="data") as host:

@@ -163,6 +163,6 @@ async def test_failpoints_in_a_process_that_must_not_have_them_are_refused(clust
 @pytest.mark.thorough
 async def test_the_cluster_is_healthy_after_all_invalid_input(cluster):
     history = await cluster.check_invariants()
-    assert all(each["state"] == "committed" for each in history)
+    assert all(record["state"] == "committed" for record in history)
     rows = (await cluster.call("GET", "/v1/participants?fresh=1"))["participants"]
     assert [row["id"] for row in rows if row["state"] == "member"] == ["bank-1", "bank-2"]

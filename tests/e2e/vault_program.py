@@ -45,8 +45,8 @@ async def main() -> None:
     async with Participant(vault, folder=sys.argv[1], allow_cloudpickle=True) as participant:
         await participant.wait_member()
         while line := await asyncio.to_thread(sys.stdin.readline):
-            for each in line.split():
-                await participant.ingest(vault.id, Note(*each.split("=")))
+            for assignment in line.split():
+                await participant.ingest(vault.id, Note(*assignment.split("=")))
             await participant.wait_idle()
             print(
                 json.dumps({"notes": dict(vault.notes), "last": vault.last, "dry_run": participant.dry_run}), flush=True

@@ -212,7 +212,7 @@ async def side(adapter, row, given, pipe, past):
             number += row == "request"
             if not hosted:
                 return await bare(past)
-            words = [each async for each in host.stream(f"desk/{number}", TEXT, timeout=None) if isinstance(each, str)]
+            words = [item async for item in host.stream(f"desk/{number}", TEXT, timeout=None) if isinstance(item, str)]
             assert "".join(words) == "".join(WORDS), words
             return None
 
@@ -269,7 +269,7 @@ def main():
         for row in [given.only] if given.only else BARS:
             for adapter in given.adapters or ADAPTERS:
                 cycles, count = measure(adapter, row, given), TURNS_OF_A_CYCLE[row] * (3 if row == "request" else 1)
-                hosted, bare = (sum(each) / given.cycles / count * 1e3 for each in zip(*cycles, strict=True))
+                hosted, bare = (sum(samples) / given.cycles / count * 1e3 for samples in zip(*cycles, strict=True))
                 ratios = sorted(one / two for one, two in cycles)
                 ratio = statistics.median(ratios)
                 bar = (LANGGRAPH_BARS if adapter == "langgraph" else BARS)[row]

@@ -85,9 +85,11 @@ def desk(how, work):
 
 async def settling(host, reply):
     while not reply.done():
-        for each in host.parked:
-            print("asked:", each.reason)
-            await host.settle(each.token, DidNotHappen() if "left over" in each.reason else TakeRecorded())
+        for parked_turn in host.parked:
+            print("asked:", parked_turn.reason)
+            await host.settle(
+                parked_turn.token, DidNotHappen() if "left over" in parked_turn.reason else TakeRecorded()
+            )
         await asyncio.wait([reply], timeout=0.02)
     await reply
 
@@ -120,7 +122,7 @@ async def talk(folder, how, prompt, names, together=False, stop=False):
         except Rejected as rejected:
             return str(rejected)
         except CallCancelled:
-            return " ".join(each.text for each in await host.call("desk/ann", History()))
+            return " ".join(line.text for line in await host.call("desk/ann", History()))
         await until(lambda: not host.busy)
         assert not (left := await host.effects()), left
     return found
@@ -257,7 +259,7 @@ def inputs_of_two_pictures(_folder):
 
     pictures = [
         *map(ImageUrl, ("a.png", "b.png")),
-        *(BinaryContent(each, media_type="image/png") for each in (b"a", b"b")),
+        *(BinaryContent(image, media_type="image/png") for image in (b"a", b"b")),
     ]
     return len({Input(["What is this?", picture]).digest({}) for picture in pictures})
 

@@ -58,7 +58,7 @@ def program(function):
 def programs_of(module):
     """The names of a module's programs, read from its source so that no framework is imported."""
     tree = ast.parse(Path(importlib.util.find_spec(module).origin).read_text())
-    return [each.name for each in tree.body if "program" in map(ast.unparse, getattr(each, "decorator_list", ()))]
+    return [value.name for value in tree.body if "program" in map(ast.unparse, getattr(value, "decorator_list", ()))]
 
 
 class Scenario:
@@ -150,7 +150,7 @@ def prepare(module, name, work):
 
 
 def answer(messages, tools, body, before):
-    call = ModelCall([tuple(each) for each in messages], tools, body)
+    call = ModelCall([tuple(message) for message in messages], tools, body)
     call.before = before
     return _scenario.answer(call)
 
@@ -173,13 +173,13 @@ async def _alone(scenario):
 
 async def _operator(scenario, host):
     while True:
-        for each in host.questions():
-            await host.answer(each.token, scenario.ask(each.question, each.token))
-        for each in host.parked:
-            if each.cause != "in-doubt":
-                raise AssertionError(f"the turn is parked at {each.step}: {each.reason}")
-            note("doubts", each.step.removeprefix("tool ").partition(" (in step")[0])
-            await host.settle(each.token, DidNotHappen())
+        for question in host.questions():
+            await host.answer(question.token, scenario.ask(question.question, question.token))
+        for parked_turn in host.parked:
+            if parked_turn.cause != "in-doubt":
+                raise AssertionError(f"the turn is parked at {parked_turn.step}: {parked_turn.reason}")
+            note("doubts", parked_turn.step.removeprefix("tool ").partition(" (in step")[0])
+            await host.settle(parked_turn.token, DidNotHappen())
         await asyncio.sleep(0.02)
 
 
@@ -207,7 +207,7 @@ async def play(folder, mode):
 
 def warm(*programs):
     """For a module's ``warm_up``: a first run imports much and builds many schemas, which each start would pay for."""
-    if not (programs := [each for each in programs if each not in _warmed]):
+    if not (programs := [program for program in programs if program not in _warmed]):
         return
     _warmed.update(programs)
     environment = dict(os.environ)
@@ -218,14 +218,14 @@ def warm(*programs):
         contextlib.chdir(folder),
     ):
         os.environ.update(model.environment, RIG_WORLD=world.url.removeprefix("http://"))
-        for number, each in enumerate(programs):
-            model.script = (scenario := each()).answer
+        for number, program in enumerate(programs):
+            model.script = (scenario := program()).answer
             asyncio.run(_alone(scenario))
             asyncio.run(_hosted(scenario, f"{folder}/{number}"))
     os.environ.update(environment)
     # Cleancut's own thread pools restart in a forked child. No other thread may run at the fork.
     block_until(
-        lambda: sum(not each.name.startswith("participant-") for each in threading.enumerate()) == 1, "no thread"
+        lambda: sum(not thread.name.startswith("participant-") for thread in threading.enumerate()) == 1, "no thread"
     )
 
 
@@ -240,7 +240,7 @@ def normalized(value):
 
 
 def _request(call):
-    return normalized({key: each for key, each in call.body.items() if key not in {"stream", "stream_options"}})
+    return normalized({key: value for key, value in call.body.items() if key not in {"stream", "stream_options"}})
 
 
 class Comparison:
@@ -265,8 +265,12 @@ class Comparison:
         if not hasattr(call, "name"):
             of_world = call in self.rig.world.calls
             what, calls = (call.said, self.rig.world.calls) if of_world else (_request(call), self.rig.model.calls)
-            ended = [each for each in calls if each.state in {"answered", "failed"} or hasattr(each, "broken")]
-            before = sum(each.name[0] == what for each in ended)
+            ended = [
+                recorded_call
+                for recorded_call in calls
+                if recorded_call.state in {"answered", "failed"} or hasattr(recorded_call, "broken")
+            ]
+            before = sum(earlier_call.name[0] == what for earlier_call in ended)
             call.name = what, 0 if what.endswith(_GATE) else before
         return call.name
 
@@ -289,8 +293,8 @@ class Comparison:
         rig.world.calls.clear()
         (rig.folder / "books").write_text("")
         shutil.rmtree(rig.folder / "data", ignore_errors=True)
-        for each in self._work.iterdir():
-            shutil.rmtree(each) if each.is_dir() else each.unlink()
+        for path in self._work.iterdir():
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
         shutil.copytree(rig.folder / "work-at-first", self._work, dirs_exist_ok=True)
         # Limit the kills: a program whose calls differ at every start would never finish.
         max_kills = 2 * len(self.runs[ALONE]["calls"]) if mode == KILLED else 0
@@ -317,16 +321,16 @@ class Comparison:
             token or number: (category, what, token) for number, (category, what, token) in enumerate(notes)
         }.values():
             observations[category].append(what if category == "doubts" else normalized(what))
-        acts = [each.said for each in rig.world.calls if each.state == "answered" and not each.said.endswith(_GATE)]
-        files = [each for each in self._work.rglob("*") if each.is_file()]
+        acts = [call.said for call in rig.world.calls if call.state == "answered" and not call.said.endswith(_GATE)]
+        files = [path for path in self._work.rglob("*") if path.is_file()]
         return {
             **observations,
-            "requests": [each.name[0] for each in rig.model.calls if each.state != "cut" or hasattr(each, "broken")],
-            "tool calls": observations["tool calls"] + [normalized(each) for each in acts],
-            "files": [normalized([str(each.relative_to(self._work)), each.read_text("latin-1")]) for each in files],
+            "requests": [call.name[0] for call in rig.model.calls if call.state != "cut" or hasattr(call, "broken")],
+            "tool calls": observations["tool calls"] + [normalized(action) for action in acts],
+            "files": [normalized([str(file.relative_to(self._work)), file.read_text("latin-1")]) for file in files],
             "answers": answers,
-            "calls": [each.name for each in (*rig.world.calls, *rig.model.calls) if each.state == "answered"],
-            "cut": [each.said.split()[0] for each in rig.world.calls if each.state == "cut"],
+            "calls": [call.name for call in (*rig.world.calls, *rig.model.calls) if call.state == "answered"],
+            "cut": [call.said.split()[0] for call in rig.world.calls if call.state == "cut"],
         }
 
     def differences(self, kills="each"):
@@ -335,7 +339,7 @@ class Comparison:
         ``last`` is cheap: one run, with a kill in the last request that is answered. ``none``: no kills.
         """
         alone = self.run(ALONE)
-        errors = [each["error"] for each in alone["answers"] or [{"error": "a crash"}] if "error" in each]
+        errors = [answer["error"] for answer in alone["answers"] or [{"error": "a crash"}] if "error" in answer]
         if errors != [*filter(None, [self._prepared["fails"]])]:
             raise Unavailable(f"the program fails alone:\n{self.logs[ALONE]}")
         last = alone["calls"][-1] if kills == "last" and alone["calls"] else None
@@ -343,7 +347,7 @@ class Comparison:
             if self.run(mode, last)["answers"] is None:
                 return [f"{mode}: the program has not come to its end: {self.logs[mode].strip()[-400:]}"]
             if found := differences(alone, self.runs[mode], self._prepared["repeated"]):
-                return [f"{mode}: {each}" for each in found]
+                return [f"{mode}: {difference}" for difference in found]
         return []
 
 
@@ -364,8 +368,8 @@ def differences(alone, other, repeated):
         if not _same_outcome(one, two):
             found.append(f"answers: to message {number}, {_first_difference(normalized(one), normalized(two))}")
     wanted, doubts = set(other["cut"]) - set(repeated), set(other["doubts"])
-    found += [f"doubts: {each} waits for a person" for each in sorted(doubts - wanted)]
-    return found + [f"doubts: {each} was cut off, and nobody was asked" for each in sorted(wanted - doubts)]
+    found += [f"doubts: {tool} waits for a person" for tool in sorted(doubts - wanted)]
+    return found + [f"doubts: {tool} was cut off, and nobody was asked" for tool in sorted(wanted - doubts)]
 
 
 def _same_outcome(alone, hosted):
@@ -441,7 +445,7 @@ def main():
             f"{time.monotonic() - begun:.1f} s",
             sep=", ",
         )
-        print("".join(f"    {each}\n" for each in found), end="", flush=True)
+        print("".join(f"    {difference}\n" for difference in found), end="", flush=True)
         for mode, run in runs.items() if given.verbose else ():
             print(f"=== {mode}\n{comparison.logs[mode]}", *run["tool calls"], run["answers"], sep="\n")
         failed |= bool(found)

@@ -61,7 +61,7 @@ class GraphScenario(Scenario):
             made = self.options.get("input", lambda text: {"messages": [("user", text)]})
             output = await run(made(text) if isinstance(text, str) else text)
             while isinstance(output, dict) and (asked := output.get("__interrupt__")):
-                output = await run(Command(resume={each.id: self.ask(each.value) for each in asked}))
+                output = await run(Command(resume={pending.id: self.ask(pending.value) for pending in asked}))
             return self.options.get("reply", last_words)(output) if isinstance(text, str) else output
 
         return say
@@ -88,7 +88,7 @@ def _watch_tools():
     run, arun = StructuredTool._run, StructuredTool._arun
 
     def begin(self, given):
-        arguments = {name: each for name, each in given.items() if name in self.args}
+        arguments = {name: value for name, value in given.items() if name in self.args}
         if self.name not in RUNS_INSIDE:
             gate(self.name, arguments)
         return [self.name, arguments]
@@ -153,7 +153,9 @@ def decide(*kinds):
         "edit": {"edited_action": {"name": "buy", "args": {"what": "water"}}},
     }
     return lambda question: {
-        "decisions": [{"type": each, **decisions[each]} for each in kinds[: len(question["action_requests"])]]
+        "decisions": [
+            {"type": decision, **decisions[decision]} for decision in kinds[: len(question["action_requests"])]
+        ]
     }
 
 
@@ -164,7 +166,7 @@ IN_STATE = ("write_file", "edit_file", "read_file", "ls", "grep", "glob", "write
 
 
 def with_files(output):
-    return last_words(output), {name: each["content"] for name, each in output.get("files", {}).items()}
+    return last_words(output), {name: file["content"] for name, file in output.get("files", {}).items()}
 
 
 def write(path, content="tea"):
@@ -247,7 +249,7 @@ def deep_large_result():
         return f"{what}\n" * 30_000
 
     def reply(output):
-        return last_words(output), [len(each["content"]) for each in output["files"].values()]
+        return last_words(output), [len(file["content"]) for file in output["files"].values()]
 
     return GraphScenario(create_deep_agent(model(), [fetch]), "DO fetch(tea)", reply=reply)
 
@@ -282,7 +284,7 @@ def swarm():
 def middleware_without_a_program():
     source = Path(__file__).read_text()
     classes = {name: each for name in m.__all__ if isinstance(each := getattr(m, name), type)}
-    wanted = [name for name, each in classes.items() if m.AgentMiddleware in each.__mro__[1:]]
+    wanted = [name for name, cls in classes.items() if m.AgentMiddleware in cls.__mro__[1:]]
     return [name for name in wanted if f"m.{name}(" not in source] if wanted else ["none was found"]
 
 
@@ -512,7 +514,7 @@ def nodes_side_by_side_with_a_retry_policy():
     builder = StateGraph(Notes).add_node(
         read, retry_policy=RetryPolicy(initial_interval=0, jitter=False, retry_on=Exception)
     )
-    builder.add_conditional_edges(START, lambda _: [Send("read", {"name": each}) for each in ("news", "prices")])
+    builder.add_conditional_edges(START, lambda _: [Send("read", {"name": feed}) for feed in ("news", "prices")])
     plans = {"prices": [lambda call: "High." if call.before else 503]}
     return GraphScenario(builder.compile(), {"notes": ["first"]}, plans=plans)
 
@@ -527,7 +529,7 @@ def recursion_limit():
 def anthropic_content_is_that_of_invoke():
     graph = create_agent(ChatAnthropic(model="claude-sonnet-4-5", max_retries=0), [buy])
     return GraphScenario(
-        graph, "DO buy(tea)", "thanks", reply=lambda output: [each.content for each in output["messages"]]
+        graph, "DO buy(tea)", "thanks", reply=lambda output: [message.content for message in output["messages"]]
     )
 
 
@@ -559,7 +561,7 @@ def plain_pool_of_threads_in_a_node():
         with ThreadPoolExecutor() as pool:
             paid = pool.submit(pay.invoke, "ann")
             said = pool.submit(asyncio.run, llm.ainvoke("hello"))
-            runs = pool.map(clerk.invoke, [{"messages": f"DO pay({each})"} for each in ("bob", "eve")])
+            runs = pool.map(clerk.invoke, [{"messages": f"DO pay({payee})"} for payee in ("bob", "eve")])
         return {"notes": [llm.invoke(str([paid.result(), said.result().text, *map(last_words, runs)])).content]}
 
     return GraphScenario(StateGraph(Notes).add_node(work).add_edge(START, "work").compile(), {"notes": []})

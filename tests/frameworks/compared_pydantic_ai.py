@@ -321,7 +321,7 @@ def output_tool_with_a_validator():
             raise ModelRetry("too few")
         return order
 
-    plans = {"order": [[("final_result", {"count": each})] for each in ("many", 1, 2)]}
+    plans = {"order": [[("final_result", {"count": count})] for count in ("many", 1, 2)]}
     return AgentScenario(agent, "order", plans=plans)
 
 

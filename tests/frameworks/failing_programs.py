@@ -26,7 +26,7 @@ def shop(framework):
         return langgraph.kind("shop", langchain.agents.create_agent(ChatOpenAI(model="any"), [buy, pay]))
     if framework == "pydantic-ai":
         return pydantic_adapter.kind("shop", pydantic_ai.Agent("openai-chat:any", tools=[buy, pay]))
-    tools = [agents.function_tool(each, failure_error_function=None) for each in (buy, pay)]
+    tools = [agents.function_tool(tool, failure_error_function=None) for tool in (buy, pay)]
     return openai_agents.kind("shop", agents.Agent(name="shop", tools=tools))
 
 

@@ -72,11 +72,13 @@ def shopper():
     async def research(topic: dict):
         if topic["name"] == "prices":  # neither a model nor a tool
             return {"notes": [await act("read prices")]}
-        return {"notes": ["".join([each.text async for each in llm.astream(f"read {topic['name']}")])]}
+        return {"notes": ["".join([item.text async for item in llm.astream(f"read {topic['name']}")])]}
 
     def summarize(state: Shopping):
         return {
-            "notes": [llm.invoke([("system", str(uuid.uuid4())), ("user", each)]).text for each in ("draft", "check")]
+            "notes": [
+                llm.invoke([("system", str(uuid.uuid4())), ("user", prompt)]).text for prompt in ("draft", "check")
+            ]
         }
 
     def approve(state: Shopping):
@@ -99,7 +101,7 @@ async def shop(folder, text, durability):
 
 
 async def desk(folder, text, prompt, tools, cut_off):
-    graph = create_agent(model(), [globals()[each] for each in tools], system_prompt=prompt)
+    graph = create_agent(model(), [globals()[tool_name] for tool_name in tools], system_prompt=prompt)
     async with Participant(hosts=[kind("desk", graph, cut_off=cut_off)], folder=folder) as host:
         return await host.call("desk/ann", Say(text), token="1", timeout=None)
 
@@ -111,7 +113,7 @@ async def functional(folder):
 
     @entrypoint()
     def flow(names):
-        got = [each.result() for each in [fetch(name) for name in names]]
+        got = [future.result() for future in [fetch(name) for name in names]]
         return [*got, interrupt("go on?"), fetch("last").result()]
 
     async with Participant(hosts=[kind("flow", flow)], folder=folder) as host, auto_answering(host):
@@ -123,8 +125,10 @@ async def by_hand(folder, text):
     llm = model()
 
     async def node(state):
-        for each in ("one", "two"):
-            await llm.root_async_client.chat.completions.create(model="m", messages=[{"role": "user", "content": each}])
+        for prompt in ("one", "two"):
+            await llm.root_async_client.chat.completions.create(
+                model="m", messages=[{"role": "user", "content": prompt}]
+            )
         return {"messages": [await llm.bind_tools([buy]).ainvoke(state["messages"])]}
 
     graph = StateGraph(MessagesState).add_sequence([node, ToolNode([buy])]).add_edge(START, "node").compile()

@@ -100,7 +100,7 @@ async def stopped(folder, outer, inner, how):
         await host.cancel("desk/ann")
         with contextlib.suppress(CallCancelled):
             await host.call("desk/ann", f"DO {inner}()", token="1")
-        return [each.text for each in await host.call("desk/ann", History())], len(host.questions())
+        return [line.text for line in await host.call("desk/ann", History())], len(host.questions())
 
 
 def host_of(place, inner):

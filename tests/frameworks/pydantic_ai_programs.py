@@ -244,7 +244,7 @@ async def watched(folder):
         items = await listener
         words = [item for item in items if isinstance(item, str)]
         lines = rows(item for item in items if isinstance(item, Line))
-        return {tool: each.question for tool, each in questions.items()}, words, lines, stream.reply
+        return {tool: open_question.question for tool, open_question in questions.items()}, words, lines, stream.reply
 
 
 async def collect(stream):
@@ -293,7 +293,7 @@ async def falling_back(folder, how):
         shown, stream = [], host.stream("desk/ann", "hello", token="1")
         async for item in stream:
             shown = [] if isinstance(item, Restarted) else [*shown, item]
-        return "".join(shown), sorted({each.speaker for each in shown}), stream.reply
+        return "".join(shown), sorted({line.speaker for line in shown}), stream.reply
 
 
 async def summarising(folder, texts):
@@ -365,7 +365,7 @@ async def typed(folder):
     made = [kind("one", one), kind("several", several), kind("plain", plain)]
     async with Participant(hosts=made, folder=folder) as host:
         text = "DO final_result(gin) | final_result(tea)"
-        return [repr(await host.call(f"{each}/ann", Say(text))) for each in ("one", "several", "plain")]
+        return [repr(await host.call(f"{kind_name}/ann", Say(text))) for kind_name in ("one", "several", "plain")]
 
 
 async def own_handler(folder, text, blocking):
@@ -461,7 +461,7 @@ def memory_after_changes(_):
         return pydantic_ai.ModelResponse([pydantic_ai.TextPart(text)])
 
     def become(*messages):
-        return memory.update([*messages]), "".join(each.text for each in Memory(memory.texts).messages)
+        return memory.update([*messages]), "".join(msg.text for msg in Memory(memory.texts).messages)
 
     memory = Memory([])
     seen = [become(message("a"), message("b")), become(*memory.messages, message("c"))]

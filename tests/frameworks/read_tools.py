@@ -45,7 +45,11 @@ def wrong_readings():
             return found.act.startswith(f"`{act}") and found.runs_ended == after
         return not found.act and (found.runs_an_agent or found.only_steers)
 
-    return [f"{each.__name__}: {read(each)}" for each, wanted in EXPECTED.items() if not fits(read(each), *wanted)]
+    return [
+        f"{function.__name__}: {read(function)}"
+        for function, wanted in EXPECTED.items()
+        if not fits(read(function), *wanted)
+    ]
 
 
 def pay(*_):
@@ -98,22 +102,22 @@ desk, pay_once, paying_chain = Desk(), once(pay), llm | pay
 async def logs_and_formats(q: str):
     log.info("asked %s at %s", q.strip().title(), datetime.now(UTC).isoformat())
     result = await agents.Runner.run(clerk, json.dumps({"q": q}), run_config=agents.RunConfig(), context=Note(q))
-    return ", ".join(each.upper() for each in str(result.final_output).split())
+    return ", ".join(word.upper() for word in str(result.final_output).split())
 
 
 @finds()
 def picks_an_expert(name: str, q: str, runtime: ToolRuntime):
     if (expert := experts.get(name)) is None:
         raise ValueError(f"there are only {sorted(experts)}")
-    first = next(each for each in runtime.state.get("messages", []) if each.type == "human")
+    first = next(message for message in runtime.state.get("messages", []) if message.type == "human")
     return expert.invoke({"messages": [first, HumanMessage(q)]})["messages"][-1].content
 
 
 @finds()
 async def fans_out(ctx: pydantic_ai.RunContext, questions: list[str]):
     runs, found = [], {}
-    for each in questions:
-        runs.append(typed.run(each, deps=ctx.deps, usage=ctx.usage))  # noqa: PERF401
+    for question in questions:
+        runs.append(typed.run(question, deps=ctx.deps, usage=ctx.usage))  # noqa: PERF401
     try:
         for number, result in enumerate(await asyncio.gather(*runs)):
             found[number] = result.output.strip()
@@ -138,8 +142,8 @@ def uses_chains(q: str):
 @finds()
 async def streams(q: str):
     text = ""
-    async for each in graph.astream(q):
-        text += str(each)
+    async for item in graph.astream(q):
+        text += str(item)
     async with typed.run_stream(text) as run:
         return await run.get_output()
 
@@ -189,7 +193,7 @@ def pays_if_its_run_fails(q: str):
 
 @finds("pay")
 def pays_after_a_run_that_need_not_happen(q: str):
-    pay(perhaps_ask(q), q and graph.invoke(q), [graph.invoke(each) for each in q])
+    pay(perhaps_ask(q), q and graph.invoke(q), [graph.invoke(query) for query in q])
 
 
 @finds("step")

@@ -52,7 +52,7 @@ def environment(folder, name):
     minutes.
     """
     uv, python = folder / "uv/bin/uv", folder / name / "bin/python"
-    commands = [[sys.executable, "-m", "venv", "--without-pip", folder / each] for each in ("uv", name)]
+    commands = [[sys.executable, "-m", "venv", "--without-pip", folder / venv_name] for venv_name in ("uv", name)]
     if not uv.exists():
         commands.append(
             [sys.executable, "-m", "pip", "--python", folder / "uv/bin/python", "install", "-qq", "uv>=0.9"]
@@ -75,7 +75,7 @@ def works(name, python):
         answered, cut = rig.model_calls() + rig.tool_calls(), rig.model_calls("cut") + rig.tool_calls("cut")
     print(
         f"{name}: {rig.kills} kills cut {cut.total()} calls; answered: {rig.model_calls().total()} model calls, "
-        f"{rig.tool_calls().total()} tool calls; twice: {[each for each in answered if answered[each] > 1]}; "
+        f"{rig.tool_calls().total()} tool calls; twice: {[label for label in answered if answered[label] > 1]}; "
         f"reply: {reply}",
         flush=True,
     )

@@ -120,7 +120,7 @@ async def shopping(folder, prompt):
     async with host_of(folder, turn) as host:
         call = asyncio.ensure_future(host.call("chat/ann", Say("go"), token="1", timeout=None))
         await until(lambda: call.done() or host.parked)
-        return call.result() if call.done() else [str(each) for each in host.parked]
+        return call.result() if call.done() else [str(parked_turn) for parked_turn in host.parked]
 
 
 ORDERS = [uuid.UUID(int=1 << 127), uuid.UUID(int=1 << 126)]
@@ -298,9 +298,9 @@ def all_formats(folder, stream):
     chat = chat.choices[0].message
     assert chat.content == response.output_text == message.content[0].text == "You said hello"
     calls = [("buy", '{"what": "tea"}'), ("pay", "{}")]
-    assert [(each.function.name, each.function.arguments) for each in chat.tool_calls] == calls
-    assert [(each.name, each.arguments) for each in response.output[1:]] == calls
-    assert [(each.name, each.input) for each in message.content[1:]] == [("buy", {"what": "tea"}), ("pay", {})]
+    assert [(call.function.name, call.function.arguments) for call in chat.tool_calls] == calls
+    assert [(item.name, item.arguments) for item in response.output[1:]] == calls
+    assert [(block.name, block.input) for block in message.content[1:]] == [("buy", {"what": "tea"}), ("pay", {})]
 
 
 async def with_gateway(folder, answer, turn, attempts):
@@ -337,7 +337,7 @@ async def failures_that_quote_the_key(folder):
             async with aiohttp.ClientSession(raise_for_status=True) as session:
                 await session.post(path, json={})
         async with AsyncOpenAI(base_url=url, api_key=key, max_retries=0) as openai:
-            _ = [each async for each in await openai.chat.completions.create(**asking("go"), stream=True)]
+            _ = [chunk async for chunk in await openai.chat.completions.create(**asking("go"), stream=True)]
         return [times[1] - times[0], ctx.attempt]
 
     logging.getLogger("cleancut").setLevel(logging.INFO)

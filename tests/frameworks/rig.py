@@ -141,10 +141,10 @@ class Rig:
     def tokens_read(self):
         """The input tokens that the folder's history records. The fake model reports one per request."""
         store = open_store(str(self.folder / "data" / "store"), "data", writable=False)
-        segments = [Segment(store, each) for each in segments_in(list_sizes(store, "history/"))]
-        turns = [turn for each in segments for block in range(len(each.spans)) for turn in each.turns(block)]
-        origins = {each.message.origin for each in turns} - {""}
-        return sum(Lookup(store, list_sizes, {}).task(each).usage.input_tokens for each in origins)
+        segments = [Segment(store, segment_name) for segment_name in segments_in(list_sizes(store, "history/"))]
+        turns = [turn for segment in segments for block in range(len(segment.spans)) for turn in segment.turns(block)]
+        origins = {turn_record.message.origin for turn_record in turns} - {""}
+        return sum(Lookup(store, list_sizes, {}).task(origin).usage.input_tokens for origin in origins)
 
     def hold(self, wanted):
         """Block future calls whose label equals `wanted`, or satisfies it if it is a function. None blocks none."""
@@ -190,14 +190,14 @@ class Rig:
         """
         self.hold(lambda label: label not in self.model_calls("cut") + self.tool_calls("cut"))
         for _ in range(100):
-            main, *others = [self.start(*each) for each in ((program, *arguments), *beside)]
-            block_until(lambda: self.held or main.ended() or any(each.failed() for each in others), "a call")  # noqa: B023
-            for each in filter(Process.failed, others):
-                each.result()
+            main, *others = [self.start(*invocation) for invocation in ((program, *arguments), *beside)]
+            block_until(lambda: self.held or main.ended() or any(other.failed() for other in others), "a call")  # noqa: B023
+            for process in filter(Process.failed, others):
+                process.result()
             if main.ended():
                 self.hold(None)
-                for each in others:
-                    each.kill()
+                for other in others:
+                    other.kill()
                 return main.result()
             self.kill(main, *others)
         raise AssertionError(f"new calls after 100 kills: {self.model_calls('cut')}")
@@ -266,7 +266,7 @@ class Process:
         Unlike a measure of CPU use, this does not mistake a starved process for an idle one.
         """
         try:
-            stats = [each.read_text() for each in Path(f"/proc/{self.pid}/task").glob("*/stat")]
+            stats = [path.read_text() for path in Path(f"/proc/{self.pid}/task").glob("*/stat")]
         except OSError:  # a thread has just ended
             return False
         return all(stat.rpartition(")")[2].split()[0] not in "RD" for stat in stats)
@@ -321,8 +321,8 @@ def _serve(name):
     # A client that is made at the import must never fall back on a real service.
     os.environ.update(StandInModel().environment)
     gc.disable()
-    for each in ("participant.runtime.participant", "coordinator.runtime.embedded.service"):
-        importlib.import_module(each)
+    for module_name in ("participant.runtime.participant", "coordinator.runtime.embedded.service"):
+        importlib.import_module(module_name)
     module, running = importlib.import_module(name), set()
     getattr(module, "warm_up", lambda: None)()
     gc.freeze()

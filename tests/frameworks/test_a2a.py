@@ -67,7 +67,7 @@ class Worker:
         http = httpx.AsyncClient(timeout=60, headers={"user": user}, trust_env=False, verify=False)
         await self._stack.enter_async_context(http)
         card = await A2ACardResolver(http, url).get_agent_card()
-        wanted = [each for each in card.supported_interfaces if each.protocol_version == version]
+        wanted = [interface for interface in card.supported_interfaces if interface.protocol_version == version]
         del card.supported_interfaces[:]
         card.supported_interfaces.extend(wanted)
         config = ClientConfig(streaming=streaming, httpx_client=http, supported_protocol_bindings=[binding])
@@ -81,7 +81,7 @@ async def worker(rig):
 
 
 async def all_of(events):
-    return [each async for each in events]
+    return [event async for event in events]
 
 
 def content(holder):
@@ -161,7 +161,7 @@ async def test_a_task_survives_kills_of_the_web_workers_and_of_the_agents(rig, w
 
     again = await (await worker().caller()).send("buy tea", "m1")
     assert (again["id"], standing(again)) == (task, ("completed", {"what": "tea", "count": 3}))
-    assert [content(each) for each in again["history"]] == ["buy tea", APPROVAL, "Yes", "How many?", 3]
+    assert [content(record) for record in again["history"]] == ["buy tea", APPROVAL, "Yes", "How many?", 3]
     assert rig.tool_calls() == rig.tool_calls("cut") == {"think tea": 1, "buy 3 tea": 1}
 
 
@@ -170,7 +170,7 @@ async def test_messages_that_come_twice_wrong_answers_and_all_ends(rig, worker):
     first, second = worker(), worker()
     one, other = await first.caller(), await second.caller(binding="HTTP+JSON")
 
-    twins = await asyncio.gather(*(each.send("hello", "m1", contextId="c") for each in (one, other)))
+    twins = await asyncio.gather(*(caller.send("hello", "m1", contextId="c") for caller in (one, other)))
     assert twins[0] == twins[1]
     assert standing(await one.send("again", contextId="c")) == ("completed", "desk/a2a::c has heard ['hello', 'again']")
     with error("InvalidParams", "already used"):
@@ -196,8 +196,8 @@ async def test_messages_that_come_twice_wrong_answers_and_all_ends(rig, worker):
     assert screen.states[-1] == ("input_required", APPROVAL)
     with error("InvalidParams", "must be true or false"):
         await one.send("perhaps", taskId=screen.task)
-    twins = await asyncio.gather(*(each.send("yes", "m2", taskId=screen.task) for each in (one, other)))
-    assert [standing(each) for each in twins] == [("input_required", "How many?")] * 2
+    twins = await asyncio.gather(*(caller.send("yes", "m2", taskId=screen.task) for caller in (one, other)))
+    assert [standing(twin) for twin in twins] == [("input_required", "How many?")] * 2
     screen = Screen((await first.caller(streaming=True)).stream("2", taskId=screen.task))
     await screen.ended
     assert (screen.reply, screen.states[-1][0]) == ({"what": "tea", "count": 2}, "completed")
@@ -253,7 +253,7 @@ async def test_callers_reach_only_their_own_tasks_agents_and_questions(rig, work
 
     page = await ann.list(pageSize=4)
     rest = await ann.list(pageSize=4, pageToken=page["nextPageToken"])
-    assert [each["contextId"] for each in page["tasks"] + rest["tasks"]] == contexts[::-1]
+    assert [task_row["contextId"] for task_row in page["tasks"] + rest["tasks"]] == contexts[::-1]
     assert (page["totalSize"], rest.get("nextPageToken")) == (6, None)
     assert "tasks" not in await nobody.list()
     assert (await nobody.list(contextId=open_to_all["contextId"]))["totalSize"] == 1
@@ -263,7 +263,9 @@ async def test_callers_reach_only_their_own_tasks_agents_and_questions(rig, work
     async with Client(folder=rig.folder / "data") as staff:
         (question,) = await until(lambda: staff.questions(f"desk/a2a:bob:{refund['contextId']}"), "the question")
         for state, task in (("INPUT_REQUIRED", asking), ("WORKING", refund)):
-            assert [each["id"] for each in (await bob.list(status=f"TASK_STATE_{state}"))["tasks"]] == [task["id"]]
+            assert [task_row["id"] for task_row in (await bob.list(status=f"TASK_STATE_{state}"))["tasks"]] == [
+                task["id"]
+            ]
         assert standing(await bob.get(refund["id"])) == ("working", None)
         with error("UnsupportedOperation"):
             await bob.send("granted", taskId=refund["id"])

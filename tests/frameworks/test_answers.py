@@ -14,11 +14,11 @@ from participant.testing.model_formats import FORMATS, Answer
 
 
 def sent(events):
-    return "text/event-stream", "".join(f"data: {json.dumps(each)}\r\n\r\n" for each in events).encode()
+    return "text/event-stream", "".join(f"data: {json.dumps(event)}\r\n\r\n" for event in events).encode()
 
 
 def lines(events):
-    return "application/x-ndjson", "".join(f"{json.dumps(each)}\n" for each in events).encode()
+    return "application/x-ndjson", "".join(f"{json.dumps(event)}\n" for event in events).encode()
 
 
 def listed(events):
@@ -38,7 +38,7 @@ def framed(events):
 
 
 def wrapped(events):
-    return framed({"bytes": base64.b64encode(json.dumps(each).encode()).decode()} for each in events)
+    return framed({"bytes": base64.b64encode(json.dumps(event).encode()).decode()} for event in events)
 
 
 CHAT, RESPONSES, MESSAGES = (make(Answer("1", "m", ["a ", "b"], []))[1] for make in FORMATS.values())

@@ -42,7 +42,7 @@ def asked(rig):
     return sorted(names_in(" ".join((rig.model_calls() + rig.tool_calls()).elements())))
 
 
-@pytest.mark.thorough(but=[f"{each}-False" for each in WAYS] + ["request-True"])
+@pytest.mark.thorough(but=[f"{way}-False" for way in WAYS] + ["request-True"])
 @pytest.mark.parametrize(("how", "together"), [(how, together) for how in WAYS for together in (False, True)])
 def test_each_request_gets_its_own_answer_and_none_is_repeated(rig, how, together):
     talk = TALK, how, "It is {now}. Who is {name}?"
@@ -168,7 +168,9 @@ async def test_a_tool_with_once_that_may_be_repeated_gets_no_result_of_other_arg
         @handler
         async def on_say(self, ctx: Context, say: Say) -> list[str]:
             names = ["ann"] if ctx.attempt == 1 else ["bob", "ann"]
-            found = [await (asyncio.to_thread(search, each) if blocks else search(each)) for each in names]
+            found = [
+                await (asyncio.to_thread(search, other_name) if blocks else search(other_name)) for other_name in names
+            ]
             if ctx.attempt == 1:
                 raise ConnectionError
             return found
@@ -241,7 +243,7 @@ FRAMEWORKS = ["graph", "pydantic_ai", "openai_agents"]
 
 @pytest.mark.thorough(
     but=[
-        *(f"{each}-{where}" for each in FRAMEWORKS for where in ("object-True", "settings-False")),
+        *(f"{framework}-{where}" for framework in FRAMEWORKS for where in ("object-True", "settings-False")),
     ]
 )
 @pytest.mark.parametrize("together", [False, True])
@@ -284,7 +286,7 @@ async def test_runs_with_the_same_prompt_are_distinguished(make):
     found = []
 
     async def tool():
-        found.append([await Naming("run").name("pay", make(each)) for each in ((2, 1) if found else (1, 2))])
+        found.append([await Naming("run").name("pay", make(number)) for number in ((2, 1) if found else (1, 2))])
         if len(found) == 1:
             raise ConnectionError
 

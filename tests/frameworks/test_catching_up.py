@@ -157,7 +157,7 @@ async def pays_and_fails(folder, error):
 
     async with Participant(hosts=[kind("desk", graph_of(outer), cut_off="repeat")], folder=folder) as host:
         await host.call("desk/ann", "go", token="1")
-        return [each.text for each in await host.call("desk/ann", History())]
+        return [line.text for line in await host.call("desk/ann", History())]
 
 
 @pytest.mark.parametrize("error", ["bug", "rejection"])
@@ -184,20 +184,20 @@ async def two_in_doubt(folder, how):
         return await in_tools(1, lambda: tool_step(name, name, {}, run), name)
 
     async def person():
-        for each in host.parked:
-            asked.append(each.step.partition(" (")[0])
-            await host.settle(each.token, DidNotHappen())
-        for each in host.questions() if len(asked) > 1 else ():
-            await host.answer(each.token, "yes")
+        for parked_turn in host.parked:
+            asked.append(parked_turn.step.partition(" (")[0])
+            await host.settle(parked_turn.token, DidNotHappen())
+        for entry in host.questions() if len(asked) > 1 else ():
+            await host.answer(entry.token, "yes")
         if (
             how == "early"
             and asked
-            and any("will be parked once" in each.getMessage() for each in log.buffer)
+            and any("will be parked once" in record.getMessage() for record in log.buffer)
             and not early.is_set()
         ):
             other = "tool milk" if asked == ["tool tea"] else "tool tea"
             await host.settle(
-                next(each.token for each in await host.effects() if each.name.startswith(other)), DidNotHappen()
+                next(effect.token for effect in await host.effects() if effect.name.startswith(other)), DidNotHappen()
             )
             early.set()
         return reply.done() or len(asked) > 6

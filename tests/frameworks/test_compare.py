@@ -18,7 +18,7 @@ PLANTED = {
 @pytest.mark.parametrize("name", PLANTED)
 def test_the_comparison_detects_exactly_the_injected_differences(rig, name):
     found = Comparison(rig, "tests.frameworks.compared_planted", name).differences()
-    assert [each[: len(start)] for each, start in zip(found, PLANTED[name], strict=True)] == PLANTED[name]
+    assert [difference[: len(start)] for difference, start in zip(found, PLANTED[name], strict=True)] == PLANTED[name]
     assert rig.kills == (0 if name == "all_without_a_kill" else 2)
 
 
@@ -28,5 +28,5 @@ def test_one_kill_in_the_last_request_sees_a_tool_that_is_no_step(rig):
 
 
 def test_ids_may_be_regenerated_but_a_result_must_stay_with_its_call():
-    a, b, c = (f"call_{each * 16}" for each in "abc")
+    a, b, c = (f"call_{letter * 16}" for letter in "abc")
     assert normalized([a, b, a]) == normalized([c, a, c]) != normalized([a, b, b])

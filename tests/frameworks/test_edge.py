@@ -276,7 +276,7 @@ async def test_no_key_reaches_a_caller_a_file_or_the_log(tmp_path, server, caplo
     async with desk(tmp_path, run) as host:
         with pytest.raises(Rejected, match="status 401") as caught:
             await host.call("desk/ann", "go")
-    files = b"".join(each.read_bytes() for each in tmp_path.rglob("*") if each.is_file()).decode("latin-1")
+    files = b"".join(path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()).decode("latin-1")
     for text in (str(caught.value), seen[0], caplog.text, files):
         assert KEY[:12] not in text
         assert "hidden" in text
@@ -299,7 +299,7 @@ async def test_a_rejection_loses_a_key_that_it_quotes_and_keeps_its_own_link(tmp
 
     async with desk(tmp_path, run) as host:
         ann, bob = await asyncio.gather(
-            *(host.call(f"desk/{each}", "go") for each in ("ann", "bob")), return_exceptions=True
+            *(host.call(f"desk/{customer}", "go") for customer in ("ann", "bob")), return_exceptions=True
         )
     assert ("key=[hidden]" in str(ann), str(bob)) == (True, link)
 

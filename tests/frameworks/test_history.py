@@ -59,7 +59,7 @@ def results(kind, folder):
     for hidden in (CARD, '"bytes"', '"hex"'):
         assert hidden not in done.stdout
     found = {}
-    for step in (each for turn in json.loads(done.stdout)["turns"] for each in turn["steps"]):
+    for step in (step_record for turn in json.loads(done.stdout)["turns"] for step_record in turn["steps"]):
         name = step["name"].partition(" (")[0]
         assert not name.startswith("model") or step["arguments"] in {"('Order 7?')", f"('{FOUND}')"}
         assert not re.search("[0-9a-f]{12}", step["arguments"])
@@ -77,7 +77,7 @@ def test_history_records_a_langgraph_run(tmp_path):
     said = [{"calls": [{"tool": "lookup", "arguments": {"order": 7}}]}, f"It is the {FOUND}"]
     assert results(kind("desk", graph, history=without_cards), tmp_path) == {
         "model": said,
-        "node model": [{"messages": [each]} for each in said],
+        "node model": [{"messages": [message]} for message in said],
         "tool lookup": [FOUND],
         "node tools": [{"messages": [FOUND]}],
     }
@@ -97,8 +97,8 @@ def test_langgraph_with_a_stream_and_a_state_of_its_own(tmp_path):
 
     async def think(state):
         for messages in (["Order 7?"], [{"role": "tool", "tool_call_id": "1", "content": await lookup(7)}]):
-            chunks = [each async for each in ChatOpenAI(model="any").astream(messages)]
-        assert not any(CARD in each.text for each in chunks)
+            chunks = [item async for item in ChatOpenAI(model="any").astream(messages)]
+        assert not any(CARD in chunk.text for chunk in chunks)
         return {"messages": [("ai", "done")], "seen": Seen(CARD), "prices": {str(n): CARD * 2 for n in range(40)}}
 
     graph = StateGraph(State).add_node(think).add_edge(START, "think").compile()
@@ -118,7 +118,7 @@ def test_langgraph_with_a_serializer_that_encrypts_shows_no_result_in_the_clear(
 
     class Flipping:
         def encrypt(self, plaintext):
-            return "flipped", bytes(each ^ 255 for each in plaintext)
+            return "flipped", bytes(byte ^ 255 for byte in plaintext)
 
         def decrypt(self, ciphername, ciphertext):
             return self.encrypt(ciphertext)[1]
@@ -126,11 +126,13 @@ def test_langgraph_with_a_serializer_that_encrypts_shows_no_result_in_the_clear(
     saver = InMemorySaver(serde=EncryptedSerializer(Flipping()))
     asyncio.run(talk(kind("desk", create_agent(ChatOpenAI(model="any"), [lookup], checkpointer=saver)), tmp_path))
     done = CliRunner().invoke(task, ["show", "order-7", "--json", "--dir", str(tmp_path)])
-    steps = [each for turn in json.loads(done.stdout)["turns"] for each in turn["steps"]]
-    assert {"node model", "node tools", "tool lookup"} <= {each["name"].partition(" (")[0] for each in steps}
+    steps = [step_record for turn in json.loads(done.stdout)["turns"] for step_record in turn["steps"]]
+    assert {"node model", "node tools", "tool lookup"} <= {
+        step_record["name"].partition(" (")[0] for step_record in steps
+    }
     for step in steps:
         assert step["state"] == "done"
-        assert not any(each in json.dumps(step) for each in (CARD, CARD.encode().hex())), step["name"]
+        assert not any(secret in json.dumps(step) for secret in (CARD, CARD.encode().hex())), step["name"]
 
 
 def test_pydantic_ai_with_a_tool_that_changes_its_deps(tmp_path):
@@ -188,7 +190,7 @@ async def ask_each_api(folder, stream):
                     for messages in ([asked], [asked, result]):
                         answer = await create(model="any", stream=stream, **{name: messages}, **more)
                         if stream:
-                            assert [each async for each in answer]
+                            assert [chunk async for chunk in answer]
 
     await talk(Desk, folder)
 
@@ -199,5 +201,5 @@ def test_recorded_requests_of_each_api(tmp_path, stream):
     # `record_model_calls` holds for the rest of its process.
     code = f"from {__name__} import *; asyncio.run(ask_each_api({str(tmp_path)!r}, {stream}))"
     subprocess.run([sys.executable, "-c", code], cwd=Path(__file__).parents[2], check=True)
-    said = [each.replace('": 7', '":7') for each in results(None, tmp_path)["model"]]
+    said = [text.replace('": 7', '":7') for text in results(None, tmp_path)["model"]]
     assert said == ['lookup {"order":7}', f"It is the {FOUND}"] * 3

@@ -34,16 +34,19 @@ async def llm(lg, rig):
 
 
 async def answer(host, question, value):
-    asked = await until(lambda: [each for each in host.questions() if each.question == question], f"{question}")
+    asked = await until(
+        lambda: [open_question for open_question in host.questions() if open_question.question == question],
+        f"{question}",
+    )
     await host.answer(asked[0].token, value)
-    await until(lambda: asked[0].token not in [each.token for each in host.questions()])
+    await until(lambda: asked[0].token not in [open_question.token for open_question in host.questions()])
 
 
 async def test_a_conversation_streams_is_read_and_shows_in_an_epoch(lg, llm, rig):
     async with Cluster([], hosts=[lg.kind("desk", lg.create_agent(llm, [lg.buy]))]) as cluster:
         first = await cluster.call("desk/ann", Say("hello"))
         stream = cluster.stream("desk/ann", Say("DO buy(tea)"))
-        items = [each async for each in stream]
+        items = [item async for item in stream]
         tool = [Line("call", '{"what":"tea"}', "buy"), Line("result", "did buy tea", "buy")]
         assert items[:2] == tool
         assert "".join(items[2:]) == stream.reply
@@ -145,7 +148,7 @@ async def test_a_429_is_retried_and_a_message_that_gets_400_is_not_kept(lg, llm,
         with pytest.raises(Rejected, match="status 400"):
             await cluster.call("desk/ann", Say("FAIL 400"))
         await cluster.call("desk/ann", Say("again"))
-        assert [each.text for each in await cluster.call("desk/ann", History())][::2] == ["hello", "again"]
+        assert [line.text for line in await cluster.call("desk/ann", History())][::2] == ["hello", "again"]
     assert rig.model_calls("failed")["FAIL 400 #0"] == 1
 
 
@@ -209,7 +212,7 @@ async def test_commands_a_store_a_context_and_custom_items_work(lg, caplog, tmp_
     async with Cluster([], hosts=[made], local=tmp_path) as cluster:
         before = await cluster.epoch()
         stream = cluster.stream("sums/1", Say("4"), token="1")
-        assert [each async for each in stream] == [{"at": "last"}]
+        assert [item async for item in stream] == [{"at": "last"}]
         assert stream.reply == {"add": 4, "total": 10}
         await cluster.restore(before)
         assert await cluster.call("sums/1", Say("4"), token="1") == {"add": 4, "total": 10}
@@ -249,7 +252,7 @@ async def test_a_long_run_keeps_its_whole_state_and_few_checkpoints(lg, delta):
         state = (await cluster.epoch()).state("long/1")
         assert len(state["checkpoints"]) < 30
         found = await cluster.call("long/1", lg.GetState())
-        assert [each["content"] for each in found["messages"]] == [
+        assert [message["content"] for message in found["messages"]] == [
             "changed 69",
             *map(str, range(1, 70)),
         ]
@@ -295,7 +298,7 @@ async def test_outside_of_a_kind_a_graph_runs_as_before(lg, llm, rig):
     graph = lg.create_agent(llm, [lg.buy])
     lg.kind("desk", graph)
     assert (await graph.ainvoke({"messages": ["DO buy(tea)"]}))["messages"][-1].text.startswith("did buy tea")
-    assert "".join([each.text async for each in llm.astream("hello")]).startswith("You said: hello")
+    assert "".join([item.text async for item in llm.astream("hello")]).startswith("You said: hello")
 
 
 async def test_a_tool_that_was_interrupted_is_in_doubt_until_a_person_gives_its_result(lg, llm, rig, tmp_path):
@@ -314,7 +317,9 @@ async def test_a_tool_that_was_interrupted_is_in_doubt_until_a_person_gives_its_
         await cluster.crash("p1")
         await cluster.restore(before)
         await cluster.idle()
-        (step,) = [each for each in await cluster.participant_of("desk/ann").effects() if "tool charge" in each.name]
+        (step,) = [
+            effect for effect in await cluster.participant_of("desk/ann").effects() if "tool charge" in effect.name
+        ]
         await cluster.settle(step.token, Happened("charged"))
         await cluster.idle()
         assert (await cluster.call("desk/ann", History()))[-1].text.startswith("charged")
@@ -416,7 +421,7 @@ async def test_an_open_question_keeps_its_token_over_a_restart(lg, llm, rig):
         (asked,) = await until(host.questions)
         await until(rig.tool_calls)
     async with Participant(hosts=hosts, folder=rig.folder / "data") as host:
-        assert [each.token for each in await until(host.questions)] == [asked.token]
+        assert [entry.token for entry in await until(host.questions)] == [asked.token]
         await host.answer(asked.token, True)
         await until(lambda: len(rig.model_calls()) == 2)
     async with Participant(hosts=hosts, folder=rig.folder / "data") as host:
@@ -435,4 +440,4 @@ async def test_finished_runs_do_not_keep_their_conversations_in_memory(lg):
         for _ in range(5):
             await cluster.call("desk/ann", "hello")
         gc.collect()
-        assert [each() for each in seen[1:3]] == [None, None]
+        assert [callback() for callback in seen[1:3]] == [None, None]

@@ -40,7 +40,7 @@ async def crashing(kind, message, gate, folder, *then):
         await cluster.restore(before)
         return [
             await cluster.call("desk/ann", message, token="1"),
-            *[await cluster.call("desk/ann", each) for each in then],
+            *[await cluster.call("desk/ann", text) for text in then],
         ]
 
 
@@ -161,7 +161,7 @@ async def test_a_graph_in_a_tool_continues_after_a_crash_without_a_setting(lg, l
     kind = lg.kind("desk", lg.create_agent(llm, [delegate]))
     reply, lines = await crashing(kind, "DO delegate(tea)", gate, tmp_path, History())
     assert reply.startswith("did buy tea")
-    assert [each.role for each in lines] == ["user", "call", "result", "assistant"]
+    assert [line.role for line in lines] == ["user", "call", "result", "assistant"]
     assert (rig.tool_calls(), set(rig.model_calls().values())) == ({"buy tea": 1}, {1})
 
 
@@ -171,9 +171,11 @@ async def test_graphs_in_the_tool_of_another_framework_are_made_of_steps(lg, llm
     helper, gate = lg.create_agent(llm, [lg.buy]), Gate()
 
     async def tool():
-        runs = await asyncio.gather(*(helper.ainvoke({"messages": [f"DO buy({each})"]}) for each in ("tea", "milk")))
+        runs = await asyncio.gather(
+            *(helper.ainvoke({"messages": [f"DO buy({product})"]}) for product in ("tea", "milk"))
+        )
         await gate()
-        return [each["messages"][-2].text for each in runs]
+        return [run["messages"][-2].text for run in runs]
 
     class Desk(lg.Agent, kind="desk"):
         @lg.handler
@@ -195,7 +197,7 @@ def test_tools_that_cannot_act_outside_are_repeated(lg):
 
     def transfer(state: dict, tool_call_id: str):
         """Hand off."""
-        done = [each for each in state["messages"] if each.id] + [
+        done = [message for message in state["messages"] if message.id] + [
             ToolMessage(f"to {target}", tool_call_id=tool_call_id)
         ]
         return Command(goto=target, update={"messages": done}, graph=Command.PARENT)
@@ -207,7 +209,7 @@ def test_tools_that_cannot_act_outside_are_repeated(lg):
 
     def calls():
         """Pay."""
-        return Command(update=[act(each) for each in "a"])
+        return Command(update=[act(letter) for letter in "a"])
 
     def stores(runtime: Any):
         """Store."""
@@ -219,8 +221,8 @@ def test_tools_that_cannot_act_outside_are_repeated(lg):
     mcp = [marked(mcp={"tool": {"annotations": {"read_only_hint": True}}}), marked(idempotentHint=True)]
     harmless = [lg.tool(transfer), *TodoListMiddleware().tools, marked(__handoff_destination="sales"), *mcp]
     others = [*map(lg.tool, (pays, calls, stores)), marked(readOnlyHint=False), marked(mcp={"server": {}})]
-    assert {rule_of(each, ToolRules()) for each in harmless} == {"repeat"}
-    assert {rule_of(each, ToolRules()) for each in others} == {"doubt"}
+    assert {rule_of(harmless_tool, ToolRules()) for harmless_tool in harmless} == {"repeat"}
+    assert {rule_of(other, ToolRules()) for other in others} == {"doubt"}
     assert rule_of(harmless[0], ToolRules("tell")) == "tell"
 
 
@@ -239,7 +241,7 @@ async def test_a_payment_in_a_subgraph_is_remembered_after_a_refusal(lg, llm, ri
             await cluster.call("desk/ann", "DO delegate(tea)" if in_tool else "DO buy(tea)")
         await cluster.call("desk/ann", "Hello?")
         lines = await cluster.call("desk/ann", History())
-    assert [each.role for each in lines] == ["user", "call", "result", "user", "assistant"]
+    assert [line.role for line in lines] == ["user", "call", "result", "user", "assistant"]
     assert results(rig) == [lines[2].text]
     assert lines[2].text.endswith("did buy tea")
 
@@ -291,7 +293,7 @@ async def test_a_stop_in_a_subgraph_keeps_the_words_that_were_shown_and_whose_th
                 await host.cancel("desk/ann")
         await host.call("desk/ann", "go on")
         assert (await host.call("desk/ann", History()))[1] == Line("assistant", "".join(shown))
-    assert {(type(each), each.speaker) for each in shown} == {(Words, "agent/model")}
+    assert {(type(line), line.speaker) for line in shown} == {(Words, "agent/model")}
     assert [text for _, text in rig.model.calls[-1].messages] == ["a story", "".join(shown), "go on"]
 
 
@@ -317,11 +319,11 @@ async def test_the_transcript_has_what_a_subgraph_keeps_to_itself_and_no_summary
 
     async def summarize(state):
         await gate()
-        return {"messages": [*(RemoveMessage(each.id) for each in state["messages"]), ("user", "a summary")]}
+        return {"messages": [*(RemoveMessage(message.id) for message in state["messages"]), ("user", "a summary")]}
 
     gate = Gate()
     _, lines = await crashing(lg.kind("desk", lg.chain(work, summarize)), "DO buy(tea)", gate, tmp_path, History())
-    assert [each.role for each in lines] == ["user", "call", "result", "assistant"]
+    assert [line.role for line in lines] == ["user", "call", "result", "assistant"]
 
 
 async def test_an_answer_that_a_node_cannot_use_is_asked_again_until_it_is_repeated(lg, llm, rig, tmp_path):
@@ -430,7 +432,7 @@ async def test_what_a_tool_has_written_before_it_raised_survives_a_crash(lg, llm
 
     gate = Gate()
     _, state = await crashing(lg.kind("desk", lg.chain(node)), "go", gate, tmp_path, lg.GetState())
-    assert ([each["content"] for each in state["messages"]], len(calls)) == (["go", text], 1)
+    assert ([message["content"] for message in state["messages"]], len(calls)) == (["go", text], 1)
     assert not [name for name in seen if "writes" in name]
 
 
@@ -534,7 +536,7 @@ async def test_a_model_does_not_stream_several_answers_or_one_that_is_not_shown(
 
     async with Cluster([], hosts=[lg.kind("desk", lg.chain(node))]) as cluster:
         await cluster.call("desk/ann", "go")
-    assert [each.said for each in rig.model.calls if each.body.get("stream")] == ["one"]
+    assert [call.said for call in rig.model.calls if call.body.get("stream")] == ["one"]
 
 
 async def test_a_value_that_grows_in_place_is_named_unless_it_is_returned(lg, caplog):

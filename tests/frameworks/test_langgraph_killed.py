@@ -38,8 +38,8 @@ def test_a_kill_in_any_call_repeats_only_that_call(rig):
     assert rig.tokens_read() == len(asked) + 1
     assert rig.tool_calls() == rig.tool_calls("cut") == {"read prices": 1, "buy tea": 1, "pay ann": 1}
     told = ["You said: read news", "did read prices", "You said: draft", "You said: check", "approved: True"]
-    assert [each.partition(" [")[0] for each in notes] == told
-    assert [each["role"] for each in lines] == ["user", "call", "call", "result", "result", "assistant"]
+    assert [note.partition(" [")[0] for note in notes] == told
+    assert [line["role"] for line in lines] == ["user", "call", "call", "result", "result", "assistant"]
     assert lines[-1]["text"].startswith("did buy tea, did pay ann")
 
 

@@ -58,7 +58,7 @@ async def pays_in_a_thread(folder, how):
         await host.call("desk/ann", "go")
         answered.set()
         await until(lambda: paid)
-    return paid, any("outside of a turn, so it is not recorded" in each.getMessage() for each in log.buffer)
+    return paid, any("outside of a turn, so it is not recorded" in record.getMessage() for record in log.buffer)
 
 
 @pytest.mark.parametrize("how", ["in_block", "on_the_loop", "lasting_pool", "bare_thread", "left_behind"])

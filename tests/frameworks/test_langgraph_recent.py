@@ -63,7 +63,7 @@ def writes_of(messages, rng):
             [old],
             [old.model_copy(deep=True)],
             [AIMessage("in its place", id=old.id)],
-            [RemoveMessage(rng.choice([each for each in messages if each is not old]).id)],
+            [RemoveMessage(rng.choice([message for message in messages if message is not old]).id)],
             [ChatMessage("of another class", role="critic", id=f"{key} critic")] * (rng.random() < 0.2),
         ]
     )
@@ -73,7 +73,7 @@ def writes_of(messages, rng):
 def drawn_graph(lg, seen, held, **settings):
     def work(name, state):
         messages = state["messages"]
-        seen.append([each.model_dump() for each in messages])
+        seen.append([message.model_dump() for message in messages])
         rng = random.Random(f"{name} {seed_of[0]}")
         held[:] = [rng.choice(messages)]
         writes = writes_of(messages, rng)
@@ -165,6 +165,6 @@ async def test_an_input_of_many_messages_costs_each_of_them_once(lg):
     counts = []
     async with Cluster([], hosts=[lg.kind("desk", lg.chain(node))]) as cluster:
         for count in (200, 400):
-            run = lg.Run({"messages": [each.model_dump(exclude={"artifact"}) for each in past(count)]})
+            run = lg.Run({"messages": [message.model_dump(exclude={"artifact"}) for message in past(count)]})
             counts.append(await calls_in(cluster.call(f"desk/{count}", run), ["<built-in method builtins.isinstance>"]))
     assert counts[1] < 2.1 * counts[0]

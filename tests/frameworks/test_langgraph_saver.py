@@ -30,7 +30,7 @@ def thread(name):
 
 
 def texts(values):
-    return [each.text for each in values["messages"]]
+    return [message.text for message in values["messages"]]
 
 
 async def test_it_passes_the_whole_conformance_suite(lg, host):
@@ -41,16 +41,16 @@ async def test_it_passes_the_whole_conformance_suite(lg, host):
         yield lg.Saver(host)
 
     results = (await validate(saver)).results
-    assert {name: each.failures for name, each in results.items() if each.failures} == {}
+    assert {name: result.failures for name, result in results.items() if result.failures} == {}
     assert {"put", "list", "prune", "delete_for_runs", "copy_thread"} <= results.keys()
-    assert all(each.detected and each.tests_passed for each in results.values())
+    assert all(result.detected and result.tests_passed for result in results.values())
 
 
 async def test_workers_share_a_thread_also_after_one_has_pruned_or_deleted_it(lg, host, tmp_path):
     ann = thread("ann/1 ü")
     async with Client(folder=tmp_path / "data") as client:
         with BlockingClient(folder=tmp_path / "data") as blocking:
-            one, two = (lg.chain(echo, checkpointer=lg.Saver(each)) for each in (client, blocking))
+            one, two = (lg.chain(echo, checkpointer=lg.Saver(connection)) for connection in (client, blocking))
             await one.ainvoke({"messages": ["a"]}, ann)
             await asyncio.to_thread(two.invoke, {"messages": ["b"]}, ann)
             await asyncio.to_thread(two.checkpointer.prune, ["ann/1 ü"])
@@ -60,12 +60,12 @@ async def test_workers_share_a_thread_also_after_one_has_pruned_or_deleted_it(lg
             old = (await one.aget_state(ann)).values
             assert texts(old)[-2:] == ["d", "re d"]
             await two.checkpointer.adelete_thread("ann/1 ü")
-            assert [each async for each in one.checkpointer.alist(None)] == []
+            assert [checkpoint async for checkpoint in one.checkpointer.alist(None)] == []
             await one.aupdate_state(ann, old, as_node="echo")  # it still believes that the thread has these messages
             assert (await two.aget_state(ann)).values == old
-            assert {each.config["configurable"]["thread_id"] async for each in two.checkpointer.alist(None)} == {
-                "ann/1 ü"
-            }
+            assert {
+                checkpoint.config["configurable"]["thread_id"] async for checkpoint in two.checkpointer.alist(None)
+            } == {"ann/1 ü"}
             with pytest.raises(LocalProtocolError, match=r"Use graph\.ainvoke"):
                 one.get_state(ann)
 
@@ -102,7 +102,7 @@ async def test_pruning_keeps_what_a_delta_channel_is_made_of(lg, host):
         output = await app.ainvoke({"messages": [said]}, thread("t"))
     await app.checkpointer.aprune(["t"])
     await app.checkpointer.acopy_thread("t", "copy")
-    assert 1 < len([each async for each in app.checkpointer.alist(thread("copy"))]) < 15
+    assert 1 < len([checkpoint async for checkpoint in app.checkpointer.alist(thread("copy"))]) < 15
     assert texts((await app.aget_state(thread("copy"))).values) == texts(output)
     assert len(texts(output)) == 10
 
@@ -125,6 +125,6 @@ async def test_a_message_that_is_changed_in_place_changes_in_no_earlier_checkpoi
     app = lg.chain(mark, checkpointer=lg.Saver(host))
     for said in "abc":
         await app.ainvoke({"messages": [said]}, thread("t"), durability="sync")
-    past = [each.values["messages"] async for each in app.aget_state_history(thread("t")) if not each.next]
-    assert [each[0].additional_kwargs for each in past] == [{"seen": [1, 3, 5]}, {"seen": [1, 3]}, {"seen": [1]}]
-    assert not any(each.additional_kwargs for each in past[0][1:])
+    past = [snapshot.values["messages"] async for snapshot in app.aget_state_history(thread("t")) if not snapshot.next]
+    assert [message[0].additional_kwargs for message in past] == [{"seen": [1, 3, 5]}, {"seen": [1, 3]}, {"seen": [1]}]
+    assert not any(message.additional_kwargs for message in past[0][1:])

@@ -9,7 +9,11 @@ FRAMEWORKS = ("langgraph", "pydantic_ai", "openai_agents")
 ONE_OF_EACH = ["langgraph-pydantic_ai", "pydantic_ai-openai_agents", "openai_agents-langgraph", "langgraph-model"]
 PAIRS = [(outer, inner) for outer in FRAMEWORKS for inner in (*FRAMEWORKS, "model")]
 # The SDK's turn stays in memory while it waits inside a tool.
-STOPS = [*((each, "loaded") for each in FRAMEWORKS), ("langgraph", "repeatable"), ("pydantic_ai", "repeatable")]
+STOPS = [
+    *((framework_name, "loaded") for framework_name in FRAMEWORKS),
+    ("langgraph", "repeatable"),
+    ("pydantic_ai", "repeatable"),
+]
 
 
 @pytest.mark.thorough(but=ONE_OF_EACH)
@@ -30,7 +34,7 @@ def test_a_payment_before_the_run_is_not_made_again(rig, framework):
     assert rig.tool_calls() == {"pay": 1}
 
 
-@pytest.mark.thorough(but=[f"{each}-loaded" for each in FRAMEWORKS])
+@pytest.mark.thorough(but=[f"{framework_name}-loaded" for framework_name in FRAMEWORKS])
 @pytest.mark.parametrize(("framework", "how"), STOPS)
 def test_a_stop_of_a_turn_that_does_not_run_keeps_a_sub_agent_s_payment(rig, framework, how):
     lines, questions = rig.run(TALK.replace(":talk", ":stopped"), framework, framework, how)

@@ -226,7 +226,10 @@ async def test_after_a_rollback_the_team_is_as_it_was_and_nothing_is_paid_twice(
         await cluster.restore(before)
         await cluster.idle()
         second = await cluster.epoch()
-        assert [second.state(each) for each in (ANN, "research/ann")] == [first.state(ANN), first.state("research/ann")]
+        assert [second.state(agent_id) for agent_id in (ANN, "research/ann")] == [
+            first.state(ANN),
+            first.state("research/ann"),
+        ]
     assert set(rig.model_calls().values()) == {1}
     assert rig.tool_calls() == {"buy tea": 1, "refund tea": 1}
 
@@ -443,7 +446,7 @@ def coder(sdk, done, hold=None):
     class Model(agents.Model):
         async def get_response(self, **given):
             inputs.append(given["input"])
-            at = sum(each.get("type", "").endswith("_output") for each in given["input"])
+            at = sum(input_item.get("type", "").endswith("_output") for input_item in given["input"])
             words = {"type": "message", "role": "assistant", "content": [{"type": "output_text", "text": "done"}]}
             item = (
                 calls[at] | {"call_id": f"c{at}"}
@@ -611,7 +614,7 @@ async def test_only_a_model_that_cannot_begin_a_stream_is_asked_without_one(sdk,
     class Model(sdk.agents.OpenAIResponsesModel):
         async def stream_response(self, **given):
             if begins:
-                events = [each async for each in super().stream_response(**given)]
+                events = [item async for item in super().stream_response(**given)]
                 yield events[0]
             raise NotImplementedError
 

@@ -43,7 +43,7 @@ def test_a_kill_in_any_call_duplicates_no_payment(rig):
     assert rig.model_calls() == rig.model_calls("cut") == rounds(text, 3) | {"prices #0": 1}
     done = dict.fromkeys(["buy tea for ann", "look a", "look b", "pay 5", "refund milk"], 1)
     assert rig.tool_calls() == rig.tool_calls("cut") == done
-    assert all(f"did {each}" in reply for each in done)
+    assert all(f"did {action}" in reply for action in done)
     assert "we have no gin" in reply
     assert "You said: prices" in reply
     assert [role for role, *_ in lines] == [
@@ -153,7 +153,7 @@ def test_approvals_and_external_tools_are_questions_and_the_turn_streams(rig):
     assert sorted(line[:2] for line in lines) == [
         [role, tool] for role in ("call", "result") for tool in sorted(questions)
     ]
-    assert all(each in reply for each in ("did pay 5", "keep the tea", '{"grams":80}'))
+    assert all(fragment in reply for fragment in ("did pay 5", "keep the tea", '{"grams":80}'))
     assert rig.tool_calls() == {"pay 5": 1}
 
 

@@ -19,8 +19,8 @@ def stored(rig):
 def test_killed_in_each_request_of_any_client_a_turn_pays_for_each_once_and_stores_no_key(rig):
     asked = ["chat", "messages", "aiohttp", "responses", "blocking messages", "own loop"]
     texts = rig.run_with_kills(AT + "all_clients")
-    assert [text.partition(" [")[0] for text in texts] == [f"You said: {each}" for each in asked]
-    assert rig.model_calls() == rig.model_calls("cut") == {f"{each} #0": 1 for each in asked}
+    assert [text.partition(" [")[0] for text in texts] == [f"You said: {prompt}" for prompt in asked]
+    assert rig.model_calls() == rig.model_calls("cut") == {f"{prompt} #0": 1 for prompt in asked}
     assert rig.tokens_read() == len(asked)
     assert b"chat.completion.chunk" in stored(rig)
     assert b"must-not-be-stored" not in stored(rig)
@@ -45,7 +45,7 @@ def test_killed_in_each_request_of_any_client_a_turn_pays_for_each_once_and_stor
 def test_a_request_gets_its_own_answer_or_the_log_says_why_it_is_made_again(rig, prompt, way, said):
     process = rig.start(AT + "twice", prompt, way)
     asked, first, second = process.result()
-    assert [text.partition(" [")[0] for text in second] == [f"You said: {each}" for each in asked]
+    assert [text.partition(" [")[0] for text in second] == [f"You said: {user_text}" for user_text in asked]
     assert (first == second) == (len(rig.model.calls) == 2) == ("sent again" not in process.output) == (not said)
     assert said in process.output
     if way == "lanes":

@@ -39,7 +39,7 @@ class Team:
         self.rig, self.durability, self.members = rig, durability, {}
         self.cluster = stack.enter_context(closing(CliCluster(rig.folder / name, 1, "--cluster", name)))
         self.client = stack.enter_context(BlockingClient(folder=self.cluster.folder))
-        stack.callback(lambda: [each.kill() for each in self.members.values()])
+        stack.callback(lambda: [member.kill() for member in self.members.values()])
 
     def begin(self):
         config = self.cluster.folder / "c1.toml"
@@ -48,7 +48,7 @@ class Team:
         self.cluster.start("c1")
         self.start(*CALLS)
         block_until(
-            lambda: self.runs() and all("is a member" in each.output for each in self.members.values()), "the team"
+            lambda: self.runs() and all("is a member" in member.output for member in self.members.values()), "the team"
         )
 
     def start(self, *names):
@@ -57,8 +57,8 @@ class Team:
             self.members[name] = self.rig.start("tests.frameworks.team_programs:member", *arguments)
 
     def runs(self):
-        for each in self.members.values():
-            assert not each.ended(), each.output
+        for member in self.members.values():
+            assert not member.ended(), member.output
         return True
 
     def says(self, *words):

@@ -40,8 +40,8 @@ async def desk(folder, turn):
 
 
 async def in_doubt(host, caplog):
-    await until(lambda: any("parked" in each for each in caplog.messages))
-    [step] = [each for each in await host.effects() if each.name == "tool research"]
+    await until(lambda: any("parked" in message for message in caplog.messages))
+    [step] = [effect for effect in await host.effects() if effect.name == "tool research"]
     return step
 
 
@@ -200,9 +200,9 @@ async def test_work_that_outlives_its_tool_continues_without_steps(tmp_path):
 
 def test_a_harmless_tool_is_repeated_unless_a_rule_is_given():
     hints = [{"readOnlyHint": True}, {"idempotentHint": True}, {"readOnlyHint": False}, None]
-    assert [ToolRules().of("a", hints=each) for each in hints] == ["repeat", "repeat", "doubt", "doubt"]
+    assert [ToolRules().of("a", hints=hint) for hint in hints] == ["repeat", "repeat", "doubt", "doubt"]
     given = [None, {"b": "tell"}, {"a": "doubt"}, "tell"]
-    assert [ToolRules(each).of("a", harmless=True) for each in given] == ["repeat", "repeat", "doubt", "tell"]
+    assert [ToolRules(rules).of("a", harmless=True) for rules in given] == ["repeat", "repeat", "doubt", "tell"]
 
 
 async def test_approvals_and_refusals_carry_their_reasons(tmp_path):

@@ -31,7 +31,7 @@ async def edit(folder, framework):
         await team.call("chat/ann", "word4", token="word4")
         await team.copy("chat/ann", "chat/bob", before="word4")
         await team.call("chat/bob", "word5")
-        return preview, [each.text for each in await team.call("chat/ann", History()) if each.role == "user"]
+        return preview, [line.text for line in await team.call("chat/ann", History()) if line.role == "user"]
 
 
 async def refund_again(folder, framework):

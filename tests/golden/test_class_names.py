@@ -14,7 +14,7 @@ from participant.agents.steps.owners import owner_of
 def test_public_classes_are_recorded_under_their_released_names():
     packages = cleancut, cleancut.sinks, cleancut.testing, participant
     public = [getattr(package, name) for package in packages for name in package.__all__]
-    names = {f"{stored_module(each)}.{each.__qualname__}" for each in public if isinstance(each, type)}
+    names = {f"{stored_module(cls)}.{cls.__qualname__}" for cls in public if isinstance(cls, type)}
     assert set(Path(__file__).with_name("released_classes.txt").read_text().split()) - names == set()
 
 

@@ -41,7 +41,7 @@ def records(own, parts=PartName):
     found = []
     for part in parts:
         batches = list(folder_reader._Records(own, part).batches())
-        data = b"".join(each.body[1 if each.records_count < 16 else 3 :] for each in batches)
+        data = b"".join(batch.body[1 if batch.records_count < 16 else 3 :] for batch in batches)
         found.append((batches[0].first, data))
     return found
 
@@ -59,7 +59,7 @@ async def test_migration_keeps_tokens_turns_and_a_step_in_doubt(own):
         calls = (participant.call("till/a", Sale(number), token=f"sale-{number}") for number in (2, 4, 5))
         assert await asyncio.gather(*calls) == ["receipt 2", "found", "receipt 5"]
         assert (CHARGED, participant.incarnation) == ([5], 1)
-    assert [each.name for each in own.iterdir() if each.is_dir()] == ["log"]
+    assert [path.name for path in own.iterdir() if path.is_dir()] == ["log"]
     assert (own / "input").is_file(), "so an earlier version cannot make its folder, and does not start"
 
 
@@ -90,8 +90,8 @@ def test_a_kill_at_each_system_call_of_the_takeover_loses_nothing(own, tmp_path,
             assert records(copy) == wanted, "commands read it meanwhile"
         take_over(copy)
         assert records(copy) == wanted
-        assert [each.name for each in copy.iterdir() if each.is_dir()] == ["log"]
-        beside = {each.name: each.read_bytes() for each in (copy / "log").glob("[!.]*") if each.suffix != ".log"}
+        assert [path.name for path in copy.iterdir() if path.is_dir()] == ["log"]
+        beside = {path.name: path.read_bytes() for path in (copy / "log").glob("[!.]*") if path.suffix != ".log"}
         assert beside == {"name.json": name, "archive.sqlite": b"old steps"}
     left = 0
     assert calls > 30

@@ -193,7 +193,7 @@ class Cluster:
 
     async def start(self) -> None:
         await asyncio.gather(*(line.start() for line in self.lines.values()))
-        await asyncio.gather(*(each.start() for each in self.coordinators))
+        await asyncio.gather(*(coordinator.start() for coordinator in self.coordinators))
 
     def proxies_of(self, one: Coordinator) -> list[LinkProxy]:
         """The proxies between this coordinator and the others, in both directions."""
@@ -234,7 +234,7 @@ class Cluster:
         return self.coordinators[0]
 
     def coordinator(self, name: str) -> Coordinator:
-        return next(each for each in self.coordinators if each.name == name)
+        return next(node for node in self.coordinators if node.name == name)
 
     async def call(
         self, method: str, path: str, body: Any = None, *, at: Coordinator | None = None, role: str | None = "operator"
@@ -264,15 +264,15 @@ class Cluster:
 
     async def leader(self, *, other_than: str = "") -> Coordinator:
         async def ask() -> Coordinator | None:
-            for each in self.coordinators:
-                if not each.running:
+            for coordinator in self.coordinators:
+                if not coordinator.running:
                     continue
                 try:
-                    status, document, headers = await self.call("GET", "/v1/status?fresh=1", at=each)
+                    status, document, headers = await self.call("GET", "/v1/status?fresh=1", at=coordinator)
                 except aiohttp.ClientError:
                     continue
                 if status == 200 and headers["Cleancut-Leader"] == "1" and document["leader"] != other_than:
-                    return each
+                    return coordinator
             return None
 
         found: Coordinator = await until(ask, "a leader")
@@ -302,19 +302,19 @@ async def cluster(
         made.session = session
         try:
             await made.start()
-            for each in made.coordinators:
-                assert each.ready, each.text()
-            for each in made.coordinators if count > 1 else ():
-                await made.wait_for_leader_contact(each)
+            for coordinator in made.coordinators:
+                assert coordinator.ready, coordinator.text()
+            for coordinator in made.coordinators if count > 1 else ():
+                await made.wait_for_leader_contact(coordinator)
             yield made
         finally:
             for line in made.lines.values():
                 line.close()
-            for each in made.coordinators:
-                if each.running:
-                    assert each.process is not None
-                    each.process.send_signal(signal.SIGCONT)
-                    await each.end(signal.SIGKILL)
+            for coordinator in made.coordinators:
+                if coordinator.running:
+                    assert coordinator.process is not None
+                    coordinator.process.send_signal(signal.SIGCONT)
+                    await coordinator.end(signal.SIGKILL)
 
 
 class ScriptedParticipant:
@@ -361,7 +361,7 @@ class ScriptedParticipant:
 
     @property
     def is_member(self) -> bool:
-        return self.topology is not None and any(each.id == self.name for each in self.topology.members)
+        return self.topology is not None and any(member.id == self.name for member in self.topology.members)
 
     async def send(self, message: Any) -> None:
         assert self._socket is not None
@@ -369,7 +369,7 @@ class ScriptedParticipant:
 
     async def _run(self) -> None:
         """Try the coordinators in turn, and reconnect whenever the connection ends."""
-        urls = [each.url for each in self.cluster.coordinators]
+        urls = [coordinator.url for coordinator in self.cluster.coordinators]
         async with aiohttp.ClientSession() as session:
             while not self._ended:
                 url = urls[0]
@@ -449,11 +449,11 @@ class ScriptedParticipant:
             "topology": command.topology,
             "agents": tuple(AgentSnapshot(id=agent) for agent in sorted(self.agents)),
             "outgoing": tuple(
-                OutgoingCut(target=each.target, sent=0, digest=nothing) for each in topology.outgoing(self.name)
+                OutgoingCut(target=channel.target, sent=0, digest=nothing) for channel in topology.outgoing(self.name)
             ),
             "incoming": tuple(
-                IncomingCut(source=each.source, received=0, closed_at=0, digest=nothing, items=0, messages=0)
-                for each in topology.incoming(self.name)
+                IncomingCut(source=channel.source, received=0, closed_at=0, digest=nothing, items=0, messages=0)
+                for channel in topology.incoming(self.name)
             ),
         }
         return LocalSnapshot(**{**fields, **changes})

@@ -205,7 +205,7 @@ class RaftProcesses:
                 answers = [await member.ask("sequence") for member in self.running]
                 sequences = [answer["sequence"] for answer in answers]
                 applied = {(await member.ask("status"))["applied"] for member in self.running}
-                if len(applied) == 1 and all(each == sequences[0] for each in sequences):
+                if len(applied) == 1 and all(sequence == sequences[0] for sequence in sequences):
                     return sequences[0]
                 await asyncio.sleep(0.02)
 

@@ -29,17 +29,24 @@ def configurations(*, full: bool) -> bool:
     good = True
     row("configuration", "switches", "states", "transitions", "CPU s", "result")
     row("---", "---", "---", "---", "---", "---")
-    for each in CONFIGURATIONS:
-        if not (each.quick or full):
+    for configuration in CONFIGURATIONS:
+        if not (configuration.quick or full):
             continue
-        got = run(each.switches, each.states)
+        got = run(configuration.switches, configuration.states)
         result = "no error, complete"
         if got.errors or not got.complete:
             result = f"WRONG: errors {got.errors}, complete {got.complete}, {got.violated}"
-        elif got.states != each.states:
-            result = f"WRONG: {each.states:,} states expected"
+        elif got.states != configuration.states:
+            result = f"WRONG: {configuration.states:,} states expected"
         good = good and not result.startswith("WRONG")
-        row(each.name, quoted(each.switches), f"{got.states:,}", f"{got.transitions:,}", f"{got.cpu_s:.0f}", result)
+        row(
+            configuration.name,
+            quoted(configuration.switches),
+            f"{got.states:,}",
+            f"{got.transitions:,}",
+            f"{got.cpu_s:.0f}",
+            result,
+        )
     return good
 
 
@@ -48,12 +55,12 @@ def mutants() -> bool:
     good = True
     row("mutant", "broken rule", "switches", "states until caught", "by")
     row("---", "---", "---", "---", "---")
-    for each in MUTANTS:
-        got = run(f"{each.name} {each.switches}")
-        caught = got.errors > 0 and got.invariant == each.invariant
-        by = each.invariant if caught else f"WRONG: {got.violated or 'not caught'}"
+    for mutant in MUTANTS:
+        got = run(f"{mutant.name} {mutant.switches}")
+        caught = got.errors > 0 and got.invariant == mutant.invariant
+        by = mutant.invariant if caught else f"WRONG: {got.violated or 'not caught'}"
         good = good and caught
-        row(each.name, each.about, quoted(each.switches), f"{got.states:,}", by)
+        row(mutant.name, mutant.about, quoted(mutant.switches), f"{got.states:,}", by)
     return good
 
 
@@ -62,13 +69,13 @@ def probes() -> bool:
     good = True
     row("rare state", "switches", "states until reached")
     row("---", "---", "---")
-    for each in PROBES:
-        got = run(f"REACH={each.name} {each.switches}")
+    for configuration in PROBES:
+        got = run(f"REACH={configuration.name} {configuration.switches}")
         reached = got.errors > 0 and "||" not in got.violated
         good = good and reached
         row(
-            each.name,
-            quoted(each.switches),
+            configuration.name,
+            quoted(configuration.switches),
             f"{got.states:,}" if reached else f"WRONG: {got.violated or 'not reached'}",
         )
     return good

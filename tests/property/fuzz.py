@@ -27,7 +27,7 @@ def main(place, seconds="60", wanted=""):
 
     with atheris.instrument_imports(include=["protocol", "coordinator", "participant"]):
         from tests.property.parsers import PARSERS
-    parsers = {name: each for name, each in PARSERS.items() if wanted in name}
+    parsers = {name: target for name, target in PARSERS.items() if wanted in name}
     if not parsers:
         sys.exit(f"no parser has {wanted!r} in its name; there are {', '.join(PARSERS)}")
     corpus = folder / "inputs"

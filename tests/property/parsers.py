@@ -58,7 +58,7 @@ class Parser(NamedTuple):
 def of_text(parse, refusals, *samples):
     """Bytes that are no UTF-8 become surrogates, as they do in headers and arguments."""
     return Parser(
-        lambda data: parse(data.decode(errors="surrogateescape")), refusals, [each.encode() for each in samples]
+        lambda data: parse(data.decode(errors="surrogateescape")), refusals, [sample.encode() for sample in samples]
     )
 
 
@@ -124,8 +124,8 @@ COMMANDS = [
 
 def ledger_after(*commands):
     ledger = Ledger("demo")
-    for each in (*COMMANDS[:1], *commands):
-        ledger.apply(each)
+    for command in (*COMMANDS[:1], *commands):
+        ledger.apply(command)
     Ledger("demo").load(ledger.dump())
     return ledger
 
@@ -255,7 +255,7 @@ FURTHER = {
     "values.json": Parser(json_again, (ValueError, RecursionError), [b'{"a":[1.50,1e400,null,"\\u00e4"]}']),
     "values.array": Parser(arrays.split, (ValueError,), [array_sample()]),
     "log.segment": Parser(log, (StoreError,), [log_sample()]),
-    **{name: Parser(*each) for name, each in STORED.items()},
+    **{name: Parser(*parser) for name, parser in STORED.items()},
     "channels.hello": Parser(hello, (WireError,), [HELLO]),
     "channels.challenge": Parser(challenge, (WireError,), [CHALLENGE]),
     "channels.proof": Parser(proof, (WireError,), [PROOF]),

@@ -55,7 +55,7 @@ def journal_second_batch(data):
 def snapshot(body):
     head = snapshot_file._HEADER.pack(snapshot_file._MAGIC, zlib.crc32(body), len(body))
     found = snapshot_file.decode_snapshot(head + body, IDENTITY, "x")
-    assert [type(each) for each in (found.state, *found.last, *found.previous)] == [str, *[bytes, int, int] * 2]
+    assert [type(record) for record in (found.state, *found.last, *found.previous)] == [str, *[bytes, int, int] * 2]
 
 
 def snapshot_sample():
@@ -116,7 +116,7 @@ def example(kind):
 def batches(union):
     """One for each kind of record, behind a record of the first kind."""
     examples = [example(kind) for kind in inspect.type_info(union).types]
-    return [msgspec.msgpack.encode([examples[0], each]) for each in examples]
+    return [msgspec.msgpack.encode([examples[0], other]) for other in examples]
 
 
 RUNS = b"".join(recovery.encode_runs({part: RecordRun(1, 2, b"\x01\x02") for part in PartName}))
@@ -128,7 +128,7 @@ STORED = {
     "journal.snapshot": (snapshot, (StoreError,), [snapshot_sample()]),
     "log.runs": (log_runs, (StoreError,), [RUNS]),
     "log.input": (input_records, (StoreError,), INPUTS),
-    "log.summary": (summary, (), [input_records(each)[32:] for each in INPUTS]),
+    "log.summary": (summary, (), [input_records(sample)[32:] for sample in INPUTS]),
     # The callers of these two name the log and the record.
     "log.turns": (records.decode_records, (ValueError,), batches(records.Record)),
     "log.steps": (step_records, (ValueError, KeyError), batches(ledger.Change)),

@@ -54,7 +54,7 @@ def format_document(data):
         ensure_format(store, "demo")
     except protocol.ConfigError as error:
         # A well-formed document of another layout or cluster is the user's mistake.
-        assert any(each in str(error) for each in ("layout version", "has format", "belongs to cluster"))  # noqa: PT017
+        assert any(fragment in str(error) for fragment in ("layout version", "has format", "belongs to cluster"))  # noqa: PT017
 
 
 def member_table(data):

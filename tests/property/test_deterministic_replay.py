@@ -21,10 +21,10 @@ FIRST = int(os.environ.get("FIRST_DRAWN_HANDLER", "0"))
 def judge(seeds: range, runs: int) -> None:
     seen = ways()
     assert sorted(seen) == list(seeds)
-    for seed, each in seen.items():
-        assert len(each) >= runs
-        for later in each[1:]:
-            assert later == each[0], f"handler {seed} has taken another way"
+    for seed, traces in seen.items():
+        assert len(traces) >= runs
+        for later in traces[1:]:
+            assert later == traces[0], f"handler {seed} has taken another way"
     done = Counter(line for line in Outside.noted() if not line.startswith("saw ") and not line.endswith(" twin"))
     assert [what for what, count in done.items() if count > 1] == []
 

@@ -31,7 +31,9 @@ def test_generated_nested_files_leave_out_what_git_leaves_out(tmp_path):
     folder = Folder(tmp_path, blobs, ignore=[".git"])
     for _ in range(150):
         rules = {
-            f"{place}.gitignore": "\n".join(draw.choice(["", "!"]) + each for each in draw.sample(PATTERNS, 3)).encode()
+            f"{place}.gitignore": "\n".join(
+                draw.choice(["", "!"]) + pattern for pattern in draw.sample(PATTERNS, 3)
+            ).encode()
             for place in ("", "a/", "a/b/")
         }
         write(tmp_path, rules)

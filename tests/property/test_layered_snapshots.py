@@ -109,10 +109,16 @@ def test_each_snapshot_holds_its_cut_and_names_only_what_its_base_names_or_it_wr
             older = set(world.packs)
             objects = world.finish(frozen)
             agents = read_snapshot(world.store, objects.name).agents
-            assert {each.id: seen(world.restored(Shelf("x"), each)) for each in agents} == expected
-            found = {(each.digest, each.chunk) for each in walk_snapshot(world.store, objects.name)}
+            assert {agent.id: seen(world.restored(Shelf("x"), agent)) for agent in agents} == expected
+            found = {
+                (stored_object.digest, stored_object.chunk)
+                for stored_object in walk_snapshot(world.store, objects.name)
+            }
             assert {name for name, _ in found - of_base} <= {*objects.new, *(world.packs.keys() - older)}
-            more = {(each.digest, each.chunk) for each in walk_snapshot(world.store, objects.name, seen=walked)}
+            more = {
+                (stored_object.digest, stored_object.chunk)
+                for stored_object in walk_snapshot(world.store, objects.name, seen=walked)
+            }
             yielded |= more
             assert more <= found <= yielded
             if chance.random() < 0.2:
@@ -152,7 +158,7 @@ def test_the_name_of_a_removed_agent_leaves_all_layers():
     del world.hosts["shelf/s7"]
     names = [world.commit().name for _ in range(4)]
     bottoms = [records_of(list(read_objects(world.store, name))[-1:]) for name in names]
-    assert ["shelf/s7" in each for each in bottoms] == [True, True, True, False]
+    assert ["shelf/s7" in bottom for bottom in bottoms] == [True, True, True, False]
 
 
 def test_any_wrong_byte_of_an_object_gives_a_snapshot_or_a_clear_error():

@@ -25,7 +25,10 @@ def changed(draw, samples):
 def test_a_parser_takes_its_input_or_refuses_it_and_does_nothing_else(name):
     parser, draw = FURTHER[name], random.Random(name)
     assert all(map(parser.takes, parser.samples))
-    for data in (*(each[:20_000] for each in HOSTILE), *(changed(draw, parser.samples) for _ in range(INPUTS))):
+    for data in (
+        *(hostile_input[:20_000] for hostile_input in HOSTILE),
+        *(changed(draw, parser.samples) for _ in range(INPUTS)),
+    ):
         parser.takes(data)
 
 

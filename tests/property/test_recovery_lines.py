@@ -82,16 +82,17 @@ class History:
     def choices(self, failed=None):
         return [
             sorted(
-                {each.state.turns for each in self.checkpoints[who]} | {0 if who == failed else self.states[who].turns}
+                {checkpoint.state.turns for checkpoint in self.checkpoints[who]}
+                | {0 if who == failed else self.states[who].turns}
             )
             for who in ALL
         ]
 
     def sent_by(self, line):
-        return {each for each, at in self.sent.items() if at <= line[each.source]}
+        return {message for message, at in self.sent.items() if at <= line[message.source]}
 
     def handled_by(self, line):
-        return {each for each, at in self.handled.items() if each.hop and at <= line[each.target]}
+        return {message for message, at in self.handled.items() if message.hop and at <= line[message.target]}
 
     def consistent_lines(self, failed=None):
         return [line for line in product(*self.choices(failed)) if self.handled_by(line) <= self.sent_by(line)]
@@ -117,9 +118,11 @@ def test_the_recovery_line_is_the_newest_consistent_one_and_crossing_messages_ar
         lines = history.consistent_lines(failed)
         plan, line = history.recover(failed)
         assert tuple(line) in lines
-        assert line == [max(each[who] for each in lines) for who in ALL]
+        assert line == [max(text_line[who] for text_line in lines) for who in ALL]
         assert history.oracle.newest_line(history.choices(failed)) == line
-        untouched = [each for ends, queue in history.channels.items() if not plan.line.keys() & ends for each in queue]
+        untouched = [
+            message for ends, queue in history.channels.items() if not plan.line.keys() & ends for message in queue
+        ]
         assert sorted(plan.messages + untouched, key=repr) == sorted(
             history.sent_by(line) - history.handled_by(line), key=repr
         )
@@ -143,4 +146,4 @@ def test_the_domino_effect_goes_to_the_start_unless_checkpoints_are_forced():
 
 def test_hmnr_forces_nothing_on_a_participant_that_has_not_sent():
     moves = [("checkpoint", 0, 0), ("send", 0, 1), ("take", 1, 0)]
-    assert [len(History(each, moves).checkpoints[1]) for each in (Bcs, Hmnr)] == [2, 1]
+    assert [len(History(strategy, moves).checkpoints[1]) for strategy in (Bcs, Hmnr)] == [2, 1]

@@ -64,11 +64,11 @@ def test_a_savepoint_name_follows_its_last_update_and_retains_its_epoch(steps):
                 log.ledger.load(dump)
                 assert log.ledger.dump() == dump
             state = log.ledger.state
-            assert {each: record.epoch for each, record in state.savepoints.items()} == names
+            assert {savepoint: record.epoch for savepoint, record in state.savepoints.items()} == names
             for epoch in {*names.values(), log.ledger.lineage.recovery_epoch} - {0}:
                 assert state.epochs[epoch].state == "committed", "what can be gone back to is there"
                 assert log.ledger.savepoints.names_of(epoch) == tuple(
-                    sorted(each for each in names if names[each] == epoch)
+                    sorted(other_name for other_name in names if names[other_name] == epoch)
                 )
             assert log.ledger.savepoints.epochs() == tuple(sorted(set(names.values())))
             assert len(state.epochs) <= 2 + 3 + 2

@@ -105,8 +105,8 @@ class Host:
             rules=Retention(),
         )
         garbage = run_to_completion(work.steps(job))
-        for each in (Delete(tuple(garbage.sizes)), *garbage.repacks):
-            run_to_completion(work.steps(each))
+        for collector_job in (Delete(tuple(garbage.sizes)), *garbage.repacks):
+            run_to_completion(work.steps(collector_job))
         return garbage
 
     def read_all(self, name):
@@ -124,7 +124,9 @@ def test_host_store_walks_and_collector_agree_with_a_dict(seed):
     for _ in range(200):
         draw = chance.random()
         if draw < 0.3:
-            host.write({each: chance.choice((None, 0, chance.randrange(99))) for each in chance.sample(names, 4)})
+            host.write(
+                {kept_epoch: chance.choice((None, 0, chance.randrange(99))) for kept_epoch in chance.sample(names, 4)}
+            )
         elif draw < 0.45:
             host.forget(chance.choice(names))
         elif draw < 0.65:
@@ -135,28 +137,31 @@ def test_host_store_walks_and_collector_agree_with_a_dict(seed):
             list(merges.pop(chance.randrange(len(merges))))
         elif draw < 0.83:
             gone = Shards.around(chance.sample(names, 5))
-            for agent in (*host.filed.drop(gone), *(each for each in names if each in gone)):
+            for agent in (*host.filed.drop(gone), *(other_name for other_name in names if other_name in gone)):
                 host.forget(agent)
         else:
             name = host.commit()
             kept = {**dict([*kept.items()][-2:]), name: dict(host.agents)}
             assert read_snapshot(host.store, name).state_bytes == sum(map(state_bytes_of, host.agents.values()))
-            for each in chance.sample(sorted(kept), len(kept)):
-                found = {named.chunk for named in walk_snapshot(host.store, each) if named.agent}
-                assert found == {ref for agent in kept[each].values() for ref in agent_refs(agent)}
-                yielded |= {named.chunk for named in walk_snapshot(host.store, each, seen=walked)}
+            for kept_epoch in chance.sample(sorted(kept), len(kept)):
+                found = {named.chunk for named in walk_snapshot(host.store, kept_epoch) if named.agent}
+                assert found == {ref for agent in kept[kept_epoch].values() for ref in agent_refs(agent)}
+                yielded |= {named.chunk for named in walk_snapshot(host.store, kept_epoch, seen=walked)}
                 assert found <= yielded
             if chance.random() < 0.3:
                 host.collect(*kept, thorough=chance.random() < 0.5)
                 walked = Seen()
-            assert {each: host.read_all(each) for each in kept} == kept
+            assert {kept_epoch: host.read_all(kept_epoch) for kept_epoch in kept} == kept
         filed = sorted(host.agents.keys() - host.waiting.keys())
         start = chance.choice(names)
-        assert (len(host.filed), [*host.filed.after(start)]) == (len(filed), [each for each in filed if each > start])
+        assert (len(host.filed), [*host.filed.after(start)]) == (
+            len(filed),
+            [filed_id for filed_id in filed if filed_id > start],
+        )
         assert host.filed.get(start) == (host.agents[start] if start in filed else None)
     host.file()
     for now in range(99):
-        due = {each for each, record in host.agents.items() if first_timer(record) == now}
+        due = {agent_entry for agent_entry, record in host.agents.items() if first_timer(record) == now}
         while host.filed.next_due() is not None and host.filed.next_due() <= now:
             for agent in host.filed.take_due(now):
                 due.remove(host.filed.take(agent).id)

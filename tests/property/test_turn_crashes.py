@@ -225,7 +225,7 @@ class World:
     def hear(self, name: str) -> None:
         """A participant is told the topology, sooner or later, and finds its peers."""
         part = self.parts[name]
-        if part.topology == self.version or not all(each.alive for each in self.parts.values()):
+        if part.topology == self.version or not all(member.alive for member in self.parts.values()):
             return
         told = TopologyChanged(
             term=1, session=part.session, incarnation=1, version=self.version, members=tuple(self.members.values())

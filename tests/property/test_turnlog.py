@@ -33,8 +33,8 @@ def play(world: World, steps) -> None:
         if then == "run":
             world.run(agent)
         elif then == "all":
-            for each in world.hosts:
-                world.run(each)
+            for host in world.hosts:
+                world.run(host)
         elif then == "flush":
             world.flush()
 

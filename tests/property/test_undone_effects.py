@@ -107,7 +107,7 @@ class Agent:
     def handle(self, part: Part, *, crash: str = "") -> None:
         """A turn; it may die before the call, behind it, or when all is done but the turn."""
         self.came_to = []
-        count = 1 + sum(each.group == part.group for each in self.parts)
+        count = 1 + sum(other.group == part.group for other in self.parts)
         if count == {"first": 1, "last": part.size}.get(part.acts, count) and not self.step(part, crash):
             return
         self.parts.append(part)
@@ -153,7 +153,9 @@ class Agent:
             event("unclear")
             # Somebody looks whether it is one of those that nobody has found yet.
             missing = [
-                each for each in self.ledger.entries.values() if each.token in unclear and each.token not in self.said
+                ledger_entry
+                for ledger_entry in self.ledger.entries.values()
+                if ledger_entry.token in unclear and ledger_entry.token not in self.said
             ]
             if missing:
                 self.said.add(missing[0].token)

@@ -84,7 +84,7 @@ def check_names(world: World, asked: Asked) -> None:
     savepoints = world.ledger.state.savepoints
     assert all(world.state_of(record.epoch) == "committed" for record in savepoints.values())
     for name in "xyz":
-        answers = [world.answers.get(request, {"code": "none"}) for each, request in asked if each == name]
+        answers = [world.answers.get(request, {"code": "none"}) for asked_name, request in asked if asked_name == name]
         if any(answer.get("code") in {"none", "unknown-outcome"} for answer in answers):
             continue
         done = [answer for answer in answers if answer["ok"]]

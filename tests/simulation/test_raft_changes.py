@@ -44,7 +44,7 @@ def wait(world, rounds=60):
 
 
 def leader(world):
-    return next((name for name, each in world.members.items() if each.raft.leads), None)
+    return next((name for name, member in world.members.items() if member.raft.leads), None)
 
 
 def members(world, name):
@@ -179,7 +179,7 @@ def vote_at_once(self, name, seat, append=Membership._append):
 def never_go_back(self, follow=Membership.follow):
     before = self.current
     follow(self)
-    self.current = max(self.current, before, key=lambda each: each.version)
+    self.current = max(self.current, before, key=lambda config: config.version)
 
 
 RULES = "coordinator.runtime.raft.membership.Membership."

@@ -70,8 +70,8 @@ def test_our_shell_loses_and_doubles_nothing_over_the_same_seeds(kind):
 @pytest.mark.thorough
 def test_the_schedules_reach_every_rule():
     used: dict[str, int] = {}
-    for each in outcomes("storage", range(8)) + outcomes("storage-five", range(4)):
-        for rule, count in each.guards.items():
+    for outcome in outcomes("storage", range(8)) + outcomes("storage-five", range(4)):
+        for rule, count in outcome.guards.items():
             used[rule] = used.get(rule, 0) + count
     assert sorted(rule for rule, count in used.items() if count == 0) == []
 

@@ -121,8 +121,8 @@ def test_whoever_stops_early_leaves_no_process_behind():
 @pytest.mark.thorough
 def test_two_processes_give_the_same_results_as_one():
     one, two = Totals(), Totals()
-    for each in outcomes(range(2, 6), jobs=2, run_one=run_seed):
-        two.add(each)
+    for outcome in outcomes(range(2, 6), jobs=2, run_one=run_seed):
+        two.add(outcome)
     for seed in range(2, 6):
         one.add(run_seed(seed))
     assert one == two
@@ -142,8 +142,8 @@ def test_in_which_order_outcomes_come_makes_no_difference():
     found = []
     for order in permutations(some):
         totals = Totals()
-        for each in order:
-            totals.add(each)
+        for seed_outcome in order:
+            totals.add(seed_outcome)
         found.append(totals)
     assert all(result == found[0] for result in found)
     assert [failure.seed for failure in found[0].failures] == [2, 3]

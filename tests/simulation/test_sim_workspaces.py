@@ -39,8 +39,8 @@ class Scribe(Agent, kind="scribe"):
 
 
 def files_are_as_the_state_says(cut):
-    for each in map(cut.state, cut.agents()):
-        assert not each.get("wrong"), each["wrong"]
+    for row in map(cut.state, cut.agents()):
+        assert not row.get("wrong"), row["wrong"]
 
 
 def all_words_are_written(cut):

@@ -107,7 +107,7 @@ def test_only_alignment_lets_a_message_wait_for_the_marker_of_a_slow_channel(nam
 
 def test_dense_traffic_in_a_cycle_takes_only_uncoordinated_checkpoints_to_the_start():
     measures = compared(Setup(workload("ring", 3), interval=100, mtbf=20)).measures
-    assert [name for name, each in measures.items() if each.losses.to_start] == ["uncoordinated"]
+    assert [name for name, measure in measures.items() if measure.losses.to_start] == ["uncoordinated"]
 
 
 def test_the_order_of_seeds_makes_no_difference():

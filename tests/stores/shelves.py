@@ -65,9 +65,13 @@ def contents(store):
 
 def new_in(store, epoch, prefix):
     """The largest object of a kind that an epoch names, and the one before does not."""
-    before = {each.key for each in walk_epoch(store, epoch - 1)}
+    before = {stored_object.key for stored_object in walk_epoch(store, epoch - 1)}
     return max(
-        (each.key for each in walk_epoch(store, epoch) if each.key.startswith(prefix) and each.key not in before),
+        (
+            stored_object.key
+            for stored_object in walk_epoch(store, epoch)
+            if stored_object.key.startswith(prefix) and stored_object.key not in before
+        ),
         key=store.size,
     )
 

@@ -50,7 +50,7 @@ async def test_agents_work_through_half_a_minute_without_the_bucket(url, proxy, 
         proxy.at_random(0)
 
         async def healed():
-            return sum(each["state"] == "committed" for each in await epochs(cluster)) > 1
+            return sum(epoch["state"] == "committed" for epoch in await epochs(cluster)) > 1
 
         await until(healed, "an epoch commits by itself")
         proxy.release.set()
@@ -67,7 +67,7 @@ async def test_checks_and_copies_find_no_damage_while_the_collector_works(url, p
         proxy.at_random(0.03)
         for _ in range(5):
             commands = (("gc",), ("check",), ("usage",), ("copy", url, str(tmp_path / "copy")))
-            _, *readers = await asyncio.gather(*(cleancut("store", *each, *where) for each in commands))
+            _, *readers = await asyncio.gather(*(cleancut("store", *command, *where) for command in commands))
             assert [code for code, _, _ in readers] == [0, 0, 0], readers
         proxy.at_random(0)
         await rest(cluster)

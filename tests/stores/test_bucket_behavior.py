@@ -137,7 +137,7 @@ def test_a_listing_by_hand_has_all_pages(url, proxy):
         row = (
             "<Contents><Key>{}/shop/{}</Key><Size>1</Size><LastModified>2026-01-01T00:00:00Z</LastModified></Contents>"
         )
-        rows = "".join(row.format(url.split("/", 3)[3], each) for each in (key, "/stranger"))
+        rows = "".join(row.format(url.split("/", 3)[3], secret) for secret in (key, "/stranger"))
         more = more and f"<NextContinuationToken>{more}</NextContinuationToken>"
         return 200, [], f"<ListBucketResult>{rows}{more}</ListBucketResult>".encode()
 
@@ -178,7 +178,8 @@ def test_encrypting_says_that_a_bucket_with_versions_keeps_the_plain_state(cli, 
         rb"<VersionId>(.*?)<", as_admin(s3_port, "GET", "versioned", f"versions=&prefix={CLUSTER}/{key}")
     )
     kept = [
-        as_admin(s3_port, "GET", "versioned", f"versionId={each.decode()}", f"{CLUSTER}/{key}") for each in versions
+        as_admin(s3_port, "GET", "versioned", f"versionId={version.decode()}", f"{CLUSTER}/{key}")
+        for version in versions
     ]
     assert [data == plain for data in kept] == [False, True]
     assert "versions" not in cli("keys", "encrypt", "--store", filled.url).err

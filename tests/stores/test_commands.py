@@ -99,7 +99,7 @@ def test_usage_adds_up_and_own_bytes_are_what_removing_an_epoch_frees(cli, fille
     assert found["epochs"][0]["shared_bytes"] >= BOOK_BYTES
     newest = cli("store", "usage", "--store", filled.url, "--epoch", "latest", "--json").document
     for kind, names in (("agents", ["shelf/a", "shelf/b"]), ("participants", ["p1", "p2"])):
-        assert [(each["name"], each["own_bytes"] // BOOK_BYTES) for each in newest[kind]] == [
+        assert [(row["name"], row["own_bytes"] // BOOK_BYTES) for row in newest[kind]] == [
             (names[0], 3),
             (names[1], 1),
         ]

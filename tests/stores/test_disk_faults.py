@@ -72,7 +72,7 @@ async def rest(cluster):
     """Take no more epochs."""
 
     async def ended():
-        return all(each["state"] in {"committed", "aborted"} for each in await epochs(cluster))
+        return all(epoch["state"] in {"committed", "aborted"} for epoch in await epochs(cluster))
 
     await cluster.call("PUT", "/v1/policy", {"kind": "manual", "deadline_ms": 15_000})
     await until(ended, "the open epoch ends")
@@ -80,7 +80,7 @@ async def rest(cluster):
 
 async def outlast(cluster, fault, cause):
     async def newer(number, test):
-        return next((each["epoch"] for each in await epochs(cluster) if each["epoch"] > number and test(each)), 0)
+        return next((epoch["epoch"] for epoch in await epochs(cluster) if epoch["epoch"] > number and test(epoch)), 0)
 
     last = (await epochs(cluster))[0]["epoch"]
     with fault:

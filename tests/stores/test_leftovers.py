@@ -12,7 +12,7 @@ def test_only_the_newest_damaged_logs_stay(tmp_path):
     for _ in range(11):
         folder.files("log").replace("segment", b"rot")
         folder.set_aside("turns", without="turns.json")
-    assert {each.name for each in folder.path.iterdir()} == {f"turns.damaged-{end}" for end in (9, 10, 11, "mine")} | {
+    assert {path.name for path in folder.path.iterdir()} == {f"turns.damaged-{end}" for end in (9, 10, 11, "mine")} | {
         "log"
     }
 
@@ -25,4 +25,4 @@ def test_a_start_removes_old_temporary_files_of_probes_and_logs(tmp_path):
         os.utime(tmp_path / name / ".tmp-old", (0, 0))
     LocalFolder(tmp_path, "p1")
     open_store(str(tmp_path / "store"), "shop")
-    assert [each.name for each in tmp_path.rglob(".tmp-*")] == [".tmp-young"] * 3
+    assert [path.name for path in tmp_path.rglob(".tmp-*")] == [".tmp-young"] * 3

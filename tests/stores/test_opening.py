@@ -99,7 +99,7 @@ def test_a_store_of_another_package_takes_a_copy(cli, example, filled):
 
 def test_fsspec_breaks_no_other_promises_than_those_of_atomic_writes(cli, example, tmp_path):
     ended = cli("store", "test", example, "--json")
-    broken = {each["promise"] for each in ended.document["checks"] if not each["ok"]}
+    broken = {check["promise"] for check in ended.document["checks"] if not check["ok"]}
     assert broken <= {"a reader never sees half of a put", "replace is one step", "of racing puts one creates"}
     assert ended.code == bool(broken)
     assert not [path for path in (tmp_path / "other").rglob("*") if path.is_file()]

@@ -40,7 +40,7 @@ def disk(tmp_path):
 
 
 def full(status, cause="ENOSPC"):
-    return {each["name"] for each in status["problems"] if cause in each["detail"]}
+    return {problem["name"] for problem in status["problems"] if cause in problem["detail"]}
 
 
 @pytest.fixture
@@ -254,7 +254,7 @@ async def says(cluster, coordinator, problem, cause="ENOSPC"):
 
 async def sessions(cluster):
     rows = (await cluster.call("GET", "/v1/participants"))["participants"]
-    return {(each["session"], each["state"]) for each in rows}
+    return {(row["session"], row["state"]) for row in rows}
 
 
 async def test_participants_and_a_single_coordinator_wait(tmp_path, disk):

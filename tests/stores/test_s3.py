@@ -154,11 +154,11 @@ def test_clusters_in_one_bucket_are_found_and_kept_apart(url):
 def test_a_folder_is_copied_to_a_bucket_and_back_and_corruption_there_is_found(
     cli, url, proxy, filled, foreign, tmp_path
 ):
-    proxy.next("PUT", None, None, *[each for fault in FAULTS for each in (fault, None)])
+    proxy.next("PUT", None, None, *[action for fault in FAULTS for action in (fault, None)])
     assert cli("store", "copy", filled.url, url).code == 0
     assert cli("store", "copy", url, tmp_path / "back").code == 0
     assert contents(open_store(str(tmp_path / "back"), CLUSTER)) == contents(filled)
-    here, there = (cli("store", "usage", "--store", each, "--json").document for each in (filled.url, url))
+    here, there = (cli("store", "usage", "--store", store_url, "--json").document for store_url in (filled.url, url))
     assert here | {"store": url} == there
     assert cli("store", "check", "--store", url).code == 0
     key = damage(open_store(url, CLUSTER), "packs/", "flipped", foreign)

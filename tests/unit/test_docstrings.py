@@ -19,7 +19,7 @@ def test_a_method_without_a_docstring_has_a_namesake_with_one_or_a_base_class():
                     described.add(node.name)
                 elif is_class and not top.name.startswith("_") and not inherits(top):
                     bare.append((str(path.relative_to(ROOT)), top.name, node.name))
-    assert [each for each in bare if each[-1] not in described] == []
+    assert [method for method in bare if method[-1] not in described] == []
 
 
 def inherits(cls):

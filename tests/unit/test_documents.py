@@ -59,8 +59,12 @@ def prose(name: str) -> str:
 def unknown(name: str, pattern: re.Pattern[str], is_known: Callable[[str], bool]) -> list[str]:
     """What a module's comments and docstrings name and nothing explains. Few modules have to be taken apart for it."""
     source = (ROOT / name).read_text(encoding="utf-8")
-    strange = {each for each in pattern.findall(source) if not is_known(each)}
-    return [f"{name}: {each}" for each in sorted(strange & set(pattern.findall(prose(name))))] if strange else []
+    strange = {match for match in pattern.findall(source) if not is_known(match)}
+    return (
+        [f"{name}: {identifier}" for identifier in sorted(strange & set(pattern.findall(prose(name))))]
+        if strange
+        else []
+    )
 
 
 @cache
@@ -103,8 +107,8 @@ def test_every_file_that_a_document_names_is_there(name: str) -> None:
     """A path is one of ours if its first folder is."""
     folders = (ROOT, (ROOT / name).parent)
     paths = re.findall(r"`([\w.-]+/[\w./-]+\.(?:py|md|pml|toml))`", (ROOT / name).read_text(encoding="utf-8"))
-    ours = [each for each in paths if any((folder / each.partition("/")[0]).is_dir() for folder in folders)]
-    assert [each for each in ours if not any((folder / each).is_file() for folder in folders)] == []
+    ours = [path for path in paths if any((folder / path.partition("/")[0]).is_dir() for folder in folders)]
+    assert [our for our in ours if not any((folder / our).is_file() for folder in folders)] == []
 
 
 PAST = re.compile(
@@ -119,14 +123,14 @@ PAST = re.compile(
 def test_only_the_changelog_and_the_upgrade_page_name_earlier_versions() -> None:
     """Pages say what holds now. What somebody who upgrades must know is in one place."""
     pages = [name for name in (*DOCUMENTS, "llms.txt") if name not in {"CHANGELOG.md", "docs/upgrading.md"}]
-    assert [f"{name}: {each}" for name in pages for each in PAST.findall((ROOT / name).read_text("utf-8"))] == []
+    assert [f"{name}: {match}" for name in pages for match in PAST.findall((ROOT / name).read_text("utf-8"))] == []
     assert PAST.search((ROOT / "CHANGELOG.md").read_text(encoding="utf-8"))
 
 
 def test_the_manual_imports_the_product_by_its_name() -> None:
     inner = re.compile(r"^(?:from|import) (?:participant|protocol|coordinator|simulations)\b.*", re.MULTILINE)
     pages = [name for name in DOCUMENTS if re.fullmatch(r"README\.md|docs/(reference/)?[\w-]+\.md", name)]
-    assert [f"{name}: {each}" for name in pages for each in inner.findall((ROOT / name).read_text("utf-8"))] == []
+    assert [f"{name}: {match}" for name in pages for match in inner.findall((ROOT / name).read_text("utf-8"))] == []
 
 
 def is_reached(name: str, document: str) -> bool:
@@ -135,13 +139,13 @@ def is_reached(name: str, document: str) -> bool:
 
 
 def test_every_document_that_a_comment_names_is_there() -> None:
-    assert [each for name in tracked(".py") for each in unknown(name, DOCUMENT, partial(is_reached, name))] == []
+    assert [problem for name in tracked(".py") for problem in unknown(name, DOCUMENT, partial(is_reached, name))] == []
 
 
 def test_every_invariant_and_scenario_that_a_comment_names_is_explained() -> None:
     """``(I22)`` beside a line of code means the row I22 of docs/design/invariants.md."""
     known = rows("docs/design/invariants.md") | rows("tests/README.md")
-    assert [each for name in tracked(".py") for each in unknown(name, IDENTIFIER, known.__contains__)] == []
+    assert [problem for name in tracked(".py") for problem in unknown(name, IDENTIFIER, known.__contains__)] == []
 
 
 def test_every_invariant_that_a_simulated_run_can_break_is_explained() -> None:

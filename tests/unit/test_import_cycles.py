@@ -58,7 +58,7 @@ def test_no_runtime_import_cycle_is_new_or_has_grown(runtime_graph):
 
 def test_type_only_imports_respect_the_runtime_layers(imports):
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
-    (floors,) = (each for each in contracts if each.get("containers") == ["participant.runtime"])
+    (floors,) = (contract for contract in contracts if contract.get("containers") == ["participant.runtime"])
     depth = {name: number for number, layer in enumerate(floors["layers"]) for name in layer.split(" | ")}
     upwards = {
         f"{module} -> {other}"

@@ -35,9 +35,9 @@ def test_public_names_support_introspection(name):
     if not (isinstance(thing, type) or inspect.isfunction(thing)):
         return  # constants, unions and `NewType`s take nothing
     callables = [thing, *(methods(thing, name) if isinstance(thing, type) else ())]
-    for each in callables:
-        assert inspect.signature(each) is not None
-        hints = typing.get_type_hints(each)
-        if inspect.isfunction(each):
-            untyped = set(inspect.signature(each).parameters) - set(hints) - {"self", "cls"}
-            assert not untyped, f"{each.__qualname__}: {untyped}"
+    for function in callables:
+        assert inspect.signature(function) is not None
+        hints = typing.get_type_hints(function)
+        if inspect.isfunction(function):
+            untyped = set(inspect.signature(function).parameters) - set(hints) - {"self", "cls"}
+            assert not untyped, f"{function.__qualname__}: {untyped}"

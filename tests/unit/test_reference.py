@@ -82,7 +82,7 @@ async def secretive(request):
 def test_a_new_route_is_described_from_its_handler() -> None:
     document = openapi.described([("/v1/parcels/{id}", "POST", ship)])
     operation = document["paths"]["/v1/parcels/{id}"]["post"]
-    assert [(each["name"], each["schema"]["type"]) for each in operation["parameters"]] == [
+    assert [(parameter["name"], parameter["schema"]["type"]) for parameter in operation["parameters"]] == [
         ("id", "string"),
         ("limit", "integer"),
     ]

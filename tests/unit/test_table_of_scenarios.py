@@ -15,9 +15,9 @@ NAMED = re.compile(r"`([a-z0-9_/]+\.py)::(test_\w+)`")
 def names_in(path: Path) -> dict[str, bool]:
     """The tests of a file, and whether CI runs each, or some of its cases."""
     return {
-        each.name: "pytest.mark.thorough" not in map(ast.unparse, each.decorator_list)
-        for each in ast.parse(path.read_text(encoding="utf-8")).body
-        if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef) and each.name.startswith("test_")
+        node.name: "pytest.mark.thorough" not in map(ast.unparse, node.decorator_list)
+        for node in ast.parse(path.read_text(encoding="utf-8")).body
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name.startswith("test_")
     }
 
 

@@ -63,7 +63,7 @@ async def reasons(participant):
         writer.write(b"GET /healthz HTTP/1.1\r\n\r\n")
         found = json.loads((await reader.read()).partition(b"\r\n\r\n")[2])
         writer.close()
-        return found if not any("yet" in each for each in found["reasons"]) else None
+        return found if not any("yet" in reason for reason in found["reasons"]) else None
 
     return (await until(ask))["reasons"]
 

@@ -120,7 +120,7 @@ async def test_a_search_finds_agents_in_memory_and_in_files_and_wakes_none(tmp_p
     monkeypatch.setattr(layers, "_record", SimpleNamespace(decode=lambda data: decoded.append(1) or decode(data)))
     where = {"epoch": driver.core.machine.newest_epoch, "incarnation": 1}
     page = stored_agents(tmp_path, driver.waker._store, ListAgents(search="77", limit=7), **where)
-    assert [row["agent"] for row in page.rows] == [each for each in found if each != "guest/177"][:7]
+    assert [row["agent"] for row in page.rows] == [agent_id for agent_id in found if agent_id != "guest/177"][:7]
     assert stored_letters(tmp_path, driver.waker._store, agent="", before="", limit=1, **where)["dead_letters"] == []
     assert page.more
     assert len(decoded) < 50

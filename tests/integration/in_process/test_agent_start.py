@@ -39,7 +39,7 @@ async def deploy(cluster, code, *, from_log=False):
 
 
 def alerts(cluster):
-    return [(each.kind, each.detail) for each in cluster.participants["p1"]._driver.alerts.collect().listed]
+    return [(row.kind, row.detail) for row in cluster.participants["p1"]._driver.alerts.collect().listed]
 
 
 @pytest.mark.parametrize("policy", [Agent.failure, Retry(), DeadLetter(), Stop()])

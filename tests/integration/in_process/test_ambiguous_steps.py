@@ -293,7 +293,7 @@ async def test_a_repeatable_step_under_a_limit_that_fails_the_attempt_gets_to_it
         await host.ingest("till/a", Go())
         for attempts in range(1, requests + 1):
             cluster.clock.move_to(cluster.clock.now() + (attempts > 1) * 11 * 10**9)
-            await until(lambda: [each.message.attempts for each in host.retrying] == [attempts])  # noqa: B023
+            await until(lambda: [retry.message.attempts for retry in host.retrying] == [attempts])  # noqa: B023
         free.set()
         await cluster.advance(11)
         assert (World.done, dict(cluster["till/a"].receipts)) == (["request"] * requests, {"ann": "answer"})

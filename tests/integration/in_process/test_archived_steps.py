@@ -35,7 +35,7 @@ async def do(effects, numbers, epoch, **fields):
 
     entries = [replace(entry(number), **{"key": b"", **fields}) for number in numbers]
     await asyncio.gather(*map(one, entries))
-    await effects.close_turn([each.token for each in entries], epoch, FENCE)
+    await effects.close_turn([ledger_entry.token for ledger_entry in entries], epoch, FENCE)
     await rested(effects)
 
 
@@ -60,7 +60,7 @@ def file(tmp_path):
 
 async def numbers(effects):
     await rested(effects)
-    return sorted(each.ordinal for each in await effects.entries(tuple(State)))
+    return sorted(ledger_entry.ordinal for ledger_entry in await effects.entries(tuple(State)))
 
 
 async def test_a_restart_loads_no_archived_steps_but_can_look_up_each(effects):
@@ -112,7 +112,7 @@ async def test_undone_steps_stay_and_one_that_was_done_again_does_not_come_back(
 async def test_searches_say_the_same_as_without_an_archive(effects, tmp_path):
     await effects.close_turn([entry(11).token, entry(21).token], 3, FENCE)
     archived = effects.archived_view()
-    whole = view.LedgerView({each.token: each for each in await effects.entries(tuple(State))})
+    whole = view.LedgerView({ledger_entry.token: ledger_entry for ledger_entry in await effects.entries(tuple(State))})
     for before, agent in ((None, ""), (cursor(entry(23)), ""), (None, "buyer/keyed")):
         assert archived.newest_steps(before, agent, 5) == whole.newest_steps(before, agent, 5) != []
     assert archived.steps_after(2, 50) == whole.steps_after(2, 50)

@@ -55,5 +55,5 @@ def test_a_folder_with_a_long_path_has_its_socket_without_proc(tmp_path, monkeyp
     with api_socket.bind(folder) as listening, api_socket.connect(folder) as client, listening.accept()[0] as server:
         client.sendall(b"x")
         assert server.recv(1) == b"x"
-    assert [os.path.lexists(os.path.dirname(each)) for each in used] == [False] * 3
+    assert [os.path.lexists(os.path.dirname(path)) for path in used] == [False] * 3
     assert os.listdir(folder / COORDINATOR_NAME) == ["api.sock"]

@@ -398,7 +398,7 @@ async def test_a_blocking_handler_is_cancelled_in_its_step_or_at_its_end(cluster
     await is_cancelled(cluster, Block(steps=False))
     assert await cluster.call("chat/ann", Block(steps=True), token="n") == "refund"
     assert (cluster["chat/ann"].lines, world.stopped) == (["block"], {"model": 1})
-    await until(lambda: not any(each.name.startswith("turn of") for each in threading.enumerate()))
+    await until(lambda: not any(thread.name.startswith("turn of") for thread in threading.enumerate()))
 
 
 async def test_when_busy_is_evaluated_once_and_skipped_for_a_repeated_token(cluster, world):

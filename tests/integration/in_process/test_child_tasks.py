@@ -170,7 +170,7 @@ async def test_no_child_task_begins_anything_after_the_stop(strand, commits, tmp
     async with Cluster([Clerk("a"), Cashier("a")], local=str(tmp_path), durability="turn") as cluster:
         assert await (await cancel_while_it_thinks(cluster, Go())) == "stopped at attempt 1"
         await cluster.idle()
-    assert [each for each in World.done if each != "look"] == ["release"]
+    assert [action for action in World.done if action != "look"] == ["release"]
 
 
 @pytest.mark.parametrize("strand", [task_loop, lambda ctx: asyncio.to_thread(tool_loop, ctx)], ids=["task", "thread"])
@@ -265,15 +265,15 @@ async def test_a_time_limit_ends_a_thread_and_what_it_streams(tmp_path):
 
     World.body = body
     async with Cluster(Clerk("a"), local=str(tmp_path), durability="turn") as cluster:
-        assert [each async for each in cluster.participant_of("clerk/a").stream("clerk/a", Go())] == ["in time"]
+        assert [item async for item in cluster.participant_of("clerk/a").stream("clerk/a", Go())] == ["in time"]
     assert World.done == ["release"]
 
 
 def with_a_worker(pay):
     async def body(_agent, ctx):
         queue = asyncio.Queue()
-        for each in "ab":
-            queue.put_nowait(each)
+        for letter in "ab":
+            queue.put_nowait(letter)
 
         async def work():
             while True:
@@ -374,11 +374,11 @@ async def test_the_advised_pattern_refunds_once_through_crashes(how, tmp_path, m
         await cluster.participant_of("clerk/a").ingest("clerk/a", Go(), token="m", call=True)
         await until(cluster.questions)
         await cluster.cancel("clerk/a", "m")
-        await until(lambda: [each.question for each in cluster.questions()] == ["Refund?"])
+        await until(lambda: [question.question for question in cluster.questions()] == ["Refund?"])
         (asked,) = cluster.questions()
         await crash()
         await cluster.idle()
-        assert [each.token for each in cluster.questions()] == [asked.token]
+        assert [question.token for question in cluster.questions()] == [asked.token]
         await cluster.answer(asked.token, "yes")
         await until(World.thinks.is_set)
         await cluster.participant_of("clerk/a").ingest("clerk/a", Block(), token="only for the sync")

@@ -87,6 +87,6 @@ def test_each_payment_is_made_once_and_the_caller_learns_of_the_cancellation(tmp
         return subprocess.run(command, capture_output=True, text=True, check=False, timeout=50)
 
     ends = [life("fee", "fee"), *(life(deadly, "take_fee") for deadly in ("room", "refund", "commit", ""))]
-    assert [each.returncode for each in ends] == [-9, -9, -9, -9, 0], [each.stderr for each in ends]
+    assert [process.returncode for process in ends] == [-9, -9, -9, -9, 0], [process.stderr for process in ends]
     assert ends[-1].stdout == "cancelled with 1 refund\n"
     assert (tmp_path / "bank").read_text().split() == ["fee", "room", "refund"]

@@ -84,7 +84,9 @@ async def order(cluster: Cluster, *customers: str, volatile: bool = False) -> No
 
 def each_has_his_own(cluster: Cluster, bank: Bank, *customers: str) -> None:
     receipts = dict(cluster["buyer/main"].receipts)
-    assert {customer: receipts.get(customer) for customer in customers} == {each: each for each in customers}
+    assert {customer: receipts.get(customer) for customer in customers} == {
+        customer_name: customer_name for customer_name in customers
+    }
     assert sorted(set(bank.book.values())) == sorted(bank.book.values()), "somebody was charged twice"
 
 
@@ -122,7 +124,7 @@ async def test_two_clusters_of_one_name_ask_one_bank(tmp_path, bank, monkeypatch
             each_has_his_own(cluster, bank, f"alice of {shop}", f"bob of {shop}")
             assert cluster["buyer/main"].receipts["fee"] == f"fee of {shop}"
             await cluster.idle()
-            tokens = {each.token for each in sink.outputs}
+            tokens = {output.token for output in sink.outputs}
             assert len(tokens) == 2
             assert tokens.isdisjoint(emitted)
             emitted |= tokens
@@ -196,7 +198,7 @@ async def test_effects_of_another_cluster_are_set_aside(tmp_path):
         await ledger.open(FencingToken("p1", 1, 1))
         of[identity] = ledger.ledger_name
         entry = Entry(identity, Kind.STEP, "buyer/main", b"m" * 16, "charge", 0, b"", "", b"", "p1", 1, 1, b"c", 1)
-        assert [each.token for each in await ledger.entries()] == (
+        assert [ledger_entry.token for ledger_entry in await ledger.entries()] == (
             [] if identity == "0b" * 16 else [*of][: [*of].index(identity)]
         )
         await ledger.claim(entry, FencingToken("p1", 1, 1))

@@ -94,7 +94,7 @@ async def test_a_loop_continues_from_its_last_commit_and_does_everything_once(tm
         await cluster.idle()
         asked, ids = cluster.questions(), cluster["desk/d"].ids
         await interrupt(cluster, how, start)
-        assert [each.token for each in cluster.questions()] == [each.token for each in asked]
+        assert [question.token for question in cluster.questions()] == [entry.token for entry in asked]
         await answer_all(cluster)
         await cluster.epoch()
         await cluster.idle()
@@ -257,7 +257,7 @@ async def test_references_to_state_work_across_commits(tmp_path, size, caplog):
     assert (words[0], words[size - 1], words[size:]) == (ends, ends, [["a"], ["b"], ["c"]])
     assert state["by_name"] == {"whole": {"words": [*"abc"]}, "part": {"words": [*"abc"]}}
     # On a slow machine the largest state holds the loop long enough for a warning.
-    assert [each for each in caplog.records if each.name != "cleancut.participant.loop"] == []
+    assert [record for record in caplog.records if record.name != "cleancut.participant.loop"] == []
 
 
 @pytest.mark.parametrize("size", [1, 3000])

@@ -23,6 +23,6 @@ async def test_a_step_without_a_past_takes_four_rounds_of_the_loop_and_no_matchi
         with traced_calls() as names:
             await participant.call("clerk/one", Work(steps=50))
     steps = [place for place, name in enumerate(names) if name == "echo"]
-    assert min(sum(start < each <= end for each in rounds) for start, end in itertools.pairwise(steps)) == 4
+    assert min(sum(start < round_ <= end for round_ in rounds) for start, end in itertools.pairwise(steps)) == 4
     step = shortest_round(names, "echo")
     assert not [name for name in step if name.startswith(("Matcher", "Facts", "Places"))]

@@ -369,8 +369,8 @@ async def test_what_a_task_does_after_its_turn_is_named_unless_that_turn_has_fai
         over.set()
         await asyncio.gather(*tasks, return_exceptions=True)
         await cluster.call("chat/a", Go(), timeout=30)
-    warnings = [each for each in caplog.messages if each.startswith("a task")]
-    assert [said in each for each in warnings] == ([True] if said and not fails else [])
+    warnings = [msg for msg in caplog.messages if msg.startswith("a task")]
+    assert [said in warning for warning in warnings] == ([True] if said and not fails else [])
 
 
 async def test_a_step_that_is_never_awaited_is_reported(caplog):

@@ -96,8 +96,8 @@ class Strict(Till, kind="strict"):
 
 
 async def pay(cluster: Cluster, *cents: int, how: str = "plain", agent: str = "till/a") -> None:
-    for each in cents:
-        await cluster.send(agent, Pay(each, how))
+    for amount in cents:
+        await cluster.send(agent, Pay(amount, how))
     await cluster.idle()
 
 
@@ -151,7 +151,7 @@ async def test_epochs_write_only_the_dead_letters_that_are_new():
         await pay(cluster, 20)
         third = await cluster.epoch()
         assert set(first) & set(third.manifest.packs)
-        assert [each.cents for each in third.dead_letters("till/a")] == list(range(21))
+        assert [letter.cents for letter in third.dead_letters("till/a")] == list(range(21))
 
 
 @both

@@ -537,7 +537,7 @@ async def test_a_turn_that_takes_its_time_between_two_steps_keeps_the_order_of_w
             await asyncio.sleep(0.05 if World.seen else 0)
             return await ctx.step(pay, "quick")
 
-        World.seen.append([await each for each in asyncio.as_completed([ctx.step(slowly, "slow"), later()])])
+        World.seen.append([await future for future in asyncio.as_completed([ctx.step(slowly, "slow"), later()])])
         return await ctx.ask("Ship?")
 
     gate.set()
@@ -595,7 +595,7 @@ async def test_a_sequential_handler_matches_steps_in_any_order_and_writes_no_pag
     order = ["a", "b", "c"]
 
     async def body(_agent, ctx, _go):
-        World.seen.append({each: await ctx.step(pay, each) for each in order})
+        World.seen.append({payee: await ctx.step(pay, payee) for payee in order})
         return await ctx.ask("Ship?")
 
     async with waiting_turn(tmp_path, body, HOW[0]) as (cluster, again):
@@ -713,7 +713,7 @@ async def test_methods_of_two_classes_with_one_name_and_key_are_each_done_once(t
         for text in ("buy", "back", "back", "buy"):
             await cluster.send("clerk/main", Go(text))
         await cluster.idle()
-        kinds = [each.split()[2] for each in cluster["clerk/main"].results]
+        kinds = [result.split()[2] for result in cluster["clerk/main"].results]
     assert kinds == ["charge", "refund", "refund", "charge"]
     assert World.done == ["charge o1", "refund o1"]
 
@@ -1105,7 +1105,7 @@ async def test_time_and_random_values_replay_and_differ_per_message(tmp_path, cl
     assert World.seen == [first, second] * 2
     assert timedelta(seconds=60) <= second[0] - first[0] < timedelta(seconds=61)
     assert len({*first, *second}) == 8
-    assert not [each for each in caplog.records if each.levelno >= logging.ERROR]
+    assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
 
 
 @pytest.mark.parametrize("duration", ["2h", 7200, timedelta(hours=2)])

@@ -112,7 +112,7 @@ async def test_steps_are_refused_and_outputs_are_noted_down_once(tmp_path: Path)
         await fleet.coordinator.epoch("test")
         noted = tmp_path / "local" / ".forks" / CLUSTER / "p1" / "dry-run" / "receipts.jsonl"
         await until(lambda: noted.exists() and noted.read_bytes())
-        (line,) = [json.loads(each) for each in noted.read_text().splitlines()]
+        (line,) = [json.loads(text_line) for text_line in noted.read_text().splitlines()]
         assert (line["agent"], line["value"]) == ("teller/main", {"cents": 5})
         assert not (tmp_path / "local" / "p1").exists(), "the original's own folder is not touched"
 

@@ -112,7 +112,7 @@ def test_each_exported_array_is_aligned_and_complex_ones_are_there():
     written = {kind: np.arange(3).astype(kind) for kind in kinds} | {"large": np.arange(MIB + 1, dtype="int32")}
     file = io.BytesIO()
     write_safetensors(
-        [Row("a/b", "state", name, None, arrays.written(each)) for name, each in written.items()], file, None
+        [Row("a/b", "state", name, None, arrays.written(ndarray)) for name, ndarray in written.items()], file, None
     )
     data = file.getvalue()
     found, start = safetensors.numpy.load(data), 8 + int.from_bytes(data[:8], "little")
@@ -142,7 +142,7 @@ def test_a_hook_changes_or_drops_rows_and_one_that_fails_leaves_no_file(cleancut
 
 def test_a_difference_names_each_key_and_nothing_else(cleancut):
     changes = json.loads(cleancut("epoch diff 1 2 --agent shop/a --agent shop/b --json"))["changes"]
-    assert [(each["change"], *each["path"]) for each in changes] == [
+    assert [(change["change"], *change["path"]) for change in changes] == [
         ("removed", "log", 0),
         ("changed", "note"),
         ("changed", "orders", "o1", "paid"),

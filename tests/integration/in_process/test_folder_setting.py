@@ -67,7 +67,12 @@ async def test_starts_with_either_durability_keep_the_state_and_leave_nothing_op
     monkeypatch.setattr("coordinator.runtime.embedded.journal.COMMANDS_MAX", 5)
     await add_one(tmp_path)
     descriptors = len(os.listdir("/proc/self/fd"))
-    assert [await add_one(tmp_path, durability=each) for each in ("epoch", "epoch", "turn", "turn")] == [2, 3, 4, 5]
+    assert [await add_one(tmp_path, durability=durability) for durability in ("epoch", "epoch", "turn", "turn")] == [
+        2,
+        3,
+        4,
+        5,
+    ]
     assert len(os.listdir("/proc/self/fd")) <= descriptors
     assert "cleancut-coordinator" not in [thread.name for thread in threading.enumerate()]
     assert (tmp_path / "coordinator/journal").read_bytes().count(b"CJB1") <= 5

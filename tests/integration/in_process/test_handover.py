@@ -99,7 +99,7 @@ class World(Fleet):
     async def has(self, name, *notes):
         def found():
             return [
-                each.notes for one in self.participants.values() for each in one.agents if each.id == f"book/{name}"
+                agent.notes for one in self.participants.values() for agent in one.agents if agent.id == f"book/{name}"
             ]
 
         await until(lambda: found() and len(found()[0]) >= len(notes))
@@ -141,7 +141,7 @@ async def test_new_code_migrates_the_state_and_nothing_is_logged_as_wrong(world,
     await world.has("a", -1)
     await world.has("new")
     assert world.state.incarnation == 1
-    assert [each.message for each in caplog.records if each.levelno >= logging.WARNING] == []
+    assert [record.message for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
 async def test_incompatible_code_costs_nothing(world, caplog):
@@ -208,8 +208,8 @@ async def test_without_its_effect_ledger_only_an_agent_that_may_need_it_has_step
     await new.ingest("book/plain", Note(6, "charge"))
     await new.ingest("book/keyed", Note(5, "keyed"))
     await world.has("plain", 5, 6)
-    assert [(each.agent, each.cause) for each in new.parked] == [("book/keyed", "in-doubt")]
-    assert [each.charged for each in new.agents] == [[6], []]
+    assert [(parked_turn.agent, parked_turn.cause) for parked_turn in new.parked] == [("book/keyed", "in-doubt")]
+    assert [agent.charged for agent in new.agents] == [[6], []]
 
 
 async def test_a_step_at_a_host_in_between_is_not_repeated_after_a_rollback_to_before_it(world):
@@ -290,7 +290,7 @@ async def test_after_a_rollback_a_member_with_agents_holds_the_messages_of_one_t
     epoch = await world.coordinator.epoch()
     await world.leave("gate", keep_agents=False)
     await world.coordinator.roll_back(epoch)
-    assert [name for name, each in world.participants.items() if each.statistics()["unrouted"]] == ["a"]
+    assert [name for name, participant in world.participants.items() if participant.statistics()["unrouted"]] == ["a"]
 
 
 async def test_the_whole_cluster_leaves_at_once_and_comes_back(world):

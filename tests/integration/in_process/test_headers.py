@@ -64,7 +64,7 @@ class Relay(Agent, kind="relay"):
 
 
 def seen(cluster):
-    return sorted([*cluster["relay/a"].seen, *cluster["relay/b"].seen], key=lambda each: each[0])
+    return sorted([*cluster["relay/a"].seen, *cluster["relay/b"].seen], key=lambda pair: pair[0])
 
 
 @pytest.mark.parametrize("durability", ["epoch", "turn"])

@@ -138,9 +138,9 @@ def notes(cleancut):
     async def of(agent, *more, **where):
         turns = (await cleancut("agent", "history", agent, "--json", *more, **where))["turns"]
         return [
-            (each["message"]["body"].get("text"), *["undone"] * each["undone"])
-            for each in turns
-            if each["message"]["type"] == "Note"
+            (turn["message"]["body"].get("text"), *["undone"] * turn["undone"])
+            for turn in turns
+            if turn["message"]["type"] == "Note"
         ]
 
     return of
@@ -149,8 +149,8 @@ def notes(cleancut):
 def stored(folder):
     """All records in the store, also those that no reader shows."""
     store = open_store(str(folder / "store"), "shop", writable=False, secret_file=folder / "cluster.secret")
-    segments = [Segment(store, each) for each in segments_in(list_sizes(store, "history/"))]
-    return repr([each.turns(block) for each in segments for block in range(len(each.spans))])
+    segments = [Segment(store, segment_name) for segment_name in segments_in(list_sizes(store, "history/"))]
+    return repr([segment.turns(block) for segment in segments for block in range(len(segment.spans))])
 
 
 @pytest.mark.parametrize("durability", ["turn", "epoch"])
@@ -169,7 +169,7 @@ async def test_a_task_is_a_tree_over_all_agents_while_it_waits_and_when_the_prog
         running = await cleancut("task", "show", token, "--json")
     task = await cleancut("task", "show", token, "--json")
     assert task == running
-    assert [(each["agent"], each["parent"], each["outcome"]) for each in task["turns"]] == [
+    assert [(turn["agent"], turn["parent"], turn["outcome"]) for turn in task["turns"]] == [
         ("shop/main", None, "committed"),
         ("desk/stock", 0, "committed"),
         ("desk/post", 0, "dead-letter"),
@@ -177,8 +177,8 @@ async def test_a_task_is_a_tree_over_all_agents_while_it_waits_and_when_the_prog
     assert task["usage"] == {"input_tokens": 812, "output_tokens": 95, "cost": 0.25, "model": "small-1"}
     first = task["turns"][0]
     assert (first["message"]["body"], first["reply"]) == ({"item": "Tee für Jörg", "price": "4.50"}, "shipped")
-    assert [each["result"] for each in first["steps"]] == [{"sort": "drink"}, "reserve", True]
-    assert all(each["began_ms"] and each["ended_ms"] for each in first["steps"])
+    assert [step["result"] for step in first["steps"]] == [{"sort": "drink"}, "reserve", True]
+    assert all(step["began_ms"] and step["ended_ms"] for step in first["steps"])
     assert first.get("fields") == (["sold"] if durability == "turn" else None)
     lines = [line[15:] for line in (await cleancut("task", "show", token)).splitlines()[2:] if "changed" not in line]
     assert [re.sub(r" in [\d.]+ m?s", "", line) for line in lines] == [
@@ -206,7 +206,7 @@ async def test_pages_go_from_memory_into_the_store_and_undone_turns_are_marked(f
         await team.ingest("desk/a", Note("three"))
         await team.wait_idle()
         page = await cleancut("agent", "history", "desk/a", "--limit", 2, "--json")
-        assert ([each["outcome"] for each in page["turns"]], page["more"]) == (["rejected", "committed"], True)
+        assert ([turn["outcome"] for turn in page["turns"]], page["more"]) == (["rejected", "committed"], True)
         assert await notes("desk/a", "--before", page["turns"][0]["number"]) == [("one",), ("two",)]
         await cleancut("epoch", "restore", "good", "--yes")
         again = [("two", "undone"), ("reject", "undone"), ("three", "undone"), ("two",), ("reject",), ("three",)]
@@ -271,8 +271,8 @@ async def test_a_forgotten_agent_leaves_the_history_and_then_the_store_and_the_b
     await cleancut("store", "gc")
     await cleancut("backup", tmp_path / "backup")
     await cleancut("recover", "--from", tmp_path / "backup", at=tmp_path / "back" / "shop")
-    for each in (folder, tmp_path / "back" / "shop"):
-        assert set(re.findall("of [a-z]+", stored(each))) == {"of bob", "of another"}
+    for path in (folder, tmp_path / "back" / "shop"):
+        assert set(re.findall("of [a-z]+", stored(path))) == {"of bob", "of another"}
 
 
 async def test_the_commands_of_the_store_know_the_history(folder, cleancut, notes, tmp_path):
@@ -283,7 +283,7 @@ async def test_the_commands_of_the_store_know_the_history(folder, cleancut, note
         await team.call("desk/a", Note("two"))
     await cleancut("keys", "rotate")
     files = sorted((folder / "store/shop/history/turns").iterdir())
-    assert {each.read_bytes()[:8] for each in files} == {b"CLCTENC1"}
+    assert {file.read_bytes()[:8] for file in files} == {b"CLCTENC1"}
     assert (await cleancut("store", "usage", "--json"))["history_bytes"] > 0
     await cleancut("store", "copy", folder / "store", tmp_path / "copy")
     files[-1].write_bytes(files[-1].read_bytes()[:-1])
@@ -333,11 +333,11 @@ async def test_a_step_is_paid_once_also_inside_another_and_after_a_rollback(fold
 
         async def done_again():
             task = await cleancut("task", "show", "plan", "--json")
-            return [each["outcome"] for each in task["turns"]] == ["committed"] * 2 and task
+            return [turn["outcome"] for turn in task["turns"]] == ["committed"] * 2 and task
 
         task = await until(done_again)
-    assert [(each["undone"], len(each["steps"])) for each in task["turns"]] == [(True, 2), (False, 2)]
-    assert [each["usage"]["cost"] for each in (task, *task["turns"])] == [1.25] * 3
+    assert [(turn["undone"], len(turn["steps"])) for turn in task["turns"]] == [(True, 2), (False, 2)]
+    assert [row["usage"]["cost"] for row in (task, *task["turns"])] == [1.25] * 3
     assert "inner step classify('tea')" in await cleancut("task", "show", "plan")
 
 
@@ -384,8 +384,8 @@ class Unlucky(Agent, kind="unlucky", history=without_cards):
             asyncio.ensure_future(ctx.call("mute/a", Note("loser"))),
         ]
         await ctx.step(winner)
-        for each in losers:
-            each.cancel()
+        for task in losers:
+            task.cancel()
         await asyncio.wait(losers)
         with suppress(TimeoutError):
             await ctx.call("mute/a", Note("slow"), timeout=0.001)
@@ -535,7 +535,7 @@ async def test_on_a_bucket_the_history_goes_beside_the_epoch_and_at_rest_nothing
         cluster.store.operations.clear()
         await cluster.advance(50)
         await commit(cluster)
-        assert [each for each in cluster.store.operations if "history" in each[1]] == []
+        assert [operation for operation in cluster.store.operations if "history" in operation[1]] == []
         await cluster.send("desk/a", Note("two"))
         await cluster.advance(recording.FIRST_WAIT_NS / 1e9)
         await until(lambda: len(turns()) == 2, "records do not wait long for an epoch")
@@ -543,7 +543,7 @@ async def test_on_a_bucket_the_history_goes_beside_the_epoch_and_at_rest_nothing
 
 def alerts(cluster):
     found = cluster.participant_of("desk/a")._running().alerts.collect().listed
-    return "".join(each.detail for each in found if each.kind == "incomplete-history")
+    return "".join(alert.detail for alert in found if alert.kind == "incomplete-history")
 
 
 async def test_an_epoch_waits_for_a_history_that_the_store_refuses_for_a_moment():

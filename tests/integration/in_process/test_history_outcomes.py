@@ -84,7 +84,7 @@ def ends(cleancut):
         return [
             (
                 f"{turn['outcome']} {turn.get('decided_by', '')}".strip(),
-                *((each["how"], each["runs"], each.get("decided_by")) for each in turn["steps"]),
+                *((step["how"], step["runs"], step.get("decided_by")) for step in turn["steps"]),
             )
             for turn in sorted((await cleancut("task", "show", token, "--json"))["turns"], key=lambda x: x["number"])
         ]
@@ -103,7 +103,7 @@ async def test_each_step_outcome_is_distinguished_and_counts_actual_calls(folder
         for way in ("doubt-yes", "doubt-no", "diverges"):
             await desk.ingest(f"payout/{way}", Pay(way), token=way)
         await until(lambda: len(desk.parked) == 3)
-        parked = {each.message.token: each for each in desk.parked}
+        parked = {parked_turn.message.token: parked_turn for parked_turn in desk.parked}
         assert await ends("doubt-yes") == [("open", ("in-doubt", 1, None))]
         assert "the bank hung up" in parked["doubt-yes"].reason
         await desk.settle(parked["doubt-yes"].token, Happened("T-1"))
@@ -118,7 +118,7 @@ async def test_each_step_outcome_is_distinguished_and_counts_actual_calls(folder
             "task", "show", "doubt-no"
         )
         assert await ends("diverges") == [("settled operator",), ("committed", RAN)]
-        assert {each["why"] for each in (await cleancut("effects", "list", "--json"))["effects"]} == {""}
+        assert {effect["why"] for effect in (await cleancut("effects", "list", "--json"))["effects"]} == {""}
 
 
 @pytest.mark.parametrize("cut_in_the_turn", [False, True])
@@ -189,7 +189,7 @@ async def test_a_count_is_a_lower_bound_while_calls_may_be_unknown(folder, clean
         return step["runs"], step["runs_exact"], step["summary"]
 
     async def open_gaps():
-        return [each["gap"] for each in (await cleancut("status", "--json"))["alerts"]["listed"] if each["gap"]]
+        return [row["gap"] for row in (await cleancut("status", "--json"))["alerts"]["listed"] if row["gap"]]
 
     async def none_is_open():
         return not await open_gaps()

@@ -241,9 +241,11 @@ async def test_a_hook_that_raises_is_reported_and_turn_and_step_are_done_once(wh
         assert (len(desk.seen), len(paid), cluster.dead_letters) == (12, 12, ())
         assert cluster.statistics()["hook_errors"] == len(tracer.turns) + 12
     assert [end for _, end in tracer.ended] == ["ok"] * 24
-    logged = [each for each in caplog.records if each.name == "cleancut.participant.hooks"]
-    assert sorted(each.args[:2] for each in logged) == [(f"Broken.{m}", n) for m in ("step", "turn") for n in (1, 10)]
-    assert all(each.levelname == "ERROR" and each.exc_info for each in logged)
+    logged = [record for record in caplog.records if record.name == "cleancut.participant.hooks"]
+    assert sorted(record.args[:2] for record in logged) == [
+        (f"Broken.{m}", n) for m in ("step", "turn") for n in (1, 10)
+    ]
+    assert all(record.levelname == "ERROR" and record.exc_info for record in logged)
 
 
 async def test_a_method_that_returns_no_context_manager_is_reported(caplog):

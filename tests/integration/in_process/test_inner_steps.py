@@ -53,7 +53,7 @@ async def test_sub_agents_in_parallel_continue_where_they_were(tmp_path, how):
         await cluster.idle()
         (asked,) = cluster.questions()
         await interrupt(cluster, how, start)
-        assert [each.token for each in cluster.questions()] == [asked.token]
+        assert [question.token for question in cluster.questions()] == [asked.token]
         await answer_all(cluster)
         both = ["paid same", "noted same"]
         assert cluster[W].results == [str(([[*both, ""], [*both, "yes"]], *both))]
@@ -301,10 +301,10 @@ async def test_any_thread_below_a_turn_takes_steps_calls_and_asks_once(tmp_path,
         start = await cluster.epoch()
         await cluster.send(W, message())
         await until(lambda: len(cluster.questions()) == 2)
-        asked = {each.token for each in cluster.questions()}
+        asked = {question.token for question in cluster.questions()}
         await cluster.restore(start)
         await until(lambda: len(cluster.questions()) == 2 and len(cluster["desk/d"].got) == 2)
-        assert {each.token for each in cluster.questions()} == asked
+        assert {question.token for question in cluster.questions()} == asked
         for token in asked:
             await cluster.participant_of(W).answer(token, "yes")
         await until(lambda: len(cluster["desk/d"].got) == 4)

@@ -183,7 +183,7 @@ async def test_duplicate_input_in_flight_at_the_cut_is_delivered_once(tmp_path):
             envelope = Envelope(identity, OUTSIDE, AgentId("till/b"), name, version, body)
             one._driver.input._deliver((envelope, encode_envelope(envelope)), 1)
         epoch = await cluster.epoch()
-        assert [each.cents for each in epoch.in_flight()] == [5, 6]
+        assert [message.cents for message in epoch.in_flight()] == [5, 6]
         await cluster.idle()
         assert cluster["till/b"].seen == [5, 6]
         await cluster.restore(epoch)
@@ -198,12 +198,12 @@ async def test_input_for_an_unhosted_agent_is_not_marked_as_seen(tmp_path):
         await one.ingest("till/c", Pay(5), token="t")
         await cluster.idle()
         waits = await cluster.epoch()
-        assert [each.cents for each in waits.messages()] == [5]
+        assert [message.cents for message in waits.messages()] == [5]
         assert waits._reader.input_tokens("p1") == []
         await cluster.restore(waits)
         await cluster.idle()
         again = await cluster.epoch()
-        assert [each.cents for each in again.messages()] == [5]
+        assert [message.cents for message in again.messages()] == [5]
 
 
 async def test_a_token_that_came_with_something_else_at_another_participant_is_no_second_message(tmp_path):
@@ -221,7 +221,7 @@ async def test_a_token_that_came_with_something_else_at_another_participant_is_n
         await cluster.participants["p1"].ingest("till/b", Pay(8), token="v")
         await cluster.idle()
         assert cluster["till/b"].seen == [5, 2, 7]
-        assert [each.reason for each in cluster.dead_letters] == [KEY_CONFLICT]
+        assert [letter.reason for letter in cluster.dead_letters] == [KEY_CONFLICT]
 
 
 async def test_a_renamed_agent_remembers_its_seen_inputs(tmp_path):

@@ -93,7 +93,7 @@ async def closed(desk: Desk) -> None:
 async def test_inputs_enter_in_the_order_of_their_positions_and_are_durable_when_acknowledged(tmp_path):
     desk = await joined(tmp_path)
     taken = await asyncio.gather(*(desk.add(number) for number in range(50)))
-    assert [each.position for each in taken] == list(range(2, 52)), "record 1 says who joined"
+    assert [entry.position for entry in taken] == list(range(2, 52)), "record 1 says who joined"
     assert desk.entered == list(range(50))
     assert desk.input_log.position == 51
     assert desk.input_log.statistics()["inputs_syncs"] < 10, "group commit"

@@ -60,7 +60,7 @@ async def test_outputs_and_effects_of_turns_that_an_epoch_does_not_hold_are_list
         answer = await asked(cluster, first.number)
         assert (answer.session, answer.request) == (1, 7)
         assert (answer.outputs_count, answer.effects_count) == (1, 1)
-        assert [(each.place, each.agent) for each in answer.outputs] == [("receipts", "buyer/main")]
+        assert [(output.place, output.agent) for output in answer.outputs] == [("receipts", "buyer/main")]
         assert "done" in answer.effects[0].detail
         assert "charge" in answer.effects[0].place
         answer = await asked(cluster, second.number)

@@ -183,7 +183,7 @@ async def test_a_half_filled_join_fires_once_with_both_parts(where: str, place: 
         assert join.fired.count("o1") == 1
         await cluster.epoch()
         await cluster.idle()
-        assert [each["parts"] for each in sink.values if each["order"] == "o1"] == [["maker/a", "maker/b"]]
+        assert [entry["parts"] for entry in sink.values if entry["order"] == "o1"] == [["maker/a", "maker/b"]]
         assert Join.shipped.count(BOTH) == 1
 
 
@@ -205,7 +205,7 @@ async def test_a_join_that_had_fired_before_the_kill_fires_again_and_the_world_s
         if released:
             await cluster.epoch()
             await cluster.idle()
-        assert (len([each for each in sink.values if each["order"] == "o1"]) == 1) is released
+        assert (len([entry for entry in sink.values if entry["order"] == "o1"]) == 1) is released
         await cluster.crash("p3")
         await cluster.restore(epoch)
         await cluster.idle()
@@ -215,7 +215,7 @@ async def test_a_join_that_had_fired_before_the_kill_fires_again_and_the_world_s
         await cluster.epoch()
         await cluster.idle()
         assert Join.shipped.count(BOTH) == 1
-        assert [each["parts"] for each in sink.values if each["order"] == "o1"] == [["maker/a", "maker/b"]]
+        assert [entry["parts"] for entry in sink.values if entry["order"] == "o1"] == [["maker/a", "maker/b"]]
 
 
 # --- brothers ---------------------------------------------------------------------------------------------------------

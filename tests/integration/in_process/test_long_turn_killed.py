@@ -59,7 +59,7 @@ def test_each_step_keeps_its_token_and_the_caller_gets_the_reply(tmp_path):
         )
         for deadly in ("3a2", "6b2", "")
     ]
-    assert [each.returncode for each in ends] == [-9, -9, 0], ends[-1].stderr
+    assert [process.returncode for process in ends] == [-9, -9, 0], ends[-1].stderr
     assert ends[-1].stdout.splitlines() == [f"{at}a1{at}a2 {at}b1{at}b2" for at in range(10)]
     booked = [file.read_text() for file in (tmp_path / "booked").iterdir()]
     assert len(booked) == len(set(booked)) == 40

@@ -40,7 +40,7 @@ class Shop(Hosts):
         await until(lambda: not self.coordinator.leader._members._known_written("a").lacks(written))
 
     def alerts(self):
-        return [each.detail for each in self.one._driver.alerts.collect().listed if each.kind == LOST_INPUT]
+        return [row.detail for row in self.one._driver.alerts.collect().listed if row.kind == LOST_INPUT]
 
 
 @pytest.fixture(params=["epoch", "turn"])
@@ -67,7 +67,7 @@ async def test_a_copy_from_before_an_epoch_has_all_of_that_epoch_and_doubts_its_
     assert "its local folder is an older copy" in caplog.text
     assert len(shop.alerts()) == (ends == "crash")
     await shop.give(3, "keyed")
-    assert [each.cause for each in shop.one.parked] == ["in-doubt"]
+    assert [parked_turn.cause for parked_turn in shop.one.parked] == ["in-doubt"]
     assert CHARGED == {(ANN, 1): 1, (ANN, 0): 1}
 
 
@@ -79,7 +79,7 @@ async def test_a_copy_newer_than_the_last_epoch_is_detected_by_the_leaders_recor
     shop.put_back()
     await shop.open()
     await shop.give(2, "charge")
-    assert [each.cause for each in shop.one.parked] == ["in-doubt"]
+    assert [parked_turn.cause for parked_turn in shop.one.parked] == ["in-doubt"]
     assert CHARGED[ANN, 2] == 1
     assert "an older copy" in shop.alerts()[0]
 
@@ -97,7 +97,7 @@ async def test_a_process_that_only_shows_its_steps_and_dies_does_not_hide_the_co
     await shop.open()
     await shop.give(2, "charge")
     assert CHARGED[ANN, 2] == 1
-    assert [each.cause for each in shop.one.parked] == ["in-doubt"]
+    assert [parked_turn.cause for parked_turn in shop.one.parked] == ["in-doubt"]
 
 
 async def test_a_copy_is_dealt_with_once(shop, caplog):
@@ -136,7 +136,7 @@ async def test_an_empty_folder_is_an_alert_unless_the_participant_had_left_grace
     shutil.rmtree(shop.folder / "disk")
     await shop.open()
     await shop.have({ANN: [1] if ends == "crash" else [1, 2]})
-    assert ["an empty folder" in each for each in shop.alerts()] == ([True] if ends == "crash" else [])
+    assert ["an empty folder" in alert for alert in shop.alerts()] == ([True] if ends == "crash" else [])
     assert "older copy" not in caplog.text
 
 

@@ -78,7 +78,12 @@ class Hosts(World):
         return await self.start(name, *agents, hosts=hosts, **{"idle_after": None, **options})
 
     def notes(self):
-        agents = [agent for each in self.participants.values() for agent in each.agents if isinstance(agent, Customer)]
+        agents = [
+            agent
+            for participant in self.participants.values()
+            for agent in participant.agents
+            if isinstance(agent, Customer)
+        ]
         return {agent.id: agent.notes for agent in agents if agent.starts == 1}
 
     async def have(self, notes):
@@ -86,7 +91,7 @@ class Hosts(World):
 
     async def balanced(self):
         await asyncio.wait_for(self.coordinator.wait_balanced(), 20)
-        return {each.id: each.shards.count("customer") for each in self.coordinator.ledger.state.topology.members}
+        return {member.id: member.shards.count("customer") for member in self.coordinator.ledger.state.topology.members}
 
     async def crash(self, name):
         await self.kill(name)
@@ -162,7 +167,7 @@ async def test_a_question_that_has_moved_is_listed_and_answered_before_new_code_
     (asked,) = await until(first.questions)
     second = await world.host("b", hosts=(Slow,), effects=effects)
     await world.balanced()
-    assert [each.token for each in await until(second.questions)] == [asked.token]
+    assert [entry.token for entry in await until(second.questions)] == [asked.token]
     await second.answer(asked.token, value=True)
     gate.set()
     await world.have({LOW: [1]})

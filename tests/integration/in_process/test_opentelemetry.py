@@ -29,21 +29,21 @@ class Spans:
         self.tracer, self.hooks = provider.get_tracer("test"), [Tracing(provider)]
 
     def named(self, name):
-        return [each for each in self.exporter.get_finished_spans() if each.name == name]
+        return [child for child in self.exporter.get_finished_spans() if child.name == name]
 
     def tree(self, span):
         """Name and children, in the order of their names."""
         below = [
-            each
-            for each in self.exporter.get_finished_spans()
-            if each.parent and each.parent.span_id == span.context.span_id
+            child
+            for child in self.exporter.get_finished_spans()
+            if child.parent and child.parent.span_id == span.context.span_id
         ]
-        assert all(each.context.trace_id == span.context.trace_id for each in below)
+        assert all(child.context.trace_id == span.context.trace_id for child in below)
         return (span.name, *sorted(map(self.tree, below))) if below else (span.name,)
 
 
 def told(spans, *names):
-    return [tuple(each.attributes.get(f"cleancut.{name}") for name in names) for each in spans]
+    return [tuple(span.attributes.get(f"cleancut.{name}") for name in names) for span in spans]
 
 
 @dataclass
@@ -156,7 +156,7 @@ async def test_a_long_turn_with_tools_in_parallel_and_a_question_is_one_tree(spa
     assert spans.tree(*spans.named("start")) == ("start",), (
         "turns are no children of the code that began the participant"
     )
-    roots = [each.name for each in spans.exporter.get_finished_spans() if each.parent is None]
+    roots = [child.name for child in spans.exporter.get_finished_spans() if child.parent is None]
     assert roots == ["start", "request", "Planner.on_later"], "only a schedule's message begins a trace of its own"
     (flight,), (hotel,) = spans.named("step flight"), spans.named("step hotel")
     assert max(flight.start_time, hotel.start_time) < min(flight.end_time, hotel.end_time)
@@ -168,14 +168,14 @@ async def test_a_turn_that_runs_again_is_distinguished_and_has_not_diverged(span
         await cluster.call("planner/main", Price())
     turns, steps = spans.named("Planner.on_price"), spans.named("step flaky")
     assert told(turns, "attempt", "again", "outcome") == [(1, False, "failed"), (2, True, "done")]
-    assert [each.status.is_ok for each in turns] == [False, True]
+    assert [turn.status.is_ok for turn in turns] == [False, True]
     assert told(steps, "recorded", "attempt") == [(False, 2), (True, None)]
-    assert [(each.name, each.attributes["error.type"]) for each in steps[0].events] == [
+    assert [(event.name, event.attributes["error.type"]) for event in steps[0].events] == [
         ("attempt failed", "ConnectionError")
     ]
     assert told(spans.named("call Price"), "again", "target") == [(False, "shop/main"), (True, "shop/main")]
     (called,) = spans.named("Shop.on_price")
-    assert {each.context.trace_id for each in (*turns, *steps)} == {called.context.trace_id}
+    assert {turn.context.trace_id for turn in (*turns, *steps)} == {called.context.trace_id}
 
 
 async def test_after_a_rollback_a_turn_has_the_same_trace_and_the_next_incarnation(spans, tmp_path):
@@ -187,7 +187,7 @@ async def test_after_a_rollback_a_turn_has_the_same_trace_and_the_next_incarnati
         await cluster.idle()
     turns = spans.named("Shop.on_price")
     assert told(turns, "incarnation", "outcome") == [(1, "rejected"), (2, "rejected")]
-    assert [(each.context.trace_id, each.parent, each.status.is_ok) for each in turns] == [
+    assert [(turn.context.trace_id, turn.parent, turn.status.is_ok) for turn in turns] == [
         (int(taken.id.hex(), 16), None, True)
     ] * 2
 
@@ -203,7 +203,7 @@ async def test_an_unsampled_trace_is_omitted_entirely():
             "planner/main", Price(), headers={"traceparent": f"00-{'a' * 32}-{'b' * 16}-01", "tracestate": "v=1"}
         )
         assert cluster.statistics()["hook_errors"] == 0
-    assert [each.context.trace_state.to_header() for each in spans.named("Shop.on_price")] == ["v=1"]
+    assert [entry.context.trace_state.to_header() for entry in spans.named("Shop.on_price")] == ["v=1"]
 
 
 async def test_the_current_span_of_a_client_is_the_parent(spans, tmp_path):
@@ -266,15 +266,14 @@ def test_a_turn_continues_in_its_trace_after_a_kill(tmp_path):
 
     found = run("dies") + run("lives")
     assert [
-        (each["name"], each["attributes"]["cleancut.again"], each["attributes"].get("cleancut.recorded"))
-        for each in found
+        (row["name"], row["attributes"]["cleancut.again"], row["attributes"].get("cleancut.recorded")) for row in found
     ] == [
         ("step charge", False, False),
         ("step charge", True, True),
         ("step ship", True, False),
         ("Shop.on_go", True, None),
     ]
-    assert len({each["context"]["trace_id"] for each in found}) == 1
+    assert len({row["context"]["trace_id"] for row in found}) == 1
 
 
 @pytest.mark.parametrize("trouble", ["raises", "hangs"])
@@ -300,7 +299,7 @@ async def test_an_exporter_that_fails_stops_no_epoch(trouble, caplog):
             assert await cluster.call("shop/main", Price()) == 5
             await until(asked.is_set)
             await cluster.epoch()
-        await until(lambda: any(each.name.startswith("opentelemetry") for each in caplog.records))
+        await until(lambda: any(record.name.startswith("opentelemetry") for record in caplog.records))
     over.set()
     provider.shutdown()
 
@@ -321,5 +320,5 @@ async def test_a_models_span_has_its_tokens_once(tmp_path):
     async with Participant(Chat("ann"), folder=tmp_path, hooks=spans.hooks) as host:
         await host.call("chat/ann", Plan())
     names = ("operation.name", "response.model", "usage.input_tokens", "usage.output_tokens")
-    found = [[each.attributes.get(f"gen_ai.{name}") for name in names] for each in spans.named("step model")]
+    found = [[entry.attributes.get(f"gen_ai.{name}") for name in names] for entry in spans.named("step model")]
     assert found == [["chat", "small", 7, 2], [None] * 4]

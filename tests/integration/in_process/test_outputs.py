@@ -346,6 +346,6 @@ async def test_participants_of_a_real_fleet_write_each_order_once_and_a_leaving_
         # One more, and an orderly leave: it asks for the epoch that lets it go.
         await fleet.participants["p1"].ingest("buyer/b1", Order(99))
         await fleet.participants["p1"].leave()
-        reasons = [each.reason for each in fleet.coordinator.ledger.state.epochs.values()]
+        reasons = [epoch.reason for epoch in fleet.coordinator.ledger.state.epochs.values()]
         assert any("1 outputs are to be released" in reason for reason in reasons)
         assert path.read_bytes().endswith(b'{"n":99}\n')

@@ -28,4 +28,4 @@ async def test_an_overtaken_recovery_is_fenced_and_keeps_the_newer_log(tmp_path,
         monkeypatch.setattr(TurnLog, "_replay", begun_anew)
         with pytest.raises(FencedError):
             await cluster.resume()
-    assert [each.name for each in (tmp_path / "p1").glob("turns*")] == ["turns.json"]
+    assert [path.name for path in (tmp_path / "p1").glob("turns*")] == ["turns.json"]

@@ -105,10 +105,10 @@ async def test_a_stopped_program_shows_the_turns_that_its_next_start_would_run(t
     async def open_turns(token):
         task = await cleancut("task", "show", token, "--json")
         assert task["unanswered"] == []
-        turns = (each for each in task["turns"] if each["outcome"] == "open")
+        turns = (turn for turn in task["turns"] if turn["outcome"] == "open")
         return [
-            {step["kind"]: "in-doubt" if step["how"] == "in-doubt" else step["state"] for step in each["steps"]}
-            for each in turns
+            {step["kind"]: "in-doubt" if step["how"] == "in-doubt" else step["state"] for step in turn["steps"]}
+            for turn in turns
         ]
 
     asks = [{"call": "done", "step": "done", "question": "open"}]
@@ -121,7 +121,7 @@ async def test_a_stopped_program_shows_the_turns_that_its_next_start_would_run(t
         assert await open_turns("late") == await open_turns("commit") == await open_turns("timer") == asks
         assert await open_turns("answered") == await open_turns("broken") == await open_turns("quiet") == []
     if killed:
-        shutil.rmtree(next(each for each in (tmp_path / "desk/local").iterdir() if each.is_dir()))
+        shutil.rmtree(next(path for path in (tmp_path / "desk/local").iterdir() if path.is_dir()))
         assert "its log is not in this folder" in await cleancut("task", "show", "early")
         assert "not in this folder" in await cleancut("dead-letters", "list")
 
@@ -143,7 +143,7 @@ async def test_commands_that_show_an_undone_epoch_say_so(tmp_path, cleancut):
         for back, undone in (("first", [["second"]]), ("second", [])):
             await cleancut("epoch", "restore", back, "--yes")
             epochs = (await cleancut("epoch", "list", "--named", "--json"))["epochs"]
-            assert [each["names"] for each in epochs if each["undone"]] == undone
+            assert [epoch["names"] for epoch in epochs if epoch["undone"]] == undone
             for command in ("list --named", "show second", "state second budget/main", "diff first second"):
                 assert ("undone" in await cleancut("epoch", *command.split())) == bool(undone), command
 

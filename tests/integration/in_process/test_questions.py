@@ -408,7 +408,7 @@ async def test_time_limits_are_written_like_the_delays_of_timers(limit):
         async def on_publish(self, ctx: Context, message: Publish) -> None:
             await ctx.step(look, timeout=limit)
             waits = ctx.ask("Now?", timeout=limit), ctx.call("editor/a", message, timeout=limit)
-            ended.extend(type(each).__name__ for each in await asyncio.gather(*waits, return_exceptions=True))
+            ended.extend(type(result).__name__ for result in await asyncio.gather(*waits, return_exceptions=True))
 
     Editor.timeout = None
     async with Cluster(Hasty("a"), Editor("a")) as made:

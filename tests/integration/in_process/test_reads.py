@@ -163,8 +163,8 @@ async def cluster(request, tmp_path):
 
 
 async def come_back(cluster, *participants):
-    for each in participants:
-        await cluster.crash(each)
+    for participant in participants:
+        await cluster.crash(participant)
     await (cluster.resume() if cluster.durability == "turn" else cluster.restore(cluster.saved))
 
 
@@ -303,7 +303,7 @@ async def test_a_turn_that_runs_again_reads_what_it_has_read(cluster, cut):
     await come_back(cluster, "p2")
     await answer(cluster)
     assert cluster["page/main"].seen == 0
-    assert [each for each in DONE if each.startswith("saw")] == ["saw 0"]
+    assert [action for action in DONE if action.startswith("saw")] == ["saw 0"]
 
 
 async def test_a_read_that_is_lost_is_asked_again(cluster, monkeypatch):

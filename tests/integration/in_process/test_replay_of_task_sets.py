@@ -34,7 +34,7 @@ async def draft(token: str) -> str:
 async def done_of_wait(ctx, _run):
     tasks = {asyncio.create_task(ctx.step(draft)) for _ in range(20)}
     done, _ = await asyncio.wait(tasks)
-    return [done.pop().result(), *(each.result() for each in done)]
+    return [done.pop().result(), *(future.result() for future in done)]
 
 
 async def coroutines_as_completed(ctx, _run):
@@ -44,7 +44,7 @@ async def coroutines_as_completed(ctx, _run):
         async with few:
             return number, await ctx.step(draft), ctx.uuid()
 
-    return [await each for each in as_completed(map(one, range(20)))]
+    return [await future for future in as_completed(map(one, range(20)))]
 
 
 async def equal_calls_in_another_order(ctx, run):

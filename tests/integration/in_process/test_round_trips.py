@@ -48,7 +48,7 @@ async def test_an_epoch_takes_two_round_trips_and_reads_nothing(size):
         await change(cluster)
         with store.round_trips(2 * size, 1) as requests:
             await commit(cluster)
-        assert {each.split()[0] for each in requests} == {"put"}
+        assert {request.split()[0] for request in requests} == {"put"}
         for expected in (idle, ["put epochs"], ["put epochs"]):
             with store.round_trips(*[1] * len(expected)) as requests:
                 number = await commit(cluster)
@@ -69,7 +69,7 @@ async def test_damage_to_what_idle_epochs_do_not_read_heals_after_a_minute(what,
         manifest = read_manifest(cluster.store, await commit(cluster))
         key = snapshot_key(manifest.table if what == "table" else manifest.members[0].snapshot)
         damage(cluster.store, key, how)
-        assert [each.key for each in verify_epoch(cluster.store, manifest.epoch, None).findings] == [key]
+        assert [finding.key for finding in verify_epoch(cluster.store, manifest.epoch, None).findings] == [key]
         await cluster.advance(61)
         monkeypatch.setattr(cluster.coordinator.leader._epochs._known, "_scrub_at", 0)
         await commit(cluster)

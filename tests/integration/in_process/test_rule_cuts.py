@@ -134,7 +134,7 @@ async def test_kept_sums_equal_fresh_ones_through_sleep_forgetting_and_rollbacks
     for epoch in epochs + draw.sample(epochs, 10):
         kept, fresh = followed(epoch), nothing_is_made.reads.of(epoch)
         assert (kept.agents(), money(kept)) == (fresh.agents(), money(fresh))
-        assert [kept.timers(each) for each in kept.agents()] == [fresh.timers(each) for each in kept.agents()]
+        assert [kept.timers(agent) for agent in kept.agents()] == [fresh.timers(agent) for agent in kept.agents()]
 
 
 async def test_a_sum_reads_only_the_agents_that_have_changed(monkeypatch):
@@ -171,7 +171,7 @@ async def test_a_merge_of_sleeper_files_touches_no_agent_and_is_read_once(monkey
         most = max(most, len(looked))
     assert total == 200
     assert most <= 20 < max(map(len, files))
-    assert len(files) == len({tuple(each) for each in files})
+    assert len(files) == len({tuple(file) for file in files})
 
 
 async def test_a_sum_is_not_kept_if_its_function_sees_something_else():

@@ -108,7 +108,7 @@ async def test_a_rule_that_raises_or_hangs_is_not_known_and_blocks_no_agent():
         async with cluster:
             first = await spend(cluster, 1)
             await spend(cluster, 2)
-            assert {each.state for each in cluster.verdicts.values()} == {"unknown"}
+            assert {verdict.state for verdict in cluster.verdicts.values()} == {"unknown"}
             assert cluster.verdicts["stuck"].says.endswith(f"within 0.05 s, and is still at epoch {first.number}")
             assert cluster.verdicts["faulty"].says.startswith("KeyError in line ")
             assert (cluster["buyer/a"].spent, sink.values) == (3, [])

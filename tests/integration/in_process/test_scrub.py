@@ -27,12 +27,20 @@ def damage(store, key, how="flipped"):
 
 
 def packs(store, epoch):
-    return sorted({each.key for each in walk_epoch(store, epoch.number) if each.key.startswith(PACKS_PREFIX)})
+    return sorted(
+        {
+            stored_object.key
+            for stored_object in walk_epoch(store, epoch.number)
+            if stored_object.key.startswith(PACKS_PREFIX)
+        }
+    )
 
 
 async def scrub(cluster, seconds=61):
     # A round that is under way may have read the object before it was damaged.
-    await until(lambda: all(each._running().scrubber._due is not None for each in cluster.participants.values()))
+    await until(
+        lambda: all(participant._running().scrubber._due is not None for participant in cluster.participants.values())
+    )
     before = cluster.statistics()["scrub_rounds"]
     await cluster.advance(seconds)
     await cluster.epoch()
@@ -83,7 +91,7 @@ async def test_a_damaged_older_layer_is_found_and_later_epochs_do_without_it(cap
         await cluster.send("book/0-0", Add())
         await written(cluster)
         cluster.store.replace(key, b"rot")
-        assert [each.key for each in verify_epoch(cluster.store, 2, None).findings] == [key]
+        assert [finding.key for finding in verify_epoch(cluster.store, 2, None).findings] == [key]
         await scrub(cluster)
         assert key in caplog.text
         assert await next_is_whole(cluster)
@@ -95,7 +103,7 @@ async def test_a_cluster_at_rest_is_scrubbed_every_ten_minutes(prefix):
         await cluster.epoch()
         (key,) = cluster.store.list(prefix)
         damage(cluster.store, key)
-        (link,) = (each._running().coordinators for each in cluster.participants.values())
+        (link,) = (participant._running().coordinators for participant in cluster.participants.values())
         await cluster.advance(590)
         link.heartbeat_message()
         assert cluster.statistics()["scrub_rounds"] == 0
@@ -111,7 +119,7 @@ async def test_at_rest_a_bucket_is_read_once_a_day_and_more_often_after_damage()
         await cluster.epoch()
         (key,) = cluster.store.list(PACKS_PREFIX)
         damage(cluster.store, key, "gone")
-        (driver,), requests = (each._running() for each in cluster.participants.values()), []
+        (driver,), requests = (participant._running() for participant in cluster.participants.values()), []
         cluster.store.before_operation = lambda operation, key: requests.append(operation)
 
         async def rounds_after(seconds):

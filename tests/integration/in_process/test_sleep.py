@@ -307,7 +307,7 @@ def test_idle_after_is_a_duration(tmp_path):
     def read(given):
         return Participant(hosts=[Guest], folder=tmp_path, idle_after=given).config.idle_after
 
-    assert [read(each) for each in (0.5, "30", "10m", None, "never")] == [0.5, 30, 600, None, None]
+    assert [read(duration) for duration in (0.5, "30", "10m", None, "never")] == [0.5, 30, 600, None, None]
     for wrong in (0, -1, "soon", True):
         with pytest.raises(ConfigError, match="idle_after"):
             read(wrong)

@@ -194,7 +194,7 @@ async def test_a_sleeping_turn_wakes_on_time_across_a_restart(desk, what, end):
 
 async def test_sleeping_caller_and_callee_still_deliver_stream_and_reply_to_the_client(desk):
     async def listen():
-        return [each async for each in desk.host.stream(ANN, Do("call"), token="t")]
+        return [item async for item in desk.host.stream(ANN, Do("call"), token="t")]
 
     listening = asyncio.create_task(listen())
     await until(desk.questions)
@@ -202,10 +202,10 @@ async def test_sleeping_caller_and_callee_still_deliver_stream_and_reply_to_the_
     await desk.night()
     assert not desk.awake()
     rows = (await desk.consult(ListAgents()))["agents"]
-    assert [[each["what"] for each in row["waits_for"]] for row in rows] == [["call"], ["question"]]
+    assert [[wait["what"] for wait in row["waits_for"]] for row in rows] == [["call"], ["question"]]
     await desk.says(3)
     await desk.epoch()
-    assert [each for each in await listening if isinstance(each, Do)] == [Do(BOB), Do(ANN)]
+    assert [item for item in await listening if isinstance(item, Do)] == [Do(BOB), Do(ANN)]
     assert RUNS == {ANN: 2, BOB: 2}
 
 

@@ -130,7 +130,12 @@ async def test_five_epochs_in_a_row_and_a_savepoint_take_under_five_full_states(
         for number in range(1, 121):
             await cluster.send("book/0-0", Edit(str(number)))
             await written(cluster)
-            named.append({each.key: cluster.store.size(each.key) for each in walk_epoch(cluster.store, number)})
+            named.append(
+                {
+                    stored_object.key: cluster.store.size(stored_object.key)
+                    for stored_object in walk_epoch(cluster.store, number)
+                }
+            )
         worst = max(named[:50], key=lambda sizes: sum(sizes.values()))
         for first in range(len(named)):
             kept = {key: size for sizes in (worst, *named[first : first + 5]) for key, size in sizes.items()}
@@ -183,7 +188,7 @@ async def test_a_damaged_member_table_is_named_and_fixed_and_no_epoch_needs_anot
     async with library(8) as cluster:
         key = snapshot_key((await cluster.epoch()).manifest.table)
         cluster.store.replace(key, b"rot")
-        assert [each.key for each in verify_epoch(cluster.store, 1, None).findings] == [key]
+        assert [finding.key for finding in verify_epoch(cluster.store, 1, None).findings] == [key]
         await cluster.epoch()
         cluster.store.delete(manifest_key(1))
         assert verify_epoch(cluster.store, 2, None).ok

@@ -427,7 +427,9 @@ async def test_two_that_exchange_names_and_hosts_in_the_middle_of_a_step_are_not
             placement={"p1": ["shop/main"], "p2": ["shop/other"]},
         )
         gate.set()
-        await until(lambda: not any(each.statistics()["steps_running"] for each in cluster.participants.values()))
+        await until(
+            lambda: not any(participant.statistics()["steps_running"] for participant in cluster.participants.values())
+        )
         assert len(Bank.charges) == 1, "who asked has gone elsewhere, and calls there"
         await cluster.advance(61)
         assert len(Bank.charges) == len({*Bank.charges}) == 2

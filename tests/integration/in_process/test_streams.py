@@ -263,7 +263,7 @@ async def test_a_question_has_the_token_of_the_input_that_began_the_chain(tmp_pa
         await cluster.crash(cluster.participant_of("teller/b").id)
         await cluster.restore()
         await cluster.idle()
-        assert [(each.agent, each.input_token) for each in cluster.questions()] == [("teller/b", "m1")]
+        assert [(question.agent, question.input_token) for question in cluster.questions()] == [("teller/b", "m1")]
         assert cluster.statistics()["stream_bytes"] == 0
 
 

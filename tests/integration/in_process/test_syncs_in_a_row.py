@@ -82,8 +82,15 @@ async def syncs_for(work, tmp_path, monkeypatch, *, meanwhile=False, again=False
         await fleet.coordinator.wait_members("a", *work.then)
         first = fleet.participants["a"]
         await first.call("worker/a", work)
-        drivers = [each._driver for each in fleet.participants.values()]
-        await until(lambda: not any(each.busy or each.log.writing or each.machine.outgoing_bytes for each in drivers))
+        drivers = [participant._driver for participant in fleet.participants.values()]
+        await until(
+            lambda: (
+                not any(
+                    host_driver.busy or host_driver.log.writing or host_driver.machine.outgoing_bytes
+                    for host_driver in drivers
+                )
+            )
+        )
         disks = Disks()
         with monkeypatch.context() as patch:
             for driver in drivers:

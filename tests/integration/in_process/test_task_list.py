@@ -89,7 +89,7 @@ def listed(cleancut):
     async def tasks(*flags):
         page = await cleancut("task", "list", "--json", *flags)
         assert page["unanswered"] == []
-        return {each["token"]: each["state"] for each in page["tasks"]}
+        return {task["token"]: task["state"] for task in page["tasks"]}
 
     return tasks
 
@@ -103,7 +103,7 @@ async def test_tasks_are_found_by_state_kind_token_and_label_while_the_program_r
         assert set(await listed("--prefix", "asks")) == {"asks", "asks-and-sleeps"}
         assert set(await listed("--label", "city=Köln & Bonn", "--label", "WAY=sends")) == {"sends"}
         assert await listed("--until", "1h") == {}
-        rows = {each["token"]: each for each in (await cleancut("task", "list", "--json"))["tasks"]}
+        rows = {task["token"]: task for task in (await cleancut("task", "list", "--json"))["tasks"]}
         assert [rows["calls"][name] for name in ("agent", "at", "reason")] == ["claim/calls", "post/asks", "Is it ***?"]
         assert "the bank hung up" in rows["doubt"]["reason"]
         return rows["asks"]["changed_ms"]

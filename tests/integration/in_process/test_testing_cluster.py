@@ -109,7 +109,7 @@ async def test_other_tasks_see_only_participants_that_run(tmp_path, comes_back) 
         await cluster.crash("p1")
         coming = asyncio.create_task(comes_back(cluster))
         while not coming.done():
-            assert all(each._driver is not None for each in cluster.participants.values())
+            assert all(participant._driver is not None for participant in cluster.participants.values())
             await asyncio.sleep(0)
         await coming
         assert set(cluster.participants) == {"p1", "p2"}
@@ -414,7 +414,7 @@ async def test_unchanged_state_is_not_written_again() -> None:
         await cluster.idle()
         third = await cluster.epoch()
         sizes = {
-            number: each.members["p1"].new_bytes for number, each in cluster.coordinator.ledger.state.epochs.items()
+            number: epoch.members["p1"].new_bytes for number, epoch in cluster.coordinator.ledger.state.epochs.items()
         }
         assert sizes[second.number] < sizes[first.number] / 20
         assert sizes[third.number] < sizes[first.number] / 3

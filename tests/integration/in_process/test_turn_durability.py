@@ -147,11 +147,11 @@ class Turned(Fleet):
 
         def still() -> bool:
             return not any(
-                each.busy
-                or each.outgoing_bytes
-                or each._driver.output_delivery.waiting
-                or each._driver.scheduler.timers_noted
-                for each in self.participants.values()
+                participant.busy
+                or participant.outgoing_bytes
+                or participant._driver.output_delivery.waiting
+                or participant._driver.scheduler.timers_noted
+                for participant in self.participants.values()
             )
 
         async with asyncio.timeout(30):
@@ -210,13 +210,13 @@ async def test_participant_that_crashed_continues_and_the_others_keep_session_an
     async with turned("a", "b") as world:
         await pay(world, "a", 20, hops=6)
         await world.quiet()
-        sessions = {name: each.session for name, each in world.participants.items()}
+        sessions = {name: participant.session for name, participant in world.participants.items()}
         before = {name: (world.purse(name).cents, dict(world.purse(name).seen)) for name in world.names}
         await world.crash("a")
         await world.back("a")
         assert world.participants["b"].session == sessions["b"]
         assert world.participants["a"].session > sessions["a"]
-        assert {each.incarnation for each in world.participants.values()} == {1}
+        assert {participant.incarnation for participant in world.participants.values()} == {1}
         assert {name: (world.purse(name).cents, dict(world.purse(name).seen)) for name in world.names} == before
         await pay(world, "a", 20, hops=6, first=21)
         await pay(world, "b", 20, hops=6)
@@ -261,7 +261,7 @@ async def test_crash_in_the_middle_of_everything_loses_and_repeats_nothing(turne
         await world.coordinator.epoch()
         await world.quiet()
         world.judge(total=3000 + paid)
-        assert {each.incarnation for each in world.participants.values()} == {1}
+        assert {participant.incarnation for participant in world.participants.values()} == {1}
         resumed = [event for events in world.events.values() for event in events if isinstance(event, Resumed)]
         assert len(resumed) == sum(world.lives.values())
 
@@ -310,7 +310,7 @@ async def test_all_participants_crash_and_resume_where_they_were(turned) -> None
         await world.coordinator.epoch()
         await world.quiet()
         world.judge(total=3000 + 60)
-        assert {each.incarnation for each in world.participants.values()} == {1}
+        assert {participant.incarnation for participant in world.participants.values()} == {1}
 
 
 def test_turn_durability_requires_a_log_location() -> None:
@@ -335,7 +335,7 @@ async def test_a_missing_log_is_not_treated_as_empty(turned, epoch: bool) -> Non
         assert world.coordinator.lost
         await world.coordinator.roll_back(1 if epoch else 0)
         await world.quiet()
-        assert {each.incarnation for each in world.participants.values()} == {2}
+        assert {participant.incarnation for participant in world.participants.values()} == {2}
         assert sum(world.purse(name).cents for name in world.names) == 2000, "the input was in the same log"
 
 
@@ -390,11 +390,11 @@ async def test_damaged_log_falls_back_to_a_rollback(turned) -> None:
         await until(lambda: any(isinstance(event, ReleasedBeyond) for event in world.events["a"]))
         (told,) = (event for event in world.events["a"] if isinstance(event, ReleasedBeyond))
         assert told.epoch == 1
-        assert len({each.token for each in told.outputs}) == 40
+        assert len({output.token for output in told.outputs}) == 40
         # From here on the log is good again.
         await pay(world, "b", 5, hops=3)
         await world.crash("b")
         await world.back("b")
         await world.quiet()
         assert sum(world.purse(name).cents for name in world.names) == 2000 + 25
-        assert {each.incarnation for each in world.participants.values()} == {2}
+        assert {participant.incarnation for participant in world.participants.values()} == {2}

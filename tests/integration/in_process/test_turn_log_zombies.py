@@ -275,7 +275,7 @@ async def test_nothing_that_a_zombie_writes_behind_what_its_successor_has_read_c
 
 
 def size_of(folder: Path) -> int:
-    return sum(each.stat().st_size for each in folder.iterdir())
+    return sum(path.stat().st_size for path in folder.iterdir())
 
 
 async def test_process_that_found_no_log_does_not_register_once_a_zombie_has_begun_one(tmp_path: Path) -> None:
@@ -331,7 +331,7 @@ async def test_agents_that_began_do_not_begin_again_when_their_log_is_replayed(
         await world.add("a", 4)
         await world.has("a", 1, 2, 3, 4)
         assert world.book("a").starts == 1
-        assert {each.incarnation for each in world.participants.values()} == {1 + restored}
+        assert {participant.incarnation for participant in world.participants.values()} == {1 + restored}
 
 
 async def test_a_participant_resumed_from_its_log_keeps_the_original_agent_name(
@@ -420,7 +420,7 @@ async def test_rollback_that_comes_while_a_life_begins_to_log_lets_it_put_that_d
             await outcome
         await world.add("a", 1)
         await world.has("a", 1)
-        assert {name: each.incarnation for name, each in world.participants.items()} == {"a": 2, "b": 2}
+        assert {name: participant.incarnation for name, participant in world.participants.items()} == {"a": 2, "b": 2}
 
 
 async def test_a_joining_participant_starts_all_its_assigned_agents(tmp_path: Path) -> None:
@@ -468,7 +468,7 @@ async def test_an_agent_move_survives_turn_log_recovery_on_both_hosts(tmp_path: 
             await world.participants["b"].ingest("book/a", Add(number), token=f"a-{number}")
             numbers = list(range(1, number + 1))
             await until(lambda numbers=numbers: books(world, "b") == {"book/a": numbers, "book/b": [10, 11]})
-        assert {each.incarnation for each in world.participants.values()} == {2}
+        assert {participant.incarnation for participant in world.participants.values()} == {2}
 
 
 async def test_a_participant_that_cannot_keep_adopted_agents_returns_with_its_declared_ones(tmp_path: Path) -> None:

@@ -97,7 +97,7 @@ async def come_back(team, durability):
 
 
 def notes(cluster, *agents):
-    return ["".join(cluster[each].notes) for each in agents]
+    return ["".join(cluster[agent].notes) for agent in agents]
 
 
 @both
@@ -107,7 +107,7 @@ async def test_undo_and_redo_include_all_agents_that_worked_on_the_input(durabil
         await team.call(ANN, Note("b", [BOB, CY], "pay commit"), token="m2")
         await team.call(ANN, Note("c"), token="m3")
         preview = await team.undo(ANN, "m2", check=True)
-        assert [[x.origin for x in each.messages] for each in preview.agents] == [["m2", "m3"], ["m2"], ["m2"]]
+        assert [[x.origin for x in agent.messages] for agent in preview.agents] == [["m2", "m3"], ["m2"], ["m2"]]
         assert preview.agents[1].state == [{"change": "removed", "path": ["notes", 1], "before": "b"}]
         assert "effects outside workspaces remain):\n    step pay" in str(preview)
         assert notes(team, ANN, BOB, CY) == ["abc", "ab", "b"]
@@ -120,7 +120,7 @@ async def test_undo_and_redo_include_all_agents_that_worked_on_the_input(durabil
         assert notes(team, ANN, BOB, CY) == ["abc", "ab", "b"]
         await team.undo(ANN, "m2")
         await team.call(CY, Note("x"))
-        assert [await refused(team.redo(each)) for each in (ANN, CY)] == ["tied", "nothing-to-redo"]
+        assert [await refused(team.redo(agent_id)) for agent_id in (ANN, CY)] == ["tied", "nothing-to-redo"]
 
 
 @pytest.mark.parametrize("why", ["has since handled", "has no undo=", "would be lost"])
@@ -153,7 +153,7 @@ async def test_an_input_that_has_not_ended_well_is_undone_with_its_calls(then, d
         else:
             with pytest.raises((Rejected, CallFailed)):
                 await team.call(ANN, Note("b", [BOB], then), token="m2")
-        assert [each.agent for each in (await team.undo(ANN, "m2", check=True)).agents] == [ANN, BOB]
+        assert [agent.agent for agent in (await team.undo(ANN, "m2", check=True)).agents] == [ANN, BOB]
         await team.undo(ANN, "m2", when_busy="cancel")
         assert notes(team, ANN, BOB) == ["a", ""]
 
@@ -175,7 +175,7 @@ async def test_a_step_that_is_in_progress_is_listed_as_one_that_may_have_happene
         await begun.wait()
         reports = [await team.undo(ANN, check=check, when_busy="cancel") for check in (True, False)]
         ends.set()
-        assert all("slow, if it has happened" in str(each) for each in reports)
+        assert all("slow, if it has happened" in str(report) for report in reports)
 
 
 class Sleepy(Desk, kind="desk", sleeps_while_waiting=True):
@@ -198,7 +198,10 @@ async def test_timers_come_back_and_go():
     async with Cluster(Desk("ann"), Desk("bob")) as team:
         await team.call(ANN, Note("a", then="every"))
         await team.call(ANN, Note("b", then="stop later"))
-        assert [each["change"] for each in (await team.undo(ANN, check=True)).agents[0].timers] == ["added", "removed"]
+        assert [timer["change"] for timer in (await team.undo(ANN, check=True)).agents[0].timers] == [
+            "added",
+            "removed",
+        ]
         await team.undo(ANN)
         await team.redo(ANN)
         await team.copy(ANN, BOB)
@@ -349,7 +352,7 @@ class Second(Desk, kind="desk", state_version=2):
     @staticmethod
     @migration(1)
     def _upper(state):
-        return {name: [text.upper() for text in each] for name, each in state.items()}
+        return {name: [text.upper() for text in texts] for name, texts in state.items()}
 
 
 class Without(Desk, kind="desk", undo=0):

@@ -157,4 +157,4 @@ async def test_the_id_of_a_message_prints_as_text_and_is_saved_as_bytes(tmp_path
         text, echoed, seen = await host.call("noter/a", Said(""))
         assert text == f"{echoed.hex()} {echoed.hex()[:4]} {echoed.hex()}"
         kept = [echoed, noter.last, *noter.loose, *next(iter(noter.seen.items())), *seen.ids]
-        assert {(type(each), each) for each in kept} == {(bytes, echoed)}
+        assert {(type(item), item) for item in kept} == {(bytes, echoed)}

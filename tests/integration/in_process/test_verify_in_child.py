@@ -34,4 +34,4 @@ async def test_findings_are_sent_unless_the_epoch_was_removed_meanwhile(tmp_path
         response = await client.post("/")
         assert response.status == status, await response.text()
         if status == 200:
-            assert [each["kind"] for each in (await response.json())["findings"]] == ["missing"]
+            assert [finding["kind"] for finding in (await response.json())["findings"]] == ["missing"]

@@ -128,7 +128,7 @@ def test_fragments_with_a_ping_between_them_are_joined_however_the_bytes_arrive(
     frames = [(0x02, b""), (0x00, b"a" * 126), (0x89, b"ping"), (0x80, b"b"), (0x82, long), (0x82, b"")]
     data = b"".join(encode(*frame, mask) for frame in frames)
     parser = Parser(masked=bool(mask), bytes_max=len(long))
-    found = [each for at in range(0, len(data), step) for each in parser.feed(data[at : at + step])]
+    found = [parsed for at in range(0, len(data), step) for parsed in parser.feed(data[at : at + step])]
     assert found == [(PING, b"ping"), (BINARY, b"a" * 126 + b"b"), (BINARY, long), (BINARY, b"")]
 
 

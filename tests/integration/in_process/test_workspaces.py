@@ -93,7 +93,7 @@ def ann(tmp_path, monkeypatch):
 async def saved(cluster):
     """Ann's part of a new epoch, and a way to its blobs."""
     reader = EpochReader.open(cluster.store, (await cluster.epoch()).number)
-    files = next(each.files for name in reader.members for each in reader.snapshot(name).agents if each.id == ANN)
+    files = next(agent.files for name in reader.members for agent in reader.snapshot(name).agents if agent.id == ANN)
     return files, Shelves(ChunkReader(cluster.store), files.shelves).get
 
 
@@ -135,7 +135,9 @@ async def test_a_restore_puts_the_files_back_without_a_message_and_keeps_what_it
         await cluster.idle()
         assert read(ann) == {"main.py": b"good\n", "mine": b"by hand"}
         files, get = await saved(cluster)
-        assert [stored(get, each.tree) for each in files.replaced] == [{"main.py": b"bad\n", "mine": b"by hand"}]
+        assert [stored(get, replaced.tree) for replaced in files.replaced] == [
+            {"main.py": b"bad\n", "mine": b"by hand"}
+        ]
 
 
 async def test_files_follow_their_agent_and_are_fetched_when_they_are_needed(ann):
@@ -174,7 +176,9 @@ async def test_a_recorded_step_whose_files_are_lost_does_not_count_as_done(ann, 
         await cluster.restore(epoch)
         await cluster.idle()
         assert read(ann) == ({"a": b"one\n"} if repeatable else {})
-        assert ["no log or epoch here has" in each.reason for each in cluster.dead_letters] == [True] * (not repeatable)
+        assert ["no log or epoch here has" in letter.reason for letter in cluster.dead_letters] == [True] * (
+            not repeatable
+        )
 
 
 @pytest.mark.parametrize(("between", "then"), [("b", {"a": b"1\n", "b": b"2\n"}), ("a", {"a": b"2\n1\n"})])

@@ -79,7 +79,7 @@ async def test_each_coordinator_shows_alerts_until_their_causes_are_gone(tmp_pat
     async with shop(tmp_path, 3) as world:
         made = world.made
         leader = await made.leader()
-        follower = next(each for each in made.coordinators if each is not leader)
+        follower = next(coordinator for coordinator in made.coordinators if coordinator is not leader)
 
         async def totals_are(totals):
             alerts = (await made.get("/v1/status", at=follower))["alerts"]
@@ -92,7 +92,7 @@ async def test_each_coordinator_shows_alerts_until_their_causes_are_gone(tmp_pat
         await until(lambda: totals_are(wanted), "all alerts are there")
         for at in (leader, follower):
             checks = (await made.get("/v1/doctor", at=at))["checks"]
-            assert {each["name"] for each in checks if not each["ok"]} == set(wanted)
+            assert {check["name"] for check in checks if not check["ok"]} == set(wanted)
             assert 'cleancut_alerts{kind="missing-agent"} 2' in await metrics(made, at)
             assert (await told(made, at, "alert-raised", "archive/mian"))["sender"] == "clerk/a"
         for command, code in (("status", 0), ("doctor", 1)):
@@ -113,11 +113,11 @@ async def test_each_coordinator_shows_alerts_until_their_causes_are_gone(tmp_pat
 
         async def check_says(words):
             checks = (await made.get("/v1/doctor", at=follower))["checks"]
-            return any(each["name"] == "alerts" and not each["ok"] and words in each["detail"] for each in checks)
+            return any(check["name"] == "alerts" and not check["ok"] and words in check["detail"] for check in checks)
 
-        for each in made.coordinators:
-            if each is not follower:
-                await each.end()
+        for coordinator in made.coordinators:
+            if coordinator is not follower:
+                await coordinator.end()
         await until(lambda: check_says("no leader answers"), "nobody can be asked")
         text = await metrics(made, follower)
         assert "cleancut_alerts_known 0" in text

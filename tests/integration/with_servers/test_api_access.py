@@ -221,7 +221,7 @@ async def test_a_watchdog_speaks_only_for_its_own_process(tmp_path):
             message = {"participant": "p1", "boot_id": boot_id, "sentence": "held\x1b[2J"}
             report = {"token": running.keys.participant_token(token_of), "ca_file": None, "message": message}
             await asyncio.to_thread(notify, f"http://{leader.http}", report)
-            return [each["detail"] for each in (await running.call("GET", "/v1/status"))[1]["alerts"]["listed"]]
+            return [row["detail"] for row in (await running.call("GET", "/v1/status"))[1]["alerts"]["listed"]]
 
         assert await shown("p2", own) == []
         assert await shown("p1", "an earlier process") == []

@@ -103,11 +103,11 @@ async def test_events_cover_an_epoch_from_start_to_commit(tmp_path):
             assert (await reader.next())["kind"] == "stream"
             await running.call("POST", "/v1/epochs", {"wait": True})
             told = [await reader.next() for _ in range(4)]
-            assert [each["kind"] for each in told] == [
+            assert [entry["kind"] for entry in told] == [
                 "epoch-started",
                 "epoch-reported",
                 "epoch-sealed",
                 "epoch-committed",
             ]
-            assert {each["epoch"] for each in told} == {1}
+            assert {entry["epoch"] for entry in told} == {1}
             assert await running.c1.end() == 0

@@ -54,7 +54,7 @@ async def test_a_refused_subscription_fails_the_start_and_is_logged_and_retried_
 async def test_a_file_of_rules_refuses_no_subscription_but_the_log_names_them(network, tmp_path, caplog, monkeypatch):
     monkeypatch.setattr(mqtt, "PING_SECONDS", 0.5)
     rights = ["read cleancut/shop/ch/+/a", "write cleancut/shop/ch/a/+", "write cleancut/shop/ch/b/b"]
-    (tmp_path / "rules").write_text("".join(f"topic {each}\n" for each in rights))
+    (tmp_path / "rules").write_text("".join(f"topic {right}\n" for right in rights))
     network.broker = Broker(tmp_path, limit=f"acl_file {tmp_path}/rules")
     await network.broker.start()
     a, _, b, _ = await network.pair()
@@ -63,7 +63,7 @@ async def test_a_file_of_rules_refuses_no_subscription_but_the_log_names_them(ne
     assert "must let us read" in b.silent_peers()["a"]
 
     def allow(*more):
-        (tmp_path / "rules").write_text("".join(f"topic {each}\n" for each in (*rights, *more)))
+        (tmp_path / "rules").write_text("".join(f"topic {rule}\n" for rule in (*rights, *more)))
         network.broker._process.send_signal(signal.SIGHUP)
 
     allow("read cleancut/shop/ch/+/b")

@@ -27,7 +27,7 @@ async def test_no_call_of_64_eager_clients_is_refused(tmp_path):
             body = {"type": "Price", "body": {"item": "a"}}
             return [await world.call("POST", f"{POST}?wait=60s", body) for _ in range(12)]
 
-        answers = [each for found in await asyncio.gather(*(client() for _ in range(64))) for each in found]
+        answers = [outcome for found in await asyncio.gather(*(client() for _ in range(64))) for outcome in found]
         assert {status for status, _ in answers} == {200}
         assert sorted(found["reply"]["number"] for _, found in answers) == list(range(1, 769))
 

@@ -22,7 +22,7 @@ def price(item, token):
 async def test_a_follower_gives_the_same_reply_for_the_same_token(tmp_path):
     async with shop(tmp_path, 3, durability="turn") as world:
         leader = await world.made.leader()
-        at = next(each for each in world.made.coordinators if each is not leader)
+        at = next(coordinator for coordinator in world.made.coordinators if coordinator is not leader)
         one = await world.join("one", Pricer("main"), Link("a"), Link("b"), durability="turn")
         for _ in range(2):
             status, found = await world.call("POST", f"{POST}?wait=30s", price("a", "first"), at=at)

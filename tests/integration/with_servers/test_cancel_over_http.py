@@ -17,7 +17,7 @@ AGENT = "/v1/agents/chat/ann"
 async def test_a_turn_is_cancelled_from_anywhere(tmp_path):
     async with shop(tmp_path, 3, durability="turn") as world:
         leader = await world.made.leader()
-        at = next(each for each in world.made.coordinators if each is not leader)
+        at = next(coordinator for coordinator in world.made.coordinators if coordinator is not leader)
         host = await world.join("host", Chat("ann"), durability="turn")
         web = await world.join("web", durability="turn")
 

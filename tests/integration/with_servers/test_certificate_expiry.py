@@ -81,7 +81,11 @@ async def test_check_and_doctor_report_expiring_certificates_and_renew_fixes_the
 
         async def wrong():
             checks = (await made.get("/v1/doctor"))["checks"]
-            return [each["detail"] for each in checks if each["name"] == "certificates" and not each["ok"]]
+            return [
+                check_result["detail"]
+                for check_result in checks
+                if check_result["name"] == "certificates" and not check_result["ok"]
+            ]
 
         assert "certificate of c2 expires" in (await until(wrong, "c1 names it"))[0]
     check = "coordinator", "--check", "--config", c2.config

@@ -48,7 +48,7 @@ async def everything(team, gate):
     assert await team.call("talker/ann", Say("hi"), token="t1") == Utterance(1, "hi")
     assert await team.call("talker/ann", Say("hi"), token="t1", answer=dict) == {"number": 1, "text": "hi"}
     taken = [await team.ingest("talker/ann", Say("ho"), token=token) for token in ("t2", "t2", "")]
-    assert [each.duplicate for each in taken] == [False, True, False]
+    assert [entry.duplicate for entry in taken] == [False, True, False]
     await team.ingest("talker/bob", Say("later"), token="t4", call=True)
     assert await team.call("talker/bob", Say("later"), token="t4") == Utterance(1, "later")
     with pytest.raises(Refused, match="as a read and keeps no reply"):
@@ -71,16 +71,16 @@ async def everything(team, gate):
         items = aiter(first)
         assert await anext(items) == HELLO
         await items.aclose()
-        assert [each.text for each in await team.call("talker/ann", History())] == ["hi", "ho", "ho"]
+        assert [history_line.text for history_line in await team.call("talker/ann", History())] == ["hi", "ho", "ho"]
         with pytest.raises(Refused, match="busy"):
             await team.call("talker/ann", Say("me too"), when_busy="refuse")
         with pytest.raises(CallTimeout, match="same token"):
             await team.call("talker/ann", Speak(str(gate)), token="s1", timeout=0.1)
         gate.touch()
         second = team.stream("talker/ann", Speak(str(gate)), token="s1", after=first.last_id)
-        assert ([each async for each in second], second.reply) == ([WORLD], "hello world")
+        assert ([item async for item in second], second.reply) == ([WORLD], "hello world")
         read = team.stream("talker/new", History())
-        assert ([each async for each in read], read.reply) == ([], [])
+        assert ([item async for item in read], read.reply) == ([], [])
         with pytest.raises(TooLong):
             await anext(aiter(team.stream("talker/ann", Say("x" * 41))))
         items = aiter(team.stream("talker/ann", Speak("never")))
@@ -93,7 +93,7 @@ async def everything(team, gate):
     refunds = {name: asyncio.create_task(team.call(f"talker/{name}", Refund(), token=name)) for name in "abc"}
 
     async def asked():
-        found = {each.input_token: each for each in await team.questions()}
+        found = {question.input_token: question for question in await team.questions()}
         return found.keys() == refunds.keys() and found
 
     questions = await until(asked)
@@ -106,7 +106,7 @@ async def everything(team, gate):
     assert await refunds.pop("b") == HELLO
     assert await team.cancel("talker/a", "a")
     assert await team.call("talker/c", Say("instead"), when_busy="cancel") == Utterance(1, "instead")
-    assert [type(each) for each in await asyncio.gather(*refunds.values(), return_exceptions=True)] == [
+    assert [type(result) for result in await asyncio.gather(*refunds.values(), return_exceptions=True)] == [
         CallCancelled
     ] * 2
     for token in ("0" * 32, "../x"):
@@ -131,7 +131,7 @@ async def test_a_client_does_everything_with_a_program_that_starts_after_it(tmp_
 
 async def test_a_client_does_everything_with_addresses_and_a_token(tmp_path):
     async with shop(tmp_path, 3, durability="turn", recovery="auto") as world:
-        addresses = [each.http for each in world.made.coordinators]
+        addresses = [coordinator.http for coordinator in world.made.coordinators]
         async with Client(coordinators=addresses, token=world.made.keys.token("operator")) as team:
             early = asyncio.create_task(team.call("talker/early", Say("hi")))
             for name in ("p1", "p2"):
@@ -185,13 +185,15 @@ def test_threads_share_a_blocking_client_through_a_kill_of_the_program(tmp_path)
             calls = [pool.submit(team.call, "talker/bob", Say(str(number))) for number in range(100)]
             calls[10].result()
         with program(folder):
-            assert {each.input_token for each in team.questions(timeout=None)} <= {"r1"}
+            assert {open_question.input_token for open_question in team.questions(timeout=None)} <= {"r1"}
             assert (type(next(items)), next(items)) == (Restarted, HELLO)
             gate.touch()
             assert (list(items), stream.reply) == ([WORLD], "hello world")
-            lines = sorted((each.result() for each in calls), key=lambda line: line.number)
+            lines = sorted((call.result() for call in calls), key=lambda line: line.number)
             assert team.call("talker/bob", History()) == lines
-            (question,) = block_until(lambda: [each for each in team.questions() if each.input_token == "r1"])
+            (question,) = block_until(
+                lambda: [open_question for open_question in team.questions() if open_question.input_token == "r1"]
+            )
             assert team.answer(question.token, WORLD) is AnswerResult.TAKEN
             assert refund.result() == WORLD
 
@@ -259,9 +261,13 @@ def test_participants_and_clients_take_the_same_arguments():
         # Only a client can wait for a program that is not running, so only it needs a limit everywhere.
         unlimited = method in {"ingest", "cancel", "questions", "answer"}
         return [
-            (each.name, each.kind, unlimited if each.name == "timeout" and unlimited else each.default)
-            for each in found
-            if each.name != "typed"
+            (
+                parameter.name,
+                parameter.kind,
+                unlimited if parameter.name == "timeout" and unlimited else parameter.default,
+            )
+            for parameter in found
+            if parameter.name != "typed"
         ]
 
     methods = {name for name in vars(Client) if not name.startswith("_")} - {"close"}

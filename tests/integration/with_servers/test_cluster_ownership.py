@@ -180,6 +180,6 @@ async def test_a_programs_folder_becomes_a_fleet_whose_workers_have_other_ids(tm
         stack.push_async_callback(coordinator.end)
         await asyncio.to_thread(cleancut, "policy", "set", "--takeover-after", "1s", "--dir", grown)
         worker = await stack.enter_async_context(Participant(hosts=[Counter], id="worker-7", folder=keys, log=log_url))
-        assert [each.token for each in await until(worker.questions)] == [question.token]
+        assert [entry.token for entry in await until(worker.questions)] == [question.token]
         await worker.answer(question.token, "two")
         assert await worker.call("desk/main", Say("three"), timeout=30) == ["one", "two", "three"]

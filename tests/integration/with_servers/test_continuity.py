@@ -88,11 +88,11 @@ def test_upkeep_and_restarts_raise_no_alarm(server):
         "CLUSTER cleancut.cleancut_mark USING cleancut_mark_one_key",
         "REINDEX SCHEMA cleancut",
     )
-    for each in (*upkeep, server.crash, shut_down):
-        if isinstance(each, str):
-            sql(server, each, name)
+    for operation in (*upkeep, server.crash, shut_down):
+        if isinstance(operation, str):
+            sql(server, operation, name)
         else:
-            each()
+            operation()
             server.crash()
             server.start()
         assert gap_after_a_start(url) is None
@@ -240,9 +240,9 @@ def test_a_late_witness_notices_files_that_were_taken_for_a_restart(server):
     new = Coordinator(url)
     for _ in range(3):
         new.write()
-    for each in (old.look, new.write):
+    for operation in (old.look, new.write):
         with pytest.raises(FencedError):
-            each()
+            operation()
     gap = gap_after_a_start(url)
     with pytest.raises(FencedError):
         old.look()

@@ -23,21 +23,21 @@ def add_to_all(worker, token):
 
 def test_workers_that_start_together_make_one_cluster_and_lose_nothing_however_they_end(workers):
     first = workers.start(3)
-    assert [add_to_all(each, each.id) for each in first] == [{1}, {2}, {3}]
+    assert [add_to_all(worker, worker.id) for worker in first] == [{1}, {2}, {3}]
     leader = workers.leader(first)
     leader.kill()
-    rest = [each for each in first if each is not leader]
+    rest = [worker for worker in first if worker is not leader]
     assert add_to_all(rest[0], "after the leader") == {4}
-    for each in rest:
-        each.kill()
+    for worker in rest:
+        worker.kill()
 
     (single,) = workers.start(database=None, folder="unused", env={"CLEANCUT_DATABASE": workers.url})
     assert add_to_all(single, "after the leader") == {4}
     assert add_to_all(single, "after all") == {5}
     assert single.stop() == 0
     assert workers.head.holder == ""
-    assert len({each.id for each in workers.all}) == 4
-    assert all("hunter2" not in each.log.read_text() for each in workers.all)
+    assert len({member.id for member in workers.all}) == 4
+    assert all("hunter2" not in member.log.read_text() for member in workers.all)
 
 
 @pytest.mark.thorough
@@ -47,9 +47,9 @@ def test_new_workers_continue_where_all_earlier_ones_have_ended(workers, count, 
     for life in (1, 2, 3):
         running = workers.start(count)
         assert add_to_all(running[0], life) == {life}
-        for each in running:
-            each.process.send_signal(end)
-        assert {each.process.wait() for each in running} == {0 if end == signal.SIGTERM else -end}
+        for process in running:
+            process.process.send_signal(end)
+        assert {process.process.wait() for process in running} == {0 if end == signal.SIGTERM else -end}
     assert workers.ledger.state.incarnation == 1
 
 
@@ -57,7 +57,7 @@ def test_new_workers_continue_where_all_earlier_ones_have_ended(workers, count, 
 def test_a_handler_that_holds_the_leaders_process_stops_no_call_elsewhere_and_keeps_its_agents(workers, tmp_path):
     both = workers.start(2, env=SHORT_SILENCE)
     workers.wait_spread(both)
-    agents = {each: workers.agent_at(each) for each in both}
+    agents = {member: workers.agent_at(member) for member in both}
     held = workers.leader(both)
     (other,) = set(both) - {held}
     os.mkfifo(pipe := tmp_path / "pipe")
@@ -70,7 +70,7 @@ def test_a_handler_that_holds_the_leaders_process_stops_no_call_elsewhere_and_ke
     pipe.write_bytes(b"")
     assert held.reply() == held.process.pid
     assert other.call(agents[other], Pass("hello", agents[held])) == "hello"
-    assert all("participant-lost" not in each.log.read_text() for each in both)
+    assert all("participant-lost" not in member.log.read_text() for member in both)
 
 
 @pytest.mark.thorough
@@ -82,14 +82,14 @@ def test_a_restart_of_the_database_costs_a_pause(tmp_path):
         both = workers.start(2)
         assert add_to_all(both[0], "before") == {1}
         server.crash()
-        for each, name in zip(both, NAMES, strict=False):
-            each.ask(name, Add(), f"meanwhile-{name}")
-        block_until(lambda: all("retrying" in each.log.read_text() for each in both))
+        for worker, name in zip(both, NAMES, strict=False):
+            worker.ask(name, Add(), f"meanwhile-{name}")
+        block_until(lambda: all("retrying" in member.log.read_text() for member in both))
         server.start()
-        assert [each.reply() for each in both] == [2, 2]
+        assert [member.reply() for member in both] == [2, 2]
         assert add_to_all(both[1], "meanwhile") == {2}
-        assert [each.stop() for each in both] == [0, 0]
-        assert all("participant-lost" not in each.log.read_text() for each in both)
+        assert [member.stop() for member in both] == [0, 0]
+        assert all("participant-lost" not in member.log.read_text() for member in both)
 
 
 @pytest.mark.thorough

@@ -82,7 +82,7 @@ def test_commands_work_while_workers_run_die_are_replaced_and_leave(workers, sai
         assert "desk/slow" in said("effects list --in-doubt")
         assert "needs a running worker" in said("epoch trigger", 6)
         assert page.api("status")["stopped"] == "database"
-        assert [each["agent"] for each in page.api("questions")["questions"]] == ["desk/piano"]
+        assert [question["agent"] for question in page.api("questions")["questions"]] == ["desk/piano"]
         assert "hunter2" not in str([page.api("whoami"), page.api("status")])
         assert workers.head == head, "to read changes nothing"
         monkeypatch.setenv("SHOP_DB", workers.url)
@@ -92,7 +92,7 @@ def test_commands_work_while_workers_run_die_are_replaced_and_leave(workers, sai
         assert order(team, "tea", "tea") == 1
         block_until(lambda: page.api("status")["leader"] == second.id)
         block_until(lambda: desks_in(said) == waiting)
-        block_until(lambda: {each["participant"] for each in said("agent list --json")["agents"]} == {second.id})
+        block_until(lambda: {agent["participant"] for agent in said("agent list --json")["agents"]} == {second.id})
 
     assert second.stop() == 0
     assert desks_in(said) == waiting
@@ -162,7 +162,7 @@ async def test_many_callers_wait_for_the_first_worker_with_one_question_at_a_tim
     monkeypatch.setenv("CLEANCUT_DATABASE", workers.url)
     async with Client(folder=tmp_path / "none") as team:
         errors = []
-        while not errors or not all("no worker has started" in str(each) for each in errors):
+        while not errors or not all("no worker has started" in str(error) for error in errors):
             calls = (team.ingest("desk/a", Order("tea"), timeout=0.1) for _ in range(100))
             errors = await asyncio.gather(*calls, return_exceptions=True)
     assert asked == [1]

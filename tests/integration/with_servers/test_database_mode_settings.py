@@ -127,12 +127,12 @@ async def test_an_ordinary_role_behind_a_pooler_runs_workers_whose_traffic_is_en
             await until(has_crossed)
             assert not any(b"nobody reads" in frame for frame in frames)
             cluster = await until(lambda: len((found := cluster_in(url)).urls) == 2 and found)
-            assert all(each.startswith("https://127.0.0.1:") for each in cluster.urls)
+            assert all(api_url.startswith("https://127.0.0.1:") for api_url in cluster.urls)
             async with aiohttp.ClientSession(
                 headers={"Authorization": f"Bearer {cluster.keys.token('viewer')}"}
             ) as web:
-                for each in (*cluster.urls, f"http://{one.http_address}"):
-                    async with web.get(f"{each}/v1/whoami", ssl=cluster.trust()) as answer:
+                for base_url in (*cluster.urls, f"http://{one.http_address}"):
+                    async with web.get(f"{base_url}/v1/whoami", ssl=cluster.trust()) as answer:
                         assert (await answer.json())["role"] == "viewer"
                 with pytest.raises(aiohttp.ClientConnectorCertificateError):
                     await web.get(f"{cluster.urls[0]}/v1/whoami", ssl=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))

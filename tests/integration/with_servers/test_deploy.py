@@ -67,7 +67,7 @@ def make(made, name: str, agent: Agent, sink: MemorySink, local) -> Participant:
         agent,
         id=name,
         cluster=CLUSTER,
-        coordinators=[each.http for each in made.coordinators],
+        coordinators=[coordinator.http for coordinator in made.coordinators],
         store=made.store_url,
         secret_file=str(made.secret_file),
         local=str(local),
@@ -90,7 +90,7 @@ async def connected(made, participants) -> None:
 
     async def there() -> bool:
         listed = (await made.get("/v1/participants"))["participants"]
-        return {each["session"] for each in listed if each["state"] in {"joining", "member"}} == set(sessions)
+        return {row["session"] for row in listed if row["state"] in {"joining", "member"}} == set(sessions)
 
     await until(there, "only these are here")
 
@@ -170,7 +170,7 @@ async def test_new_code_is_checked_against_an_epoch_before_anything_is_touched_a
             status, epoch, _ = await made.call("POST", "/v1/epochs", {"reason": "v2", "wait": True})
             assert (status, epoch["state"]) == (201, "committed")
             agents = (await made.get(f"/v1/epochs/{epoch['epoch']}/agents"))["agents"]
-            assert {each["agent"]: each["state_version"] for each in agents} == {"shop/a": 2, "shop/b": 2}
+            assert {agent["agent"]: agent["state_version"] for agent in agents} == {"shop/a": 2, "shop/b": 2}
             await until(lambda: len(sink.values) == 4, "nothing was sold twice")
             assert sorted(sink.values) == ["jam", "late", "pie", "tea"]
 
@@ -207,7 +207,7 @@ async def test_a_rolling_update_has_both_versions_alive_and_renamed_classes_take
             status, epoch, _ = await made.call("POST", "/v1/epochs", {"reason": "mixed", "wait": True})
             assert epoch["state"] == "committed"
             agents = (await made.get(f"/v1/epochs/{epoch['epoch']}/agents"))["agents"]
-            assert {each["agent"]: each["state_version"] for each in agents} == {"shop/a": 1, "shop/b": 2}
+            assert {agent["agent"]: agent["state_version"] for agent in agents} == {"shop/a": 1, "shop/b": 2}
 
 
 async def test_agents_that_nobody_takes_and_those_that_are_new_are_listed_and_a_silent_participant_is_noted(

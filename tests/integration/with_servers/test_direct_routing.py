@@ -138,7 +138,11 @@ async def test_callers_follow_agents_that_move_and_need_no_coordinator(tmp_path,
 
         talking = asyncio.gather(*map(talk, agents))
         p2 = await world.join("p2", hosts=[Talker], durability="turn")
-        agent = (await until(lambda: [each for each in agents if each in p2._driver.machine.router.shards]))[0]
+        agent = (
+            await until(
+                lambda: [agent_entry for agent_entry in agents if agent_entry in p2._driver.machine.router.shards]
+            )
+        )[0]
         await until(lambda: p2.statistics()["direct_replies"] or talking.done())
         moving = False
         await talking
@@ -149,7 +153,7 @@ async def test_callers_follow_agents_that_move_and_need_no_coordinator(tmp_path,
         assert await team.call(agent, Say("hi")) == Utterance(counts[agent] + 1, "hi")
         assert await p1.call(agent, Say("hi"), when_busy="cancel") == Utterance(counts[agent] + 2, "hi")
         stream = p1.stream(agent, Speak(str(tmp_path)))
-        assert [each.text async for each in stream] == ["hello", "world"]
+        assert [item.text async for item in stream] == ["hello", "world"]
     assert "go through the coordinators" not in caplog.text
 
 
@@ -173,7 +177,7 @@ async def test_a_host_that_was_replaced_takes_nothing_and_its_answered_calls_are
         assert old.participant.statistics()["direct_inputs"] == taken
         await until_direct(team, new.participant, "desk/a", Ticket())
         alerts = (await made.get("/v1/status"))["alerts"]["listed"]
-        assert [each["participant"] for each in alerts if each["kind"] == "undone-calls"] == ["old"]
+        assert [alert["participant"] for alert in alerts if alert["kind"] == "undone-calls"] == ["old"]
 
 
 async def test_a_client_that_does_not_reach_a_host_goes_through_the_coordinators_and_says_so_once(
@@ -186,9 +190,9 @@ async def test_a_client_that_does_not_reach_a_host_goes_through_the_coordinators
         places = {"listen": f"127.0.0.1:{port}", "advertise": f"127.0.0.1:{firewall.port}"}
         host = await world.join("p1", hosts=[Talker], durability="turn", **places)
         async with client(world.made, direct=False) as indirect:
-            for each in (team, indirect):
+            for caller in (team, indirect):
                 for _ in range(5):
-                    await each.call("talker/ann", Say("hi"))
+                    await caller.call("talker/ann", Say("hi"))
         await until(lambda: "p1 is unreachable" in caplog.text)
         assert host.statistics()["direct_inputs"] == 0
         firewall.heal()

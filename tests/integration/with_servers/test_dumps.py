@@ -120,11 +120,11 @@ def test_one_dump_under_load_is_a_whole_backup(postgres, shop_at, tmp_path, case
     order(first[0], -1, "plain")
     shop.has_done_each_once([-1, *done])
     if case != "survivors":
-        for each in shop.all:
-            each.kill()
+        for member in shop.all:
+            member.kill()
     backups.restore(shop.url, dumped, "--clean", "--single-transaction")
     if case == "survivors":
-        assert all(each.process.wait(60) and "cleancut recover" in each.log.read_text() for each in first)
+        assert all(process.process.wait(60) and "cleancut recover" in process.log.read_text() for process in first)
 
     gap = json.loads(shop.command("recover", "--json", *["--roll-back"] * (case == "rollback")))["gap"]
     (worker,) = shop.start()
@@ -149,18 +149,18 @@ def test_a_copy_charges_nobody_and_never_reaches_its_original(postgres, shop_at,
     shop.wait_spread(first)
     with load(first[0]) as done:
         before, dumped = list(done), backups.dump(shop.url)
-    ports = {urlsplit(each).port for each in (*shop.cluster.urls, *(each.address for each in first))}
+    ports = {urlsplit(url).port for url in (*shop.cluster.urls, *(first_worker.address for first_worker in first))}
     if settings:
         assert "workers run on" in shop.command("recover", "--copy", code=6)
-    for each in first:
-        each.kill()
+    for process in first:
+        process.kill()
     ears = []
     for port in ports:
         with suppress(OSError):  # another test has got it
             ears.append(stack.enter_context(socket.create_server(("127.0.0.1", port))))
 
     def bucket():
-        return {each: each.stat().st_mtime_ns for each in tmp_path.rglob("*")}
+        return {path: path.stat().st_mtime_ns for path in tmp_path.rglob("*")}
 
     untouched = bucket()
     backups.restore(staging.url, dumped)
@@ -222,19 +222,19 @@ def test_a_failover_under_load_charges_nobody_twice(shop_at, stack, case):
             more(done)
             primary.crash()
     if "nobody" in case:
-        for each in workers:
-            each.kill()
+        for worker in workers:
+            worker.kill()
     primary.crash()
     if "nobody" in case:
         workers = shop.start(wait=False)
         workers[0].wait_member()
     elif case == "lagging":
-        block_until(lambda: any("close-gap recover/" in each.log.read_text() for each in workers))
-        block_until(lambda: sum(each.live and not each.stands_in for each in shop.ledger.participants.all()) == 2)
+        block_until(lambda: any("close-gap recover/" in worker.log.read_text() for worker in workers))
+        block_until(lambda: sum(member.live and not member.stands_in for member in shop.ledger.participants.all()) == 2)
     replies = {order(workers[0], number) for number in done}
     block_until(lambda: paid(workers[0]) == done)
     shop.has_done_each_once(done)
-    assert [each.process.poll() for each in workers] == [None] * len(workers)
+    assert [worker.process.poll() for worker in workers] == [None] * len(workers)
     state = shop.ledger.state
     if case in {"planned", "synchronous"}:
         assert (replies, state.gaps.open, state.session, state.incarnation) == ({"charged"}, None, sessions, 1)

@@ -66,7 +66,7 @@ class Outside:
 
     async def find(self, token: str) -> str | DidNotHappen:
         self.found_at.append(time.monotonic())
-        return token if any(token == each[2] for each in self.book) else DidNotHappen()
+        return token if any(token == entry[2] for entry in self.book) else DidNotHappen()
 
 
 class Desk(Agent, kind="desk"):
@@ -124,7 +124,7 @@ async def hosts(tmp_path, **policy):
             await host.line.start()
             stack.callback(host.line.close)
             host.participant = AbruptParticipant(
-                *(Desk(each, host.outside) for each in desks),
+                *(Desk(desk, host.outside) for desk in desks),
                 id=name,
                 cluster=CLUSTER,
                 coordinators=[f"127.0.0.1:{host.line._server.sockets[0].getsockname()[1]}"],
@@ -173,7 +173,7 @@ async def test_a_host_that_was_replaced_charges_and_delivers_nothing_more(tmp_pa
         old.outside.answers.set()
         why = "the cluster has rolled back" if has_store else "the store cannot be read"
         await until(lambda: old.waiting == 3 and why in caplog.text)
-        assert sorted(each[:2] for each in book) == [("1", "new"), ("2", "new")]
+        assert sorted(entry[:2] for entry in book) == [("1", "new"), ("2", "new")]
         assert old.mails.values == []
         assert min(new.outside.found_at) - began > LEASE_NS / 2e9
 
@@ -186,7 +186,7 @@ async def test_a_host_that_is_replaced_under_its_own_name_stops_where_nobody_tak
         await until(lambda: book)
         old.outside.answers.set()
         await until(lambda: old.participant._driver.lease._logged_reason)
-        assert [each[:2] for each in book] == [("1", "another-machine")]
+        assert [entry[:2] for entry in book] == [("1", "another-machine")]
 
 
 @pytest.mark.parametrize("takeover_after_ms", [30_000, 0])
@@ -298,13 +298,13 @@ async def test_answered_calls_that_a_takeover_undoes_are_counted_before_and_name
             }
 
         async def named():
-            listed = [each for each in (await status())["alerts"]["listed"] if each["kind"] == "undone-calls"]
-            return len(listed) == 2 and {(each["participant"], each["agent"]): each["detail"] for each in listed}
+            listed = [row for row in (await status())["alerts"]["listed"] if row["kind"] == "undone-calls"]
+            return len(listed) == 2 and {(row["participant"], row["agent"]): row["detail"] for row in listed}
 
         await call("a", "saved")
         await until(lambda: triggered(made))
         await made.epoch(1, "committed")
-        assert [await call("a", each) for each in ("saved", "t\u00e4 1", "t\u00e4 1")] == ["old"] * 3
+        assert [await call("a", call_token) for call_token in ("saved", "t\u00e4 1", "t\u00e4 1")] == ["old"] * 3
         await new.participant.call("desk/a", Ticket(), token="from a peer")
         await call("b", "t2")
         await new.participant.call("desk/b", Ticket(), token="in process")
@@ -317,6 +317,6 @@ async def test_answered_calls_that_a_takeover_undoes_are_counted_before_and_name
             ("old", "desk/a"): "tokens t\u00e4 1, from a peer",
             ("new", "desk/b"): "tokens t2, in process",
         }
-        assert "undone-calls" in [each["name"] for each in (await status())["problems"]]
+        assert "undone-calls" in [problem["name"] for problem in (await status())["problems"]]
         assert "['t2', 'in process']" in caplog.text
         assert "from a peer" in made.c1.text()

@@ -254,7 +254,7 @@ async def test_clusters_of_one_name_share_a_redis_server_and_nothing_in_it(tmp_p
     server.start()
     try:
         identities = ("shop", "0a" * 16, "0b" * 16)
-        shops = [RedisEffects(server.url, cluster="shop", identity=partial(str, each)) for each in identities]
+        shops = [RedisEffects(server.url, cluster="shop", identity=partial(str, identity)) for identity in identities]
         for number, effects in enumerate(shops):
             # The later it was begun, the older its writers look to the others.
             fence = FencingToken("p1", 9 - number, 9 - number)

@@ -21,7 +21,7 @@ async def test_operators_see_suspended_agents_and_posted_input_waits_for_them(tm
             )
 
         async def alerts():
-            return [each["detail"] for each in (await made.get("/v1/status"))["alerts"]["listed"]]
+            return [row["detail"] for row in (await made.get("/v1/status"))["alerts"]["listed"]]
 
         async def says_why():
             return "a cannot load the saved agents: agent book/a" in "".join(await alerts())
@@ -69,7 +69,7 @@ async def test_the_alert_of_a_renamed_kind_gives_a_remedy_that_works(on_demand, 
                 counted = await team.call(agent, Note(1), timeout=30)
                 listed = (await made.get("/v1/status"))["alerts"]["listed"]
                 await team.leave()
-            return counted, "".join(each["detail"] for each in listed)
+            return counted, "".join(row["detail"] for row in listed)
 
         assert await count("old/a", kind="old") == (1, "")
         counted, said = await count("new/a", kind="new")

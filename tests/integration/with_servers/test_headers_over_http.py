@@ -14,7 +14,7 @@ MESSAGES = "/v1/agents/relay/a/messages?wait=20s"
 async def test_headers_arrive_through_every_entry_point(tmp_path):
     async with shop(tmp_path, 3, durability="turn") as world:
         leader = await world.made.leader()
-        at = next(each for each in world.made.coordinators if each is not leader)
+        at = next(coordinator for coordinator in world.made.coordinators if coordinator is not leader)
         await world.join("host", Relay("a"), durability="turn")
         web = await world.join("web", durability="turn")
         token = world.made.keys.token("operator")
@@ -47,5 +47,5 @@ async def test_headers_arrive_through_every_entry_point(tmp_path):
         await post({}, labels={"City": "Köln & Bonn"}, token="http")
         assert await post({}, labels={"city": 7}) == (400, "bad-headers")
         _, page = await world.call("GET", "/v1/tasks?label.city=K%C3%B6ln%20%26%20Bonn", at=at)
-        assert sorted(each["token"] for each in page["tasks"]) == ["client", "http"]
+        assert sorted(task["token"] for task in page["tasks"]) == ["client", "http"]
         assert (await world.call("GET", "/v1/tasks?status=failed"))[0] == 400

@@ -39,10 +39,10 @@ async def test_a_cluster_that_speaks_https_only(tmp_path, caplog):
             await participant.wait_member()
             assert (await asyncio.to_thread(running.document, "status"))["leader"]
             await asyncio.to_thread(running.cleancut, "policy", "set", "--pause", "0ms", "--kind", "manual")
-            for each in description["coordinators"]:
+            for coordinator in description["coordinators"]:
                 # Two of them follow and pass it on.
                 made = await asyncio.to_thread(
-                    running.cleancut, "epoch", "trigger", "--coordinators", each, "--dir", str(running.folder)
+                    running.cleancut, "epoch", "trigger", "--coordinators", coordinator, "--dir", str(running.folder)
                 )
                 assert made.returncode == 0, made.stderr
                 number = int(made.stdout.split()[1])

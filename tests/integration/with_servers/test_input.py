@@ -296,7 +296,7 @@ def make(made, name: str, agent: Agent, local, **options) -> Participant:
         agent,
         id=name,
         cluster=CLUSTER,
-        coordinators=[each.http for each in made.coordinators],
+        coordinators=[coordinator.http for coordinator in made.coordinators],
         store=made.store_url,
         secret_file=str(made.secret_file),
         sinks=[MemorySink("receipts")],
@@ -399,7 +399,7 @@ async def test_any_coordinator_takes_a_message_and_the_leader_hands_it_over(tmp_
             order = {"type": "Pay", "body": {"cents": 1}, "token": f"t{number}"}
             assert (await post(made, "till/a", order, at=coordinator))[0] == 201
         await until(lambda: a.cents == 3, "all three came")
-        other = next(each for each in made.coordinators if each is not leader)
+        other = next(node for node in made.coordinators if node is not leader)
         status, document = await post(made, "till/a", {"type": "Pay", "body": {"cents": 2}, "token": "t0"}, at=other)
         assert (status, document["error"]["code"]) == (409, "token-conflict")
 

@@ -199,7 +199,7 @@ def test_a_copy_of_a_frame_waits_until_the_first_has_had_its_time(monkeypatch):
 
     now, repeats = 0, RetransmitThrottle()
     monkeypatch.setattr(large_frames, "monotonic", lambda: now)
-    assert [repeats.admit(each) for each in (frame(1, 0), frame(1, 7), frame(2, 7))] == [True, False, True]
+    assert [repeats.admit(candidate) for candidate in (frame(1, 0), frame(1, 7), frame(2, 7))] == [True, False, True]
     now = 10
     repeats.written(frame(1, 0))
     assert not repeats.admit(frame(1, 7))

@@ -54,7 +54,7 @@ class Both:
         assert pool.run(f"SELECT dump, {', '.join(tables.head)} FROM cleancut_cluster") == [row]
         assert dict(pool.run("SELECT * FROM cleancut_commands")) == tables.commands
         assert pool.run("SELECT url FROM cleancut_seats ORDER BY seen") == [
-            each[1:] for each in sorted(tables.seats.values())
+            seat[1:] for seat in sorted(tables.seats.values())
         ]
         self.seen.add(statement)
         return real

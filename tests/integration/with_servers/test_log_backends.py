@@ -66,7 +66,11 @@ def run(first, *records, anew=False):
 
 def records(home, part, after=0):
     batches = home.read(part, after)
-    numbered = (each for batch in batches for each in enumerate(msgspec.msgpack.decode(batch.body), batch.first))
+    numbered = (
+        numbered_record
+        for batch in batches
+        for numbered_record in enumerate(msgspec.msgpack.decode(batch.body), batch.first)
+    )
     return [record for number, record in numbered if number > after]
 
 
@@ -80,12 +84,12 @@ def test_the_next_process_finds_each_part_with_its_own_numbers(process):
     for number in range(3, 11):
         home.write({INPUTS: run(number, number)}, sync=True)
     home.write({}, sync=True)
-    for each in (home, process()[1], process(WriterId(1, 2))[1]):
-        assert [each.extent(part) for part in PartName] == [Extent(1, 11, 10), Extent(1, 2, 1), Extent()]
-        assert [records(each, part) for part in PartName] == [list(range(1, 11)), [7], []]
-        assert (records(each, INPUTS, 1), records(each, INPUTS, 10)) == (list(range(2, 11)), [])
+    for log in (home, process()[1], process(WriterId(1, 2))[1]):
+        assert [log.extent(part) for part in PartName] == [Extent(1, 11, 10), Extent(1, 2, 1), Extent()]
+        assert [records(log, part) for part in PartName] == [list(range(1, 11)), [7], []]
+        assert (records(log, INPUTS, 1), records(log, INPUTS, 10)) == (list(range(2, 11)), [])
         with pytest.raises(CorruptLog, match="end with record 10"):
-            records(each, INPUTS, 11)
+            records(log, INPUTS, 11)
     assert process(name="p2")[1].extent(INPUTS) == Extent()
 
 
@@ -111,9 +115,9 @@ def test_a_part_restarts_at_any_number(process, first):
     _, home = process(WriterId(1, 1))
     home.write({INPUTS: run(1, 1, 2), TURNS: run(1, 7)}, sync=True)
     home.write({INPUTS: run(first, 5, 6, anew=True), TURNS: run(2, 8)}, sync=True)
-    for each in (home, process()[1]):
-        assert each.extent(INPUTS) == Extent(first, first + 2, 2)
-        assert (records(each, INPUTS, first - 1), records(each, TURNS)) == ([5, 6], [7, 8])
+    for log in (home, process()[1]):
+        assert log.extent(INPUTS) == Extent(first, first + 2, 2)
+        assert (records(log, INPUTS, first - 1), records(log, TURNS)) == ([5, 6], [7, 8])
 
 
 def test_dropped_records_go_and_the_numbers_continue(process):
@@ -121,11 +125,11 @@ def test_dropped_records_go_and_the_numbers_continue(process):
     for number in range(1, 11):
         home.write({INPUTS: run(number, number), TURNS: run(number, number)}, sync=True)
     home.drop(INPUTS, 8)
-    for each in (home, process()[1]):
-        assert each.extent(INPUTS) == Extent(8, 11, 3)
-        assert (records(each, INPUTS, 7), records(each, TURNS)) == ([8, 9, 10], list(range(1, 11)))
+    for log in (home, process()[1]):
+        assert log.extent(INPUTS) == Extent(8, 11, 3)
+        assert (records(log, INPUTS, 7), records(log, TURNS)) == ([8, 9, 10], list(range(1, 11)))
         with pytest.raises(CorruptLog, match="record 8, so record 7 is missing"):
-            records(each, INPUTS, 6)
+            records(log, INPUTS, 6)
     home.drop(INPUTS, 99)
     assert process()[1].extent(INPUTS) == Extent(10, 11, 1)
 
@@ -380,17 +384,17 @@ async def test_with_epoch_the_next_host_repeats_the_input_and_not_the_steps(log_
 
 
 async def test_a_start_on_an_older_database_names_it_and_repeats_no_step(log_url, tmp_path, caplog):
-    charges, tables = [], [f"cleancut_{each}" for each in ("logs", "records", "files", "ledgers", "steps")]
+    charges, tables = [], [f"cleancut_{log}" for log in ("logs", "records", "files", "ledgers", "steps")]
     async with Fleet("memory", tmp_path) as fleet:
         first = await fleet.make("a", Till(charges), log=log_url, durability="turn").__aenter__()
         await fleet.coordinator.wait_members("a")
         await buy(first, "kept")
         epoch = await fleet.coordinator.epoch()
-        sql(log_url, ";".join(f"CREATE TABLE old_{each} AS TABLE {each}" for each in tables))
+        sql(log_url, ";".join(f"CREATE TABLE old_{table} AS TABLE {table}" for table in tables))
         await buy(first, "lost")
         await fleet.coordinator.epoch()
         await end_abruptly(first)
-        sql(log_url, ";".join(f"DELETE FROM {each}; INSERT INTO {each} TABLE old_{each}" for each in tables))
+        sql(log_url, ";".join(f"DELETE FROM {table}; INSERT INTO {table} TABLE old_{table}" for table in tables))
         second = await fleet.join("a", Till(charges), log=log_url, durability="turn")
         await fleet.coordinator.wait_registered("a")
         await fleet.coordinator.roll_back(epoch)
@@ -401,7 +405,7 @@ async def test_a_start_on_an_older_database_names_it_and_repeats_no_step(log_url
 
 
 def alerts_of(participant):
-    return {each.kind: each.detail for each in participant._driver.alerts.collect().listed}
+    return {row.kind: row.detail for row in participant._driver.alerts.collect().listed}
 
 
 async def test_participants_wait_out_a_crash_of_the_server_also_at_their_start(postgres, log_url, tmp_path, caplog):

@@ -147,7 +147,7 @@ async def test_a_participant_continues_in_the_database(log_url, tmp_path, monkey
         assert "older" not in caplog.text
         assert "turn log is unusable" not in caplog.text
         assert "turn log is unusable" not in caplog.text
-        assert all("steps" not in each for each in await asyncio.to_thread(move, *words)), "it was there already"
+        assert all("steps" not in line for line in await asyncio.to_thread(move, *words)), "it was there already"
         if durability == "turn":
             assert await buy(second, "order-4") == (5, 5)
         if redis_url:
@@ -193,8 +193,8 @@ def test_a_participant_that_still_runs_acknowledges_nothing_more_and_numbers_con
 
 def test_no_move_replaces_a_log_or_makes_a_second_one(log_url, tmp_path, in_database):
     for name, cluster in (("p1", "shop"), ("p2", "shop"), ("p3", "other")):
-        for each in folder_with(tmp_path, name, cluster):
-            each.close()
+        for resource in folder_with(tmp_path, name, cluster):
+            resource.close()
     in_database("p2").take_over(WriterId(1, 1))
     with pytest.raises(Refused, match="has a log already"):
         move_folder(tmp_path / "p2", log_url, "shop")
@@ -240,5 +240,5 @@ async def test_merging_ledgers_keeps_the_entry_that_repeats_nothing(log_url, tmp
             await effects.aclose()
         move_folder(tmp_path / name, log_url, "shop")
     found = [StepRows(in_database().database, "shop").get(entry(number).token) for number in range(3)]
-    assert [(each.state, each.closed_after) for each in found] == [("done", -1), ("claimed", -1), ("done", 4)]
+    assert [(stored.state, stored.closed_after) for stored in found] == [("done", -1), ("claimed", -1), ("done", 4)]
     assert sql(log_url, "SELECT token FROM cleancut_steps WHERE lasts = 2") == [(entry(2).token,)]

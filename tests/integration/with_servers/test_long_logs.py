@@ -49,7 +49,14 @@ def test_the_setting_is_a_size_or_a_switch(tmp_path):
     def read(given):
         return Participant(folder=tmp_path, own_checkpoints=given).config.own_checkpoints
 
-    assert [read(each) for each in ("2MB", 4096, True, False, None, "off")] == [2_000_000, 4096, 8 << 20, 0, 0, 0]
+    assert [read(spelling) for spelling in ("2MB", 4096, True, False, None, "off")] == [
+        2_000_000,
+        4096,
+        8 << 20,
+        0,
+        0,
+        0,
+    ]
     for wrong in ("10s", -1, ""):
         with pytest.raises(ConfigError, match="own_checkpoints"):
             read(wrong)

@@ -86,7 +86,7 @@ class Rig:
         await until(taken)
 
     async def alerts(self, kind):
-        return [each for each in (await self.made.get("/v1/status"))["alerts"]["listed"] if each["kind"] == kind]
+        return [row for row in (await self.made.get("/v1/status"))["alerts"]["listed"] if row["kind"] == kind]
 
     async def close_gap(self, *options):
         (alert,) = await until(partial(self.alerts, "gap"))
@@ -107,8 +107,8 @@ class Rig:
 
 def dump(url):
     """Returns what puts it back."""
-    sql(url, ";".join(f"CREATE TABLE old_{each} AS TABLE cleancut_{each}" for each in TABLES))
-    back = (f"TRUNCATE cleancut_{each} CASCADE; INSERT INTO cleancut_{each} TABLE old_{each}" for each in TABLES)
+    sql(url, ";".join(f"CREATE TABLE old_{table} AS TABLE cleancut_{table}" for table in TABLES))
+    back = (f"TRUNCATE cleancut_{table} CASCADE; INSERT INTO cleancut_{table} TABLE old_{table}" for table in TABLES)
     return partial(sql, url, ";".join(back))
 
 
@@ -189,7 +189,7 @@ async def test_a_rollback_after_recover_names_the_calls_that_no_coordinator_know
         await rig.pay("new")
 
         async def are_named():
-            return [each["detail"] for each in await rig.alerts("undone-calls")] == ["tokens in-the-epoch, later"]
+            return [alert["detail"] for alert in await rig.alerts("undone-calls")] == ["tokens in-the-epoch, later"]
 
         await until(are_named)
         assert rig.charged == ["saved", "in-the-epoch", "later", "new"]

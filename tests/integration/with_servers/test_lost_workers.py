@@ -55,7 +55,7 @@ def test_a_worker_rejoins_on_its_fixed_ports_while_a_thread_of_its_old_session_r
     file.unlink()
     assert paused.reply() == "done"
     members = workers.api("/v1/topology?fresh=1", at=f"http://{http}")["members"]
-    assert any(listen in each["address"] and each["id"] != paused.id for each in members)
+    assert any(listen in member["address"] and member["id"] != paused.id for member in members)
 
 
 @pytest.mark.thorough
@@ -63,8 +63,8 @@ def test_a_worker_rejoins_on_its_fixed_ports_while_a_thread_of_its_old_session_r
 def test_all_workers_are_killed_right_after_their_first_answers(workers, start, count):
     old = start(count)
     drawn = [old[0].call(f"counter/{number}", Draw(), f"t{number}") for number in range(count)]
-    for each in old:
-        each.kill()
+    for worker in old:
+        worker.kill()
     new = start(count)
     assert [new[0].call(f"counter/{number}", Draw(), f"t{number}") for number in range(count)] == drawn
     assert workers.ledger.state.incarnation == 1
@@ -96,11 +96,11 @@ async def test_a_message_that_kills_workers_is_a_dead_letter_and_those_beside_it
     await asyncio.to_thread(start, count)
     async with Client(database=workers.url) as client:
         call = partial(client.call, timeout=None)
-        innocent = asyncio.gather(*(call(f"counter/{each.name}", Wait(str(each))) for each in files))
-        await until(lambda: all(each.exists() for each in files))
+        innocent = asyncio.gather(*(call(f"counter/{file.name}", Wait(str(file))) for file in files))
+        await until(lambda: all(file.exists() for file in files))
         poison = asyncio.ensure_future(call("counter/victim", Crash(str(deaths), in_step)))
         while not (await asyncio.wait({poison}, timeout=0.1))[0] and len(workers.all) < 11:
-            if sum(each.process.poll() is None for each in workers.all) < count:
+            if sum(member.process.poll() is None for member in workers.all) < count:
                 start(wait=False)
         with pytest.raises(CallFailed, match="killed the process"):
             poison.result()
@@ -108,8 +108,8 @@ async def test_a_message_that_kills_workers_is_a_dead_letter_and_those_beside_it
         assert len(deaths.read_text().split()) <= 7
         assert await call("counter/victim", Add()) == 1
         while not (await asyncio.wait({innocent}, timeout=0.1))[0]:
-            for each in files:
-                each.unlink(missing_ok=True)
+            for file in files:
+                file.unlink(missing_ok=True)
         assert innocent.result() == ["done"] * len(files)
     assert workers.ledger.state.incarnation == 1
 
@@ -142,7 +142,7 @@ async def test_calls_streams_sinks_and_events_of_a_program_outlast_its_replaceme
             return message.text
 
     async def read(items):
-        return [each async for each in items]
+        return [item async for item in items]
 
     slow, sink = Slow("main"), FileSink("out", tmp_path / "out")
     async with Participant(slow, hosts=[Counter], sinks=[sink], database=workers.url, id="named") as worker:
@@ -164,7 +164,7 @@ async def test_calls_streams_sinks_and_events_of_a_program_outlast_its_replaceme
         assert (slow.total, await worker.call("counter/a", Add())) == (3, 2)
         assert worker.id.startswith("named-")
         assert not events.done()
-    assert any("was replaced" in getattr(each, "reason", "") for each in await events)
+    assert any("was replaced" in getattr(event, "reason", "") for event in await events)
     written = (tmp_path / "out").read_bytes()
     assert (written.count(b'"first"'), written.count(b'"second"')) == (1, 1)
 

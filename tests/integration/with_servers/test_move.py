@@ -132,7 +132,11 @@ def shop(workers, tmp_path, ask):
         assert new.call("shop/ann", Buy("a"), "first") == ["paid a"]
         assert new.call("shop/ann", Buy("c")) == ["paid a", "paid b", "paid c"]
         new.call("shop/ann", Buy("b"))
-        (question,) = block_until(lambda: [each for each in workers.api("/v1/questions")["questions"] if each["waits"]])
+        (question,) = block_until(
+            lambda: [
+                open_question for open_question in workers.api("/v1/questions")["questions"] if open_question["waits"]
+            ]
+        )
         workers.api(f"/v1/questions/{question['token']}/answer", {"answer": "!"})
         assert new.call("shop/bob", Buy("asks"), "open") == ["paid asks!"]
         there = ("--database", workers.url)
@@ -170,7 +174,7 @@ def test_a_killed_program_moves_however_often_the_move_is_killed(shop, workers, 
     with pytest.raises(Failure, match="has the cluster shop already"):
         run(move, "--dir", tmp_path / "copy", "--to", workers.url)
     assert new.call("till/main", Add()) == 6
-    assert not [each for each in shop.folder.rglob("*") if each.is_file() and b"hunter2" in each.read_bytes()]
+    assert not [path for path in shop.folder.rglob("*") if path.is_file() and b"hunter2" in path.read_bytes()]
 
 
 @pytest.mark.thorough
@@ -302,7 +306,7 @@ def test_encrypted_sleepers_and_their_files_go_from_the_table_to_a_bucket(worker
         )
         ask("keys", "rotate", *there)
     assert not workers.pool.run("SELECT key FROM cleancut_objects WHERE position('confidential' IN data) > 0")
-    assert [each["ok"] for each in workers.api("/v1/doctor")["checks"] if each["name"] == "store size"] == [True]
+    assert [check["ok"] for check in workers.api("/v1/doctor")["checks"] if check["name"] == "store size"] == [True]
     (tmp_path / "s3").mkdir()
     with seaweedfs(tmp_path / "s3") as port:
         for name, value in variables(port).items():

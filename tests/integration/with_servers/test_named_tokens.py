@@ -80,7 +80,7 @@ async def test_a_bound_client_reaches_only_its_agents_on_every_route(tmp_path):
         await host.ingest("buyer/x", Ask("buy?"))
         await host.ingest("talker/ann", Refund())
         await host.ingest("talker/cat", Refund())
-        asked = {each["agent"]: each["token"] for each in await world.open_questions(3)}
+        asked = {question["agent"]: question["token"] for question in await world.open_questions(3)}
         speak = {"type": "Speak", "body": {"gate": str(gate)}, "token": "bobs", "call": True}
         _, bobs = await send(made, talkers, f"{made.c1.url}{BOB}/messages", speak)
 
@@ -112,7 +112,7 @@ async def test_a_bound_client_reaches_only_its_agents_on_every_route(tmp_path):
 
         for token, agents in ((ann, {"talker/ann"}), (talkers, {"talker/ann", "talker/cat"})):
             _, found = await send(made, token, f"{made.c1.url}/v1/questions")
-            assert {each["agent"] for each in found["questions"]} == agents
+            assert {question["agent"] for question in found["questions"]} == agents
             answer = f"{made.c1.url}/v1/questions/{asked['buyer/x']}/answer"
             assert await send(made, token, answer, {"answer": True}) == WRONG_AGENT
         assert await send(made, ann, f"{made.c1.url}/v1/questions?agent=talker/cat") == WRONG_AGENT
@@ -123,12 +123,12 @@ async def test_a_bound_client_reaches_only_its_agents_on_every_route(tmp_path):
             assert await client.call("talker/ann", Speak(str(gate)), answer=str) == "hello world"
             with pytest.raises(Refused, match="only for talker/ann"):
                 await client.call("talker/bob", Say("hi"))
-        assert [each["what"] for each in await entries(made, "who=ann&kind=order")] == [
+        assert [entry["what"] for entry in await entries(made, "who=ann&kind=order")] == [
             f"POST /v1/questions/{asked['talker/ann']}/answer"
         ]
 
         async def servers_that_refused():
-            return {each["server"] for each in await entries(made, "who=ann&kind=refusal")} == {"c1", "p1"}
+            return {entry["server"] for entry in await entries(made, "who=ann&kind=refusal")} == {"c1", "p1"}
 
         await until(servers_that_refused)
 
@@ -167,7 +167,7 @@ async def test_each_role_has_its_routes_and_no_token_is_good_beyond_its_cluster_
         assert (await send(made, signed(), f"{url}/v1/status"))[0] == 200
 
         async def is_listed():
-            return "alone" in {each["name"] for each in (await made.get("/v1/keys"))["keys"]}
+            return "alone" in {key_entry["name"] for key_entry in (await made.get("/v1/keys"))["keys"]}
 
         await until(is_listed)
 
@@ -178,7 +178,7 @@ async def test_each_role_has_its_routes_and_no_token_is_good_beyond_its_cluster_
 
         async def doctor_warns():
             checks = (await made.get("/v1/doctor"))["checks"]
-            return [each["detail"] for each in checks if each["name"] == "keys" and not each["ok"]]
+            return [check["detail"] for check in checks if check["name"] == "keys" and not check["ok"]]
 
         assert await until(doctor_warns) == ["participant keys expire soon: worker-*"]
 
@@ -188,7 +188,10 @@ async def test_each_role_has_its_routes_and_no_token_is_good_beyond_its_cluster_
         assert (second["kinds"], second["ends_at_ms"] - second["issued_at_ms"]) == (["talker"], DAY_MS)
         assert (await send(made, first, f"{url}/v1/hosts"))[0] == 200
         _, third = await world.call("POST", "/v1/keys/web/renew", {"revoke_old": True})
-        statuses = [(await send(made, each, f"{url}/v1/hosts"))[0] for each in (first, second["token"], third["token"])]
+        statuses = [
+            (await send(made, access_token, f"{url}/v1/hosts"))[0]
+            for access_token in (first, second["token"], third["token"])
+        ]
         assert statuses == [401, 401, 200]
         assert third["token"] not in json.dumps(await entries(made)) + made.c1.text()
 
@@ -200,7 +203,7 @@ async def test_a_revoked_token_loses_its_streams_waits_and_connections_everywher
         made = world.made
         await world.join("p1", hosts=[Talker])
         leader = await made.leader()
-        follower = next(each for each in made.coordinators if each is not leader)
+        follower = next(coordinator for coordinator in made.coordinators if coordinator is not leader)
         web = await issue(made, "web", "client", follower, kinds=["talker"])
         watcher, worker = await issue(made, "watcher", "viewer"), await issue(made, "worker", "participant")
         scraper = await issue(made, "scraper", "metrics")
@@ -235,7 +238,7 @@ async def test_a_revoked_token_loses_its_streams_waits_and_connections_everywher
 
         async def has_lost_it():
             rows = (await made.get("/v1/participants"))["participants"]
-            return all(each["state"] != "member" for each in rows if each["id"] == "worker")
+            return all(row["state"] != "member" for row in rows if row["id"] == "worker")
 
         await until(has_lost_it)
         # An order that has been passed on is there once, and so is one whose end its coordinator has not seen.
@@ -255,9 +258,9 @@ async def test_a_revoked_token_loses_its_streams_waits_and_connections_everywher
         cut_off, *others = await entries(made, "kind=order", follower)
         assert (cut_off["what"], cut_off["server"], cut_off["outcome"]) == ("POST /v1/epochs", leader.name, BEGUN)
         assert [
-            (each["role"], each["source"], each["server"], each["outcome"])
-            for each in others
-            if each["what"] == "POST /v1/keys/web/revoke"
+            (other["role"], other["source"], other["server"], other["outcome"])
+            for other in others
+            if other["what"] == "POST /v1/keys/web/revoke"
         ] == [("operator", "127.0.0.1", follower.name, "done 200 state=revoked")]
 
         async def host_refuses():
@@ -320,14 +323,14 @@ async def test_the_audit_log_cannot_be_flooded_or_bypassed(tmp_path):
 
         strangers = await entries(made, "kind=stranger&limit=1000")
         assert len(strangers) <= 2 * (ROWS_PER_CALLER_MAX + 1)  # an hour may have ended meanwhile
-        assert sum(each["count"] for each in strangers) == 3 * ROWS_PER_CALLER_MAX
-        assert FURTHER in {each["what"] for each in strangers}
+        assert sum(stranger["count"] for stranger in strangers) == 3 * ROWS_PER_CALLER_MAX
+        assert FURTHER in {stranger["what"] for stranger in strangers}
         assert "guess" not in json.dumps(strangers)
-        orders = [each for each in await entries(made, "limit=4") if each["kind"] == "order"]
+        orders = [entry for entry in await entries(made, "limit=4") if entry["kind"] == "order"]
         assert len(orders) == 4
         assert (orders[0]["name"], orders[0]["what"]) == ("operator", r'POST /v1/epochs {"reason":"\x9b31m <b>\u202e"}')
         assert orders[0]["outcome"].startswith("refused 409 no-members")
-        assert [each["what"] for each in await entries(made, "who=viewer")] == ["POST /v1/epochs"]
+        assert [entry["what"] for entry in await entries(made, "who=viewer")] == ["POST /v1/epochs"]
         assert len(list((tmp_path / "store" / CLUSTER / "audit").glob("*/*-*"))) <= 4 + 2
 
 

@@ -30,7 +30,7 @@ class Customer(Agent, kind="customer"):
 
 
 def make(made, name, agents, local):
-    places = [each.http for each in made.coordinators]
+    places = [coordinator.http for coordinator in made.coordinators]
     shared = {"cluster": CLUSTER, "store": made.store_url, "secret_file": str(made.secret_file)}
     return AbruptParticipant(*agents, id=name, coordinators=places, local=str(local), **shared)
 
@@ -45,7 +45,7 @@ async def test_each_name_is_an_agent_of_its_own_wherever_it_is_written(tmp_path,
         await one.wait_member()
         await two.wait_member()
         leader = await made.leader()
-        follower = next(each for each in made.coordinators if each is not leader)
+        follower = next(coordinator for coordinator in made.coordinators if coordinator is not leader)
 
         async def cleancut(*words):
             place = ("--coordinators", follower.http, "--secret-file", str(made.secret_file))

@@ -61,7 +61,9 @@ async def test_impossible_operator_requests_are_refused_with_a_reason(tmp_path) 
         too_long = json.dumps({"result": "x" * (3 << 20)})
         status, code, _ = await world.refused("POST", settle, {"result": too_long})
         assert (status, code) == (413, "too-large")
-        assert [each["token"] for each in await world.in_doubt()] == [row["token"]], "nothing was settled by any of it"
+        assert [effect["token"] for effect in await world.in_doubt()] == [row["token"]], (
+            "nothing was settled by any of it"
+        )
         assert (buyer.calls, buyer.receipts) == (["o1"], [])
 
 
@@ -87,8 +89,8 @@ async def test_the_list_of_agents_says_who_waits_for_what(tmp_path) -> None:
 
         async def all_wait() -> bool:
             for row in (await world.call("GET", "/v1/agents"))[1]["agents"]:
-                waits[row["agent"]] = [(each["what"], each["count"], each["which"]) for each in row["waits_for"] or ()]
-            return [len(each) for each in waits.values()] == [2, 0, 2]
+                waits[row["agent"]] = [(wait["what"], wait["count"], wait["which"]) for wait in row["waits_for"] or ()]
+            return [len(wait) for wait in waits.values()] == [2, 0, 2]
 
         await until(all_wait, "both turns wait")
         (question,) = (await world.call("GET", "/v1/questions"))[1]["questions"]
@@ -141,12 +143,15 @@ async def test_a_step_in_doubt_is_seen_settled_once_and_its_agent_continues(tmp_
         names = [line.split()[0] for line in metrics.splitlines() if not line.startswith("#")]
         assert len(names) == len(set(names)), "Prometheus refuses an answer that has a metric twice"
         _, found = await world.call("GET", "/v1/doctor")
-        (check,) = [each for each in found["checks"] if each["name"] == "decisions"]
+        (check,) = [check_result for check_result in found["checks"] if check_result["name"] == "decisions"]
         assert (check["ok"], check["detail"]) == (False, "buyer/a needs your decision.")
         _, found = await world.call("GET", "/v1/participants")
-        assert [(each["id"], each["waiting"]) for each in found["participants"]] == [("p1", [named]), ("p2", [])]
+        assert [(participant["id"], participant["waiting"]) for participant in found["participants"]] == [
+            ("p1", [named]),
+            ("p2", []),
+        ]
         _, found = await world.call("GET", "/v1/agents")
-        assert [(each["agent"], each["participant"], bool(each["waiting"])) for each in found["agents"]] == [
+        assert [(agent["agent"], agent["participant"], bool(agent["waiting"])) for agent in found["agents"]] == [
             ("buyer/a", "p1", True),
             ("buyer/b", "p2", False),
         ]
@@ -166,7 +171,7 @@ async def test_a_step_in_doubt_is_seen_settled_once_and_its_agent_continues(tmp_
             assert "an operator settled it" in message
         assert buyer.receipts == [7]
         _, listed = await world.call("GET", "/v1/effects?agent=buyer/a")
-        assert [(each["token"], each["standing"]) for each in listed["effects"]] == [(row["token"], "")]
+        assert [(effect["token"], effect["standing"]) for effect in listed["effects"]] == [(row["token"], "")]
         assert (await world.call("GET", "/v1/effects?agent=buyer/b"))[1]["effects"] == []
 
         async def nobody() -> bool:
@@ -359,18 +364,18 @@ async def test_a_silent_participant_is_listed_and_its_steps_are_not_called_unkno
         (row,) = await world.in_doubt()
         _, found = await world.call("GET", "/v1/effects")
         assert found["asked"] == ["mute", "p1", "p2"]
-        assert [each["participant"] for each in found["unanswered"]] == ["mute"]
+        assert [missing["participant"] for missing in found["unanswered"]] == ["mute"]
         assert "connection" in found["unanswered"][0]["why"]
         await world.crash("p1")
 
         async def lost() -> bool:
             _, document = await world.call("GET", "/v1/participants")
-            return {each["id"]: each["state"] for each in document["participants"]}["p1"] == "lost"
+            return {participant["id"]: participant["state"] for participant in document["participants"]}["p1"] == "lost"
 
         await until(lost, "p1 is lost")
         _, found = await world.call("GET", "/v1/effects?in_doubt=1")
         assert found["effects"] == []
-        why = {each["participant"]: each["why"] for each in found["unanswered"]}
+        why = {missing["participant"]: missing["why"] for missing in found["unanswered"]}
         assert "lost" in why["p1"]
         status, code, message = await world.refused(
             "POST", f"/v1/effects/{row['token']}/settle", {"did_not_happen": True}
@@ -378,15 +383,15 @@ async def test_a_silent_participant_is_listed_and_its_steps_are_not_called_unkno
         assert (status, code) == (503, "not-found-yet")
         assert "p1" in message
         _, listed = await world.call("GET", "/v1/agents")
-        assert {each["agent"]: each["participant_state"] for each in listed["agents"]}["buyer/a"] == "lost"
+        assert {agent["agent"]: agent["participant_state"] for agent in listed["agents"]}["buyer/a"] == "lost"
         _, found = await world.call("GET", "/v1/agents/buyer/a/history")
-        assert [each["participant"] for each in found["unanswered"]] == ["p1"]
+        assert [missing["participant"] for missing in found["unanswered"]] == ["p1"]
 
 
 async def test_any_coordinator_is_asked_and_without_a_leader_nobody_pretends(tmp_path) -> None:
     async with shop(tmp_path, 3) as world:
         leader = await world.made.leader()
-        others = [each for each in world.made.coordinators if each is not leader]
+        others = [coordinator for coordinator in world.made.coordinators if coordinator is not leader]
         buyer = Buyer("a")
         one = await world.join("p1", buyer)
         await one.ingest("buyer/a", Order("o1"))
@@ -473,7 +478,7 @@ async def test_excessive_polling_is_throttled_and_the_participant_stays_connecte
         for _ in range(8):
             many = await asyncio.gather(*(world.call("GET", "/v1/effects") for _ in range(200)))
             assert {status for status, _ in many} == {200}
-        assert any("requests per second" in each["why"] for _, found in many for each in found["unanswered"])
+        assert any("requests per second" in missing["why"] for _, found in many for missing in found["unanswered"])
         assert one.statistics()["control_connections"] == connections
         assert (await world.call("POST", "/v1/epochs", {"reason": "test", "wait": True}))[1]["state"] == "committed"
 
@@ -494,7 +499,7 @@ async def test_a_shared_ledger_is_listed_once_and_decisions_reach_the_waiting_ho
             (row,) = await world.in_doubt()
             assert (row["host"], row["standing"], row["agent"]) == ("p1", "in-doubt", "buyer/b")
             _, listed = await world.call("GET", "/v1/effects")
-            assert [(each["agent"], each["standing"], each["host"]) for each in listed["effects"]] == [
+            assert [(effect["agent"], effect["standing"], effect["host"]) for effect in listed["effects"]] == [
                 ("buyer/c", "under-way", "p2"),
                 ("buyer/b", "in-doubt", "p1"),
             ]
@@ -514,7 +519,7 @@ async def test_a_shared_ledger_is_listed_once_and_decisions_reach_the_waiting_ho
 
             async def doubtful() -> Any:
                 _, document = await world.call("GET", "/v1/effects?in_doubt=1")
-                return [each for each in document["effects"] if each["claimed_by"] == "p0"]
+                return [effect for effect in document["effects"] if effect["claimed_by"] == "p0"]
 
             (left,) = await until(doubtful, "what a lost participant claimed is in doubt, and others know of it")
             assert (left["token"], left["waits"]) == (row["token"], False)
@@ -537,10 +542,10 @@ async def test_an_unreachable_ledger_is_reported(tmp_path) -> None:
             server.kill()
             _, found = await world.call("GET", "/v1/effects?in_doubt=1")
             assert found["effects"] == []
-            assert [each["participant"] for each in found["unanswered"]] == ["p1"]
+            assert [missing["participant"] for missing in found["unanswered"]] == ["p1"]
             found = await world.refused("POST", f"/v1/effects/{row['token']}/settle", {"did_not_happen": True})
             assert found[:2] == (503, "not-found-yet")
             server.start()
-            assert [each["token"] for each in await world.in_doubt()] == [row["token"]]
+            assert [effect["token"] for effect in await world.in_doubt()] == [row["token"]]
     finally:
         server.stop()

@@ -38,7 +38,7 @@ async def test_a_database_of_any_encoding_takes_any_name(postgres, log_url, in_d
     await effects.open(fence)
     for number, name in enumerate(names):
         await effects.claim(replace(entry(number, fence=fence), agent=name), fence)
-    assert [[each.agent for each in effects._rows().newest(2**62, name)] for name in names] == [[x] for x in names]
+    assert [[row.agent for row in effects._rows().newest(2**62, name)] for name in names] == [[x] for x in names]
     await log.close()
 
 

@@ -37,7 +37,7 @@ def test_every_request_is_one_more_charge_and_the_first_receipt_is_told(tmp_path
     bank.close()
     again = OutsideBank(tmp_path / "ledger.jsonl")
     assert again.receipt("t1") == first
-    assert [each.order for each in again.charges] == ["o1", "o1"]
+    assert [charge.order for charge in again.charges] == ["o1", "o1"]
     again.close()
 
 
@@ -61,7 +61,7 @@ async def test_a_charge_is_on_disk_before_it_is_answered(tmp_path):
         async with session.get("/charges/t2") as response:
             assert response.status == 404
         async with session.get("/ledger") as response:
-            assert [each["order"] for each in await response.json()] == ["o1"]
+            assert [row["order"] for row in await response.json()] == ["o1"]
     process.kill()
     await process.wait()
     assert read_ledger(ledger) == [Charge(receipt=receipt, token="t1", order="o1", cents=250)]

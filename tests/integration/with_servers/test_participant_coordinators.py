@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 def make(made: Cluster, name: str, *neighbours: str, **options) -> Participant:
     settings = {
-        "coordinators": [each.http for each in made.coordinators],
+        "coordinators": [coordinator.http for coordinator in made.coordinators],
         "store": made.store_url,
         "secret_file": str(made.secret_file),
         **options,

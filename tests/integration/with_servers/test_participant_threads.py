@@ -44,7 +44,7 @@ def test_work_runs_in_several_threads_and_its_outcome_is_told():
     threads = DaemonThreads(2, "test")
     both = threading.Barrier(2)
     together = [threads.submit(both.wait, 10) for _ in range(2)]
-    assert sorted(each.result(10) for each in together) == [0, 1]
+    assert sorted(future.result(10) for future in together) == [0, 1]
     failed = threads.submit(lambda: 1 // 0)
     with pytest.raises(ZeroDivisionError):
         failed.result(10)

@@ -135,7 +135,7 @@ async def test_a_body_may_come_later_and_aiohttp_waits_for_a_slow_one(host, monk
         for seconds, left in ((3600, 1), (0.01, 0)):
             monkeypatch.setattr(plain_posts, "_REST_SECONDS", seconds)
             writer.write(request[:-5])
-            await until(lambda: [each._data for each in host.plain] == [request[:-5]] * left)  # noqa: B023
+            await until(lambda: [connection._data for connection in host.plain] == [request[:-5]] * left)  # noqa: B023
             writer.write(request[-5:])
             assert (await answer(reader))[0] == "HTTP/1.1 200 OK"
             assert len(host.plain) == left

@@ -56,15 +56,15 @@ async def reopen(in_database):
         return backend
 
     yield make
-    for each in logs:
-        await each.close()
+    for log in logs:
+        await log.close()
 
 
 async def test_of_two_participants_one_gets_a_step_and_the_other_its_result(reopen):
     one, other = await reopen(FENCE), await reopen(BESIDE)
     steps = range(20)
-    mine = asyncio.gather(*(one.claim(entry(each), FENCE) for each in steps))
-    theirs = asyncio.gather(*(other.claim(entry(each, claim_id=b"two"), BESIDE) for each in steps))
+    mine = asyncio.gather(*(one.claim(entry(step), FENCE) for step in steps))
+    theirs = asyncio.gather(*(other.claim(entry(step, claim_id=b"two"), BESIDE) for step in steps))
     assert [{type(a), type(b)} for a, b in zip(await mine, await theirs, strict=True)] == [{Claimed, Known}] * 20
     await one.claim(entry(20), FENCE)
     await one.end(entry(20).token, FENCE, b"one", State.DONE, result=b"receipt")
@@ -194,11 +194,11 @@ async def test_an_answer_that_is_lost_makes_no_known_step_new(reopen, monkeypatc
         return rows
 
     monkeypatch.setattr(database.Database, "_attempt", cut)
-    for each in map(entry, range(4)):
-        assert await effects.claim(each, FENCE) == Claimed(each)
-        ended = await effects.end(each.token, FENCE, b"one", State.DONE)
+    for new_entry in map(entry, range(4)):
+        assert await effects.claim(new_entry, FENCE) == Claimed(new_entry)
+        ended = await effects.end(new_entry.token, FENCE, b"one", State.DONE)
         assert isinstance(ended, Claimed)
-        assert await effects.claim(replace(each, claim_id=b"two"), FENCE) == Known(ended.entry)
+        assert await effects.claim(replace(new_entry, claim_id=b"two"), FENCE) == Known(ended.entry)
 
 
 async def test_after_lost_commits_unknown_steps_are_in_doubt_everywhere_until_that_is_settled(reopen, log_url):
@@ -207,8 +207,8 @@ async def test_after_lost_commits_unknown_steps_are_in_doubt_everywhere_until_th
     await other.end(entry(0).token, BESIDE, b"one", State.RELEASED)
     one.is_a_copy()
     [(gap,)] = sql(log_url, "SELECT gap FROM cleancut_ledgers")
-    for each in (entry(0), entry(1)):
-        assert gap in (await other.claim(each, BESIDE)).doubt
+    for ledger_entry in (entry(0), entry(1)):
+        assert gap in (await other.claim(ledger_entry, BESIDE)).doubt
     assert isinstance(await other.claim(entry(2, kind=Kind.QUESTION), BESIDE), Claimed)
     await other.settle(entry(0).token, BESIDE, State.RELEASED)
     other.is_a_copy()
@@ -237,10 +237,13 @@ async def test_the_postgres_ledger_covers_no_other_ledger(reopen, log_url):
 async def test_searches_go_page_by_page(effects, monkeypatch):
     monkeypatch.setattr(step_rows, "PAGE_ROWS", 3)
     entries = [replace(entry(n), key=b"k" * (n % 2), agent=f"buyer/{n % 3}", claimed_at=n // 4) for n in range(20)]
-    await asyncio.gather(*(effects.claim(each, FENCE) for each in entries))
+    await asyncio.gather(*(effects.claim(ledger_entry, FENCE) for ledger_entry in entries))
     for epoch in (1, 2):
-        await effects.close_turn([each.token for each in entries[epoch::3]], epoch, FENCE)
-    rows, whole = effects.archived_view(), LedgerView({each.token: each for each in await effects.entries()})
+        await effects.close_turn([ledger_entry.token for ledger_entry in entries[epoch::3]], epoch, FENCE)
+    rows, whole = (
+        effects.archived_view(),
+        LedgerView({ledger_entry.token: ledger_entry for ledger_entry in await effects.entries()}),
+    )
     assert len(whole.recent) == 20
     for before, agent in ((None, ""), (cursor(entries[13]), ""), (None, "buyer/1")):
         assert rows.newest_steps(before, agent, 5) == whole.newest_steps(before, agent, 5) != []
@@ -292,8 +295,8 @@ async def test_a_call_sends_one_statement_and_one_more_for_each_step(log_url, tm
 async def test_the_server_plans_the_commits_of_steps_only_at_first_also_on_a_new_connection(effects):
     for first in (0, 20):
         effects._database._connection.close()
-        for each in map(entry, range(first, first + 20)):
-            await effects.claim(each, FENCE)
+        for new_entry in map(entry, range(first, first + 20)):
+            await effects.claim(new_entry, FENCE)
         plans = "SELECT custom_plans, generic_plans FROM pg_prepared_statements WHERE starts_with(name, 'cleancut_')"
         assert effects._database.run(plans) == [(5, 15)]
 
@@ -307,8 +310,8 @@ async def test_a_commit_counts_once_where_a_pooler_keeps_no_prepared_statement(e
         server.run("DEALLOCATE ALL")
     else:
         server._connection._prepared.clear()
-    for each in (entry(1), entry(2)):
-        assert await effects.claim(each, FENCE) == Claimed(each)
+    for ledger_entry in (entry(1), entry(2)):
+        assert await effects.claim(ledger_entry, FENCE) == Claimed(ledger_entry)
     assert server.run("SELECT commits FROM cleancut_logs") == [(before + 2,)]
 
 

@@ -81,8 +81,8 @@ def proxy(name, folder, port, coordinators, without=None):
     """
     text = re.sub(":?7443", f"127.0.0.1:{port}", shown(name).replace("/etc/cleancut", str(folder)))
     text = text.replace(without, "#") if without else text
-    for number, each in enumerate(coordinators, 1):
-        text = text.replace(f"10.0.0.{number}:7400", each.http)
+    for number, coordinator in enumerate(coordinators, 1):
+        text = text.replace(f"10.0.0.{number}:7400", coordinator.http)
     assert "10.0.0." not in text
     settings = folder / f"{name}.conf"
     command = [program(name), "-f", settings]
@@ -108,19 +108,19 @@ async def tapped_cluster(folder, stack):
     """Three coordinators that know each other's API only through taps."""
     made = Cluster(folder, 3, {"kind": "manual", "pause_ms": 0}, shown("toml"))
     taps = []
-    for each, port in zip(made.coordinators, free_ports(3), strict=True):
-        taps.append(Tap(port, int(each.http.rpartition(":")[2])))
-        for other in set(made.coordinators) - {each}:
-            other.config.write_text(other.config.read_text().replace(f'"{each.http}"', f'"127.0.0.1:{port}"'))
+    for coordinator, port in zip(made.coordinators, free_ports(3), strict=True):
+        taps.append(Tap(port, int(coordinator.http.rpartition(":")[2])))
+        for other in set(made.coordinators) - {coordinator}:
+            other.config.write_text(other.config.read_text().replace(f'"{coordinator.http}"', f'"127.0.0.1:{port}"'))
     for line in (*taps, *made.lines.values()):
         stack.callback(line.close)
     made.session = await stack.enter_async_context(aiohttp.ClientSession())
     await asyncio.gather(*(tap.start() for tap in taps))
-    for each in made.coordinators:
-        stack.push_async_callback(each.end, signal.SIGKILL)
+    for coordinator in made.coordinators:
+        stack.push_async_callback(coordinator.end, signal.SIGKILL)
     await made.start()
-    for each in made.coordinators:
-        await made.wait_for_leader_contact(each)
+    for coordinator in made.coordinators:
+        await made.wait_for_leader_contact(coordinator)
     return made, taps
 
 
@@ -165,14 +165,14 @@ async def test_the_documented_proxies_work_and_no_token_bypasses_them(tmp_path, 
 
     # A watchdog that reaches only a follower.
     leader = await made.leader()
-    follower = next(each for each in made.coordinators if each is not leader)
+    follower = next(coordinator for coordinator in made.coordinators if coordinator is not leader)
     boot_id = hosts["nginx"]._driver.coordinators.register_message().boot_id
     message = {"participant": "nginx", "boot_id": boot_id, "sentence": "held"}
     report = {"token": made.keys.participant_token("nginx"), "ca_file": None, "message": message}
 
     async def is_known_as_busy():
         await asyncio.to_thread(notify, follower.url, report)
-        return "held" in [each["detail"] for each in (await made.get("/v1/status", leader))["alerts"]["listed"]]
+        return "held" in [row["detail"] for row in (await made.get("/v1/status", leader))["alerts"]["listed"]]
 
     await until(is_known_as_busy)
 

@@ -149,7 +149,9 @@ def _is_link(fd: str) -> bool:
 async def test_it_listens_on_exactly_the_configured_address(alone):
     """The stock library binds to 0.0.0.0 even for a loopback address."""
     port = int(alone.group.address.split(":")[1])
-    assert {each for each in listening_addresses() if each.endswith(f":{port:04X}")} == {f"0100007F:{port:04X}"}
+    assert {address for address in listening_addresses() if address.endswith(f":{port:04X}")} == {
+        f"0100007F:{port:04X}"
+    }
 
 
 async def test_a_group_of_one_opens_no_port_at_all(tmp_path):

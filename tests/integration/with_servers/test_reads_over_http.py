@@ -17,7 +17,7 @@ MESSAGES = "/v1/agents/talk/ann/messages?wait=20s"
 async def test_reads_and_rejections_reach_callers_anywhere(tmp_path, monkeypatch):
     async with shop(tmp_path, 3, durability="turn") as world:
         leader = await world.made.leader()
-        at = next(each for each in world.made.coordinators if each is not leader)
+        at = next(coordinator for coordinator in world.made.coordinators if coordinator is not leader)
         host = await world.join("host", Talk("ann"), Talk("bob"), durability="turn")
         web = await world.join("web", durability="turn")
 

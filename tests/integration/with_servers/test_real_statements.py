@@ -42,9 +42,11 @@ class Real:
                 (name, part, *row) for name, log in logs for part, records in log.records.items() for row in records
             ],
             ("files", "*"): [(name, *file) for name, log in logs for file in log.files.items()],
-            ("ledgers", "*"): [(name, each.names, each.fences, each.gap) for name, each in steps.ledgers.items()],
+            ("ledgers", "*"): [
+                (name, ledger.names, ledger.fences, ledger.gap) for name, ledger in steps.ledgers.items()
+            ],
             ("steps", "ledger", *Step._fields): [
-                (name, *row) for name, each in steps.rows.items() for row in each.values()
+                (name, *row) for name, entry in steps.rows.items() for row in entry.values()
             ],
         }
         for (table, *columns), wanted in tables.items():

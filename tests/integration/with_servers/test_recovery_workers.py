@@ -83,7 +83,7 @@ class Shop:
         self._stack.callback(line.close)
         self.mails[name] = MemorySink("mails")
         participant = Participant(
-            *(Desk(each, self, stock=100) for each in desks),
+            *(Desk(desk, self, stock=100) for desk in desks),
             id=name,
             cluster=CLUSTER,
             coordinators=[f"127.0.0.1:{line._server.sockets[0].getsockname()[1]}"],
@@ -102,7 +102,11 @@ class Shop:
         return participant
 
     async def record(self, name):
-        return next(each for each in (await self.made.get("/v1/participants"))["participants"] if each["id"] == name)
+        return next(
+            participant
+            for participant in (await self.made.get("/v1/participants"))["participants"]
+            if participant["id"] == name
+        )
 
     async def has_left(self, *names):
         async def left():
@@ -145,7 +149,7 @@ async def test_hosts_vanish_one_after_the_other_and_nothing_is_undone(tmp_path, 
     async with open_shop(tmp_path, log_url) as shop:
         a = await shop.start("a", "main")
         orders = [("desk/main", "first"), *((f"guest/{n}", f"guest-{n}") for n in range(6))]
-        replies = [await order(a, *each) for each in orders]
+        replies = [await order(a, *command) for command in orders]
         assert replies[0][0] == 99
         await a.ingest("desk/main", Order("asked", asks=True), token="asked")
         await a.ingest("guest/slow", Order("slow"), token="slow")
@@ -156,18 +160,18 @@ async def test_hosts_vanish_one_after_the_other_and_nothing_is_undone(tmp_path, 
         # No epoch has these agents, and the first host that could take them comes only now.
         lost_at, b = time.monotonic(), await shop.start("b")
         await shop.has_left("a")
-        assert [await order(b, *each) for each in orders] == replies
+        assert [await order(b, *command) for command in orders] == replies
         await until(lambda: shop.found_at)
         assert shop.found_at[0] - lost_at >= LEASE_NS / 1e9, "the lost host's lease is waited out"
         await until(b.questions)
         c = await shop.start("c")
         await vanish(b)
         await shop.has_left("b")
-        assert [each.token for each in await until(c.questions)] == [question.token]
+        assert [entry.token for entry in await until(c.questions)] == [question.token]
         await c.answer(question.token, "yes")
         await until(lambda: "asked" in shop.mails["c"].values)
         assert (await order(c, "desk/main", "last"))[0] == 97
-        assert [await order(c, *each) for each in orders] == replies
+        assert [await order(c, *command) for command in orders] == replies
         assert sorted(shop.book) == sorted(["asked", "slow", "last", *(name for _, name in orders)])
         assert len(shop.found_at) == 1
         status = await shop.made.get("/v1/status")
@@ -181,11 +185,11 @@ async def test_a_host_that_crashes_and_returns_with_other_agents_undoes_nothing(
         other = await shop.start("other", "far", takes=False)
         old = await shop.start("a", "main", "spare", takes=False)
         orders = [("desk/main", "first"), ("desk/spare", "second"), ("desk/far", "third"), ("guest/1", "fourth")]
-        replies = [await order(other, *each) for each in orders]
+        replies = [await order(other, *command) for command in orders]
         await vanish(old)
 
         await shop.start("a", *desks)
-        assert [await order(other, *each) for each in orders] == replies
+        assert [await order(other, *command) for command in orders] == replies
         assert (await order(other, "desk/main", "last"))[0] == 98
         assert (await order(other, f"desk/{desks[-1]}", "very last"))[0] == {"new": 99, "main": 97}[desks[-1]]
         assert shop.book == [*(name for _, name in orders), "last", "very last"]
@@ -206,7 +210,7 @@ async def test_with_epoch_a_new_id_that_declares_the_agent_gets_its_input_and_re
         await until(is_missed)  # until then it has the agent, and another id is refused
         new = await shop.start("billing-2", "main", takes=False)
         await shop.has_left("billing-1")
-        await until(lambda: any(each.id == "desk/main" and each.sold == 2 for each in new.agents))
+        await until(lambda: any(agent.id == "desk/main" and agent.sold == 2 for agent in new.agents))
         assert (shop.book, shop.found_at) == (["saved", "acknowledged"], [])
 
 

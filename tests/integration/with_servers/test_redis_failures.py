@@ -54,8 +54,8 @@ async def connect():
         return made[-1]
 
     yield connect
-    for each in made:
-        await each.aclose()
+    for resource in made:
+        await resource.aclose()
 
 
 async def replica_of(primary, start):

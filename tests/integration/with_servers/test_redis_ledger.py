@@ -46,7 +46,7 @@ def client(server):
 
 def calls(client, *commands):
     counted = client.info("commandstats")
-    return sum(counted.get(f"cmdstat_{each}", {}).get("calls", 0) for each in commands)
+    return sum(counted.get(f"cmdstat_{command}", {}).get("calls", 0) for command in commands)
 
 
 async def steps(effects, agents):
@@ -75,9 +75,9 @@ async def test_a_step_takes_two_requests_and_keeps_what_others_have_written_mean
 async def test_only_the_steps_of_some_agents_and_of_late_epochs_are_read(effects, client):
     await steps(effects, ["a/1", "a/1", "a/2", "a/2", "a/1"])
     client.config_resetstat()
-    assert [each.ordinal for each in await effects.perhaps_undone(FENCE, of="a/1".__eq__)] == [1]
+    assert [ledger_entry.ordinal for ledger_entry in await effects.perhaps_undone(FENCE, of="a/1".__eq__)] == [1]
     assert (calls(client, "hgetall"), calls(client, "zrange")) == (1, 0)
-    assert [each.ordinal for each in await effects.perhaps_undone(FENCE, closed_from=2)] == [1, 2, 3, 4]
+    assert [ledger_entry.ordinal for ledger_entry in await effects.perhaps_undone(FENCE, closed_from=2)] == [1, 2, 3, 4]
 
 
 async def test_the_steps_of_an_older_build_are_found_and_get_into_the_index(effects, client):
@@ -85,7 +85,7 @@ async def test_the_steps_of_an_older_build_are_found_and_get_into_the_index(effe
     index = f"{effects._keys[3]}:not"
     assert client.delete(index) == 1
     client.sadd(index, entry(0).token)
-    assert [each.ordinal for each in await effects.perhaps_undone(FENCE)] == [1, 3]
+    assert [ledger_entry.ordinal for ledger_entry in await effects.perhaps_undone(FENCE)] == [1, 3]
     assert client.smembers(index) == {entry(1).token.encode(), entry(3).token.encode()}
 
 
@@ -96,7 +96,7 @@ async def test_the_ledger_is_notified_of_a_rollback_once_unless_it_goes_further_
     await effects.reopen(4, NEWER)
     assert calls(client, "zrangebyscore") == 0
     await effects.reopen(2, NEWER)
-    assert [each.ordinal for each in await effects.loose()] == [1, 2, 3, 4]
+    assert [ledger_entry.ordinal for ledger_entry in await effects.loose()] == [1, 2, 3, 4]
 
 
 @pytest.mark.parametrize("durability", ["epoch", "turn"])

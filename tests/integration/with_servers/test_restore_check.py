@@ -99,7 +99,7 @@ async def cleancut(made: Any, *arguments: str) -> tuple[int, Any, str]:
     """The command's exit code, its document, its errors."""
     child = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "coordinator.cli", *arguments, "--json"),
-        *("--coordinators", ",".join(each.http for each in made.coordinators)),
+        *("--coordinators", ",".join(coordinator.http for coordinator in made.coordinators)),
         *("--secret-file", str(made.secret_file)),
         cwd=ROOT,
         env=ENVIRONMENT,

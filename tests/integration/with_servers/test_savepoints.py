@@ -64,7 +64,7 @@ async def test_an_invalid_savepoint_is_refused_with_a_reason(tmp_path):
             for method, path in (("POST", f"/v1/epochs/{number}/pin"), ("DELETE", "/v1/savepoints/golden")):
                 assert (await running.call(method, path, {"name": "x"}, role=role))[0] == status
         listed = await running.get("/v1/savepoints")
-        assert [(each["name"], each["epoch"]) for each in listed["savepoints"]] == [("golden", number)]
+        assert [(savepoint["name"], savepoint["epoch"]) for savepoint in listed["savepoints"]] == [("golden", number)]
 
 
 async def test_a_savepoint_name_is_accepted_wherever_an_epoch_is(tmp_path):
@@ -83,9 +83,9 @@ async def test_a_savepoint_name_is_accepted_wherever_an_epoch_is(tmp_path):
         shown = await running.get("/v1/epochs/golden")
         assert (shown["epoch"], shown["names"]) == (first, ["alias", "golden"])
         assert (await running.get(f"/v1/epochs/{second}"))["names"] == []
-        assert [each["names"] for each in (await running.get("/v1/epochs"))["epochs"]] == [[], ["alias", "golden"]]
+        assert [epoch["names"] for epoch in (await running.get("/v1/epochs"))["epochs"]] == [[], ["alias", "golden"]]
         only = await running.get("/v1/epochs?named=1")
-        assert [each["epoch"] for each in only["epochs"]] == [first]
+        assert [epoch["epoch"] for epoch in only["epochs"]] == [first]
         for path in ("why", "agents", "manifest", "state?agent=buyer/p1"):
             assert (await running.get(f"/v1/epochs/golden/{path}"))["epoch"] == first, path
         _, report, _ = await running.call("POST", "/v1/epochs/golden/verify", {})
@@ -97,8 +97,8 @@ async def test_a_savepoint_name_is_accepted_wherever_an_epoch_is(tmp_path):
         status, document, _ = await running.call("DELETE", "/v1/savepoints/alias")
         assert (status, document) == (200, {"name": "alias", "epoch": first, "names": ["golden"]})
         assert (await refused(running, "GET", "/v1/epochs/alias"))[:2] == (404, "no-savepoint")
-        told = [each for each in await happened(running) if each["kind"] in {"epoch-pinned", "epoch-unpinned"}]
-        assert [(each["kind"], each["epoch"], each["name"]) for each in told] == [
+        told = [event for event in await happened(running) if event["kind"] in {"epoch-pinned", "epoch-unpinned"}]
+        assert [(entry["kind"], entry["epoch"], entry["name"]) for entry in told] == [
             ("epoch-pinned", first, "golden"),
             ("epoch-pinned", first, "alias"),
             ("epoch-unpinned", first, "alias"),
@@ -119,7 +119,7 @@ async def happened(running: Cluster) -> list[dict[str, Any]]:
         async for line in stream.content:
             if line.startswith(b"data: "):
                 found.append(json.loads(line[6:]))
-                if found[-1]["kind"] == "policy-changed" and any(each["kind"] == "epoch-unpinned" for each in found):
+                if found[-1]["kind"] == "policy-changed" and any(row["kind"] == "epoch-unpinned" for row in found):
                     return found
     raise AssertionError("the stream ended")
 
@@ -128,7 +128,7 @@ async def happened(running: Cluster) -> list[dict[str, Any]]:
 async def test_names_survive_the_restart_of_all_coordinators_and_any_of_them_takes_and_knows_them(tmp_path):
     async with cluster(tmp_path, 3, recovery="manual") as running, ScriptedParticipant(running, "p1") as one:
         leader = await running.leader()
-        follower = next(each for each in running.coordinators if each is not leader)
+        follower = next(coordinator for coordinator in running.coordinators if coordinator is not leader)
         number = await trigger(running)
         await trigger(running)
         status, document, headers = await running.call(
@@ -138,8 +138,8 @@ async def test_names_survive_the_restart_of_all_coordinators_and_any_of_them_tak
         for each in running.coordinators:
             assert (await running.get("/v1/epochs/golden?fresh=1", at=each))["epoch"] == number
 
-        await asyncio.gather(*(each.end() for each in running.coordinators))
-        await asyncio.gather(*(each.start() for each in running.coordinators))
+        await asyncio.gather(*(coordinator.end() for coordinator in running.coordinators))
+        await asyncio.gather(*(coordinator.start() for coordinator in running.coordinators))
         leader = await running.leader()
         for each in running.coordinators:
 

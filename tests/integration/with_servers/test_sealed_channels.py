@@ -119,8 +119,8 @@ async def test_a_peer_cannot_make_change_or_turn_round_the_frames_of_another(joi
     wrong = [frame("a", "b"), real.replace(b"\1\1ab", b"\1\1mb"), *changed, *(real[:at] for at in range(len(real)))]
 
     assert m.send("b", frame("a", "b", b"in a's name"))
-    for each in wrong:
-        assert m.inner.send("b", each)
+    for forged in wrong:
+        assert m.inner.send("b", forged)
     assert m.inner.send("a", real.replace(b"\1\1ab", b"\1\1ba"))
     await arrives(m, b)
     await arrives(m, a)
@@ -160,7 +160,7 @@ def test_no_two_frames_have_the_same_key_and_nonce():
         a.end.send("b", frame("a", "b"))
         b.end.send("a", frame("b", "a"))
     body = HEADER_BYTES + len("ab") + _NONCE_BYTES
-    assert len({each[body : body + len(CANARY)] for each in a.sent + b.sent}) == 4
+    assert len({sent_frame[body : body + len(CANARY)] for sent_frame in a.sent + b.sent}) == 4
 
 
 def test_both_public_keys_open_no_frame():
@@ -168,8 +168,8 @@ def test_both_public_keys_open_no_frame():
     onlooker.keys.public = b.keys.public
     onlooker.end.set_peers({"a": a.end.address})
     a.end.send("b", frame("a", "b"))
-    for each in (b, onlooker):
-        each.end.frame_received(a.sent[0])
+    for receiver in (b, onlooker):
+        receiver.end.frame_received(a.sent[0])
     assert (b.opened.frames, onlooker.opened.frames) == ([frame("a", "b")], [])
 
 
@@ -271,7 +271,7 @@ async def test_the_printed_rules_keep_each_login_to_its_topics_and_the_broker_se
             while (message := await anext(watcher.messages)).payload != b"from m":
                 seen.append(message.payload)
             assert message.topic.value == "cleancut/shop/ch/m/m"
-            assert len([each for each in seen if each]) == 2
+            assert len([payload for payload in seen if payload]) == 2
             assert CANARY not in b"".join(seen)
 
         await w.close()

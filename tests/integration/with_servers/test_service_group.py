@@ -82,7 +82,7 @@ async def test_a_leader_that_is_killed_right_after_a_step_leaves_one_manifest_or
     """
     async with cluster(tmp_path, 3, deadline_ms=10_000) as running:
         leader = await running.leader()
-        follower = next(each for each in running.coordinators if each is not leader)
+        follower = next(coordinator for coordinator in running.coordinators if coordinator is not leader)
         async with ScriptedParticipant(running, "p1") as one, ScriptedParticipant(running, "p2"):
             before = await trigger(running, at=leader)
             headers = {"Authorization": f"Bearer {running.keys.token('viewer')}"}
@@ -127,7 +127,7 @@ async def test_a_leader_that_paused_steps_down_and_there_is_one_manifest(tmp_pat
             await until(lambda: slow.orders, "p2 has the start order")
             slow.answers = True
             leader.process.send_signal(signal.SIGSTOP)
-            others = [each for each in running.coordinators if each is not leader]
+            others = [coordinator for coordinator in running.coordinators if coordinator is not leader]
             record = None
             try:
                 # Participants notice the silence by their own time-out; here they are told by a closed socket.
@@ -135,10 +135,10 @@ async def test_a_leader_that_paused_steps_down_and_there_is_one_manifest(tmp_pat
                     await scripted._socket.close()
 
                 async def led():
-                    for each in others:
-                        status, document, headers = await running.call("GET", "/v1/status", at=each)
+                    for other in others:
+                        status, document, headers = await running.call("GET", "/v1/status", at=other)
                         if status == 200 and headers["Cleancut-Leader"] == "1":
-                            return each, document
+                            return other, document
                     return None
 
                 new, _ = await until(led, "another leader")
@@ -148,7 +148,9 @@ async def test_a_leader_that_paused_steps_down_and_there_is_one_manifest(tmp_pat
             record = await running.epoch(number, "committed", "aborted", at=new)
             assert (await until(lambda: _follows(running, leader), "it follows"))["leader"] == new.name
             assert len(manifests(running)) == (record["state"] == "committed")
-            seen = {each.name: (await running.epoch(number, record["state"], at=each))["manifest"] for each in others}
+            seen = {
+                other.name: (await running.epoch(number, record["state"], at=other))["manifest"] for other in others
+            }
             assert len(set(seen.values())) == 1
 
 
@@ -168,7 +170,7 @@ async def test_a_leader_that_is_cut_off_from_the_others_lets_go_and_the_epoch_co
     """Participants and clients still reach it: it must not keep them."""
     async with cluster(tmp_path, 3, deadline_ms=20_000) as running:
         leader = await running.leader()
-        others = [each for each in running.coordinators if each is not leader]
+        others = [coordinator for coordinator in running.coordinators if coordinator is not leader]
         async with ScriptedParticipant(running, "p1"), ScriptedParticipant(running, "p2") as slow:
             slow.answers = False
             number = (await trigger(running, at=leader, wait=False))["epoch"]
@@ -198,7 +200,7 @@ async def test_a_leader_that_is_cut_off_from_the_others_lets_go_and_the_epoch_co
 async def test_followers_answer_reads_and_pass_writes_on(tmp_path):
     async with cluster(tmp_path, 3) as running:
         leader = await running.leader()
-        follower = next(each for each in running.coordinators if each is not leader)
+        follower = next(coordinator for coordinator in running.coordinators if coordinator is not leader)
         async with ScriptedParticipant(running, "p1"):
             record = await trigger(running, at=follower)
             assert record["state"] == "committed"
@@ -207,7 +209,7 @@ async def test_followers_answer_reads_and_pass_writes_on(tmp_path):
             assert headers["Cleancut-Leader"] == "0"
             assert document["leader"] == leader.name
             assert document["epochs"]["committed"] == 1
-            assert [each["up"] for each in document["coordinators"]] == [True, True, True]
+            assert [coordinator["up"] for coordinator in document["coordinators"]] == [True, True, True]
             status, document, headers = await running.call("PUT", "/v1/policy", {"pause_ms": 5}, at=follower)
             assert (status, document["pause_ms"], headers["Cleancut-Leader"]) == (200, 5, "0")
             status, document, _ = await running.call("POST", "/v1/epochs/1/abort", {}, at=follower)
@@ -220,7 +222,7 @@ async def test_followers_answer_reads_and_pass_writes_on(tmp_path):
 async def test_a_request_is_passed_on_once_and_never_again(tmp_path):
     async with cluster(tmp_path, 3) as running:
         leader = await running.leader()
-        follower = next(each for each in running.coordinators if each is not leader)
+        follower = next(coordinator for coordinator in running.coordinators if coordinator is not leader)
         headers = {"Authorization": f"Bearer {running.keys.token('operator')}", "Cleancut-Forwarded-By": "c9"}
         async with running.session.post(f"{follower.url}/v1/epochs", json={}, headers=headers) as response:
             assert response.status == 503
@@ -231,7 +233,7 @@ async def test_a_request_is_passed_on_once_and_never_again(tmp_path):
 async def test_a_follower_points_participants_to_the_leader(tmp_path):
     async with cluster(tmp_path, 3) as running:
         leader = await running.leader()
-        follower = next(each for each in running.coordinators if each is not leader)
+        follower = next(coordinator for coordinator in running.coordinators if coordinator is not leader)
         await until(lambda: _follows(running, follower), "the follower knows the leader")
         headers = {"Authorization": f"Bearer {running.keys.token('participant')}"}
         async with (
@@ -248,8 +250,8 @@ async def test_a_follower_points_participants_to_the_leader(tmp_path):
 async def test_without_a_quorum_nothing_is_claimed_and_nothing_hangs(tmp_path):
     async with cluster(tmp_path, 3) as running:
         leader = await running.leader()
-        others = [each for each in running.coordinators if each is not leader]
-        await asyncio.gather(*(each.end(signal.SIGKILL) for each in others))
+        others = [coordinator for coordinator in running.coordinators if coordinator is not leader]
+        await asyncio.gather(*(other.end(signal.SIGKILL) for other in others))
 
         async def stepped_down():
             _, document, headers = await running.call("GET", "/v1/status", at=leader)
@@ -276,7 +278,7 @@ async def test_a_coordinator_whose_folder_is_lost_rejoins_and_then_counts_for_th
         leader = await running.leader()
         async with ScriptedParticipant(running, "p1"), ScriptedParticipant(running, "p2"):
             first = await trigger(running, at=leader)
-            lost = next(each for each in running.coordinators if each is not leader)
+            lost = next(coordinator for coordinator in running.coordinators if coordinator is not leader)
             await lost.end(signal.SIGKILL)
             shutil.rmtree(tmp_path / lost.name)
             second = await trigger(running, at=leader)

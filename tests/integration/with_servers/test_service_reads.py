@@ -27,8 +27,8 @@ async def test_a_coordinator_that_cannot_catch_up_answers_no_read_but_readiness_
         leader = await running.leader()
         async with ScriptedParticipant(running, "p1"):
             await trigger(running, at=leader)
-        for each in running.coordinators:
-            await each.end(signal.SIGKILL)
+        for coordinator in running.coordinators:
+            await coordinator.end(signal.SIGKILL)
         # Alone of three: its journal has an epoch, but nobody can say whether that is the newest.
         alone = leader
         await alone.start()
@@ -45,20 +45,20 @@ async def test_a_coordinator_that_cannot_catch_up_answers_no_read_but_readiness_
         document = await running.get("/v1/doctor", at=alone)
         assert {"leader", "replica"} <= {check["name"] for check in document["checks"] if not check["ok"]}
         # With a second one there is a quorum, and nothing is lost.
-        await next(each for each in running.coordinators if each is not alone).start()
+        await next(coordinator for coordinator in running.coordinators if coordinator is not alone).start()
 
         async def listed():
             status, document, _ = await running.call("GET", "/v1/epochs", at=alone)
             return status == 200 and document["epochs"]
 
-        assert [each["epoch"] for each in await until(listed, "it answers")] == [1]
+        assert [entry["epoch"] for entry in await until(listed, "it answers")] == [1]
 
 
 @pytest.mark.thorough
 async def test_a_restarted_follower_never_answers_without_the_newest_epochs(tmp_path):
     async with cluster(tmp_path, 3) as running:
         leader = await running.leader()
-        follower = next(each for each in running.coordinators if each is not leader)
+        follower = next(coordinator for coordinator in running.coordinators if coordinator is not leader)
         async with ScriptedParticipant(running, "p1"):
             await trigger(running, at=leader)
             await follower.end(signal.SIGKILL)
@@ -82,10 +82,10 @@ async def test_all_coordinators_killed_at_once_keep_history_and_numbers(tmp_path
         leader = await running.leader()
         async with ScriptedParticipant(running, "p1"):
             kept = await trigger(running, at=leader)
-            for each in running.coordinators:
-                await each.end(signal.SIGKILL)
-            for each in running.coordinators:
-                await each.start()
+            for coordinator in running.coordinators:
+                await coordinator.end(signal.SIGKILL)
+            for coordinator in running.coordinators:
+                await coordinator.start()
             leader = await running.leader()
             found = await running.epoch(kept["epoch"], "committed", at=leader)
             assert (found["manifest"], found["members"]) == (kept["manifest"], kept["members"])
@@ -103,7 +103,7 @@ async def test_all_coordinators_killed_at_once_keep_history_and_numbers(tmp_path
 async def test_a_coordinator_whose_journal_finds_the_disk_full_at_its_fsync_says_so_and_continues(tmp_path):
     async with cluster(tmp_path, 3) as running:
         leader = await running.leader()
-        full = next(each for each in running.coordinators if each is not leader)
+        full = next(coordinator for coordinator in running.coordinators if coordinator is not leader)
         ticket = tmp_path / "full"
         await full.end()
         full.variables = {
@@ -128,7 +128,7 @@ async def test_a_coordinator_whose_journal_finds_the_disk_full_at_its_fsync_says
 async def test_any_coordinator_serves_the_leaders_live_data(tmp_path):
     async with cluster(tmp_path, 3, deadline_ms=20_000) as running:
         leader = await running.leader()
-        follower = next(each for each in running.coordinators if each is not leader)
+        follower = next(coordinator for coordinator in running.coordinators if coordinator is not leader)
         async with ScriptedParticipant(running, "p1") as slow:
             slow.answers = False
             number = (await trigger(running, at=follower, wait=False))["epoch"]
@@ -149,12 +149,12 @@ async def test_any_coordinator_serves_the_leaders_live_data(tmp_path):
 async def test_a_leader_that_does_not_answer_does_not_keep_a_follower_from_answering(tmp_path):
     async with cluster(tmp_path, 3) as running:
         leader = await running.leader()
-        follower = next(each for each in running.coordinators if each is not leader)
+        follower = next(coordinator for coordinator in running.coordinators if coordinator is not leader)
         async with ScriptedParticipant(running, "p1"):
             await trigger(running, at=follower)
             leader.process.send_signal(signal.SIGSTOP)
             status, document, _ = await running.call("GET", "/v1/participants", at=follower)
-            assert (status, [each["id"] for each in document["participants"]]) == (200, ["p1"])
+            assert (status, [participant["id"] for participant in document["participants"]]) == (200, ["p1"])
 
 
 async def test_doctor_finds_nothing_wrong_with_an_empty_cluster(tmp_path):
@@ -174,7 +174,8 @@ async def test_doctor_says_when_all_participants_are_gone(tmp_path):
         async def wrong():
             checks = (await running.get("/v1/doctor"))["checks"]
             return next(
-                (each for each in checks if each["name"] == "participants" and "all are gone" in each["detail"]), None
+                (check for check in checks if check["name"] == "participants" and "all are gone" in check["detail"]),
+                None,
             )
 
         found = await until(wrong, "p1 is lost")

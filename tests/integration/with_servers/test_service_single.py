@@ -49,7 +49,7 @@ async def test_an_epoch_of_two_participants_commits_and_its_manifest_is_in_the_s
             assert sorted(record["members"]) == ["p1", "p2"]
             manifest, named = stored_manifest(running, record["epoch"])
             assert named == record["manifest"]
-            assert [(each.source, each.target) for each in manifest.channels] == [("p1", "p2"), ("p2", "p1")]
+            assert [(channel.source, channel.target) for channel in manifest.channels] == [("p1", "p2"), ("p2", "p1")]
             assert manifest.policy == "test"
             await until(lambda: one.committed == two.committed == [1], "both heard of the commit")
             second = await trigger(running)
@@ -57,9 +57,9 @@ async def test_an_epoch_of_two_participants_commits_and_its_manifest_is_in_the_s
             latest = await running.get("/v1/epochs/latest")
             assert latest["epoch"] == 2
             listed = await running.get("/v1/epochs?limit=1")
-            assert [each["epoch"] for each in listed["epochs"]] == [2]
+            assert [epoch["epoch"] for epoch in listed["epochs"]] == [2]
             assert listed["more"]
-            assert [each["epoch"] for each in (await running.get("/v1/epochs?before=2"))["epochs"]] == [1]
+            assert [epoch["epoch"] for epoch in (await running.get("/v1/epochs?before=2"))["epochs"]] == [1]
             status, text, headers = await running.call("GET", "/v1/epochs/1/manifest")
             assert status == 200
             assert text["epoch"] == 1
@@ -81,7 +81,8 @@ async def test_a_report_after_the_end_of_its_epoch_is_refused_and_changes_nothin
         await until(lambda: number in late.aborted, "p2 heard of the abort")
         await late.report(order)
         refused = await until(
-            lambda: [each for each in late.received if isinstance(each, ReportRefused)], "p2's report is refused"
+            lambda: [message for message in late.received if isinstance(message, ReportRefused)],
+            "p2's report is refused",
         )
         assert refused[0].epoch == number
         assert (await running.get(f"/v1/epochs/{number}"))["state"] == "aborted"
@@ -159,7 +160,10 @@ async def test_a_participant_that_vanishes_is_lost_and_its_epoch_aborts(tmp_path
         record = await running.epoch(number, "aborted")
         assert record["abort"]["participant"] == "p2"
         assert record["abort"]["phase"] == "lost"
-        states = {each["id"]: each["state"] for each in (await running.get("/v1/participants"))["participants"]}
+        states = {
+            participant["id"]: participant["state"]
+            for participant in (await running.get("/v1/participants"))["participants"]
+        }
         assert states == {"p1": "member", "p2": "lost"}
         alone = await until(lambda: _committed_alone(running), "p1 alone commits an epoch")
         assert sorted(alone["members"]) == ["p1"]
@@ -177,9 +181,9 @@ async def test_an_orderly_leave_takes_effect_between_epochs(tmp_path):
         ScriptedParticipant(running, "p2") as leaver,
     ):
         await leaver.send(Leave(session=leaver.session))
-        await until(lambda: [each for each in leaver.received if isinstance(each, Left)], "p2 may go")
+        await until(lambda: [message for message in leaver.received if isinstance(message, Left)], "p2 may go")
         topology = await running.get("/v1/topology")
-        assert [each["id"] for each in topology["members"]] == ["p1"]
+        assert [member["id"] for member in topology["members"]] == ["p1"]
         assert topology["channels"] == []
 
 
@@ -188,7 +192,8 @@ async def test_an_id_that_is_held_by_another_process_is_refused(tmp_path):
         other = ScriptedParticipant(running, "p1")
         other._task = asyncio.create_task(other._run())
         refused = await until(
-            lambda: [each for each in other.received if isinstance(each, RegisterRefused)], "the second is refused"
+            lambda: [message for message in other.received if isinstance(message, RegisterRefused)],
+            "the second is refused",
         )
         await other.vanish()
         assert refused[0].code == "id-taken"
@@ -256,7 +261,8 @@ async def test_a_coordinator_that_was_killed_continues_with_its_history_and_the_
         await running.c1.start()
         await running.leader()
         await until(
-            lambda: len([each for each in one.received if each.__class__.__name__ == "Registered"]) == 2, "back"
+            lambda: len([message for message in one.received if message.__class__.__name__ == "Registered"]) == 2,
+            "back",
         )
         record = await until(lambda: _committed_alone(running), "an epoch after the restart")
         assert record["epoch"] == 2

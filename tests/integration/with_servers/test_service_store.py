@@ -45,7 +45,7 @@ async def test_agents_and_their_state_are_read_from_a_committed_epoch(tmp_path):
     async with cluster(tmp_path) as running, ScriptedParticipant(running, "p1") as one:
         number = await an_epoch_with_state(running, one)
         agents = await running.get(f"/v1/epochs/{number}/agents")
-        assert [(each["agent"], each["participant"]) for each in agents["agents"]] == [("buyer/p1", "p1")]
+        assert [(agent["agent"], agent["participant"]) for agent in agents["agents"]] == [("buyer/p1", "p1")]
         state = await running.get("/v1/epochs/latest/state?agent=buyer/p1")
         assert state["fields"] == {"cents": 4200}
         assert (state["mailbox"], state["timers"]) == ([], [])
@@ -79,7 +79,7 @@ async def test_damage_is_found_and_named(tmp_path):
         status, document, _ = await running.call("GET", f"/v1/epochs/{number}/manifest")
         assert (status, document["error"]["code"]) == (404, "object-missing")
         report = (await running.call("POST", f"/v1/epochs/{number}/verify", {}))[1]
-        assert [each["kind"] for each in report["findings"]] == ["missing"]
+        assert [row["kind"] for row in report["findings"]] == ["missing"]
 
 
 async def test_a_snapshot_that_the_store_does_not_have_aborts_the_epoch_with_its_name(tmp_path):
@@ -115,7 +115,7 @@ async def test_a_folder_that_takes_no_manifest_holds_a_sealed_epoch_up_until_it_
         # either.
         assert (await running.call("POST", f"/v1/epochs/{number}/abort", {}))[1]["error"]["code"] == "store"
         doctor = await running.get("/v1/doctor")
-        assert "store" in {each["name"] for each in doctor["checks"]}
+        assert "store" in {check["name"] for check in doctor["checks"]}
         blocked.unlink()
         record = await running.epoch(number, "committed")
         one.answers = True
@@ -158,7 +158,7 @@ async def test_a_full_disk_is_reported_with_its_errno_and_heals_without_a_restar
                 return "ENOSPC" in " ".join((await running.get(f"/v1/epochs/{number}/why"))["sentences"])
 
             await until(told, "the full disk is told with its errno")
-            checks = {each["name"]: each for each in (await running.get("/v1/doctor"))["checks"]}
+            checks = {check["name"]: check for check in (await running.get("/v1/doctor"))["checks"]}
             assert not checks["store"]["ok"]
             assert "ENOSPC" in checks["store"]["detail"]
             filler.unlink()

@@ -42,7 +42,7 @@ async def test_a_frozen_leader_is_left_for_its_successor_without_waiting_for_pat
     monkeypatch.setattr(silence, "EXTRA_PONG_TIMEOUTS", 1_000)
     async with cluster(tmp_path, 3) as made:
         leader = await made.leader()
-        async with member(made, [each.http for each in made.coordinators]) as one:
+        async with member(made, [coordinator.http for coordinator in made.coordinators]) as one:
             leader.process.send_signal(signal.SIGSTOP)
             try:
                 await until(lambda: connections(one) == 2, "it is with the successor")

@@ -34,7 +34,7 @@ def output(number, agent="buyer/main"):
 
 
 async def outcomes(sink, *numbers, writer=WRITER):
-    return [each.outcome for each in await sink.deliver(writer, [output(number) for number in numbers])]
+    return [receipt.outcome for receipt in await sink.deliver(writer, [output(number) for number in numbers])]
 
 
 def sql(connect, statement):
@@ -59,8 +59,8 @@ async def sinks(database):
     insert = "INSERT INTO sales VALUES (%s)"
     made = [SqlSink("sales", database, insert, row=lambda cents: (cents,), paramstyle="format") for _ in range(3)]
     yield made
-    for each in made:
-        await each.close()
+    for resource in made:
+        await resource.close()
 
 
 async def test_old_tokens_go_and_those_of_another_cluster_stay(database, sinks):
@@ -144,7 +144,7 @@ async def test_a_row_that_sqlite_will_never_take_blocks_no_other_and_a_wrong_sta
 async def test_writers_that_race_write_each_row_once(database, sinks):
     await sinks[0].open(WRITER)
     for number in range(20, 40):
-        await asyncio.gather(*(outcomes(each, number) for each in sinks))
+        await asyncio.gather(*(outcomes(sink, number) for sink in sinks))
     assert sorted(sql(database, "SELECT cents FROM sales")) == list(range(20, 40))
 
 
@@ -182,8 +182,8 @@ def test_a_reader_who_may_not_write_learns_the_end():
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "50%25 #1?.jsonl")
         asyncio.run(write(FileSink("out", path)))
-        for each in (*path.parent.iterdir(), path.parent):
-            each.chmod(0o555)
+        for child_path in (*path.parent.iterdir(), path.parent):
+            child_path.chmod(0o555)
         drop = "os.setuid(65534);" if os.getuid() == 0 else ""
         code = f"import os; from participant.sinks.file import end_of; {drop} print(end_of({str(path)!r}, 'out'))"
         assert subprocess.check_output([sys.executable, "-c", code]) == b"4\n"
@@ -206,8 +206,8 @@ async def service():
 
     async with RawTestServer(answer) as server:
         yield SimpleNamespace(keys=keys, sink=sink, close=server.close)
-        for each in made:
-            await each.close()
+        for resource in made:
+            await resource.close()
 
 
 async def test_a_stored_failure_is_in_doubt_and_blocks_nothing(service):
@@ -231,7 +231,7 @@ async def test_the_doctor_names_an_output_in_doubt_with_its_key(service, tmp_pat
 
         async def named():
             checks = (await world.made.get("/v1/doctor"))["checks"]
-            return service.keys and any(service.keys[0] in each["detail"] and not each["ok"] for each in checks)
+            return service.keys and any(service.keys[0] in check["detail"] and not check["ok"] for check in checks)
 
         await until(named, "the doctor names it")
 

@@ -45,8 +45,8 @@ async def test_sleeping_turns_move_and_a_shared_ledger_accepts_their_answers_any
             assert await steps.entry(moved.token) is None, "it is spared only while it is open"
         await world.leave("a")
         await until(lambda: len(second.questions()) == len(NAMES) - 1)
-        assert {RUNS[each.agent] for each in second.questions()} == {1}
-        for each in second.questions():
-            await second.answer(each.token, 3)
-            assert await second.call(each.agent, Do("nothing"))
+        assert {RUNS[question.agent] for question in second.questions()} == {1}
+        for question in second.questions():
+            await second.answer(question.token, 3)
+            assert await second.call(question.agent, Do("nothing"))
         assert set(PAID.values()) == {1}

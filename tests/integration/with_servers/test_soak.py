@@ -124,7 +124,7 @@ class Look:
 
 def forget(coordinator: InMemoryCoordinator, store: ObjectStore) -> None:
     """What a coordinator's retention does."""
-    named = {each.key for each in walk_epoch(store, coordinator.ledger.state.committed)}
+    named = {stored_object.key for stored_object in walk_epoch(store, coordinator.ledger.state.committed)}
     for prefix in ("packs/", "snapshots/", "epochs/"):
         for key in list(store.list(prefix)):
             if key not in named:

@@ -33,7 +33,7 @@ async def rest(response):
     events = [await event(response)]
     while events[-1][0] != "end":
         events.append(await event(response))
-    return [each[1:] for each in events]
+    return [seen_event[1:] for seen_event in events]
 
 
 def tell(how, token):
@@ -43,7 +43,7 @@ def tell(how, token):
 async def test_streams_are_read_from_anywhere(tmp_path):
     async with shop(tmp_path, 3, durability="turn", recovery="auto") as world:
         leader = await world.made.leader()
-        follower = next(each for each in world.made.coordinators if each is not leader)
+        follower = next(coordinator for coordinator in world.made.coordinators if coordinator is not leader)
         await world.join("host", Teller("a"), durability="turn")
         await world.join("other", Teller("b"), durability="turn")
         web = await world.join("web", durability="turn")
@@ -81,16 +81,18 @@ async def test_streams_are_read_from_anywhere(tmp_path):
             assert (name, error["code"]) == ("failed", "call-cancelled")
 
         # One of these relays becomes the leader, and the other relays from it.
-        one, other = (each for each in world.made.coordinators if each is not leader)
+        one, other = (coordinator for coordinator in world.made.coordinators if coordinator is not leader)
         HELD.add("model")
         async with (
             request(world, one, f"{AGENT}/messages", tell("model", "t")) as first,
             request(world, other, f"{AGENT}/messages", tell("model", "t")) as second,
         ):
-            assert [(await event(each))[2] for each in (first, second)] == ["model1"] * 2
+            assert [(await event(listener))[2] for listener in (first, second)] == ["model1"] * 2
             await leader.end(signal.SIGKILL)
             HELD.clear()
-            assert [await rest(each) for each in (first, second)] == [[("item", "model2"), ("reply", "model")]] * 2
+            assert [await rest(listener) for listener in (first, second)] == [
+                [("item", "model2"), ("reply", "model")]
+            ] * 2
 
 
 async def test_a_listener_that_does_not_read_blocks_neither_the_turn_nor_others(tmp_path):

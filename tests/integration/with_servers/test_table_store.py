@@ -67,7 +67,7 @@ def test_processes_that_begin_at_once_make_one_store_and_one_wins_each_key(url):
     with ThreadPoolExecutor(6) as threads:
         identities, created = zip(*threads.map(begin, range(6)), strict=True)
     assert len(set(identities)) == 1
-    assert sorted(n for each in created for n in each) == list(range(30))
+    assert sorted(n for numbers in created for n in numbers) == list(range(30))
     assert clusters_in(url) == ["shop"]
 
 
@@ -172,4 +172,4 @@ def test_a_url_is_shown_without_its_password(given, expected):
 
 
 def test_a_folder_may_have_a_name_like_a_keyword():
-    assert [folder_of(each) for each in ("env=prod", "host=a/store")] == ["env=prod", "host=a/store"]
+    assert [folder_of(name) for name in ("env=prod", "host=a/store")] == ["env=prod", "host=a/store"]

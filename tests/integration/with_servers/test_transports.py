@@ -322,7 +322,7 @@ async def test_closing_leaves_no_socket_of_whoever_came_in_that_moment(turns: in
             await asyncio.sleep(0)
         await transport.close()
         gc.collect()
-    assert [str(each.message) for each in caught] == []
+    assert [str(warning.message) for warning in caught] == []
 
 
 async def test_a_dialer_with_the_wrong_secret_is_refused_before_any_frame(sockets: Network) -> None:

@@ -21,7 +21,7 @@ async def listed(world, count):
         return len(found) == count
 
     await until(are_there, f"{count} alerts")
-    return {(each["participant"], each["peer"]): each for each in found}
+    return {(row["participant"], row["peer"]): row for row in found}
 
 
 async def test_an_idle_connection_that_falls_silent_is_an_alert_with_both_addresses_until_it_heals(tmp_path, caplog):

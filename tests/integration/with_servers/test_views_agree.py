@@ -25,13 +25,13 @@ async def committed(made, at):
 
 
 async def problems(made, at):
-    return {each["name"]: each["detail"] for each in (await made.get("/v1/status", at))["problems"]}
+    return {problem["name"]: problem["detail"] for problem in (await made.get("/v1/status", at))["problems"]}
 
 
 async def test_all_views_of_all_coordinators_name_a_lost_participant_and_a_lost_quorum(tmp_path):
     async with cluster(tmp_path, 3) as made:
         leader = await made.leader()
-        follower = next(each for each in made.coordinators if each is not leader)
+        follower = next(coordinator for coordinator in made.coordinators if coordinator is not leader)
         await made.call("PUT", "/v1/policy", {"recovery": "auto", "takeover_after_ms": 600_000.0}, at=leader)
 
         async def says(name, words):
@@ -44,7 +44,7 @@ async def test_all_views_of_all_coordinators_name_a_lost_participant_and_a_lost_
             for at in made.coordinators:
                 found, text = await problems(made, at), await metrics(made, at)
                 checks = (await made.get("/v1/doctor", at))["checks"]
-                assert [each["name"] for each in checks if not each["ok"]] == list(found)
+                assert [check["name"] for check in checks if not check["ok"]] == list(found)
                 assert found["participants"] == "1 of 2 up; down: p2"
                 for line in (
                     f"problems {len(found)}",
@@ -63,7 +63,9 @@ async def test_all_views_of_all_coordinators_name_a_lost_participant_and_a_lost_
         assert "POST /v1/epochs/1/restore by viewer from 127.0.0.1: refused 403 wrong-role" in log
         assert re.findall(r" epoch-\w+", log) == [" epoch-committed"]
 
-        await asyncio.gather(*(each.end(signal.SIGKILL) for each in made.coordinators if each is not follower))
+        await asyncio.gather(
+            *(coordinator.end(signal.SIGKILL) for coordinator in made.coordinators if coordinator is not follower)
+        )
         await until(lambda: says("leader", "no quorum: 2 of 3"), "the quorum is gone")
         text = await metrics(made, follower)
         assert "cleancut_quorum 0" in text
@@ -83,7 +85,7 @@ async def test_frequent_elections_are_a_problem_though_a_leader_is_there(tmp_pat
 
 
 async def freeze_until_replaced(made, leader):
-    other = next(each for each in made.coordinators if each is not leader)
+    other = next(coordinator for coordinator in made.coordinators if coordinator is not leader)
     leader.process.send_signal(signal.SIGSTOP)
     try:
         await until(lambda: re.findall(r"leader-elected leader=(\w+)", other.text())[-1:] not in ([], [leader.name]))
@@ -104,11 +106,11 @@ async def test_a_coordinator_with_another_secret_ends_whether_it_starts_last_or_
         assert await asyncio.wait_for(odd.process.wait(), 20) == 2
         assert "another secret than c2, c3; the secret file here begins with a byte order mark" in odd.text()
 
-        await asyncio.gather(*(each.end() for each in others))
+        await asyncio.gather(*(other.end() for other in others))
         await odd.start()
-        await asyncio.gather(*(each.start() for each in others))
+        await asyncio.gather(*(other.start() for other in others))
         assert await asyncio.wait_for(odd.process.wait(), 20) == 2
-        assert all(each.ready and each.running for each in others)
+        assert all(other.ready and other.running for other in others)
 
 
 class Index(Agent, kind="index"):

@@ -185,7 +185,9 @@ async def test_the_end_of_async_with_rolls_nobody_back(tmp_path, durability):
         for text in ("one", "two"):
             with pytest.raises(OSError, match=text):
                 await visit(text)
-            assert {each["state"] for each in (await made.get("/v1/participants"))["participants"]} == {"left"}
+            assert {participant["state"] for participant in (await made.get("/v1/participants"))["participants"]} == {
+                "left"
+            }
         async with Participant(Talker("a"), id="host", **place) as host:
             assert await host.call("talker/a", Say("three")) == Utterance(3, "three")
             assert host.incarnation == 1
@@ -194,4 +196,4 @@ async def test_the_end_of_async_with_rolls_nobody_back(tmp_path, durability):
 
 
 async def is_lost(made):
-    return "lost" in {each["state"] for each in (await made.get("/v1/participants"))["participants"]}
+    return "lost" in {participant["state"] for participant in (await made.get("/v1/participants"))["participants"]}

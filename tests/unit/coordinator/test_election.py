@@ -82,7 +82,7 @@ def test_a_replica_that_the_rows_do_not_continue_wants_the_dump():
 def test_a_dump_leaves_the_entries_since_the_one_before():
     first = leader()
     dumps = [each for _ in range(2 * LEDGER_ROWS_APART + 1) if (each := append(first, "x")).dump]
-    assert [each.forget for each in dumps] == [0, LEDGER_ROWS_APART]
+    assert [dump.forget for dump in dumps] == [0, LEDGER_ROWS_APART]
     assert PollResult(first.head, "dump", ["x"]).is_intact
     assert not PollResult(first.head, "damp", ["x"]).is_intact
 

@@ -28,7 +28,7 @@ from protocol.errors import ConfigError
     ],
 )
 def test_spellings_of_one_value_are_read_alike(read, meant, typed):
-    assert [read("x", each) for each in typed] == [meant] * len(typed)
+    assert [read("x", spelling) for spelling in typed] == [meant] * len(typed)
 
 
 @pytest.mark.parametrize(
@@ -47,14 +47,14 @@ def test_spellings_of_one_value_are_read_alike(read, meant, typed):
     ],
 )
 def test_an_ambiguous_value_is_refused_with_the_cause(read, cause, typed):
-    for each in typed:
+    for spelling in typed:
         with pytest.raises(ConfigError, match=f"^x: .*{cause}"):
-            read("x", each)
+            read("x", spelling)
 
 
 def test_a_duration_with_another_meaning_keeps_its_reading_and_is_told(caplog):
     read = settings.read_duration_ms
-    assert [read("x", each) for each in ("1H30M", "2m", "2 Min", "2MS", "1.500s")] == [
+    assert [read("x", spelling) for spelling in ("1H30M", "2m", "2 Min", "2MS", "1.500s")] == [
         5_400_000,
         120_000,
         120_000,
@@ -62,7 +62,7 @@ def test_a_duration_with_another_meaning_keeps_its_reading_and_is_told(caplog):
         1500,
     ]
     assert not caplog.records
-    assert [read("x", each) for each in ("7M", "7 M 1d", "30.000ms")] == [420_000, 86_820_000, 30]
+    assert [read("x", spelling) for spelling in ("7M", "7 M 1d", "30.000ms")] == [420_000, 86_820_000, 30]
     assert len(caplog.records) == 3
     assert settings.read_setting("policy.keep_within_ms", "7M", int) == 420_000
     assert "policy.keep_within_ms: '7M' is read as minutes" in caplog.text

@@ -11,5 +11,5 @@ EVENTS = b'id: a-1\nevent: item\ndata: "x"\n\n: keep-alive\n\nid: end\nevent: re
 def test_only_whole_events_leave_the_buffer(size):
     data, buffer = EVENTS + b"id: half\n", bytearray()
     taken = [take_complete_events(buffer, data[at : at + size]) for at in range(0, len(data), size)]
-    assert all(each.endswith(b"\n\n") for each in taken if each)
+    assert all(entry.endswith(b"\n\n") for entry in taken if entry)
     assert (b"".join(taken), buffer) == (EVENTS, b"id: half\n")

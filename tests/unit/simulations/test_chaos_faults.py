@@ -25,6 +25,6 @@ def test_every_kind_comes_and_stays_within_its_bounds():
 def test_each_round_of_network_failures_has_every_kind_in_an_order_that_the_seed_draws():
     rounds = list(islice(network_rounds(7, 4), 20))
     assert rounds == list(islice(network_rounds(7, 4), 20)) != list(islice(network_rounds(8, 4), 20))
-    assert all(sorted(fault.kind for fault in each) == sorted(get_args(NetworkKind)) for each in rounds)
-    assert len({each[0].kind for each in rounds}) > 2
-    assert all(len(set(fault.participants)) == 2 for each in rounds for fault in each)
+    assert all(sorted(fault.kind for fault in round_) == sorted(get_args(NetworkKind)) for round_ in rounds)
+    assert len({round_[0].kind for round_ in rounds}) > 2
+    assert all(len(set(fault.participants)) == 2 for round_ in rounds for fault in round_)

@@ -101,7 +101,7 @@ def test_a_replica_that_was_away_gets_a_snapshot_and_agrees_with_the_others():
 
 def test_points_are_those_of_the_product():
     assert {*POINTS, *SEALED_POINTS, *RECOVERY_POINTS, *OUTSIDE_POINTS, *TURN_POINTS} == {
-        each for each in REAL_POINTS if not each.startswith(NOT_IN_WORLDS)
+        point for point in REAL_POINTS if not point.startswith(NOT_IN_WORLDS)
     }
     assert len(POINTS) == len(set(POINTS))
 

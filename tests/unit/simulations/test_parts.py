@@ -22,7 +22,7 @@ def test_log_uniform_draws_stay_between_their_bounds_and_reach_both_ends():
     found = [log_uniform(random, 3, 1000) for _ in range(5000)]
     assert min(found) == 3
     assert max(found) > 900
-    assert all(3 <= each <= 1000 for each in found)
+    assert all(3 <= sampled <= 1000 for sampled in found)
 
 
 def test_shuffling_and_sampling_keep_what_they_are_given():

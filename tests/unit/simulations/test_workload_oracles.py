@@ -21,7 +21,7 @@ TEXTS = ("a", "b", "c", "d")
 
 
 def talk(left, right, *said, turns=True):
-    check_conversation(7, "one.1-two.1", left, right, [Utterance(*each) for each in said], turns=turns)
+    check_conversation(7, "one.1-two.1", left, right, [Utterance(*fields) for fields in said], turns=turns)
 
 
 def test_transcripts_are_consistent_with_the_floor_in_flight_or_at_one_side():
@@ -136,7 +136,7 @@ def test_overlays_are_merged_only_when_there_are_many():
         if number == 2:
             with pytest.raises(Violation, match="2 overlays are merged"):
                 step(part, (*BASE, ("merged", 20)), written=1020, touched=110)
-        overlays = tuple((f"new {each}", 10) for each in range(number + 1))
+        overlays = tuple((f"new {index}", 10) for index in range(number + 1))
         part, _ = step(part, (*BASE, *overlays), written=1010 + 10 * number, touched=101 + number)
     merged, what = step(part, (*BASE, ("merged", 120)), written=1120, touched=113)
     assert (what, merged.overlays) == ("merged", 1)
@@ -154,9 +154,9 @@ def test_a_field_that_is_rewritten_may_begin_with_the_same_segments():
     now.
     """
     part, _ = step(None, BASE, written=1000, touched=100)
-    for each in (1, 2):
-        overlays = tuple((f"new {number}", 300) for number in range(each))
-        part, _ = step(part, (*BASE, *overlays), written=1000 + 300 * each, touched=100 + 30 * each)
+    for count in (1, 2):
+        overlays = tuple((f"new {number}", 300) for number in range(count))
+        part, _ = step(part, (*BASE, *overlays), written=1000 + 300 * count, touched=100 + 30 * count)
     part, what = step(part, (*BASE, ("rest", 700)), written=1700, touched=170, keys=170)
     assert (what, part.overlays, part.base_keys) == ("rewritten", 0, 170)
 

@@ -25,7 +25,7 @@ def cli(capsys: pytest.CaptureFixture[str]) -> Cli:
     """Runs ``cleancut`` with arguments."""
 
     def call(*arguments: object) -> Ended:
-        code = run([str(each) for each in arguments])
+        code = run([str(argument) for argument in arguments])
         printed = capsys.readouterr()
         return Ended(code, printed.out, printed.err)
 

@@ -30,7 +30,7 @@ def test_suggested_commands_accept_the_location_option(words):
     for word in words.split():
         found = found.get_command(click.Context(root), word)
     for command in getattr(found, "commands", {"": found}).values():
-        assert "--dir" in {flag for each in command.params for flag in each.opts}, command.name
+        assert "--dir" in {flag for parameter in command.params for flag in parameter.opts}, command.name
 
 
 def test_the_help_begins_with_quickstart_and_has_each_command_once(cli):

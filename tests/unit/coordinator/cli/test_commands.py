@@ -103,7 +103,9 @@ def test_an_error_is_one_json_document_too(ask: Cli, api: FakeApi, command: tupl
 
 
 @pytest.mark.parametrize(
-    "command", [each for each in COMMANDS_THAT_READ + COMMANDS_THAT_WRITE if "7" in each], ids=" ".join
+    "command",
+    [subcommand for subcommand in COMMANDS_THAT_READ + COMMANDS_THAT_WRITE if "7" in subcommand],
+    ids=" ".join,
 )
 def test_an_unknown_epoch_exits_with_3(ask: Cli, api: FakeApi, command: tuple[str, ...]) -> None:
     RefusingApi(api, error(404, "no-epoch", "there is no epoch 7; the newest is 3"))
@@ -193,7 +195,7 @@ def test_hostile_names_from_the_cluster_do_not_reach_the_terminal(ask: Cli, api:
     assert "[bold]m[/bold]" in shown.out
     assert ":smile:" in shown.out
     for text in (shown.out, ask("topology").err):
-        assert not any(each in text for each in "\x1b\x07\u202e")
+        assert not any(character in text for character in "\x1b\x07\u202e")
     assert len(shown.out.splitlines()) == 2
 
 
@@ -414,7 +416,7 @@ def test_state_in_words_escapes_what_an_agent_kept(ask: Cli, api: FakeApi) -> No
     api.on("GET", "/v1/epochs/latest/state", document)
     ended = ask("epoch", "state", "latest", "buyer/main")
     assert api.asked[0].query == {"agent": "buyer/main", "limit": "200", "fresh": "1"}
-    assert not any(each in ended.out for each in "\x1b\u202e")
+    assert not any(character in ended.out for character in "\x1b\u202e")
     lines = ended.out.splitlines()
     assert lines[3:5] == ["  orders: 1 key", '    "o1": {"cents": 5}']
     assert lines[5] == "  by_number: 2 keys"
@@ -449,8 +451,8 @@ def test_doctor_continues_after_one_check_failed_and_its_code_is_the_gravest(
     api.on("GET", "/healthz", Answer(status=503, document={"ready": False, "reasons": ["no leader"]}))
     second_api.on("GET", "/healthz", {"ready": True, "reasons": []})
     checks = {"checks": [{"name": "journal disk", "ok": False, "detail": "3 MiB free", "hint": "free some space"}]}
-    for each in (api, second_api):
-        each.on("GET", "/v1/doctor", checks)
+    for server in (api, second_api):
+        server.on("GET", "/v1/doctor", checks)
     ended = cli("doctor", "--coordinators", f"{api.address},{second_api.address}")
     assert ended.code == 1
     assert "not ready: no leader" in ended.out

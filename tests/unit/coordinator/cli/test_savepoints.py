@@ -15,7 +15,7 @@ TAKEN = error(409, "name-taken", "savepoint x is epoch 3", "take another name")
 
 
 def asked(api: FakeApi) -> list[tuple[str, str]]:
-    return [(each.method, each.path) for each in api.asked]
+    return [(request.method, request.path) for request in api.asked]
 
 
 # --- pin and unpin --------------------------------------------------------------------------------------------------
@@ -47,7 +47,7 @@ def test_an_unknown_name_exits_with_3_and_suggests_the_nearest(ask: Cli, api: Fa
         assert ended.code == 3, command
         assert "there is no savepoint xx" in ended.err
         assert "did you mean x?" in ended.err
-    assert not [each for each in asked(api) if each[0] == "POST"]
+    assert not [request for request in asked(api) if request[0] == "POST"]
 
 
 def test_a_lost_answer_to_unpin_is_not_asked_for_again(ask: Cli, api: FakeApi) -> None:
@@ -64,7 +64,7 @@ def test_pinned_and_pinned_again_and_taken_back(ask: Cli, api: FakeApi) -> None:
     first, again = ask("epoch", "pin", "12", "x"), ask("epoch", "pin", "12", "x")
     assert (first.code, first.out) == (0, "epoch 12 is savepoint x now, and is kept\n")
     assert (again.code, again.out) == (0, "epoch 12 is savepoint x already\n")
-    assert [each.body for each in api.asked] == [{"name": "x"}] * 2
+    assert [request.body for request in api.asked] == [{"name": "x"}] * 2
     api.on("DELETE", "/v1/savepoints/x", {"name": "x", "epoch": 12, "names": ["y"]}, {"name": "x", "epoch": 12})
     assert "epoch 12 is not savepoint x any more; it is still y" in ask("epoch", "unpin", "x").out
     assert "normal retention now applies" in ask("epoch", "unpin", "x").out

@@ -37,7 +37,11 @@ def test_timers_age_by_the_time_that_passes_and_not_by_a_leaders_wall_clock(hour
         if change == "restarted":
             world.run(1)
             world.restart(leader)
-        world.elect(leader if change == "restarted" else next(each for each in world.coordinators if each.up))
+        world.elect(
+            leader
+            if change == "restarted"
+            else next(coordinator for coordinator in world.coordinators if coordinator.up)
+        )
         world.run(5)
     lose_b(world, 2)
     passed = (world.now - since) / SECOND

@@ -13,7 +13,7 @@ def policy(**settings):
 
 
 def rules(participant):
-    return [each.lease_rule for each in participant.received if isinstance(each, Registered | LeaseRenewed)]
+    return [message.lease_rule for message in participant.received if isinstance(message, Registered | LeaseRenewed)]
 
 
 def renewals(world, participant):
@@ -21,7 +21,9 @@ def renewals(world, participant):
     asked = RenewLease(session=participant.session, asked_at=7)
     effects = participant.at.machine.step(MessageArrived(connection=participant.connection, message=asked), world.now)
     return [
-        each.message.asked_at for each in effects if isinstance(each, Send) and isinstance(each.message, LeaseRenewed)
+        effect.message.asked_at
+        for effect in effects
+        if isinstance(effect, Send) and isinstance(effect.message, LeaseRenewed)
     ]
 
 
@@ -59,7 +61,9 @@ def test_a_session_that_has_ended_gets_no_renewal():
     world.run(until=lambda: a.fenced)
     asked = MessageArrived(connection=connection, message=RenewLease(session=a.session, asked_at=8))
     assert not [
-        each for each in machine.step(asked, world.now) if isinstance(getattr(each, "message", None), LeaseRenewed)
+        effect
+        for effect in machine.step(asked, world.now)
+        if isinstance(getattr(effect, "message", None), LeaseRenewed)
     ]
 
 

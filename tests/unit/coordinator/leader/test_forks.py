@@ -96,4 +96,4 @@ def test_folders_of_another_cluster_are_no_fork_and_whoever_comes_is_told():
     original.elect(other)
     original.run(3)
     assert original.ledger.state.origin is None
-    assert any("empty folders" in each for each in original.participants["a"].refusal_messages)
+    assert any("empty folders" in refusal_message for refusal_message in original.participants["a"].refusal_messages)

@@ -28,7 +28,7 @@ def test_registration_returns_the_cluster_identity(fate):
     a, b = world.add("a"), world.add("b")
     world.run(until=world.ready)
     assert world.ledger.state.identity == IDENTITY
-    assert {each.identity for each in (a, b)} == {IDENTITY}
+    assert {participant.identity for participant in (a, b)} == {IDENTITY}
     assert world.replicas_agree()
 
 
@@ -40,7 +40,7 @@ def test_registration_returns_the_initial_policy(fate):
     world.elect(world.coordinators[0])
     a = world.add("a")
     world.run(until=world.ready)
-    assert [each.history for each in a.received if isinstance(each, Registered)] == [True]
+    assert [message.history for message in a.received if isinstance(message, Registered)] == [True]
 
 
 def test_the_next_leader_assigns_the_identity_if_the_first_dies():

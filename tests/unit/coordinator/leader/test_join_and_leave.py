@@ -187,7 +187,7 @@ def test_only_who_was_given_up_is_forgotten_and_is_listed_again_when_it_is_back(
     def forget(name):
         request = world.ask(ForgetRequested(request="", participant=name))
         world.run(until=lambda: request in world.answers)
-        return world.answers[request].get("code"), [each.id for each in world.ledger.participants.listed()]
+        return world.answers[request].get("code"), [row.id for row in world.ledger.participants.listed()]
 
     assert forget("b") == ("still-there", ["a", "b"])
     lose(world, "b")

@@ -86,7 +86,7 @@ def test_the_snapshot_of_suspended_agents_is_read_once_a_minute():
 
 
 def test_a_new_leader_makes_the_sealed_manifest_whether_that_names_a_table_or_not():
-    inline, shared = (Leader().assemble(replace(REQUEST, unchanged=each)) for each in (False, True))
+    inline, shared = (Leader().assemble(replace(REQUEST, unchanged=flag)) for flag in (False, True))
     assert (bool(inline.table), bool(shared.table)) == (False, True)
     for sealed, unchanged in ((inline, True), (shared, False)):
         again = Leader().assemble(replace(REQUEST, unchanged=unchanged, sealed=sealed.digest))

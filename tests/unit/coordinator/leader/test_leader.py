@@ -643,7 +643,7 @@ def test_requests_wait_for_the_pause_and_go_before_periodic_epochs(kind):
     world.run(1.5)
     assert asked[-1] not in world.answers
     world.run(2.5)
-    first, *others = (world.answers[each]["epoch"] for each in asked)
+    first, *others = (world.answers[request]["epoch"] for request in asked)
     assert others == [first + 1, first + 2]
 
 
@@ -651,7 +651,7 @@ def test_a_request_that_waits_is_refused_when_patience_or_leadership_ends():
     world = cluster("a", "b")
     world.participants["b"].reports = False
     world.trigger()
-    short, long = (world.ask(EpochTriggered(request="", patience_ns=each * SECOND)) for each in (1, 9))
+    short, long = (world.ask(EpochTriggered(request="", patience_ns=number * SECOND)) for number in (1, 9))
     world.run(1.1)
     assert world.answers[short]["code"] == "epoch-open"
     world.leader.feed(LostLeadership(leader=""))

@@ -25,7 +25,8 @@ def world():
 
 def orders(world):
     found = {
-        name: sum(isinstance(each, StandIn) for each in host.received) for name, host in world.participants.items()
+        name: sum(isinstance(message, StandIn) for message in host.received)
+        for name, host in world.participants.items()
     }
     return {name: count for name, count in found.items() if count}
 

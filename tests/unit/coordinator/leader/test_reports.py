@@ -16,11 +16,11 @@ IDENTITY = "a" * IDENTITY_CHARS
 
 def entries(world):
     commands = [json.loads(text) for text in world.log]
-    return commands[[each["kind"] for each in commands].index("start") :]
+    return commands[[command["kind"] for command in commands].index("start") :]
 
 
 def kinds(world):
-    return [each["kind"] for each in entries(world)]
+    return [entry["kind"] for entry in entries(world)]
 
 
 def commit(world):
@@ -64,7 +64,7 @@ def test_reports_enter_the_ledger_after_the_time_limit_and_the_seal_carries_the_
     assert world.epoch(1).reported_count == 2
     world.participants["c"].send(world.participants["c"].report(1))
     commit(world)
-    assert [len(each.get("reports", ())) for each in entries(world)] == [0, 2, 1, 0]
+    assert [len(entry.get("reports", ())) for entry in entries(world)] == [0, 2, 1, 0]
 
 
 def test_the_leader_shows_reports_that_wait():
@@ -75,7 +75,7 @@ def test_the_leader_shows_reports_that_wait():
     assert [member["phase"] for member in shown["members"].values()] == ["reported", "reported", "channels"]
     sentences = leader.machine.why(1, world.now)["sentences"]
     assert "2 of 3 members have reported" in sentences[0]
-    assert [each[0] for each in sentences if "has been waiting" in each] == ["c"]
+    assert [sentence[0] for sentence in sentences if "has been waiting" in sentence] == ["c"]
     assert world.replicas_agree()
 
 

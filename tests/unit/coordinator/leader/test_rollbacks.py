@@ -267,8 +267,8 @@ def test_entry_of_an_older_incarnation_that_is_on_its_way_blocks_nothing(kind):
     world.submit = submit
     for participant in world.participants.values():
         participant.restore_fails = None
-    for each in held:
-        submit(*each)
+    for proposal in held:
+        submit(*proposal)
     world.run(until=lambda: world.running(world.ledger.state.incarnation), limit=30)
     assert world.ledger.state.incarnation == (4 if failure else 3)
 
@@ -598,7 +598,7 @@ def test_any_mixture_of_failures_ends_in_one_incarnation(seed):
                     world.kill(old)
                     world.restart(old)
                     world.run(chance.random() * 0.3)
-                world.elect(chance.choice([each for each in world.coordinators if each.up]))
+                world.elect(chance.choice([coordinator for coordinator in world.coordinators if coordinator.up]))
             case "epoch":
                 if world.leader is not None and world.leader.machine.leading:
                     world.trigger()
@@ -660,7 +660,9 @@ def test_all_participants_learn_the_incarnations_ancestry_even_if_absent_at_its_
     world.revive("c")
     world.run(until=lambda: world.participants["c"].running_incarnation == 2)
     assert world.participants["c"].restore_commands == []
-    assert [each.ancestry for each in world.participants["c"].received if isinstance(each, Registered)] == [ancestry]
+    assert [message.ancestry for message in world.participants["c"].received if isinstance(message, Registered)] == [
+        ancestry
+    ]
 
 
 def test_policy_of_the_world_is_one_that_recovers():
@@ -845,7 +847,7 @@ def test_a_map_at_the_start_that_is_asked_for_again_is_the_rollback_that_is_in_p
         assert world.answers[refused]["code"] == "bad-map"
     world.run(until=recovered(world, 3))
     world.run(1)
-    assert [world.answers[each]["incarnation"] for each in (first, again)] == [3, 3]
+    assert [world.answers[request_id]["incarnation"] for request_id in (first, again)] == [3, 3]
     assert world.ledger.state.incarnation == 3
 
 
@@ -940,8 +942,8 @@ def test_only_a_rollback_to_the_epoch_that_an_operator_named_may_skip_a_newer_on
     world.kill_participant("b")
     world.revive("b")
     world.run(until=recovered(world, 4))
-    rollbacks = [each for each in proposed if each["kind"] == "rollback"]
-    assert [(each["epoch"], each.get("newest")) for each in rollbacks] == [(1, 1), (1, None), (1, 1)]
+    rollbacks = [command for command in proposed if command["kind"] == "rollback"]
+    assert [(rollback["epoch"], rollback.get("newest")) for rollback in rollbacks] == [(1, 1), (1, None), (1, 1)]
 
 
 def test_a_participant_that_may_have_a_turn_log_is_waited_for_as_long_as_the_policy_says():
@@ -1055,7 +1057,10 @@ def test_each_is_told_whether_an_earlier_process_of_it_was_lost():
     world.revive("b")
     world.add("c")
     world.run(until=recovered(world, 2))
-    told = {name: [order.returns for order in each.restore_commands] for name, each in world.participants.items()}
+    told = {
+        name: [order.returns for order in participant.restore_commands]
+        for name, participant in world.participants.items()
+    }
     assert told["a"] == [False]
     assert told["b"] == [True]
     assert set(told["c"]) <= {False}

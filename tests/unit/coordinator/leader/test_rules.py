@@ -28,7 +28,7 @@ def commit(world, count=1):
 
 
 def asked(host):
-    return [each.epoch for each in host.received if isinstance(each, AskRule)]
+    return [message.epoch for message in host.received if isinstance(message, AskRule)]
 
 
 def answer(world, state, says="", host=None):
@@ -38,12 +38,14 @@ def answer(world, state, says="", host=None):
 
 
 def clearance(world):
-    told = [each for each in world.participants["a"].received if isinstance(each, OutputsCleared | Registered)]
+    told = [message for message in world.participants["a"].received if isinstance(message, OutputsCleared | Registered)]
     return told[-1].clearance and told[-1].clearance.through
 
 
 def spans(world):
-    return [(each["state"], each["first"], each["last"]) for each in rule(world.ledger, "budget")["verdicts"]]
+    return [
+        (verdict["state"], verdict["first"], verdict["last"]) for verdict in rule(world.ledger, "budget")["verdicts"]
+    ]
 
 
 def may_retire(world, epoch):

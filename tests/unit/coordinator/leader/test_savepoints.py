@@ -102,8 +102,8 @@ def test_participants_hear_with_each_commit_which_epochs_are_kept():
     world.run(until=lambda: world.state_of(3) == "committed")
     world.run(0.1)
     for participant in world.participants.values():
-        heard = [each for each in participant.received if isinstance(each, EpochCommitted)]
-        assert [(each.epoch, each.kept) for each in heard] == [(1, ()), (2, (1,)), (3, (2,))]
+        heard = [message for message in participant.received if isinstance(message, EpochCommitted)]
+        assert [(record.epoch, record.kept) for record in heard] == [(1, ()), (2, (1,)), (3, (2,))]
 
 
 def test_names_outlive_leaders_that_die_and_restart_and_rollbacks():
@@ -120,5 +120,5 @@ def test_names_outlive_leaders_that_die_and_restart_and_rollbacks():
     request = world.ask(RestoreRequested(request="", epoch=1, reason="an operator"))
     world.run(until=lambda: request in world.answers and world.running(2))
     assert world.answers[request]["epoch"] == 1
-    assert [each.ledger.savepoints.names_of(1) for each in world.coordinators] == [("x",)] * 3
+    assert [coordinator.ledger.savepoints.names_of(1) for coordinator in world.coordinators] == [("x",)] * 3
     assert world.replicas_agree()

@@ -39,6 +39,6 @@ def test_the_first_member_loads_alone_and_no_shard_is_ordered_twice(in_database)
     handovers.ended(first.session)
     others = orders()
     assert (len(others), orders()) == (3, [])
-    assert Shards.union(each.shards for each in (first, *others)).count("cart") == SHARDS
+    assert Shards.union(command.shards for command in (first, *others)).count("cart") == SHARDS
     handovers.ended(others[-1].session)
-    assert [each.shards for each in orders()] == [others[-1].shards]
+    assert [command.shards for command in orders()] == [others[-1].shards]

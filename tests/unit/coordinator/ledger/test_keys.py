@@ -72,7 +72,7 @@ def test_a_revocation_survives_a_snapshot_a_wrong_clock_and_a_new_token_of_the_n
     copy = Ledger("shop")
     copy.load(log.ledger.dump())
     assert copy.digest() == log.ledger.digest()
-    assert [each.why_void(copy.keys.revoked, 5_500) for each in (ahead, later)] == ["was revoked", ""]
+    assert [token.why_void(copy.keys.revoked, 5_500) for token in (ahead, later)] == ["was revoked", ""]
     assert later.why_void(copy.keys.revoked, later.ends) == "has ended"
 
 

@@ -16,7 +16,7 @@ def test_the_ledger_exposes_the_queries_of_its_components():
     for name in "ab":
         log.report(1, name)
     log.seal(1)
-    assert [each.epoch for each in ledger.open_epochs()] == [1]
+    assert [epoch.epoch for epoch in ledger.open_epochs()] == [1]
     log.commit(1)
     assert log.do(PinCommand, epoch=1, name="monday")["ok"]
     log.register("c")
@@ -26,7 +26,7 @@ def test_the_ledger_exposes_the_queries_of_its_components():
     assert ledger.participants.all() == (a, b, c), "a leader asks the part"
     assert ledger.by_session(b.session) is b
     assert ledger.host_of("w/b") == "b"
-    assert [each.id for each in ledger.wanted_members()] == ["a", "b", "c"]
+    assert [member.id for member in ledger.wanted_members()] == ["a", "b", "c"]
     assert (ledger.topology_is_stale, ledger.lost_members()) == (True, ())
     assert ledger.newest_committed() is ledger.epoch(1)
     assert (ledger.open_epochs(), ledger.recovery_epoch, ledger.descends_from(1)) == ((), 1, True)

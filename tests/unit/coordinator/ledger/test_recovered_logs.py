@@ -24,7 +24,7 @@ def recovered(log, seen=NOTHING, *, logs_count=True, at=NOW):
 def test_members_continue_from_their_logs_and_only_a_later_rollback_leaps():
     log = recovered(turned("a", "b"))
     state = log.ledger.state
-    assert [each.id for each in log.ledger.participants.lost_members()] == ["a", "b"]
+    assert [member.id for member in log.ledger.participants.lost_members()] == ["a", "b"]
     assert come_back(log, "a")["session"] > 10**8
     come_back(log, "b", session=2, line=2, streams=())
     assert (log.ledger.participants.lost_members(), state.incarnation) == ((), 1)

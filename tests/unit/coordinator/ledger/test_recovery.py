@@ -40,9 +40,11 @@ def world():
 
 def in_store(world, *epochs):
     records = {}
-    for each in map(world.epoch, epochs):
-        records[each.epoch] = stored_record(each.epoch, each.manifest, each.incarnation, each.started_at, members=2)
-        records[each.epoch].topology = each.topology
+    for record in map(world.epoch, epochs):
+        records[record.epoch] = stored_record(
+            record.epoch, record.manifest, record.incarnation, record.started_at, members=2
+        )
+        records[record.epoch].topology = record.topology
     return records
 
 
@@ -60,7 +62,7 @@ def test_everybody_is_awaited_and_nothing_runs_before_a_rollback_to_the_newest_e
     old = world.ledger.state if left == "all" else Ledger(world.ledger.state.cluster).state
     ledger = recovered(old, in_store(world, 1, 2, 3))
     assert (ledger.lineage.recovery_epoch, ledger.state.incarnation_begun) == (3, False)
-    assert [(each.id, each.agents) for each in ledger.participants.lost_members()] == [
+    assert [(member.id, member.agents) for member in ledger.participants.lost_members()] == [
         (row.participant, row.agents) for row in ROWS
     ]
     assert ledger.state.sealed_manifest == world.epoch(3).manifest
@@ -84,7 +86,7 @@ def test_what_an_operator_has_given_up_stays_given_up(world):
     world.run(until=lambda: world.running(2))
     ledger = recovered(world.ledger.state, in_store(world, 1, 2, 3))
     assert (ledger.state.base, ledger.lineage.given_up_since(2)) == (2, {"worker/b"})
-    assert [each.epoch for each in ledger.retirement.kept()] == [1, 2, 3]
+    assert [record.epoch for record in ledger.retirement.kept()] == [1, 2, 3]
 
 
 def test_epochs_and_savepoints_that_the_store_lacks_go_and_the_backups_epoch_is_kept_again(world):
@@ -95,7 +97,11 @@ def test_epochs_and_savepoints_that_the_store_lacks_go_and_the_backups_epoch_is_
     )
     assert ledger.state.horizon == 2
     made = recovered(ledger.state, in_store(world, 1))
-    assert ([each.epoch for each in made.retirement.kept()], made.state.savepoints, made.state.horizon) == ([1], {}, 0)
+    assert ([record.epoch for record in made.retirement.kept()], made.state.savepoints, made.state.horizon) == (
+        [1],
+        {},
+        0,
+    )
 
 
 def test_an_old_ledger_keeps_no_agent_suspended_that_has_run_again(world):
@@ -115,7 +121,7 @@ def test_a_running_ledger_keeps_a_backups_epoch_again_only_if_it_is_the_one_that
     def readmit(**other):
         fields = {"epoch": 1, "manifest": world.epoch(1).manifest, "incarnation": 1, "lost": (2, 3)}
         result = ledger.retirement.readmit(ReadmitCommand(started_at=0, members=2, **fields | other))
-        return result.get("code"), [each.epoch for each in ledger.retirement.kept()]
+        return result.get("code"), [record.epoch for record in ledger.retirement.kept()]
 
     assert readmit(manifest=DIGEST) == ("not-committed", [2, 3])
     assert readmit(lost=(2, 2)) == ("epoch-committed", [2, 3])

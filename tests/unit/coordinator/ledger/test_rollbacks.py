@@ -380,10 +380,10 @@ def test_an_agent_that_starts_fresh_after_a_name_swap_is_a_new_agent(taken):
     assert roll_back(log, renames=(("w/a", "w/b"), ("w/b", "w/a")))["ok"]
     begin(log, *(("a",) if taken else ("a", "b")))
     assert roll_back(log, renames=(("w/b", "w/a"),))["ok"]
-    member = next(each for each in log.ledger.state.topology.members if "w/b" in each.agents)
+    member = next(peer for peer in log.ledger.state.topology.members if "w/b" in peer.agents)
     assert member.id == ("a" if taken else "b")
     assert number(member, "w/b") != 0
-    assert [number(member, each) for each in member.agents if each != "w/b"] == [0] * taken, (
+    assert [number(member, agent) for agent in member.agents if agent != "w/b"] == [0] * taken, (
         "the other goes on as it was"
     )
     assert roll_back(log, renames=(("w/b", "w/a"),))["ok"]
@@ -425,7 +425,7 @@ def test_one_agent_starting_fresh_does_not_rename_the_others_on_its_host():
     assert log.do(AdoptCommand, session=session, agents=("w/b", "w/c"), move=True)["ok"]
     assert roll_back(log, epoch=0)["ok"]
     members = {member.id: member for member in log.ledger.state.topology.members}
-    assert [number(members["a"], each) for each in ("w/a", "w/b", "w/c")] == [0, record.id_seed_of("w/b"), 0]
+    assert [number(members["a"], agent_id) for agent_id in ("w/a", "w/b", "w/c")] == [0, record.id_seed_of("w/b"), 0]
 
 
 def test_agent_of_a_live_host_is_adopted_only_when_it_is_to_move():
@@ -479,7 +479,7 @@ def test_any_replica_says_since_when_recovery_is_stopped():
     log.at += 5 * 10**9
     roll_back(log)
     status = views.status(log.ledger, None, coordinators=[], leader=None, version="", sealed_for=lambda _: 0)
-    found = {each["name"]: each["detail"] for each in health.failed_checks(status)}
+    found = {check["name"]: check["detail"] for check in health.failed_checks(status)}
     assert found["recovery"].startswith("stopped since 1970-01-02 00:00:05Z, until an operator restores")
 
 
@@ -575,7 +575,7 @@ def test_names_and_losses_follow_all_rollbacks_since_an_epoch():
     assert log.ledger.lineage.names_since(2, ("w/m", "w/n", "w/x")) == {"w/m": "w/n", "w/n": "w/m", "w/c": "w/z"}
     assert log.ledger.lineage.names_since(0, ()) == {"w/a": "w/n", "w/b": "w/m", "w/c": "w/z"}
     named = log.ledger.lineage.ancestry.named
-    assert [(each.incarnation, each.base) for each in named] == [(2, 1), (3, 2), (4, 3)]
+    assert [(entry.incarnation, entry.base) for entry in named] == [(2, 1), (3, 2), (4, 3)]
     assert log.ledger.lineage.ancestry.current_name("w/a", 1) == "w/n"
     assert log.ledger.lineage.ancestry.first_name("w/n") == "w/a"
     assert log.ledger.lineage.given_up_since(1) == log.ledger.lineage.given_up_since(2) == {"w/z"}
@@ -679,7 +679,7 @@ def test_names_of_many_restores_are_carried_on_by_one_rollback():
 
 
 def test_what_is_left_out_is_remembered_while_an_earlier_epoch_is_kept():
-    log, named = recovering("a"), tuple(f"{each:016x}" for each in range(128))
+    log, named = recovering("a"), tuple(f"{index:016x}" for index in range(128))
     for _ in range(LEFT_OUT_KEPT_MAX // len(named)):
         assert roll_back(log, automatic=False, leave_out=named)["ok"]
     assert roll_back(log, automatic=False, leave_out=())["code"] == "left-out-full"

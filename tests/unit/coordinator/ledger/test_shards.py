@@ -22,7 +22,7 @@ def hosts(*names):
 
 
 def counts(log):
-    return {each.id: each.shards.count("c") for each in log.ledger.state.topology.members if each.hosts}
+    return {member.id: member.shards.count("c") for member in log.ledger.state.topology.members if member.hosts}
 
 
 def release(log, shards=SOME, behind=0):
@@ -73,7 +73,9 @@ def test_a_rollback_spreads_a_lost_hosts_shards_and_remembers_it_even_after_one_
     log.do(MarkLostCommand, session=2, cause="gone")
     roll_back(log)
     assert counts(log) == {"b": 512, "c": 512}
-    assert [(each.host, each.shards.count("c")) for each in log.ledger.state.shard_stays] == [("a", 342)]
+    assert [(shard_stay.host, shard_stay.shards.count("c")) for shard_stay in log.ledger.state.shard_stays] == [
+        ("a", 342)
+    ]
 
 
 def test_old_stays_lose_their_hosts_name_and_keep_their_shards():

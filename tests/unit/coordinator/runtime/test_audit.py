@@ -34,7 +34,7 @@ async def test_pages_have_each_entry_once_also_if_several_have_one_instant():
             seen, before = [], 1 << 62
             while before:
                 page = read(audit, (kind,), before=before, limit=7)
-                seen, before = seen + [int(each.what) for each in page.entries], page.before.get(kind)
+                seen, before = seen + [int(entry.what) for entry in page.entries], page.before.get(kind)
             assert sorted(seen) == list(range(100))
         assert len(read(audit, ("order",), since=now - 1).entries) == 6
 
@@ -45,7 +45,7 @@ async def test_age_alone_removes_entries():
         async with aclosing(Closing(store, KEYS)) as audit:
             await audit.order(AuditEntry(kind="order", at_ms=now - days * DAY_MS, what=str(days)))
             await until(lambda: not audit._unwritten)
-    await until(lambda: [each.what for each in read(store).entries] == ["0", str(KEPT_DAYS - 1)])
+    await until(lambda: [entry.what for entry in read(store).entries] == ["0", str(KEPT_DAYS - 1)])
 
 
 async def test_an_entry_that_was_changed_or_moved_is_named_and_not_shown():
@@ -93,7 +93,7 @@ async def test_an_object_that_the_store_refuses_forever_blocks_no_other(monkeypa
     async with aclosing(Closing(store, KEYS)) as audit:
         for what in ("refused", "taken"):
             await audit.order(AuditEntry(kind="order", at_ms=now_ms(), what=what))
-        await until(lambda: [each.what for each in read(store).entries] == ["taken"])
+        await until(lambda: [entry.what for entry in read(store).entries] == ["taken"])
         await until(lambda: audit.last_error == "never")
     assert "1 audit log objects are lost" in caplog.text
 

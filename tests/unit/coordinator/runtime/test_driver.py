@@ -89,7 +89,7 @@ class Machine:
 
     async def wait_event(self, kind):
         async with asyncio.timeout(5):
-            while not (found := [each for each in self.events if isinstance(each, kind)]):
+            while not (found := [event for event in self.events if isinstance(event, kind)]):
                 self.news.clear()
                 await self.news.wait()
         return found[0]
@@ -143,7 +143,7 @@ async def test_an_event_caused_by_an_effect_waits_for_the_step_to_end(made):
     made.machine.answers[TimerFired] = lambda _: [Answer(request="r9", result={})]
     made.driver._answer = lambda request, result: made.driver.feed(LeaderKnown(leader=request))
     made.driver.feed(TimerFired())
-    assert [type(each) for each in made.machine.events] == [TimerFired, LeaderKnown]
+    assert [type(event) for event in made.machine.events] == [TimerFired, LeaderKnown]
     assert made.crashes == []
 
 
@@ -154,7 +154,7 @@ async def test_a_machine_that_raises_ends_the_process_once_and_takes_no_more(mad
     made.machine.answers[TimerFired] = fail
     made.driver.feed(TimerFired())
     made.driver.feed(TimerFired())
-    assert [str(each) for each in made.crashes] == ["a defect"]
+    assert [str(crash) for crash in made.crashes] == ["a defect"]
     assert len(made.machine.events) == 1
 
 
@@ -292,7 +292,7 @@ async def test_closing_waits_for_no_probe_and_hears_of_none():
     async with asyncio.timeout(5):
         await made.driver.close()
     assert ended == ["ws://dark:7000"]
-    assert not [each for each in made.machine.events if isinstance(each, Probed)]
+    assert not [event for event in made.machine.events if isinstance(event, Probed)]
 
 
 async def test_a_store_that_hangs_gathers_no_work(monkeypatch):
@@ -322,7 +322,7 @@ async def test_a_history_that_hangs_does_not_keep_the_collector_from_old_epochs(
     with monkeypatch.context() as patch:
         patch.setattr(driver_module, "STORE_SECONDS_MAX", 0.05)
         outcomes = await asyncio.gather(*(made.driver.collecting.run(job) for _ in range(COLLECTOR_JOBS_MAX)))
-    assert {each.cause for each in outcomes} == {"the store does not answer"}
+    assert {outcome.cause for outcome in outcomes} == {"the store does not answer"}
     async with asyncio.timeout(5):
         assert await made.driver.collecting.run(ListStore()) == Listed({})
     release.set()
@@ -361,7 +361,7 @@ async def test_leadership_is_reported_once_and_a_new_term_ends_the_one_before(ma
     made.driver.leadership_changed(True, 3)
     made.driver.leadership_changed(True, 5)
     made.driver.leadership_changed(False, 5)
-    kinds = [each for each in made.machine.events if not isinstance(each, LeaderKnown)]
+    kinds = [event for event in made.machine.events if not isinstance(event, LeaderKnown)]
     assert kinds == [
         BecameLeader(term=3),
         LostLeadership(leader=made.url),

@@ -118,13 +118,13 @@ async def test_losses_leaves_and_aborts_are_told_with_their_cause(log):
     log.apply(StartCommand, topology=1, reason="test", deadline_ns=1_000_000_000)
     log.apply(MarkLostCommand, session=2, cause="silent for 3 s")
     told = log.events.since(0)[1]
-    assert [each["kind"] for each in told[-2:]] == ["participant-lost", "epoch-aborted"]
+    assert [entry["kind"] for entry in told[-2:]] == ["participant-lost", "epoch-aborted"]
     assert told[-1]["participant"] == "p2"
     log.apply(LeaveCommand, session=1)
     log.apply(TopologyCommand, version=2)
     assert log.told()[-3:] == ["participant-leaving", "topology-changed", "participant-left"]
     assert log.events.since(0)[1][-1]["participant"] == "p1"
-    shown = {each["id"]: each for each in participants(log.ledger, None)["participants"]}
+    shown = {participant["id"]: participant for participant in participants(log.ledger, None)["participants"]}
     assert (shown["p2"]["state"], shown["p2"]["cause"], shown["p2"]["up"]) == ("lost", "silent for 3 s", None)
     aborted = epoch_full(log.ledger.epochs.get(1))
     assert aborted["abort"]["cause"] == "silent for 3 s"

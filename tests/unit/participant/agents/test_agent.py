@@ -251,7 +251,7 @@ def test_plain_data_that_looks_like_state_causes_a_warning_with_what_to_write():
             @handler
             def on_ping(self, ctx, ping: Ping) -> None: ...
 
-    texts = [str(each.message) for each in caught]
+    texts = [str(warning.message) for warning in caught]
     assert [text.split()[0].rpartition(".")[2] for text in texts] == ["n", "names"]
     assert "Write n = value(int, default=0); if it never changes, n: ClassVar[int] = 0" in texts[0]
     assert caught[0].filename == __file__

@@ -34,5 +34,5 @@ def test_a_place_from_another_process_is_restarted_once():
     assert (event.name, without_buffer(event.id), without_buffer("")) == ("restarted", [], [])
     buffer = Buffer("chat/a", "b2")
     buffer.take(item("a", 1))
-    assert [each.name for each in buffer.after("b1-3")] == ["restarted", "item"]
-    assert [each.name for each in buffer.after(event.id)] == ["item"]
+    assert [later_event.name for later_event in buffer.after("b1-3")] == ["restarted", "item"]
+    assert [later_event.name for later_event in buffer.after(event.id)] == ["item"]

@@ -28,11 +28,11 @@ def reach(**changes: bool) -> LedgerCoverage:
 
 
 def test_a_ledger_covers_itself_and_no_other_one():
-    for each in (reach(), reach(adopted=True), reach(late=True)):
-        assert each.covers(OURS)
-        assert each.covers(NONE), "no step was made"
-        assert not any(each.covers(name) for name in (THEIRS, "p1/bbbb", SHARED, MANY))
-        assert not any(each.covers(unnamed(other, 0)) for other in ("p2", "", "p11"))
+    for coverage in (reach(), reach(adopted=True), reach(late=True)):
+        assert coverage.covers(OURS)
+        assert coverage.covers(NONE), "no step was made"
+        assert not any(coverage.covers(name) for name in (THEIRS, "p1/bbbb", SHARED, MANY))
+        assert not any(coverage.covers(unnamed(other, 0)) for other in ("p2", "", "p11"))
 
 
 def test_what_nobody_has_named_is_in_a_folder_that_was_there_before_names_were():

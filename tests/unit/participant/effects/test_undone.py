@@ -127,8 +127,8 @@ def test_a_turn_that_was_waiting_continues_with_what_it_did_when_new_code_gives_
             left.mark_reached(wanted("t1", "m1", key=before))
             assert left.find(wanted("t1", "m1", key=before), known=True).token == "t1"
             found = [left.find(wanted(place, "m1", key=after), known=False) for place in "abc"]
-            assert [each.token for each in found[:2]] == ["t2", "t3"]
-            assert all(each.entry is not None for each in found[:2]), "the ledger is to hear of it"
+            assert [match.token for match in found[:2]] == ["t2", "t3"]
+            assert all(match.entry is not None for match in found[:2]), "the ledger is to hear of it"
             assert found[2] == Assignment("c")
 
 

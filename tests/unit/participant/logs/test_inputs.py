@@ -78,10 +78,10 @@ def test_digests_and_ids_depend_on_all_that_was_asked_for():
     }
     assert len(digests) == 16
     ids = {token_message_id(token_hash(cluster, token)) for cluster in "ab" for token in "tu"}
-    assert all(came_with_token(OUTSIDE, each) for each in ids)
-    assert not any(came_with_token("till/a", each) for each in ids)
-    without = {each for boot in ("ff" * 16, "0e" * 16) for each in islice(process_message_ids(boot), 150)}
-    assert not any(came_with_token(OUTSIDE, each) for each in without)
+    assert all(came_with_token(OUTSIDE, identifier) for identifier in ids)
+    assert not any(came_with_token("till/a", identifier) for identifier in ids)
+    without = {message_id for boot in ("ff" * 16, "0e" * 16) for message_id in islice(process_message_ids(boot), 150)}
+    assert not any(came_with_token(OUTSIDE, message_id) for message_id in without)
     assert (len(ids), len(without)) == (4, 300)
     assert token_hash("a", "t") != token_hash("b", "t")
 

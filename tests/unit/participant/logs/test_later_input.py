@@ -43,12 +43,12 @@ def test_the_log_says_where_the_input_after_epoch_5_begins(log, position):
 
 
 def test_the_preview_finds_what_is_named_among_more_than_it_lists():
-    log = [*(taken(f"m{each}") for each in range(2000)), taken()]
+    log = [*(taken(f"m{index}") for index in range(2000)), taken()]
     choice, plan = InputExclusion(("m1999", "00" * 16, "m2000")), RestorePlan(epoch=0, agents=())
     found = later_inputs(lambda: enumerate(log, 1), 0, choice.rules(0, 2))
     inputs = choice.preview(plan, {"a": found}).inputs
     assert (inputs.count, inputs.left_out, len(inputs.listed)) == (2001, 2, LEAVE_OUT_TOKENS_MAX)
-    assert (*(each.token for each in inputs.listed if each.left_out), *inputs.unknown) == choice.tokens
+    assert (*(row.token for row in inputs.listed if row.left_out), *inputs.unknown) == choice.tokens
     unsure = choice.preview(plan, {"a": found, "b": "it is not running"})
     assert (unsure.problems(), "m2000" in unsure.notes[-1]) == ((), True)
 

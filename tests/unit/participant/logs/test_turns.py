@@ -377,5 +377,5 @@ def test_a_message_that_has_failed_is_still_there_and_says_how_often(came):
     into = World()
     replayed(world, into)
     host = into.hosts["worker/a"]
-    assert [(each.id, each.attempts) for each, _ in host.mailbox] == [(envelope.id, 2)]
+    assert [(message.id, message.attempts) for message, _ in host.mailbox] == [(envelope.id, 2)]
     assert host.timers == []

@@ -33,8 +33,8 @@ def listed(*, plain=True):
 
 
 def test_only_those_who_ask_over_plain_loopback_are_told_addresses_without_tls():
-    assert [each.url for each in hosts_of(MEMBERS, plain=True)] == [A, B, None]
-    assert [each.url for each in hosts_of(MEMBERS, plain=False)] == ["https://127.0.0.1:1", B, None]
+    assert [host.url for host in hosts_of(MEMBERS, plain=True)] == [A, B, None]
+    assert [host.url for host in hosts_of(MEMBERS, plain=False)] == ["https://127.0.0.1:1", B, None]
 
 
 @pytest.mark.parametrize(
@@ -44,7 +44,7 @@ def test_only_those_who_ask_over_plain_loopback_are_told_addresses_without_tls()
 def test_the_whole_list_and_the_answer_for_one_agent_agree(agent, host):
     found = listed()[0].host_of(agent)
     assert (found.participant if found else "") == host
-    assert "".join(each.participant for each in hosts_of(MEMBERS, plain=True, agent=agent)) == host
+    assert "".join(host_entry.participant for host_entry in hosts_of(MEMBERS, plain=True, agent=agent)) == host
 
 
 def test_a_host_gets_requests_only_between_a_probe_and_a_failure():
@@ -74,7 +74,7 @@ def test_behind_a_firewall_only_the_first_probe_is_waited_for_and_probes_become_
 
 def test_the_list_is_fetched_again_when_it_is_old_and_soon_when_it_is_wrong():
     directory, a, _ = listed()
-    assert [directory.wants_list(a, each) for each in (1, LIST_SECONDS, LIST_SECONDS + 1)] == [False, True, False]
+    assert [directory.wants_list(a, number) for number in (1, LIST_SECONDS, LIST_SECONDS + 1)] == [False, True, False]
     directory.misdirected()
-    assert [directory.wants_list(a, LIST_SECONDS + each) for each in (1, 2)] == [True, False]
-    assert [directory.wants_list(None, LIST_SECONDS + each) for each in (2, 2)] == [True, False]
+    assert [directory.wants_list(a, LIST_SECONDS + number) for number in (1, 2)] == [True, False]
+    assert [directory.wants_list(None, LIST_SECONDS + number) for number in (2, 2)] == [True, False]

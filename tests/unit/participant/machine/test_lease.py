@@ -83,7 +83,7 @@ def test_input_needs_leader_confirmation_or_a_later_fence_read():
     lease.disconnected()
     lease.fence_read(T + 1, 1, raised=False)
     assert lease.holds(T + 2)
-    assert [lease.was_current(T + each, 1) for each in (0, 1, 2)] == [True, True, False]
+    assert [lease.was_current(T + number, 1) for number in (0, 1, 2)] == [True, True, False]
     lease.session_confirmed(T + 3)
     lease.fence_read(T + 3, 1, raised=True)
     assert [lease.was_current(T + 4, incarnation) for incarnation in (1, 2)] == [False, True]

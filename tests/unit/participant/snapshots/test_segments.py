@@ -71,8 +71,8 @@ def test_segments_hold_every_entry_once_and_end_with_the_one_that_reaches_the_ta
     assert [key for key, _ in entries] == list(wanted)
     assert all(msgspec.msgpack.decode(data, type=type(wanted[key])) == wanted[key] for key, data in entries)
     sizes = [[1 + len(msgspec.msgpack.encode(key)) + len(raw) for key, raw in _split(segment)] for segment in segments]
-    assert all(sum(each) >= target for each in sizes[:-1])
-    assert all(sum(each[:-1]) < target for each in sizes)
+    assert all(sum(size) >= target for size in sizes[:-1])
+    assert all(sum(size[:-1]) < target for size in sizes)
 
 
 @pytest.mark.parametrize("target", [1, 200, 64 * 1024])

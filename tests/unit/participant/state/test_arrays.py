@@ -50,7 +50,7 @@ def test_the_same_elements_in_another_shape_or_dtype_are_a_change():
     form = whole_form(Schema(np.ndarray))
     stored = form.save(GRID, "a/b", "x")
     assert form.again(GRID.copy(), stored, "a/b", "x") is stored
-    assert not any(form.is_form_of(stored, each) for each in (GRID.ravel(), GRID.view("i4"), GRID[1:], GRID + 1))
+    assert not any(form.is_form_of(stored, array) for array in (GRID.ravel(), GRID.view("i4"), GRID[1:], GRID + 1))
 
 
 def test_arrays_display_type_and_shape_and_can_be_posted_as_lists():

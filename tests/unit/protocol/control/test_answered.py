@@ -23,7 +23,7 @@ def test_an_epoch_saves_the_calls_before_its_cut_and_a_rollback_undoes_the_other
     assert calls.settle(BACK_TO_4, 0, 10) == [late, later]  # the commit of epoch 4 was not heard
     assert (calls.settle(BACK_TO_4, 4, 11), calls.unsaved) == ([], {})
     assert calls.undone(9 + UNDONE_CALLS_ALERT_NS) == [late, later]
-    assert [each.detail for each in calls.alerts(11)] == ["tokens t4, t5"]
+    assert [alert.detail for alert in calls.alerts(11)] == ["tokens t4, t5"]
     assert calls.alerts(10 + UNDONE_CALLS_ALERT_NS) == []
 
 

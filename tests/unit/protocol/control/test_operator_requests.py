@@ -87,7 +87,7 @@ def test_the_more_informative_row_wins():
 
 def test_rows_without_a_place_are_skipped():
     page = merged([Page([{"token": "x"}, {"cursor": "nonsense"}, row(1, "t")], more=True)], 10)
-    assert [each["token"] for each in page.rows] == ["t"]
+    assert [entry["token"] for entry in page.rows] == ["t"]
 
 
 @given(
@@ -105,7 +105,7 @@ def test_walking_the_pages_shows_every_row_once_in_order(holdings: list[set[int]
             rows = [row(n, f"t{n}") for n in sorted(holding, reverse=True) if n < before]
             pages.append(page_of(rows, min(limit, most)))
         page = merged(pages, limit)
-        seen += [int(each["token"][1:]) for each in page.rows]
+        seen += [int(entry["token"][1:]) for entry in page.rows]
         if not page.more:
             break
         assert page.rows, "a page that says that there is more goes on somewhere"

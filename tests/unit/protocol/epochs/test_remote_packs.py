@@ -20,7 +20,7 @@ def stored(store, count, size=10_000):
         builder.add(chunk)
     data, name, entries = builder.finish()
     store.put(pack_key(name), data)
-    return data, [ChunkRef(each.digest, name, each.bytes) for each in entries], chunks
+    return data, [ChunkRef(entry.digest, name, entry.bytes) for entry in entries], chunks
 
 
 def read(store, refs):
@@ -34,8 +34,8 @@ def test_chunks_of_many_packs_cost_one_round_trip():
     data, refs, chunks = stored(store, 100)
     remember_index(store, refs[0].pack, data)
     with store.round_trips(22):
-        found = read(store, [ref for _, each, _ in small for ref in each] + [refs[0], refs[1], refs[50]])
-    assert found == [chunk for *_, each in small for chunk in each] + [chunks[0], chunks[1], chunks[50]]
+        found = read(store, [ref for _, pack_refs, _ in small for ref in pack_refs] + [refs[0], refs[1], refs[50]])
+    assert found == [chunk for *_, pack_refs in small for chunk in pack_refs] + [chunks[0], chunks[1], chunks[50]]
 
 
 def test_a_large_pack_that_nobody_here_has_seen_costs_three_requests_and_then_one():

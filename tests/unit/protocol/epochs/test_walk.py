@@ -12,15 +12,15 @@ from tests.epochs import made_epoch
 def test_a_walk_names_every_object_of_the_epoch_and_whose_it_is():
     store = made_epoch(MemoryStore("demo")).write().store
     found = list(walk_epoch(store, 7))
-    assert {each.key for each in found} == set(store.list("")) - {FORMAT_KEY}
-    owners = {(each.participant, each.agent) for each in found if each.chunk}
+    assert {stored_object.key for stored_object in found} == set(store.list("")) - {FORMAT_KEY}
+    owners = {(stored_object.participant, stored_object.agent) for stored_object in found if stored_object.chunk}
     assert owners == {("a", "bank/main"), ("a", "tool/opaque"), ("b", "shop/x"), ("b", "")}
 
 
 def test_a_second_walk_skips_what_the_first_has_seen():
     store, seen = made_epoch(MemoryStore("demo")).write().store, Seen()
     list(walk_epoch(store, 7, seen=seen))
-    assert [each.key for each in walk_epoch(store, 7, seen=seen)] == [manifest_key(7)]
+    assert [stored_object.key for stored_object in walk_epoch(store, 7, seen=seen)] == [manifest_key(7)]
 
 
 def test_a_missing_object_ends_every_walk_with_an_error():

@@ -34,8 +34,8 @@ def turn(number, agent="order/1", token="", *, incarnation=1, after=0, outcome=C
 
 def write(store, turns, links=None, prefix=TURNS):
     blocks, growing = [], OpenBlock()
-    for each in turns:
-        if growing.add(each, encode_turn(each)):
+    for turn in turns:
+        if growing.add(turn, encode_turn(turn)):
             blocks.append(growing.sealed())
             growing = OpenBlock()
     key, data = encode_segment(prefix, blocks + [growing.sealed() for _ in growing.records[:1]], links or {})
@@ -49,7 +49,7 @@ def forget(store, agent, number, **where):
 
 def numbers(store, agent="order/1", links=None, before=0, limit=10_000):
     found, _ = HistoryReader(store, list_sizes, links or {}).of_agent(agent, before=before, limit=limit)
-    return [each.number for each in found]
+    return [record.number for record in found]
 
 
 def a_pass(store, **given):
@@ -77,7 +77,7 @@ def test_pages_and_tasks_are_those_of_a_plain_list_before_and_after_merging(stor
             pages.insert(0, numbers(store, "order/2", before=pages[0][0], limit=97))
         assert [x for page in pages for x in page] == [x.number for x in turns if x.message.target == "order/2"]
         found, more = HistoryReader(store, list_sizes, {}).of_task("task 7")
-        assert (found, more) == ([each for each in turns if each.message.token == "task 7"], False)
+        assert (found, more) == ([turn_record for turn_record in turns if turn_record.message.token == "task 7"], False)
         before = len(list(store.list(TURNS)))
         list(a_pass(store))
     assert before < 2 * tidying.MERGED_AT
@@ -88,9 +88,9 @@ def test_a_segment_of_format_1_is_read(store):
     for path in (Path(__file__).parents[3] / "golden" / "history").iterdir():
         store.put(TURNS + path.name, path.read_bytes())
     task = Lookup(store, list_sizes, {}).task("order-4711")
-    assert [(each.agent, each.depth) for each in task.turns] == [("shop/main", 0), ("stock/main", 1), ("post/main", 1)]
-    assert ([each.result for each in task.turns[0].steps], task.usage.cost) == (["food", "shelf 7"], 0.0031)
-    assert {(each.how, each.runs) for each in task.turns[0].steps} == {(None, None)}
+    assert [(turn.agent, turn.depth) for turn in task.turns] == [("shop/main", 0), ("stock/main", 1), ("post/main", 1)]
+    assert ([step.result for step in task.turns[0].steps], task.usage.cost) == (["food", "shelf 7"], 0.0031)
+    assert {(step.how, step.runs) for step in task.turns[0].steps} == {(None, None)}
     assert all_pages(store, state="failed", kind="stock") == [("order-4711", "failed")]
 
 
@@ -103,7 +103,7 @@ def test_a_question_reads_a_small_part_of_a_large_history(store):
     assert len(read) <= 4 * 2 + 8
     assert sum(read) < whole / 4
     read.clear()
-    assert [each.number for each in Lookup(store, list_sizes, {}).task("t12345").turns] == [12345]
+    assert [turn_record.number for turn_record in Lookup(store, list_sizes, {}).task("t12345").turns] == [12345]
     assert len(read) <= 4 * 2 + 1
 
 
@@ -175,7 +175,7 @@ def test_a_damaged_segment_is_named_and_keeps_no_other_from_being_read_or_merged
         list(a_pass(store))
     assert len(list(store.list(TURNS))) == 2
     found = Lookup(store, list_sizes, {}).agent("order/1", "", before=0, limit=50)
-    assert (len(found.turns), [each.participant for each in found.unanswered]) == (8, [key])
+    assert (len(found.turns), [missing.participant for missing in found.unanswered]) == (8, [key])
 
 
 def test_a_damaged_segment_is_replaced_when_it_is_put_again(store):
@@ -199,7 +199,7 @@ def all_pages(store, links=None, **wanted):
     rows, more = [], True
     while more:
         page, more = TaskReader(store, list_sizes, links or {}).page(TaskQuery(**wanted))
-        rows += [(each.token, each.state) for each in page]
+        rows += [(row.token, row.state) for row in page]
         wanted["before"] = page[-1].place if more else None
     return rows
 
@@ -223,18 +223,18 @@ def test_pages_of_tasks_are_what_the_records_say_however_blocks_overlap(store, s
         write(store, records[part::9])
     forget(store, "odd/7", 2000, incarnation=2, after=20)
     links = {2: (1, 12)}
-    standing = [each for each in records if each.after < 12 and each.message.token != "t7"]
-    now = {each.message.token: states[each.outcome] for each in standing}
+    standing = [record for record in records if record.after < 12 and record.message.token != "t7"]
+    now = {record.message.token: states[record.outcome] for record in standing}
     for _ in range(2):
         for state in ("", *states.values()):
             since, until = draw.choice([(0, 9999), sorted(draw.sample(range(1500), 2))])
             kind, prefix, third = draw.choice(["", "odd"]), draw.choice(["", "t1"]), draw.choice(["", "2"])
-            messages = [each.message for each in standing[::-1] if since <= each.number <= until]
+            messages = [record.message for record in standing[::-1] if since <= record.number <= until]
             expected = {
-                each.token: now[each.token]
-                for each in messages
-                if each.target.startswith(kind) and each.token.startswith(prefix)
-                if third in each.headers[0][1] and state in now[each.token]
+                message.token: now[message.token]
+                for message in messages
+                if message.target.startswith(kind) and message.token.startswith(prefix)
+                if third in message.headers[0][1] and state in now[message.token]
             }
             wanted = {"since": since, "until": until, "kind": kind, "prefix": prefix, "state": state, "limit": 40}
             assert all_pages(store, links, labels={"third": third} if third else {}, **wanted) == [*expected.items()]

@@ -52,7 +52,7 @@ def test_pickled_state_is_shown_by_its_size_and_never_loaded(made):
 
 def test_mailbox_timers_and_channel_state_are_messages_in_order(made):
     reader = reader_of(made)
-    assert [each.id[-1] for each in reader.mailbox("bank/main")] == [8, 9]
+    assert [message.id[-1] for message in reader.mailbox("bank/main")] == [8, 9]
     assert reader.timers("bank/main") == [(60_000_000_000, envelope(10, target="bank/main"))]
     assert reader.channel("a", "b") == [envelope(4), envelope(5)]
     assert reader.channel("b", "a") == []
@@ -122,7 +122,7 @@ def test_a_manifest_under_another_epochs_key_is_refused(made):
 
 def test_an_agent_that_the_manifest_places_where_it_is_not_is_corrupt(made):
     made.write()
-    members = tuple(msgspec.structs.replace(each, agents=("ghost/x",)) for each in made.manifest.members[:1])
+    members = tuple(msgspec.structs.replace(member, agents=("ghost/x",)) for member in made.manifest.members[:1])
     reader = EpochReader(made.store, msgspec.structs.replace(made.manifest, members=members))
     with pytest.raises(ObjectCorrupt, match="places agent ghost/x there"):
         reader.state("ghost/x")
@@ -272,7 +272,11 @@ def test_a_damaged_chunk_is_named_with_its_pack(made):
     reader = reader_of(made)
     ref = made.snapshots["a"].agents[0].fields[1].segments[0][0]
     data = bytearray(made.packs[ref.pack])
-    (entry,) = (each for each in PackReader.from_bytes(made.packs[ref.pack]).entries if each.digest == ref.digest)
+    (entry,) = (
+        ledger_entry
+        for ledger_entry in PackReader.from_bytes(made.packs[ref.pack]).entries
+        if ledger_entry.digest == ref.digest
+    )
     data[entry.offset] ^= 1
     made.store.replace_for_test(pack_key(ref.pack), bytes(data))
     with pytest.raises(ObjectCorrupt, match=f"chunk {ref.digest}: expected this digest") as caught:

@@ -72,7 +72,7 @@ def test_a_valid_epoch_passes_with_everything_checked(kind, tmp_path):
         "packs": 2,
         "chunks": 10,
         "bytes": sum(
-            ref.bytes for ref in {ref for each in made.snapshots.values() for ref in documents.chunk_refs(each)}
+            ref.bytes for ref in {ref for snapshot in made.snapshots.values() for ref in documents.chunk_refs(snapshot)}
         ),
         "items_in_flight": 3,
         "messages_in_flight": 2,
@@ -257,7 +257,7 @@ def test_a_local_snapshot_of_something_else_is_foreign(made, change):
 
 def test_a_local_snapshot_of_another_session_is_foreign(made):
     made.write()
-    members = tuple(msgspec.structs.replace(each, session=99) for each in made.manifest.members)
+    members = tuple(msgspec.structs.replace(member, session=99) for member in made.manifest.members)
     made.store.replace_for_test(
         manifest_key(7), sign_manifest(msgspec.structs.replace(made.manifest, members=members), KEYS)
     )
@@ -325,7 +325,7 @@ def test_a_row_of_a_stranger_is_reported(made):
 )
 def test_an_inconsistent_cut_is_named_by_its_kind_and_channel(made, change, kind):
     report = incoming(made, **change)
-    finding = next(each for each in report.findings if each.kind == kind)
+    finding = next(candidate for candidate in report.findings if candidate.kind == kind)
     assert finding.channel == "a->b"
     assert finding.expected == "sent 6"
 

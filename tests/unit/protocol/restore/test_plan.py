@@ -163,7 +163,7 @@ def test_the_epoch_s_agents_are_read_with_what_waits_for_them():
     assert sorted(found) == list(reader.agents())
     waiting = sum(count for agent in found.values() for _, _, count in agent.messages)
     expected = sum(len(reader.mailbox(agent)) + len(reader.timers(agent)) for agent in reader.agents())
-    expected += sum(len(reader.channel(each.source, each.target)) for each in made.manifest.channels)
+    expected += sum(len(reader.channel(channel.source, channel.target)) for channel in made.manifest.channels)
     assert waiting == expected > 0
     assert all(agent.messages == () for agent in saved_agents(reader, messages=False))
     assert found["bank/main"].fields

@@ -57,7 +57,7 @@ def test_the_lines_lead_from_the_old_file_to_the_new_also_when_the_search_ends_e
     draw = random.Random(steps)
     for _ in range(20):
         old = [str(draw.randrange(200)) for _ in range(300)]
-        new = [each for line in old for each in draw.choices([[line], [], [line, "new"]], [30, 1, 1])[0]]
+        new = [choice for line in old for choice in draw.choices([[line], [], [line, "new"]], [30, 1, 1])[0]]
         [file] = compared(tmp_path, *({"a": "\n".join([*lines, ""]).encode()} for lines in (old, new)))["files"]
         for line in file["lines"]:
             if line[0] == "@":

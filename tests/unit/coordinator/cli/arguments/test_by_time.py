@@ -155,9 +155,9 @@ def test_each_command_that_takes_an_epoch_takes_a_time():
     def without(command, name):
         if isinstance(command, click.Group):
             context = click.Context(command)
-            for each in command.list_commands(context):
-                yield from without(command.get_command(context, each), each)
-        elif any(isinstance(each.type, EpochKind) for each in command.params):
-            yield from [name] * (not any("--at" in each.opts for each in command.params))
+            for subcommand in command.list_commands(context):
+                yield from without(command.get_command(context, subcommand), subcommand)
+        elif any(isinstance(parameter.type, EpochKind) for parameter in command.params):
+            yield from [name] * (not any("--at" in parameter.opts for parameter in command.params))
 
     assert list(without(root, "")) == ["abort"]

@@ -100,7 +100,7 @@ def test_a_table_on_a_terminal_that_knows_only_ascii_does_not_crash(capsys: pyte
 
 
 def every_error(base: type[BaseException] = errors.SnapshotError) -> list[type[BaseException]]:
-    return [base, *(each for child in base.__subclasses__() for each in every_error(child))]
+    return [base, *(error_class for child in base.__subclasses__() for error_class in every_error(child))]
 
 
 @pytest.mark.parametrize("kind", every_error(), ids=lambda kind: kind.__name__)

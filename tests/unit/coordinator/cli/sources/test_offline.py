@@ -102,7 +102,7 @@ def test_state_is_shown_without_running_anything_of_it(cli: Cli, made: Made) -> 
     options = ("--store", made.folder / "store", "--secret-file", made.secret_file)
     ended = cli("epoch", "state", "latest", "buyer/main", *options)
     assert ended.code == 0, ended.err
-    assert not any(each in ended.out for each in "\x1b\u202e")
+    assert not any(character in ended.out for character in "\x1b\u202e")
     assert '"cents": 5' in ended.out
     assert "cloudpickle" in ended.out
     assert "mailbox: 1" in ended.out
@@ -149,7 +149,7 @@ def test_the_only_cluster_of_a_store_need_not_be_named_but_one_of_several_must(c
 )
 def test_an_invalid_store_exits_with_2(cli: Cli, made: Made, options: tuple[str, ...], problem: str) -> None:
     (made.folder / "empty").mkdir()
-    filled = [each.format(store=made.folder / "store", empty=made.folder / "empty") for each in options]
+    filled = [option.format(store=made.folder / "store", empty=made.folder / "empty") for option in options]
     ended = cli(*VERIFY, "3", *filled)
     assert ended.code == 2, ended.err
     assert problem in ended.err

@@ -11,7 +11,7 @@ from tests.unit.coordinator.ledger.test_rollbacks import fence, recovering, rest
 def check_of(log, name):
     status = views.status(log.ledger, None, coordinators=[], leader=None, version="", sealed_for=lambda _: 0)
     status["participants"]["up"] = status["participants"]["count"]
-    return next((each for each in health.cluster_checks(status) if each["name"] == name), None)
+    return next((check for check in health.cluster_checks(status) if check["name"] == name), None)
 
 
 def replaced(cause):

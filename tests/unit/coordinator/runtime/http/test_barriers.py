@@ -35,7 +35,7 @@ async def test_a_flood_of_fresh_reads_makes_two_barriers_and_none_begins_before_
     await first
     await settle()
     assert len(log.gates) == 2
-    assert not any(each.done() for each in flood), "the first barrier began before they asked"
+    assert not any(future.done() for future in flood), "the first barrier began before they asked"
     late = asyncio.create_task(shared.passed())
     await settle()
     log.gates[1].set_result(None)
@@ -55,7 +55,7 @@ async def test_a_barrier_that_fails_fails_for_those_who_share_it_and_a_reader_th
     await settle()
     log.gates[0].set_exception(Refused("no-leader", "nobody leads"))
     outcomes = await asyncio.gather(*readers, return_exceptions=True)
-    assert [type(each) for each in outcomes] == [asyncio.CancelledError, Refused, Refused]
+    assert [type(outcome) for outcome in outcomes] == [asyncio.CancelledError, Refused, Refused]
     again = asyncio.create_task(shared.passed())
     await settle()
     log.gates[1].set_result(None)

@@ -118,7 +118,9 @@ async def test_a_refusal_is_counted_apart():
 
 async def test_only_the_session_whose_large_answer_is_arriving_gets_more_time():
     asks = ParticipantRequests()
-    slow, silent = (asyncio.ensure_future(asks.ask(Hub(asks, answers=False), each, question, 0.2)) for each in (3, 4))
+    slow, silent = (
+        asyncio.ensure_future(asks.ask(Hub(asks, answers=False), number, question, 0.2)) for number in (3, 4)
+    )
     await asyncio.sleep(0)
     asks.wait_longer(3, asyncio.get_running_loop().time() + 600)
     with pytest.raises(Unanswered):

@@ -66,7 +66,7 @@ def test_the_status_adds_up_live_participants_only():
     board.on_heartbeat("gone", beat(3, "z"))
     found = board.document([record("p1", 1), record("p2", 2), record("p4", 4)])
     assert (found["count"], found["questions"]) == (7, 2)
-    assert [(each["participant"], each["agent"]) for each in found["agents"]] == [("p1", "a/x"), ("p2", "a/y")]
+    assert [(agent["participant"], agent["agent"]) for agent in found["agents"]] == [("p1", "a/x"), ("p2", "a/y")]
     assert board.participant(4) == {"waiting": [], "waiting_count": 0, "questions": 0}
 
 

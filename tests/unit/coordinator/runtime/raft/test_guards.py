@@ -48,7 +48,7 @@ def follower():
 
 
 def outcome(answers: list[dict]) -> list[tuple]:
-    return [(each["next_node_idx"], each["reset"], each["success"]) for each in answers]
+    return [(answer["next_node_idx"], answer["reset"], answer["success"]) for answer in answers]
 
 
 def test_a_late_append_deletes_nothing_that_agrees_and_acknowledges_only_what_it_verified(follower):
@@ -104,7 +104,7 @@ def test_an_append_with_a_gap_is_a_broken_peer_and_changes_nothing(follower):
 
 
 def test_acknowledgements_carry_the_term(follower):
-    assert [each["term"] for each in follower.append((5, 1), [(6, 4)], term=4)] == [4]
+    assert [row["term"] for row in follower.append((5, 1), [(6, 4)], term=4)] == [4]
 
 
 def test_a_piece_of_a_snapshot_is_answered_as_a_sign_of_life(follower):
@@ -186,7 +186,7 @@ def test_it_votes_again_once_it_has_applied_what_a_leader_committed_in_its_own_t
     rejoining.append((3, 1), [(4, 4), (5, 4)], term=4, commit=5)
     raft.doTick(0)
     assert not raft.journal.rejoining
-    assert [each["type"] for each in rejoining.hear(VOTE)] == ["response_vote"]
+    assert [row["type"] for row in rejoining.hear(VOTE)] == ["response_vote"]
 
 
 def test_that_it_lost_its_folder_is_not_forgotten_by_a_restart(rejoining):

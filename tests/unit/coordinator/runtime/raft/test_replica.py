@@ -28,7 +28,7 @@ def sent_in_tick(member):
 
 
 def test_a_leader_sends_entries_before_its_sync_and_a_follower_answers_after_its_own(world):
-    (leader,) = (each for each in world.members.values() if each.raft.leads)
+    (leader,) = (member for member in world.members.values() if member.raft.leads)
     leader.submit(1)
     for target, frame, durable in sent_in_tick(leader):
         assert not durable

@@ -189,7 +189,7 @@ def test_a_failing_timer_delays_no_other_timer_and_no_message_at_any_attempt():
         put(world, worker.id, f"sent {attempt}")
         run_all(world)
         assert worker.done[-2:] == [f"timer {attempt}", f"sent {attempt}"]
-        assert [each.message.attempts for each in world.host.retrying()] == [attempt + 1] * 2
+        assert [retry.message.attempts for retry in world.host.retrying()] == [attempt + 1] * 2
         skip_backoffs(world)
 
 

@@ -131,7 +131,7 @@ async def test_an_answer_has_its_class_as_the_notebook_has_last_defined_it(run_c
     async def check(*kinds):
         for wants in kinds:
             stream = cluster.stream("notebook-till/a", notebook.Buy(wants))
-            assert [each async for each in stream] == [notebook.Receipt(1)]
+            assert [item async for item in stream] == [notebook.Receipt(1)]
             assert stream.reply == eval(wants, vars(notebook))
             assert await cluster.call("notebook-buyer/a", notebook.Buy(wants))
         with pytest.raises(notebook.SoldOut) as raised:

@@ -104,8 +104,8 @@ def test_journal_and_ledger_give_the_replay_history_back_whatever_runs_do_and_wh
 
 def after(history):
     past = 0
-    for each in history:
-        past = next_history_digest(past, Envelope(each.lower().encode() * 16, "a/a", "b/b", "t", 1, each.encode()))
+    for record in history:
+        past = next_history_digest(past, Envelope(record.lower().encode() * 16, "a/a", "b/b", "t", 1, record.encode()))
     return past
 
 

@@ -100,4 +100,4 @@ def test_a_moment_needs_a_zone():
 def test_a_schedule_that_is_often_meant_otherwise_is_told(schedule, zone, told, caplog):
     warn_ambiguous.cache_clear()
     read_schedule(schedule, zone)
-    assert [told in each.getMessage() for each in caplog.records] == ([True] if told else [])
+    assert [told in record.getMessage() for record in caplog.records] == ([True] if told else [])

@@ -114,7 +114,7 @@ def test_a_validation_error_of_pydantic_comes_back_as_one(check):
     data = encode_error(error)
     again = decode_error(data)
     assert (type(again), str(again)) == (pydantic.ValidationError, str(error))
-    assert [each["loc"] for each in again.errors()] == [each["loc"] for each in error.errors()]
+    assert [failure["loc"] for failure in again.errors()] == [failure["loc"] for failure in error.errors()]
     assert b"hunter2" not in data
 
 

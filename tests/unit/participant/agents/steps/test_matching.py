@@ -23,20 +23,20 @@ def matcher(earlier, *, by_order=False):
     """`earlier`: the calls of the run before, by ordinal."""
     made = [
         RecordedCall(
-            ("step", each.name, ordinal, b""),
-            each.intent,
-            Traits(each.bound_values_digest, each.owner, each.lane, False, 0, 0, 0),
+            ("step", earlier_call.name, ordinal, b""),
+            earlier_call.intent,
+            Traits(earlier_call.bound_values_digest, earlier_call.owner, earlier_call.lane, False, 0, 0, 0),
         )
-        for ordinal, each in earlier.items()
+        for ordinal, earlier_call in earlier.items()
     ]
     return Matcher(made, by_order=by_order)
 
 
 def ordinals(found, *calls):
-    waiting = [each for each in calls if not found.match_in_lane(each)]
-    for each in [each for each in waiting if not found.match_in_any_lane(each)]:
-        found.match_by_position(each)
-    return [each.ordinal for each in calls]
+    waiting = [call for call in calls if not found.match_in_lane(call)]
+    for pending_call in [pending for pending in waiting if not found.match_in_any_lane(pending)]:
+        found.match_by_position(pending_call)
+    return [call.ordinal for call in calls]
 
 
 def test_equal_calls_are_distinguished_by_their_lanes():

@@ -109,8 +109,8 @@ def test_a_client_that_has_changed_is_not_another_client():
 def test_what_is_too_large_or_has_a_cycle_or_only_an_identity_is_not_known():
     circle = Account(None)
     circle.owner = circle
-    for each in (Card(list(range(10_000))), circle, Card(object()), Card(10**5000)):
-        assert same_objects(objects(each.debit), objects(each.debit)) is None
+    for card in (Card(list(range(10_000))), circle, Card(object()), Card(10**5000)):
+        assert same_objects(objects(card.debit), objects(card.debit)) is None
 
 
 BANK = Account(threading.Lock())
@@ -357,5 +357,5 @@ def test_an_entry_from_before_objects_were_recorded_fits_only_a_step_without_any
 )
 def test_a_key_is_spelled_as_when_an_id_printed_like_any_bytes(key):
     identity = bytes(range(32, 48))
-    now, then = (encoded_key("a/b", "step", key(each)) for each in (identity.hex(), identity))
+    now, then = (encoded_key("a/b", "step", key(spelling)) for spelling in (identity.hex(), identity))
     assert with_legacy_message_id(now, identity) == then != now

@@ -80,7 +80,7 @@ def entry(call, state=State.DONE, **more):
 
 
 def journal(*entries):
-    return {finished_of(each).position: finished_of(each) for each in entries}
+    return {finished_of(entry).position: finished_of(entry) for entry in entries}
 
 
 def verdict(call, *ledger, **known):
@@ -88,7 +88,7 @@ def verdict(call, *ledger, **known):
     facts = Facts(agent="till/a", token_at=token_at, **{"token": call.position_id, **known})
     while isinstance(found := decide(call, facts), Need) and isinstance(found.what, str):
         assert found.what not in facts.entries, "it asks once"
-        facts.entries[found.what] = next((each for each in ledger if each.token == found.what), None)
+        facts.entries[found.what] = next((entry for entry in ledger if entry.token == found.what), None)
     return found
 
 

@@ -65,7 +65,7 @@ async def test_each_outcome_of_a_prompt_thread_comes_to_the_loop_in_order(system
     thread.run(int, then)
     thread.run(lambda: 1 / 0, then)
     await until(lambda: len(outcomes) == 3)
-    assert outcomes == [(each, threading.current_thread()) for each in (int, ZeroDivisionError, str)]
+    assert outcomes == [(outcome_type, threading.current_thread()) for outcome_type in (int, ZeroDivisionError, str)]
     assert await run(thread, len, outcomes) == 3
     thread.shutdown()
 

@@ -80,11 +80,13 @@ async def test_effects_are_read_while_their_participant_writes_and_nothing_is_to
     before = contents(tmp_path)
     found = folder_reader.effects_page(tmp_path)
     assert found["participants"] == ["p1"]
-    assert [each["ordinal"] for each in found["effects"]] == list(range(8, -1, -1))
-    assert [each["result"] for each in found["effects"] if each["state"] == "done"] == [7] * 6
+    assert [effect["ordinal"] for effect in found["effects"]] == list(range(8, -1, -1))
+    assert [effect["result"] for effect in found["effects"] if effect["state"] == "done"] == [7] * 6
     doubtful = folder_reader.effects_page(tmp_path / "p1", in_doubt=True)
-    assert [(each["ordinal"], each["standing"]) for each in doubtful["effects"]] == [(n, "in-doubt") for n in (6, 3, 0)]
-    assert [each["ordinal"] for each in folder_reader.effects_page(tmp_path, agent="buyer/1")["effects"]] == [
+    assert [(effect["ordinal"], effect["standing"]) for effect in doubtful["effects"]] == [
+        (n, "in-doubt") for n in (6, 3, 0)
+    ]
+    assert [effect["ordinal"] for effect in folder_reader.effects_page(tmp_path, agent="buyer/1")["effects"]] == [
         7,
         5,
         3,
@@ -114,7 +116,10 @@ async def test_open_questions_are_read_and_those_of_turns_that_are_over_are_not(
     await effects.close_turn([f"{2:032x}"], 0, FENCE)
     await effects.aclose()
     found = folder_reader.questions_page(tmp_path)
-    assert [(each["token"][-1], each["question"]) for each in found["questions"]] == [("3", "Ok?"), ("0", "Ok?")]
+    assert [(question["token"][-1], question["question"]) for question in found["questions"]] == [
+        ("3", "Ok?"),
+        ("0", "Ok?"),
+    ]
     assert folder_reader.effects_page(tmp_path)["effects"] == []
 
 

@@ -69,7 +69,7 @@ def test_a_folder_that_is_not_free_is_refused_and_nothing_is_made(tmp_path, monk
     with pytest.raises(ConfigError, match=f"coder/bob cannot have .* which {why}"):
         claim(tmp_path / path, "coder/bob", [tmp_path / "app/data"])
     held.release()
-    assert sorted(each.name for each in tmp_path.rglob("*")) == ["ann", "file", "p"]
+    assert sorted(child_path.name for child_path in tmp_path.rglob("*")) == ["ann", "file", "p"]
     claim(tmp_path / "p", "coder/bob").release()
 
 

@@ -15,8 +15,8 @@ from participant.state.encoding.schema import Schema
 def record(kind, **fields):
     """A class called Pay; each field has its value as default."""
     if kind == "model":
-        return pydantic.create_model("Pay", **{name: (type(each), each) for name, each in fields.items()})
-    specs = [(name, type(each), each) for name, each in fields.items()]
+        return pydantic.create_model("Pay", **{name: (type(field), field) for name, field in fields.items()})
+    specs = [(name, type(field), field) for name, field in fields.items()]
     return (msgspec.defstruct if kind == "struct" else dataclasses.make_dataclass)("Pay", specs)
 
 

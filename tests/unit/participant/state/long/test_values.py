@@ -82,7 +82,7 @@ class Held:
         clock.close(cut)
         self.since = cut
         return b"".join(
-            self.chunks[chunk.digest] for each in self.saved.segments for chunk in each
+            self.chunks[chunk.digest] for segment in self.saved.segments for chunk in segment
         ), writer.written_bytes
 
 

@@ -22,9 +22,9 @@ async def test_only_requests_to_a_server_that_has_stopped_answering_are_given_up
             return await reply.wait()
 
     *given_up, slow = (asyncio.create_task(request(url)) for url in ("freezes", "freezes", "slow"))
-    for each in given_up:
+    for abandoned in given_up:
         with pytest.raises(TimeoutError):
-            await each
+            await abandoned
     assert pings.count("freezes") == 3
     reply.set()
     assert await slow

@@ -124,7 +124,7 @@ async def test_a_failure_reaches_all_waiters_and_each_part_once(log, files):
     log.inputs.on_failure = log.turns.on_failure = failures.append
     files.fail_next_sync = errno.EIO
     waits = [part.wait_durable(part.append(record(2))) for part in (log.turns, log.effects)]
-    assert [type(each) for each in await asyncio.gather(*waits, return_exceptions=True)] == [LogPoisoned] * 2
+    assert [type(result) for result in await asyncio.gather(*waits, return_exceptions=True)] == [LogPoisoned] * 2
     with pytest.raises(LogPoisoned):
         log.inputs.append(record(3))
     with pytest.raises(LogPoisoned):

@@ -233,10 +233,10 @@ def test_a_reader_continues_while_another_part_drops_its_records():
         written(log, number, parts=(INPUTS, TURNS))
     outside = LogFiles(files, None)
     outside.open()
-    readers = [each.read(INPUTS, 0) for each in (log, outside)]
-    assert [next(each).first for each in readers] == [1, 1]
+    readers = [part.read(INPUTS, 0) for part in (log, outside)]
+    assert [next(reader).first for reader in readers] == [1, 1]
     log.drop(TURNS, 5)
-    assert [[(batch.first, batch.records_count) for batch in each] for each in readers] == [[(2, 3), (5, 1)]] * 2
+    assert [[(batch.first, batch.records_count) for batch in reader] for reader in readers] == [[(2, 3), (5, 1)]] * 2
     assert [(batch.first, batch.records_count) for batch in outside.read(INPUTS, 1, 4)] == [(2, 2)]
 
 
