@@ -110,12 +110,12 @@ async def test_systems_alternate_and_the_first_one_rotates_each_cycle():
     assert found["a"] == [1, 6, 8]
 
 
-def test_requests_that_overlap_count_as_one_in_a_row():
+def test_overlapping_requests_count_as_one_round_trip():
     assert count_sequential([]) == 0
     assert count_sequential([(1, 9), (1, 3), (2, 4), (3, 5), (6, 7)]) == 3
 
 
-def test_a_benchmark_that_fails_is_named_and_the_command_ends_with_1(monkeypatch):
+def test_a_benchmark_that_fails_is_reported_and_the_command_exits_with_1(monkeypatch):
     monkeypatch.setitem(GROUPS, "broken", ("broken",))
     result = CliRunner().invoke(bench, ["--tiny", "--json", "found.json", "broken"])
     assert result.exit_code == 1

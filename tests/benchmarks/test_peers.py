@@ -66,7 +66,7 @@ def test_the_page_names_its_machine_once_unless_a_table_is_from_another_run():
     assert write("load", other).splitlines()[1:] == [f"- `load`: {table.measured_on(other)}"]
 
 
-def test_writing_changes_one_table_and_the_readme_names_who_is_ahead():
+def test_writing_updates_one_table_and_the_readme_names_the_fastest_system():
     before = table.README.read_text(), table.PERFORMANCE.read_text()
     old = table.written_in(table.PERFORMANCE, "call-http")
     peers = {name: Peer(f"{name} 2", "", "") for name in ("Fast", "Slow")}
@@ -96,7 +96,7 @@ def test_the_readme_names_the_machine_of_each_of_its_rows_and_no_other():
     assert write("load", "z") == [f"- Rows 1 and 3: {on_x}", f"- Row 2: {on_y}", f"- Row 4: {on_z}"]
 
 
-def test_a_row_that_is_no_call_is_in_the_readme_only_if_a_peer_is_ahead():
+def test_readme_shows_a_non_call_row_only_if_a_peer_is_faster():
     rows = [
         row_of("load", case, "", [(ours, 2)], against="It 1", peer=True) for case, ours in (("won", 1), ("lost", 3))
     ]
@@ -145,7 +145,7 @@ def test_each_missing_peer_gets_one_line_that_says_how_to_install_it(monkeypatch
     assert "-m pip install hypercorn`, and put a `restate-server` that runs on PATH (`npm install" in missing[0]
 
 
-def test_no_setting_of_the_user_reaches_what_is_measured(monkeypatch):
+def test_user_settings_do_not_affect_the_benchmarks(monkeypatch):
     names = {"https_proxy", "AWS_ENDPOINT_URL_S3", "LANGSMITH_TRACING", "CLEANCUT_STORE", "PGHOST"}
     for name in names:
         monkeypatch.setenv(name, "x")
@@ -169,7 +169,7 @@ def test_a_run_that_cannot_satisfy_its_options_does_not_start(words, problem):
     assert problem in result.output
 
 
-def test_a_pause_counts_for_all_messages_that_were_due_in_it_but_not_in_the_warm_up():
+def test_pause_latency_counts_for_all_messages_due_in_it_except_during_warm_up():
     handled = [number / 1000 + 0.001 for number in range(5000)]
     handled[:900], handled[2000:2100] = [0.9] * 900, [2.1] * 100
     assert p99_of("it", handled, [2, 4], LOAD) == pytest.approx(0.061)

@@ -30,7 +30,7 @@ def test_each_expected_snapshot_is_reproduced_exactly(case: str) -> None:
 
 
 @pytest.mark.parametrize("case", ["ring", *OTHERS])
-def test_under_other_delays_each_snapshot_is_the_cut_by_its_definition(case: str) -> None:
+def test_snapshots_are_consistent_under_other_delays(case: str) -> None:
     """The assignment has one sequence of delays; other ones reach interleavings that its snapshots do not."""
     top = OTHERS[case][0] if case in OTHERS else f"{case}.top"
     for seed in range(60):

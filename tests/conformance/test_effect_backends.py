@@ -160,7 +160,7 @@ async def test_a_stale_writer_changes_nothing(effects: EffectBackend, newer: Fen
     assert await effects.entry(entry(1).token) is None
 
 
-async def test_sessions_of_other_participants_are_no_reason_to_refuse(effects: EffectBackend):
+async def test_other_participants_sessions_do_not_fence_a_claim(effects: EffectBackend):
     await effects.open(FencingToken("p9", 1, 900))
     assert isinstance(await effects.claim(entry(), FENCE), Claimed)
 
@@ -243,7 +243,7 @@ async def test_entries_are_listed_by_state_and_time(effects: EffectBackend):
     assert [found.ordinal for found in await effects.entries(states=tuple(State))] == [1, 2, 3]
 
 
-async def test_an_entry_lives_as_long_as_a_kept_epoch_could_bring_its_position_back(effects: EffectBackend):
+async def test_entry_is_retained_while_a_kept_epoch_could_replay_its_step(effects: EffectBackend):
     for ordinal in range(4):
         await effects.claim(entry(ordinal), FENCE)
         await effects.end(entry(ordinal).token, FENCE, b"one", State.DONE)
@@ -361,7 +361,7 @@ async def test_a_claim_that_is_taken_over_keeps_its_place(effects: EffectBackend
     assert (later.entry.claimed_by, later.entry.assignments) == (NEWER, first.assignments)
 
 
-async def test_what_may_have_another_place_is_found(effects: EffectBackend):
+async def test_loose_lists_open_and_relocated_claims(effects: EffectBackend):
     """Claims whose turns are not over, and what has been moved, or was done under another token than its place's."""
     place = Place("f" * 32, "buyer/main", b"n" * 16, after=4, participant="p1", incarnation=1, session=3)
     entries = [entry(ordinal) for ordinal in range(5)]

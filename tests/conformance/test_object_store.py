@@ -77,6 +77,6 @@ class Unsorted(MemoryStore):
         (Unsorted, "keys are listed sorted by prefix"),
     ],
 )
-def test_a_store_that_breaks_a_promise_is_found(kind, promise):
+def test_contract_check_detects_a_faulty_store(kind, promise):
     with pytest.raises(AssertionError, match="expected"):
         CHECKS[promise](kind("demo"))

@@ -24,6 +24,6 @@ def test_each_snapshot_passes_the_cut_check_and_fits_the_definition(case: dict[s
         assert (world.states(epoch), world.in_flight(epoch)) == world.expected_cut(epoch)
 
 
-def test_there_are_as_many_cases_as_were_written() -> None:
+def test_number_of_schedule_cases_is_as_expected() -> None:
     assert len(OURS) == 4
     assert len(OTHERS) in (0, 27 + 2)

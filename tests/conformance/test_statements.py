@@ -367,7 +367,7 @@ def places_that_send():
     return found
 
 
-async def test_each_statement_of_the_product_does_what_the_product_relies_on(rig):
+async def test_sql_statements_behave_as_the_product_expects(rig):
     draw_logs(rig)
     await draw_steps(rig)
     await what_is_refused(rig)
@@ -384,7 +384,7 @@ async def test_each_statement_of_the_product_does_what_the_product_relies_on(rig
     assert not [text for text in known if not any(text in sent for sent in rig.statements)]
 
 
-def test_a_statement_that_the_rows_in_memory_do_not_know_is_reported():
+def test_statement_unknown_to_the_in_memory_tables_is_reported():
     for unknown in ("SELECT 1", f"{database._COMMIT}, change0 AS (DELETE FROM x) SELECT commits, place FROM allowed"):
         with pytest.raises(tables.UnknownStatement):
             tables.Tables().execute(unknown, {})

@@ -68,7 +68,7 @@ def test_a_call_that_holds_the_gil_keeps_its_session_over_a_change_of_leader(clu
     block_until(lambda: alerts(cluster) == [])
 
 
-def test_short_blocks_let_epochs_commit_a_long_one_is_named_and_a_frozen_process_is_lost(cluster):
+def test_short_blocks_let_epochs_commit_a_long_one_is_reported_and_a_frozen_process_is_lost(cluster):
     with held(cluster, "short"):
         block_until(lambda: alerts(cluster) == [("worker/a", NAMED)])
         assert commit(cluster) == []

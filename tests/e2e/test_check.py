@@ -118,7 +118,7 @@ def some(*codes: str) -> dict[str, tuple]:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("how", ["ends", "killed"])
-def test_a_folder_shows_each_change_and_stays_as_it_is(shop, how):
+def test_check_reports_each_code_change_without_modifying_the_folder(shop, how):
     shop.start(how)
     before = shop.files()
     shop.check(OF_STATE | OF_WORK, "--dir", shop.folder)
@@ -133,14 +133,14 @@ def test_check_warns_of_a_schedule_from_an_edited_on_start(shop):
     shop.check(cases, "--dir", shop.folder)
 
 
-def test_a_folder_after_a_kill_is_tried_with_its_logged_turns(shop):
+def test_check_replays_the_logged_turns_of_a_killed_program(shop):
     shop.start("killed")
     before = shop.files()
     shop.check(some("", "v2", "v2,odd", "step", "returns,no-step", "no-handler"), "--dir", shop.folder)
     assert shop.files() == before
 
 
-def test_an_edit_is_told_to_use_patched_and_its_old_branch_must_stay_for_old_turns(shop):
+def test_check_advises_patched_and_requires_the_old_branch_for_old_turns(shop):
     shop.start("killed")
     advice = "advice: to edit a handler while its turns are open, put the new steps under `if ctx.patched("
     cases = {
@@ -164,7 +164,7 @@ def test_the_old_branch_can_go_once_all_open_turns_have_taken_the_new_one(shop):
 
 
 @pytest.mark.thorough
-def test_turns_that_a_crash_has_undone_are_tried_or_named(shop):
+def test_check_replays_or_reports_turns_undone_by_a_crash(shop):
     shop.start("undone", "durability=epoch")
     shop.check(
         {"": (6, "not tried: desk/c: a turn that the crash has undone", "4 open turns"), "step": (1, "desk/b")},
@@ -174,7 +174,7 @@ def test_turns_that_a_crash_has_undone_are_tried_or_named(shop):
 
 
 @pytest.mark.thorough
-def test_a_folder_is_tried_while_its_program_runs(shop):
+def test_check_works_while_the_program_runs(shop):
     shop.start("runs")
     shop.check({"": (0, "2 open turns", "this code is compatible with"), **some("step")}, "--dir", shop.folder)
     assert shop.process.poll() is None
@@ -210,7 +210,7 @@ def cluster_of(shop: Shop, *options: str) -> CliCluster:
 
 
 @pytest.mark.thorough
-def test_a_cluster_is_tried_with_its_newest_epoch_and_a_log_that_waits_is_reported(shop):
+def test_check_uses_the_newest_cluster_epoch_and_reports_a_pending_log(shop):
     with closing(cluster_of(shop)) as cluster:
         shop.start("runs")
         shop.cleancut("epoch", "trigger")
@@ -227,7 +227,7 @@ def test_a_cluster_is_tried_with_its_newest_epoch_and_a_log_that_waits_is_report
     shop.check({"": (0, "this code is compatible with")}, "latest", "--dir", shop.folder)
 
 
-def test_a_stopped_cluster_whose_participants_have_left_is_tried_completely(shop):
+def test_check_fully_covers_a_gracefully_stopped_cluster(shop):
     with closing(cluster_of(shop)) as cluster:
         shop.start("ends")
         cluster.end("c1")

@@ -106,7 +106,7 @@ async def test_an_operator_finds_and_retries_failed_work(tmp_path):
 
 
 @pytest.mark.thorough
-async def test_a_deploy_keeps_dead_letters_and_the_list_says_who_is_away(tmp_path):
+async def test_deploy_keeps_dead_letters_and_the_list_names_unavailable_participants(tmp_path):
     async with shop(tmp_path, recovery="auto") as world:
         one = await world.join("p1", Till("a"), Strict("a"))
         await one.ingest("till/a", Pay(1))
@@ -121,7 +121,7 @@ async def test_a_deploy_keeps_dead_letters_and_the_list_says_who_is_away(tmp_pat
 
 
 @pytest.mark.thorough
-async def test_a_sender_keeps_what_has_no_channel_and_sends_it_when_there_is_one(tmp_path):
+async def test_sender_keeps_a_message_until_a_channel_exists(tmp_path):
     async with shop(tmp_path, recovery="auto", durability="turn") as world:
         one = await world.join("p1", Till("a"), durability="turn", targets=[])
         await one.ingest("till/a", Pay(5, to="till/b"))

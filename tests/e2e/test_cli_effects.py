@@ -181,7 +181,7 @@ async def test_a_history_is_read_at_any_coordinator_and_from_the_store_when_none
 
 
 @pytest.mark.thorough
-async def test_what_an_agent_did_is_read_over_the_api_and_from_the_disk_of_one_that_is_gone(tmp_path: Path) -> None:
+async def test_agent_history_is_readable_over_the_api_and_from_a_dead_hosts_disk(tmp_path: Path) -> None:
     async with shop(tmp_path, keep_history_ms=0) as world:
         await world.join("p1", Buyer("a"))
         ended = await cleancut(world, "agent", "history", "buyer/a")

@@ -33,7 +33,7 @@ class Counter(Agent, kind="counter"):
         return self.total
 
 
-async def test_one_coordinator_becomes_three_others_while_the_cluster_works(tmp_path):
+async def test_one_coordinator_is_replaced_by_three_without_downtime(tmp_path):
     folder, ports = tmp_path / "shop", free_ports(6)
 
     async def cleancut(*arguments):

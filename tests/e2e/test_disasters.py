@@ -55,7 +55,7 @@ def crash(*processes):
 
 
 @pytest.mark.thorough
-def test_a_program_whose_ledger_is_old_or_lost_refuses_and_then_continues_with_all_that_it_had(start, cleancut):
+def test_old_or_lost_ledger_is_refused_and_recovery_restores_all_data(start, cleancut):
     program = start("shop")
     program.order("a")
     cleancut("epoch trigger")
@@ -148,7 +148,7 @@ def test_without_the_stores_copy_of_the_ledger_the_epochs_are_enough_and_all_are
 
 
 @pytest.mark.thorough
-def test_a_backup_copies_what_has_changed_and_comes_back_after_retention_has_removed_its_epochs(start, cleancut):
+def test_backup_is_incremental_and_restorable_after_retention_deletes_its_epochs(start, cleancut):
     program = start("shop", "expiry=never")
     program.order("a")
     cleancut("epoch trigger --name gold")
@@ -191,7 +191,7 @@ def test_a_backup_copies_what_has_changed_and_comes_back_after_retention_has_rem
     cleancut("backup copy")
 
 
-def test_a_slow_backup_keeps_its_epoch_and_a_cluster_that_runs_goes_back_to_it(start, cleancut, monkeypatch):
+def test_a_slow_backup_keeps_its_epoch_and_a_cluster_that_runs_rolls_back_to_it(start, cleancut, monkeypatch):
     def work(names):
         for name in names:
             program.order(name)

@@ -45,7 +45,7 @@ async def test_killed_participants_are_detected_by_probing_their_addresses(tmp_p
 
 
 @pytest.mark.thorough
-async def test_frozen_participant_is_not_taken_for_a_dead_one(tmp_path):
+async def test_frozen_participant_is_not_mistaken_for_a_dead_one(tmp_path):
     """It takes no message, but its machine still takes connections for it."""
     async with real_cluster(tmp_path, policy=AUTO) as cluster:
         await cluster.commit_one()

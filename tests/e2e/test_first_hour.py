@@ -87,7 +87,7 @@ async def test_each_waiting_item_links_to_its_task_and_each_printed_command_runs
     assert "ZeroDivisionError" in await follow(await look(), cleancut)
 
 
-async def test_a_decision_says_what_will_be_called_and_a_wrong_answer_what_is_wanted(cleancut, monkeypatch):
+async def test_decision_shows_the_next_call_and_a_wrong_answer_shows_the_expected_type(cleancut, monkeypatch):
     async with program() as desk:
         await desk.call("desk/main", Claim(7))
         await until(lambda: desk.parked and desk.questions())
@@ -110,7 +110,7 @@ async def test_a_decision_says_what_will_be_called_and_a_wrong_answer_what_is_wa
         await until(lambda: not desk.parked)
 
 
-async def test_a_folder_that_was_left_out_is_offered(cleancut, monkeypatch):
+async def test_missing_folder_argument_is_suggested(cleancut, monkeypatch):
     async with program():
         with socket.socket() as nobody:
             nobody.bind(("127.0.0.1", 0))

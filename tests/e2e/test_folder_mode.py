@@ -99,7 +99,7 @@ def test_folder_mode_survives_kills_added_agents_and_a_new_version(start, cleanc
 
 
 @pytest.mark.thorough
-def test_a_second_process_is_refused_and_neither_a_held_loop_nor_a_forked_child_is_in_the_way(start, cleancut):
+def test_second_process_is_refused_despite_a_blocked_loop_or_forked_child(start, cleancut):
     folder = "a long name " * 12
     program = start(folder)
     assert program.order("block") == "blocking"
@@ -159,7 +159,7 @@ def test_commands_give_the_same_output_for_a_running_and_a_stopped_program(start
 
 
 @pytest.mark.thorough
-def test_an_agent_that_is_missing_after_a_kill_is_named_with_the_remedy(start, cleancut):
+def test_an_agent_that_is_missing_after_a_kill_is_reported_with_the_remedy(start, cleancut):
     program = start("shop", "agents=b,a", "durability=epoch")
     program.order("o1")
     epoch(cleancut)
@@ -217,7 +217,7 @@ def test_the_first_example_continues_where_it_was_killed(start):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("kind", ["snapshots", "packs"])
-def test_damage_that_many_idle_epochs_share_is_survived_by_the_epoch_before_them(start, cleancut, kind):
+def test_damage_shared_by_idle_epochs_falls_back_to_the_epoch_before_them(start, cleancut, kind):
     def objects():
         return {path for path in Path("shop/store").glob(f"*/{kind}/**/*") if path.is_file()}
 

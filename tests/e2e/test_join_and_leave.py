@@ -61,7 +61,7 @@ async def test_pid_1_leaves_gracefully_and_a_second_signal_ends_it_though_its_lo
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("manner", ["run", "own"])
-async def test_a_forked_child_has_only_the_programs_own_sockets_and_its_signal_is_its_own(tmp_path, manner):
+async def test_forked_child_inherits_only_application_sockets_and_handles_its_own_signals(tmp_path, manner):
     async with services(tmp_path) as running, AsyncExitStack() as stack:
         if manner == "own":
             broker, redis = Broker(tmp_path), RedisServer(tmp_path)

@@ -39,7 +39,7 @@ async def cluster(tmp_path_factory):
 
 @pytest.mark.thorough(but=["start.applied", "seal.applied", "commit.before_propose"])
 @pytest.mark.parametrize("step", STEPS)
-async def test_leader_killed_at_this_step_costs_time_and_nothing_else(cluster, step):
+async def test_leader_kill_at_each_failpoint_only_delays_the_epoch(cluster, step):
     """D7: the next leader finishes the epoch, or aborts it with a reason; the one after works; history is all there."""
     victim = await cluster.leader()
     before = (await cluster.call("GET", "/v1/status"))["epochs"]["newest"]

@@ -84,7 +84,7 @@ async def _never_answers_as_leader(cluster, sleeper, newest):
 
 
 @pytest.mark.thorough
-async def test_coordinator_that_dies_at_a_step_of_its_journal_comes_back_with_all_that_was_acknowledged(tmp_path):
+async def test_coordinator_crash_at_each_journal_step_loses_nothing_acknowledged(tmp_path):
     """One coordinator, so that nobody else knows: what was committed before the crash is what it starts with (I34)."""
     points = ["journal.before_sync", "journal.after_sync", "journal.before_vote_sync"]
     async with real_cluster(tmp_path, participants=1, points=dict.fromkeys(points, "exit")) as cluster:

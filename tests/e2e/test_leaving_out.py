@@ -45,7 +45,7 @@ def tasks(cleancut):
 
 @pytest.mark.thorough(but=["turn"])
 @pytest.mark.parametrize("durability", ["turn", "epoch"])
-def test_a_bad_input_stays_left_out_and_its_file_is_whole_again(editors, cleancut, capsys, durability):
+def test_skipped_input_stays_skipped_and_its_file_is_restored(editors, cleancut, capsys, durability):
     program = editors(f"durability={durability}")
     call(program, "m1 ann a one")
     cleancut("epoch trigger --name good")
@@ -107,7 +107,7 @@ def test_all_later_input_is_left_out_and_a_waiting_caller_is_told(editors, clean
 
 @pytest.mark.thorough(but=["crash-turn"])
 @pytest.mark.parametrize(("how", "durability"), [("crash", "turn"), ("end", "turn"), ("crash", "epoch")])
-def test_a_program_that_does_not_run_goes_back_at_its_next_start(editors, cleancut, how, durability):
+def test_stopped_program_is_restored_at_its_next_start(editors, cleancut, how, durability):
     program = editors(f"durability={durability}")
     call(program, "m1 ann a one")
     cleancut("epoch trigger --name good")

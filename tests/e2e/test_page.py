@@ -555,7 +555,7 @@ VIEWS = {
 
 
 @pytest.mark.thorough
-def test_at_a_coordinator_a_viewer_on_a_dark_phone_sees_all_as_text_and_changes_nothing(open_tab, cluster, shop):
+def test_viewer_role_on_a_dark_mode_phone_gets_escaped_text_and_cannot_write(open_tab, cluster, shop):
     shop.place(4730, "piano", wait=False, customer=f"{MARKUP}\u202e")
     shop.place(4731, "lamp", customer=MARKUP)
     keys = ClusterKeys.from_secret(read_secret(cluster.folder / "cluster.secret"))
@@ -647,7 +647,7 @@ def test_a_cluster_that_does_not_run_is_shown_from_its_files_or_from_its_store(c
 
 
 @pytest.mark.thorough
-def test_over_https_the_page_outlasts_the_one_coordinator_that_was_named_and_its_lead(tmp_path):
+def test_https_page_survives_losing_its_coordinator_and_a_leader_change(tmp_path):
     with closing(CliCluster(tmp_path / "shop", 3, "--https")) as made, ExitStack() as cleanup:
         for name in ("c1", "c2", "c3"):
             made.start(name)

@@ -120,7 +120,7 @@ def test_what_failed_today_leads_to_its_own_dead_letter_and_traceback(desk, tab)
 
 
 @pytest.mark.thorough
-def test_a_wrong_amount_is_named_and_a_broken_rule_leads_to_its_task(desk, tab):
+def test_a_wrong_amount_is_reported_and_a_broken_rule_leads_to_its_task(desk, tab):
     desk.file("big", 80_000)
     offer = tab.item("Questions", "What do we offer?")
     offer.get_by_label("Amount").fill("60,000")
@@ -150,7 +150,7 @@ def test_a_turn_that_sleeps_is_shown_at_its_agent_and_cancelled_there(desk, tab)
 
 
 @pytest.mark.thorough
-def test_new_questions_do_not_push_away_those_that_somebody_works_on(desk, tab):
+def test_new_questions_do_not_displace_those_being_answered(desk, tab):
     def file(numbers):
         for number in numbers:
             desk.file(f"q{number}", 2000 + number)
@@ -201,7 +201,7 @@ def test_the_page_fits_a_phone_and_hides_cluster_details_in_folder_mode(desk, op
 
 
 @pytest.mark.thorough
-def test_going_back_leaves_out_the_input_that_is_ticked(desk, tab):
+def test_restore_skips_the_selected_input(desk, tab):
     before = desk.epoch()
     for name in ("kept", "bad"):
         desk.file(name, 7000)

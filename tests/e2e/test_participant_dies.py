@@ -37,7 +37,7 @@ async def cluster(tmp_path_factory):
 
 @pytest.mark.thorough(but=["local.frozen", "snapshot.after_put", "report.after_send"])
 @pytest.mark.parametrize("step", STEPS)
-async def test_participant_killed_at_this_step_aborts_its_epoch_by_name_and_may_come_back(cluster, step):
+async def test_participant_kill_at_each_failpoint_aborts_the_epoch_and_allows_a_rejoin(cluster, step):
     """The epoch ends as soon as the lease does, long before its deadline; a new life under the old name is in the next
     one.
     """
@@ -62,7 +62,7 @@ async def test_participant_killed_at_this_step_aborts_its_epoch_by_name_and_may_
     await cluster.check_invariants()
 
 
-async def test_silent_participant_is_named_within_the_deadline_and_a_slack(cluster):
+async def test_silent_participant_is_reported_within_the_deadline_and_a_slack(cluster):
     """D1: shorter than its lease, longer than the deadline.
 
     The record names it, its phase, and when it was last heard.

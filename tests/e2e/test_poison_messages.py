@@ -74,7 +74,7 @@ def test_an_agent_that_must_not_skip_the_message_stops(tmp_path, way, agent):
 
 
 @pytest.mark.thorough
-def test_a_turn_that_computes_beside_the_killer_is_not_blamed(tmp_path):
+def test_turn_running_beside_a_poison_message_is_not_blamed(tmp_path):
     _, (first, _) = until_it_lives(tmp_path, "killer and busy", "step", deaths_max=8)
     assert list(first["dead"]) == ["worker/bad"]
 
@@ -129,7 +129,7 @@ def test_a_program_that_ends_by_cancelling_all_tasks_fails_no_turn_and_undoes_no
     assert run(tmp_path, "ends", way) == (0, [waiting])
 
 
-def test_a_damaged_file_of_marks_does_not_keep_the_program_from_starting(tmp_path):
+def test_damaged_crash_marks_file_does_not_prevent_startup(tmp_path):
     assert_turn_ends_well(tmp_path, "long", "sleeps")
     (marks,) = (tmp_path / "team").rglob("open-turns")
     assert not any(marks.read_bytes()), "an orderly end leaves no mark"

@@ -107,7 +107,7 @@ def test_a_signal_leaves_nothing_behind(newcomer, number, line):
 
 
 @pytest.mark.thorough
-def test_a_reader_that_goes_away_ends_it_quietly(newcomer):
+def test_closed_output_pipe_ends_the_quickstart_quietly(newcomer):
     with newcomer.start("--framework", "plain") as process:
         assert any("Without Cleancut" in line for line in process.stdout)
         process.stdout.close()

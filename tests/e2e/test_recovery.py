@@ -78,7 +78,7 @@ async def test_a_participant_restart_rolls_the_cluster_back_to_the_newest_epoch(
     assert document["rollbacks"][0]["took_ms"] > 0
 
 
-async def test_kill_in_the_middle_of_an_epoch_aborts_it_and_goes_back_to_the_one_before(cluster):
+async def test_kill_in_the_middle_of_an_epoch_aborts_it_and_rolls_back_to_the_one_before(cluster):
     before = await incarnation_of(cluster)
     epoch = (await cluster.commit_one())["epoch"]
     number = await cluster.begin()
@@ -160,7 +160,7 @@ async def test_an_operator_rolls_back_with_the_cli(cluster):
 
 
 @pytest.mark.thorough
-async def test_agents_of_one_that_stays_down_go_to_the_others(tmp_path):
+async def test_agents_of_a_dead_participant_are_adopted_by_the_others(tmp_path):
     policy = {**AUTO, "takeover_after_ms": 1_000}
     async with real_cluster(tmp_path, policy=policy, lease_ms=LEASE_MS, takes=True) as cluster:
         await cluster.commit_one()

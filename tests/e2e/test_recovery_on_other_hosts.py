@@ -179,7 +179,7 @@ async def test_the_adopting_host_resolves_the_charges_of_a_lost_host(tmp_path):
         await outside.child.stop()
 
 
-async def test_twin_that_freezes_inside_a_charge_and_wakes_after_its_successor_charges_nothing(tmp_path):
+async def test_zombie_frozen_in_a_charge_does_not_charge_after_it_is_replaced(tmp_path):
     """Its successor finds out at the bank what became of the charge. The twin's claim, result and sends are refused."""
     cluster = LocalCluster(tmp_path, coordinator_count=1)
     await asyncio.to_thread(cluster.prepare, {"kind": "manual", "pause_ms": 0})

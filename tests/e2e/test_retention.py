@@ -111,7 +111,7 @@ def test_a_full_disk_is_freed_although_the_ledger_is_stored_on_it(start, cleancu
 
 
 @pytest.mark.thorough
-async def test_the_next_leader_finishes_a_collection_and_the_one_that_slept_does_no_harm(tmp_path):
+async def test_next_leader_finishes_a_collection_and_the_paused_leader_is_harmless(tmp_path):
     points = {"retire.applied": "exit", "collector.before_delete": "sleep:1500"}
     async with real.real_cluster(tmp_path, coordinators=3, participants=2, points=points) as cluster:
         store, everybody = cluster.open_store(), cluster.coordinators

@@ -69,7 +69,7 @@ def flip(path):
     path.write_bytes(bytes([data[0] ^ 1]) + data[1:])
 
 
-async def test_an_epoch_whose_part_is_corrupt_is_named_given_up_and_followed_by_the_next(cluster):
+async def test_an_epoch_whose_part_is_corrupt_is_reported_given_up_and_followed_by_the_next(cluster):
     number, victim = await orphaned(cluster, flip)
 
     leader = await cluster.leader()
@@ -93,7 +93,7 @@ async def test_an_epoch_whose_part_is_corrupt_is_named_given_up_and_followed_by_
 
 
 @pytest.mark.thorough
-async def test_an_operator_aborts_at_once_what_would_be_given_up(cluster):
+async def test_operator_can_abort_a_stuck_sealed_epoch_immediately(cluster):
     number, victim = await orphaned(cluster, Path.unlink)
     leader = await cluster.leader()
     arguments = ("epoch", "abort", str(number), "--coordinators", leader.http, "--secret-file", cluster.secret_file)

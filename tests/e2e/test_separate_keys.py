@@ -173,7 +173,7 @@ async def test_a_key_registers_and_reports_only_for_its_own_name(url, cleancut):
         assert socket.close_code == 4003
 
 
-def test_a_key_makes_no_token_and_no_signature(url, cleancut):
+def test_participant_key_cannot_issue_tokens_or_signatures(url, cleancut):
     secret = json.loads(Path("shop/cluster.secret").read_text())["secret"]
     assert sorted(os.listdir("a")) == ["cleancut.json", "participant.key"]
     assert not holding(secret, "a")
@@ -235,7 +235,7 @@ class Jar(Agent, kind="jar", serializer="cloudpickle"):
         return self.held
 
 
-async def test_the_pickles_of_sleepers_in_files_go_to_no_other_key_either(url, monkeypatch, caplog):
+async def test_filed_agents_pickles_are_not_loaded_under_another_key(url, monkeypatch, caplog):
     monkeypatch.setattr(writer, "EncodingLimits", partial(writer.EncodingLimits, filed_at=1))
     monkeypatch.setattr(loader, "samples", lambda records: ())  # a writer chooses its samples, so they guard nothing
     host = partial(Participant, hosts=[Jar], allow_cloudpickle=True, idle_after=0.01)
@@ -252,7 +252,7 @@ async def test_the_pickles_of_sleepers_in_files_go_to_no_other_key_either(url, m
         await until(lambda: two.statistics()["agents_asleep"])
 
 
-def test_a_host_gets_only_tickets_that_are_good_nowhere_else(start, cleancut):
+def test_tickets_are_valid_only_at_their_own_host(start, cleancut):
     url = init(cleancut, "--https --durability turn").replace("http:", "https:")
     cleancut("keys participant worker-* --into workers")
     coordinator(start)

@@ -54,7 +54,7 @@ def test_coordinators_wait_until_the_participants_have_left_gracefully(tmp_path,
         )
 
 
-def test_nobody_waits_for_a_process_that_stays_or_has_gone(tmp_path):
+def test_shutdown_does_not_wait_for_processes_that_keep_running_or_have_exited(tmp_path):
     with closing(CliCluster(tmp_path / "shop", 1)) as cluster:
         (cluster.folder / "done").touch()
         cluster.start("c1")

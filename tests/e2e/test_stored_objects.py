@@ -112,7 +112,7 @@ async def test_undamaged_epochs_are_good_in_a_copy_too(stored, copy):
 
 @pytest.mark.thorough(but=["pack"])
 @pytest.mark.parametrize("kind", ["pack", "snapshot", "manifest"])
-async def test_damaged_object_is_named_and_the_epoch_before_it_stays_good(stored, copy, kind):
+async def test_damaged_object_is_reported_and_the_epoch_before_it_stays_good(stored, copy, kind):
     """Missing, torn, flipped, empty, longer: exit code 4, the object's key and what is wrong; never a traceback."""
     path = objects_of_newest(copy, stored)[kind]
     good = path.read_bytes()
@@ -183,9 +183,7 @@ async def test_hostile_bytes_in_the_place_of_an_object_are_refused_before_they_a
     assert not mark.exists()
 
 
-async def test_hostile_object_with_its_right_digest_in_a_manifest_of_ones_own_is_refused_by_its_signature(
-    stored, copy, tmp_path
-):
+async def test_forged_object_with_a_matching_digest_fails_the_signature_check(stored, copy, tmp_path):
     """A13: whoever may write the whole store can make digests fit, but not sign."""
     mark = tmp_path / "executed"
     path = objects_of_newest(copy, stored)["manifest"]

@@ -93,7 +93,7 @@ def test_a_death_at_any_point_of_a_write_loses_nothing_acknowledged(tmp_path: Pa
 
 
 @pytest.mark.thorough
-def test_a_twin_that_slept_acknowledges_nothing_and_is_not_read(tmp_path: Path):
+def test_paused_zombie_acknowledges_nothing_and_its_writes_are_ignored(tmp_path: Path):
     """Suspended in the middle; its successor takes the folder over and goes on; it wakes up, and is told to stop."""
     twin = started(tmp_path, 1)
     acknowledged_after(twin, 20)

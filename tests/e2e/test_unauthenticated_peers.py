@@ -159,7 +159,7 @@ async def test_handshakes_of_unauthenticated_peers_are_refused(cluster, wire, un
 
 
 @pytest.mark.thorough
-async def test_bytes_that_are_no_http_and_connections_that_hang_harm_nothing(cluster, wire, unharmed):
+async def test_non_http_bytes_and_stalled_connections_are_harmless(cluster, wire, unharmed):
     """Raw sockets: noise, half a request, a header without end, a hundred that say nothing."""
     hanging = []
     for data in (
@@ -277,7 +277,7 @@ async def _introduce(session, cluster, wire):
 
 
 @pytest.mark.thorough
-async def test_the_address_that_peers_are_told_is_the_one_of_the_wire(cluster, wire):
+async def test_peers_are_given_the_advertised_address(cluster, wire):
     """Otherwise the tests above would have captured nothing."""
     rows = (await cluster.call("GET", "/v1/participants"))["participants"]
     [address] = [row["address"] for row in rows if row["id"] == TARGET]

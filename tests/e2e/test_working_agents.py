@@ -57,7 +57,7 @@ async def test_money_is_conserved_in_each_of_thirty_epochs_under_traffic(cluster
     await cluster.check_invariants()
 
 
-async def test_epoch_commits_while_a_handler_awaits_what_never_comes(cluster):
+async def test_epoch_commits_while_a_handler_waits_forever(cluster):
     """D2: the snapshot holds the state before the turn, and the turn's message as the next to handle, marked as
     running.
     """
@@ -108,7 +108,7 @@ async def test_epoch_holds_the_list_as_it_was_at_the_cut_however_it_grows_during
     await cluster.check_invariants()
 
 
-async def test_state_that_cannot_be_saved_aborts_its_epoch_by_name_and_nothing_else(cluster):
+async def test_unsavable_state_aborts_only_its_epoch_and_is_reported(cluster):
     """A11: agent, key path and type, in under a second; agents work on, the last epoch stays good, and mending is
     enough.
     """

@@ -85,7 +85,7 @@ def test_files_are_encrypted_backed_up_exported_and_collected_and_no_trial_touch
 
 
 @pytest.mark.thorough
-async def test_pages_and_packs_go_with_their_epochs():
+async def test_pages_and_packs_are_deleted_with_their_epochs():
     def size(folder):
         with suppress(FileNotFoundError):
             return sum(path.stat().st_size for path in Path("data", folder).rglob("*") if path.is_file())

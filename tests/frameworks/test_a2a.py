@@ -165,7 +165,7 @@ async def test_a_task_survives_kills_of_the_web_workers_and_of_the_agents(rig, w
     assert rig.tool_calls() == rig.tool_calls("cut") == {"think tea": 1, "buy 3 tea": 1}
 
 
-async def test_messages_that_come_twice_wrong_answers_and_all_ends(rig, worker):
+async def test_duplicate_messages_invalid_answers_and_final_states_are_handled(rig, worker):
     rig.start(AGENTS)
     first, second = worker(), worker()
     one, other = await first.caller(), await second.caller(binding="HTTP+JSON")

@@ -85,7 +85,7 @@ class Prompt:
 
 
 @pytest.mark.parametrize("takes_steps", [False, True])
-async def test_a_finished_request_leaves_its_prompt_to_no_garbage_collection(tmp_path, takes_steps):
+async def test_finished_request_frees_its_prompt_without_garbage_collection(tmp_path, takes_steps):
     alive = weakref.WeakSet()
 
     async def ask():
@@ -108,7 +108,7 @@ async def test_a_finished_request_leaves_its_prompt_to_no_garbage_collection(tmp
             assert await host.call("desk/ann", Say("hello")) <= 1
 
 
-async def test_a_listener_starts_no_task_for_a_word(tmp_path):
+async def test_listener_does_not_start_a_task_per_streamed_word(tmp_path):
     heard = asyncio.Queue()
 
     class Desk(Agent, kind="desk"):
@@ -126,7 +126,7 @@ async def test_a_listener_starts_no_task_for_a_word(tmp_path):
         assert 0 < await calls_in(listen(), ["create_task"]) < 50
 
 
-async def test_a_burst_of_words_is_read_together_and_its_last_word_needs_no_further_one(tmp_path):
+async def test_streamed_words_are_batched_and_the_last_one_is_not_delayed(tmp_path):
     heard, whole = [], asyncio.Event()
 
     class Desk(Agent, kind="desk"):

@@ -86,7 +86,7 @@ def test_only_a_changed_system_prompt_gets_the_record_without_an_operator(rig, h
 
 @pytest.mark.thorough(but=["request", "graph"])
 @pytest.mark.parametrize("how", WAYS)
-def test_a_request_with_another_id_is_made_again_if_nothing_depends_on_it(rig, how):
+def test_a_request_with_another_id_is_repeated_if_nothing_depends_on_it(rig, how):
     talk = TALK, how, "Case {id}: who is {name}?", "ann bob"
     rig.kill_at(lambda label: "bob" in label, *talk)
     assert_own(rig.run(*talk), "ann bob")
@@ -152,7 +152,7 @@ def test_a_slow_approval_does_not_rebuild_the_prompt_of_a_nested_run(rig, how):
 
 
 @pytest.mark.parametrize("blocks", [False, True])
-async def test_a_tool_with_once_that_may_be_repeated_gets_no_result_of_other_arguments(blocks):
+async def test_repeatable_once_tool_does_not_reuse_a_result_for_other_arguments(blocks):
     made = []
 
     def plain(name):
@@ -258,7 +258,7 @@ def test_runs_are_distinguished_by_objects_and_settings(rig, how, where, togethe
 
 
 @pytest.mark.parametrize("crash", [False, True])
-def test_the_log_says_when_runs_differ_in_nothing_that_can_be_read(rig, crash):
+def test_indistinguishable_runs_cause_a_warning(rig, crash):
     if crash:
         rig.kill_at("tell", ONE_PROMPT, "graph", "nowhere", "ann bob", True)
     process = rig.start(ONE_PROMPT, "graph", "nowhere", "ann bob", True)
@@ -301,7 +301,7 @@ async def test_runs_with_the_same_prompt_are_distinguished(make):
     assert found[1] == found[0][::-1]
 
 
-async def test_a_reworded_run_keeps_its_name_if_the_step_around_it_has_its_end(tmp_path):
+async def test_reworded_run_keeps_its_name_if_the_enclosing_step_has_finished(tmp_path):
     found = []
 
     async def node():

@@ -212,7 +212,7 @@ async def two_in_doubt(folder, how):
 
 
 @pytest.mark.parametrize(("how", "decisions", "calls"), [("plain", 2, 2), ("early", 1, 2), ("question", 3, 3)])
-def test_a_tool_in_doubt_cuts_off_the_tool_beside_it_only_if_that_waits_for_a_person(rig, how, decisions, calls):
+def test_tool_in_doubt_interrupts_a_parallel_tool_only_if_that_waits_for_a_person(rig, how, decisions, calls):
     program = "tests.frameworks.test_catching_up:two_in_doubt", how
     rig.world.hold = lambda _: True
     process = rig.start(*program)

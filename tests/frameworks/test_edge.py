@@ -191,7 +191,7 @@ async def test_no_request_comes_before_the_time_that_the_server_has_named(tmp_pa
 
 @pytest.mark.thorough(but=["None"])
 @pytest.mark.parametrize("retry", [None, Retry()])
-async def test_an_expired_key_is_told_to_a_caller_and_uses_up_no_other_input(tmp_path, server, retry):
+async def test_expired_api_key_is_reported_to_the_caller_and_consumes_no_other_input(tmp_path, server, retry):
     server.answers, done = [error(401), error(401), error(402), FINE], asyncio.Event()
 
     async def run(ctx):
@@ -283,7 +283,7 @@ async def test_no_key_reaches_a_caller_a_file_or_the_log(tmp_path, server, caplo
 
 
 @pytest.mark.thorough
-async def test_a_rejection_loses_a_key_that_it_quotes_and_keeps_its_own_link(tmp_path, server):
+async def test_rejection_redacts_a_quoted_api_key_but_keeps_its_link(tmp_path, server):
     server.answers, link = [error(400)], "log in at /login?token=yours"
 
     async def request():

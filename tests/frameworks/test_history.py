@@ -85,7 +85,7 @@ def test_history_records_a_langgraph_run(tmp_path):
     assert re.findall(r"desk/ann: Say(, part \d| \{)", words) == [" {", *(f", part {n}" for n in range(2, 6))]
 
 
-def test_langgraph_with_a_stream_and_a_state_of_its_own(tmp_path):
+def test_langgraph_with_a_stream_and_custom_state(tmp_path):
     from langchain_openai import ChatOpenAI
     from langgraph.graph import START, MessagesState, StateGraph
 

@@ -381,7 +381,7 @@ async def test_tools_that_run_graphs_in_parallel_ask_and_hand_off(lg, llm, rig, 
     assert rig.tool_calls() == {"pay bob": 1}
 
 
-async def test_a_node_that_fails_does_not_cut_off_the_tool_beside_it(lg, rig):
+async def test_a_node_that_fails_does_not_interrupt_a_parallel_tool(lg, rig):
     began, ends, calls = asyncio.Event(), asyncio.Event(), []
 
     @lg.tool

@@ -309,7 +309,7 @@ async def test_a_replayed_line_keeps_its_speaker(lg, llm, tmp_path):
     assert [line.speaker for line in lines if line.role == "assistant"] == ["agent/clerk/model"] * 2
 
 
-async def test_the_transcript_has_what_a_subgraph_keeps_to_itself_and_no_summary(lg, llm, rig, tmp_path):
+async def test_transcript_includes_private_subgraph_messages_but_no_summary(lg, llm, rig, tmp_path):
     from langchain_core.messages import RemoveMessage
 
     worker = lg.create_agent(llm, [lg.buy])
@@ -391,7 +391,7 @@ async def test_a_long_conversation_is_not_read_again_and_follows_changes_in_plac
     assert seen[0][0] is seen[1][0]
 
 
-async def test_pictures_and_documents_reach_the_model(lg, llm, rig):
+async def test_images_and_documents_reach_the_model(lg, llm, rig):
     files = [Attachment.of(b"png", "image/png"), Attachment.of(b"pdf", "application/pdf", "bill.pdf")]
     async with Cluster([], hosts=[lg.kind("desk", lg.create_agent(llm, []))]) as cluster:
         await cluster.call("desk/ann", Say(["Look.", *files]))
@@ -513,7 +513,7 @@ async def test_work_in_parallel_finds_its_own_records_in_any_order(lg, llm, rig,
     assert (runs[1], (rig.model_calls() + rig.tool_calls()).total()) == (runs[0], 2)
 
 
-async def test_an_async_node_that_waits_for_threads_comes_to_its_end(lg, llm):
+async def test_async_node_that_waits_for_threads_finishes(lg, llm):
     from langchain_core.runnables import RunnableParallel
 
     def ask(state):
@@ -539,7 +539,7 @@ async def test_a_model_does_not_stream_several_answers_or_one_that_is_not_shown(
     assert [call.said for call in rig.model.calls if call.body.get("stream")] == ["one"]
 
 
-async def test_a_value_that_grows_in_place_is_named_unless_it_is_returned(lg, caplog):
+async def test_a_value_that_grows_in_place_is_reported_unless_it_is_returned(lg, caplog):
     async def node(state):
         state["lost"].append(1), state["kept"].append(1)
         return {"kept": state["kept"]}

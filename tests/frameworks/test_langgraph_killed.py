@@ -23,7 +23,7 @@ def test_a_program_behaves_as_it_does_alone(request, name):
     check(request, COMPARED, name, PROGRAMS, in_full=IN_FULL)
 
 
-def test_no_middleware_of_langchain_is_left_out(rig):
+def test_every_langchain_middleware_is_covered(rig):
     assert rig.ask(f"{PROGRAMS}:{COMPARED}:middleware_without_a_program") == []
 
 
@@ -67,7 +67,7 @@ def test_a_deploy_with_another_prompt_and_other_tools_continues_with_the_turn(ri
     assert rig.tool_calls() == {"buy milk": 1} | ({"buy tea": 1} if cut_off == "repeat" else {})
 
 
-def test_a_plain_client_s_requests_and_the_tools_of_one_tool_node_are_steps_of_their_own(rig):
+def test_a_plain_clients_requests_and_the_tools_of_one_tool_node_are_steps_of_their_own(rig):
     text = "DO buy(tea) buy(milk)"
     rig.kill_at(f"{text} #0", f"{PROGRAMS}:by_hand", text)
     rig.kill_at("buy milk", f"{PROGRAMS}:by_hand", text)

@@ -78,7 +78,7 @@ async def test_a_turn_sleeps_only_if_that_loses_nothing(lg, holds):
     assert state["messages"][-1]["content"] == ("tea" if holds == "a changed context" else "")
 
 
-async def test_a_message_s_settings_reach_config_and_context_after_a_crash(lg, tmp_path):
+async def test_a_messages_settings_reach_config_and_context_after_a_crash(lg, tmp_path):
     gate = Gate()
 
     async def node(state, config, runtime):
@@ -114,7 +114,7 @@ async def test_a_question_can_carry_the_whole_interrupt(lg):
 
 
 @pytest.mark.parametrize("form", ["object", "own id", "tuple", "text"])
-async def test_an_inner_graph_s_input_keeps_its_ids_after_a_crash(lg, tmp_path, form):
+async def test_an_inner_graphs_input_keeps_its_ids_after_a_crash(lg, tmp_path, form):
     from langchain_core.messages import HumanMessage
 
     gate = Gate()
@@ -144,7 +144,7 @@ async def test_an_inner_graph_s_input_keeps_its_ids_after_a_crash(lg, tmp_path, 
 
 @pytest.mark.parametrize("ended", [True, False], ids=["after the node", "in the node"])
 @pytest.mark.parametrize("mode", ["messages", "custom", "events"])
-async def test_an_inner_graph_s_stream_is_complete_after_a_crash(lg, llm, rig, tmp_path, mode, ended):
+async def test_an_inner_graphs_stream_is_complete_after_a_crash(lg, llm, rig, tmp_path, mode, ended):
     from langgraph.config import get_stream_writer
 
     gate = Gate()
@@ -194,7 +194,7 @@ async def test_a_stream_that_cannot_be_recorded_rejects_the_message_after_a_cras
 
 
 @pytest.mark.parametrize("crashes", [False, True])
-async def test_a_tool_s_writes_survive_a_crash_after_its_error_has_ended_its_node(lg, llm, tmp_path, crashes):
+async def test_a_tools_writes_survive_a_crash_after_its_error_has_ended_its_node(lg, llm, tmp_path, crashes):
     from langgraph.config import get_config
 
     gate = Gate()
@@ -231,7 +231,7 @@ async def test_a_tool_s_writes_survive_a_crash_after_its_error_has_ended_its_nod
 
 @pytest.mark.parametrize("blocks", [False, True])
 @pytest.mark.parametrize("how", ["plain", "group", "local class", "handled"])
-async def test_a_file_in_the_state_backend_outlasts_its_tool_s_error_and_a_crash(lg, llm, tmp_path, how, blocks):
+async def test_a_file_in_the_state_backend_outlasts_its_tools_error_and_a_crash(lg, llm, tmp_path, how, blocks):
     from deepagents.backends import StateBackend
     from deepagents.middleware.filesystem import FilesystemState
     from langchain_core.tools import ToolException
@@ -266,7 +266,7 @@ async def test_a_file_in_the_state_backend_outlasts_its_tool_s_error_and_a_crash
 
 
 @pytest.mark.parametrize("cut_off", ["doubt", "tell", "repeat"])
-async def test_a_failed_tool_s_writes_survive_a_crash_while_its_neighbor_runs(lg, llm, tmp_path, monkeypatch, cut_off):
+async def test_a_failed_tools_writes_survive_a_crash_while_its_neighbor_runs(lg, llm, tmp_path, monkeypatch, cut_off):
     from langgraph.config import get_config
 
     # The neighbor's step must make the error durable, without the help of the delayed background write.
@@ -304,7 +304,7 @@ def like(llm, cls, **settings):
 
 
 @pytest.mark.parametrize("method", ["_generate", "_agenerate", "_stream", "_astream"])
-async def test_a_model_s_overridden_methods_run_as_they_do_alone(lg, llm, rig, method):
+async def test_a_models_overridden_methods_run_as_they_do_alone(lg, llm, rig, method):
     from langchain_core.messages import HumanMessage
 
     def masked(self, messages, **settings):

@@ -28,7 +28,7 @@ def test_the_run_continues_and_a_payment_after_it_is_in_doubt(rig, outer, inner)
 
 @pytest.mark.thorough(but=["pydantic_ai"])
 @pytest.mark.parametrize("framework", FRAMEWORKS)
-def test_a_payment_before_the_run_is_not_made_again(rig, framework):
+def test_a_payment_before_the_run_is_not_repeated(rig, framework):
     rig.kill_at("DO buy(tea) #0", TALK, framework, framework, "pays_first")
     assert "may have acted by itself" in rig.run(TALK, framework, framework, "pays_first")
     assert rig.tool_calls() == {"pay": 1}
@@ -36,7 +36,7 @@ def test_a_payment_before_the_run_is_not_made_again(rig, framework):
 
 @pytest.mark.thorough(but=[f"{framework_name}-loaded" for framework_name in FRAMEWORKS])
 @pytest.mark.parametrize(("framework", "how"), STOPS)
-def test_a_stop_of_a_turn_that_does_not_run_keeps_a_sub_agent_s_payment(rig, framework, how):
+def test_a_stop_of_a_turn_that_does_not_run_keeps_a_sub_agents_payment(rig, framework, how):
     lines, questions = rig.run(TALK.replace(":talk", ":stopped"), framework, framework, how)
     assert "did buy tea" in lines[-1]
     assert (questions, rig.tool_calls(), rig.model_calls().total()) == (0, {"buy tea": 1}, 3)

@@ -184,7 +184,7 @@ async def test_a_typed_output_is_the_reply_and_a_wrong_one_is_rejected(sdk, rig,
     assert rig.model_calls() == {"sum #0": 1, "nonsense #0": 1}
 
 
-async def test_a_tool_s_result_keeps_its_class_and_one_that_cannot_be_saved_becomes_text(sdk, hosting):
+async def test_a_tools_result_keeps_its_class_and_one_that_cannot_be_saved_becomes_text(sdk, hosting):
     @sdk.function_tool
     def total():
         return Receipt(3)
@@ -515,7 +515,7 @@ async def test_after_a_stop_each_special_call_has_an_output_of_its_own_type(sdk,
 
 
 @pytest.mark.parametrize("how", ["run", "run_sync", "own policy", "session", "declared policy", "run and look"])
-async def test_a_run_inside_a_tool_asks_its_approvals_unless_it_sees_to_them(sdk, rig, tmp_path, how):
+async def test_nested_run_asks_for_approvals_unless_the_tool_handles_them(sdk, rig, tmp_path, how):
     from cleancut.openai_agents import nested_approvals
 
     clerk, session = sdk.agents.Agent(name="Clerk", tools=[sdk.refund, sdk.cart]), sdk.agents.SQLiteSession("ann")

@@ -236,7 +236,7 @@ def test_in_a_custom_handler_a_refusal_is_the_clients_error_and_a_rejection(rig)
 
 
 @pytest.mark.thorough
-def test_an_answer_that_the_run_has_not_taken_leaves_only_its_words(rig):
+def test_discarded_answer_leaves_only_its_streamed_words(rig):
     rig.model.script = lambda call: ["At once.", ("buy", {"what": "tea"})]
     rig.run(P + "out_of_tokens")
     assert [text for role, text in rig.model.calls[1].messages if role != "system"] == [

@@ -42,7 +42,7 @@ def test_killed_in_each_request_of_any_client_a_turn_pays_for_each_once_and_stor
         ("dates alone differ, and noise", "swapped", "has another date"),
     ],
 )
-def test_a_request_gets_its_own_answer_or_the_log_says_why_it_is_made_again(rig, prompt, way, said):
+def test_a_request_gets_its_own_answer_or_the_log_says_why_it_is_repeated(rig, prompt, way, said):
     process = rig.start(AT + "twice", prompt, way)
     asked, first, second = process.result()
     assert [text.partition(" [")[0] for text in second] == [f"You said: {user_text}" for user_text in asked]
@@ -210,5 +210,5 @@ def test_numbers_and_names_change_the_shape(one, other):
         ("2031-02-03", False),
     ],
 )
-def test_a_date_may_change_only_into_todays(wanted, same):
+def test_only_a_date_that_changes_to_today_is_tolerated(wanted, same):
     assert only_today_differs(["2031-01-20"], [wanted], date(2031, 2, 1)) is same

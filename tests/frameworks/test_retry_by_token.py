@@ -128,7 +128,7 @@ async def test_retries_between_crashes_repeat_nothing(seed, tmp_path):
         ("_identity", lambda _message: os.urandom(8), "a message was repeated"),
     ],
 )
-async def test_a_mutant_is_found(monkeypatch, tmp_path, name, mutant, finding):
+async def test_a_mutant_is_caught(monkeypatch, tmp_path, name, mutant, finding):
     monkeypatch.setattr(retry_point, name, mutant)
     with pytest.raises(AssertionError, match=finding):
         await run_with_crashes(0, tmp_path)

@@ -18,7 +18,7 @@ def test_tool_code_is_analyzed_up_to_its_first_side_effect():
     assert wrong_readings() == []
 
 
-def test_a_file_that_has_changed_since_its_import_says_nothing(tmp_path):
+def test_source_file_changed_since_import_is_not_analyzed(tmp_path):
     (file := tmp_path / "tools.py").write_text("def tool(q): return open(q)")
     tool = runpy.run_path(str(file))["tool"]
     file.write_text("def tool(q): return repr(q)")

@@ -115,13 +115,13 @@ async def test_a_tool_that_acts_beside_its_run_is_in_doubt_before_it_acts_again(
     assert ("".join(tool.mails), tool.made.count("paid"), tool.errors) == (mails, 1, [])
 
 
-async def test_the_code_that_has_run_decides_and_not_that_of_a_later_deploy(tmp_path, caplog):
+async def test_tool_rule_follows_the_code_that_ran_and_not_a_later_deploy(tmp_path, caplog):
     await Research(mails_first=True).cut(tmp_path)
     async with desk(tmp_path, Research().turn) as (host, _):
         await in_doubt(host, caplog)
 
 
-async def test_an_act_that_a_deploy_has_added_happens_once(tmp_path, caplog):
+async def test_side_effect_added_by_a_deploy_happens_once(tmp_path, caplog):
     await Research().cut(tmp_path)
     tool = Research(mails_first=True)
     async with desk(tmp_path, tool.turn):
@@ -217,7 +217,7 @@ async def test_approvals_and_refusals_carry_their_reasons(tmp_path):
         assert await reply is True
 
 
-async def test_an_answer_from_before_there_were_reasons_counts(tmp_path):
+async def test_legacy_answer_without_a_reason_is_accepted(tmp_path):
     async def before():
         with current().lane("call-1"):
             await current().ask({"tool": "pay", "arguments": {"to": "bob", "cents": 5}}, answer=bool)
@@ -233,7 +233,7 @@ async def test_an_answer_from_before_there_were_reasons_counts(tmp_path):
         assert await asyncio.wait_for(reply, 20) is True
 
 
-def test_a_long_text_keeps_both_ends():
+def test_truncated_text_keeps_its_start_and_end():
     assert shortened("a" * 99 + "z", 8) == "aaaaaa\n[92 characters are left out here]\naz"
     assert shortened("short", 5) == "short"
 
@@ -274,7 +274,7 @@ class Slots(msgspec.Struct):
         (list, lambda deps: deps.append(1), "deps (list)"),
     ],
 )
-def test_a_change_is_kept_or_named(caplog, make, change, named):
+def test_change_is_saved_or_reported(caplog, make, change, named):
     warn_once.cache_clear()
     changed, other = make(), make()
     watch = Changes(changed, "deps")

@@ -70,7 +70,7 @@ async def test_a_folder_of_format_1_is_not_taken_by_another_cluster(own):
     assert contents(own) == before
 
 
-def test_what_a_refused_release_has_left_is_removed(own):
+def test_files_left_by_a_refused_release_are_removed(own):
     take_over(own)
     (own / "effects").mkdir()
     shutil.copy(GOLDEN / "local/main/effects/name.json", own / "effects")

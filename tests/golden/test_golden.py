@@ -132,7 +132,7 @@ def test_the_page_names_every_field_of_a_local_snapshot():
     ]
 
 
-def test_a_live_import_doubts_the_steps_only_of_agents_that_were_in_a_turn(tmp_path):
+def test_live_import_puts_steps_in_doubt_only_for_agents_that_were_mid_turn(tmp_path):
     file, key = str(HERE / "format-2.cleancut"), str(HERE / "test.pub")
     assert run(["epoch", "import", file, "--key", key, "--into", str(tmp_path), "--live"]) == 0
     reader = EpochReader.open(open_store(str(tmp_path / "store"), "test"), 2)

@@ -133,7 +133,7 @@ def test_only_its_own_cluster_takes_it_over_and_a_process_that_still_runs_is_fen
             running.check()
 
 
-def test_an_old_log_that_appears_beside_the_new_one_is_named_and_not_deleted(own):
+def test_an_old_log_that_appears_beside_the_new_one_is_reported_and_not_deleted(own):
     take_over(own)
     shutil.copytree(GOLDEN / "local/main/effects", own / "effects")
     with pytest.raises(StoreError, match="log of an earlier version"):

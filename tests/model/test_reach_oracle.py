@@ -39,7 +39,7 @@ def test_every_snapshot_of_the_algorithm_is_reachable_and_most_have_messages_in_
 
 
 @pytest.mark.parametrize("bug", TokenWorld.BUGS)
-def test_a_mutant_is_found_in_more_than_a_third_of_the_runs(bug):
+def test_a_mutant_is_caught_in_more_than_a_third_of_the_runs(bug):
     verdicts = [TokenWorld(seed, participants=2 + seed % 4, bug=bug).run() for seed in range(SEEDS)]
     assert sum(verdict is not None for verdict in verdicts) > SEEDS // 3
 
@@ -108,6 +108,6 @@ def test_an_invalid_history_is_refused(event, words):
         judge(history=[event])
 
 
-def test_an_event_cannot_be_from_before_a_recording_that_was_earlier():
+def test_event_after_a_recording_cannot_be_marked_as_before_it():
     with pytest.raises(ValueError, match="which was earlier"):
         judge(history=[SENT_2, SENT_1])

@@ -22,7 +22,7 @@ def test_order_of_the_objects_does_not_matter(order):
 
 @settings(deadline=None)
 @given(st.permutations(["a", "b", "c"]), st.sampled_from(["a", "b", "c"]), st.sampled_from(["a", "b", "c"]))
-def test_the_same_refusal_whatever_the_order(order, one, other):
+def test_refusal_is_independent_of_object_order(order, one, other):
     from tests.coordinator_world import replace_struct
 
     found = objects()

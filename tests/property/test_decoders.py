@@ -287,13 +287,13 @@ def test_every_decoder_of_the_package_is_listed_here():
 
 
 @pytest.mark.parametrize("name", DECODERS)
-def test_hostile_bytes_are_refused_or_accepted_and_nothing_else(name):
+def test_hostile_bytes_raise_only_expected_errors(name):
     for data in HOSTILE:
         accepts_or_refuses(DECODERS[name], data)
 
 
 @pytest.mark.parametrize("name", DECODERS)
-def test_every_right_document_given_to_every_decoder(name):
+def test_every_decoder_handles_every_valid_document(name):
     for data in SAMPLES:
         accepts_or_refuses(DECODERS[name], data)
 
@@ -301,7 +301,7 @@ def test_every_right_document_given_to_every_decoder(name):
 @given(data=st.one_of(st.binary(max_size=300), mutated()))
 @example(data=b"\x81\xa4type\xa1\x00")  # was shown unescaped in an error
 @example(data=b"\x81\xa4type\xa6\x1b[31m!")
-def test_bytes_from_anywhere_are_refused_or_accepted_and_nothing_else(data):
+def test_arbitrary_bytes_raise_only_expected_errors(data):
     for decode in DECODERS.values():
         accepts_or_refuses(decode, data)
 
@@ -322,7 +322,7 @@ def test_well_formed_values_of_the_wrong_shape_are_refused_or_accepted(data):
 
 
 @given(text=st.text() | st.from_regex(r"[a-z0-9./_-]{0,40}", fullmatch=True) | st.none() | st.integers())
-def test_names_from_anywhere_are_refused_or_accepted_and_nothing_else(text):
+def test_arbitrary_names_raise_only_expected_errors(text):
     for name, decode in TEXT_DECODERS.items():
         if isinstance(text, str) or not name.startswith(("keys", "tokens", "digests.epoch")):
             accepts_or_refuses(decode, text)

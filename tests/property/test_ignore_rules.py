@@ -70,12 +70,12 @@ def test_a_file_is_read_however_it_was_saved(encoding, end):
     assert [rules.ignores("", name, folder=False) for name in (".env", "größe", "z")] == [True, True, False]
 
 
-def test_a_line_with_many_stars_ends():
+def test_pattern_with_many_stars_terminates():
     rules = Rules.of(["*a" * 30 + "*b"])
     assert [rules.ignores("", "a" * 250 + last, folder=False) for last in "ab"] == [False, True]
 
 
 @pytest.mark.parametrize("line", ["build\\", "[z-a]", 7])
-def test_a_wrong_line_of_the_program_is_refused(line):
+def test_invalid_ignore_pattern_from_the_program_is_refused(line):
     with pytest.raises(ConfigError, match=r"ignore: .* is not a valid .gitignore line"):
         Rules.of([line])

@@ -128,7 +128,7 @@ def test_each_snapshot_holds_its_cut_and_names_only_what_its_base_names_or_it_wr
                 named = found
 
 
-def test_layers_stay_few_and_small_and_come_to_the_same_records():
+def test_layers_stay_few_and_small_and_yield_the_same_records():
     chance, world = random.Random(1), World(100)
     whole = sum(map(len, world.commit().new.values()))
     written = 0

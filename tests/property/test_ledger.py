@@ -245,6 +245,6 @@ _PLAIN = st.none() | st.booleans() | st.integers(-(2**63), 2**63 - 1) | st.text(
 
 
 @given(st.recursive(_PLAIN, lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner)))
-def test_what_replicas_compare_is_one_text_for_one_value_whatever_wrote_it(value):
+def test_replica_comparison_uses_a_canonical_encoding(value):
     """Commands, results and dumps hold no fractions; of all else there is one spelling."""
     assert to_ascii_json(value) == json.dumps(value, ensure_ascii=True, sort_keys=True, separators=(",", ":"))

@@ -22,7 +22,7 @@ def changed(draw, samples):
 
 
 @pytest.mark.parametrize("name", FURTHER)
-def test_a_parser_takes_its_input_or_refuses_it_and_does_nothing_else(name):
+def test_parsers_raise_only_expected_errors(name):
     parser, draw = FURTHER[name], random.Random(name)
     assert all(map(parser.takes, parser.samples))
     for data in (

@@ -27,7 +27,7 @@ def test_every_epoch_passes_the_cut_check(schedule: Schedule):
 
 @settings(max_examples=60)
 @given(schedules())
-def test_repeated_markers_and_orders_change_nothing(schedule: Schedule):
+def test_repeated_markers_and_start_commands_change_nothing(schedule: Schedule):
     plain = play(schedule)
     repeated = play(schedule, world_type=RepeatingWorld, repeat_commands=True)
     check_epochs(repeated, schedule.epochs)
@@ -60,7 +60,7 @@ def test_each_channel_carries_one_marker_for_each_epoch(schedule: Schedule):
 
 @EXAMPLES
 @given(schedules(ends=True))
-def test_orderly_ends_of_channels_leave_every_epoch_a_cut(schedule: Schedule):
+def test_graceful_ends_of_channels_leave_every_epoch_a_cut(schedule: Schedule):
     """An end is the marker of every open epoch and of all later ones, at both of its ends."""
     world = play(schedule)
     check_epochs(world, schedule.epochs)

@@ -290,12 +290,12 @@ def test_the_correct_machine_passes_all_oracles():
 
 
 @pytest.mark.parametrize("mutant", [m for m in MUTANTS if m is not ForgetsTheOthersMarkers])
-def test_recorded_schedules_refuse_each_wrong_machine(mutant: type[SnapshotMachine]):
+def test_recorded_schedules_catch_each_mutant_machine(mutant: type[SnapshotMachine]):
     assert recorded_schedules_refuse(mutant)
 
 
 @pytest.mark.parametrize("mutant", [m for m in MUTANTS if m is not ForgetsTheOthersMarkers])
-def test_random_schedules_refuse_each_wrong_machine(mutant: type[SnapshotMachine]):
+def test_random_schedules_catch_each_mutant_machine(mutant: type[SnapshotMachine]):
     assert oracle_refuses(mutant)
 
 
@@ -306,7 +306,7 @@ def test_cut_check_refuses_a_recording_without_the_other_epochs_markers():
 
 
 @pytest.mark.parametrize("mutant", [CountsMarkers, BeginsAgainAtEachMarker])
-def test_repeated_markers_refuse_machines_that_count_or_begin_again(mutant: type[SnapshotMachine]):
+def test_repeated_markers_catch_mutants_that_count_or_restart(mutant: type[SnapshotMachine]):
     """On a channel that repeats nothing they pass: it takes the repetition to tell."""
     assert oracle_refuses(mutant, RepeatingWorld)
     if mutant is CountsMarkers:
@@ -314,12 +314,12 @@ def test_repeated_markers_refuse_machines_that_count_or_begin_again(mutant: type
 
 
 @pytest.mark.parametrize("driver", DRIVERS)
-def test_recorded_and_random_schedules_refuse_each_wrong_driver(driver: type[World]):
+def test_recorded_and_random_schedules_catch_each_mutant_driver(driver: type[World]):
     assert recorded_schedules_refuse(SnapshotMachine, driver)
     assert oracle_refuses(SnapshotMachine, driver)
 
 
-def test_cos418_alone_does_not_refuse_everything():
+def test_cos418_alone_misses_some_mutants():
     """Why the recorded schedules are there: two wrong machines pass all cases of the assignment."""
     assert not cos418_refuses(SnapshotMachine)
     assert cos418_refuses(LeavesTheFirstChannelOpen)
@@ -327,7 +327,7 @@ def test_cos418_alone_does_not_refuse_everything():
     assert not cos418_refuses(ClosesAllAtSecondMarker)
 
 
-def test_wrong_machines_really_differ_from_the_machine():
+def test_mutants_differ_from_the_correct_machine():
     """A mutant whose override is never reached would make the tests above worthless."""
     incoming = tuple(channel(name, "q") for name in "abc")
     for mutant in (ClosesAllAtSecondMarker, CountsMarkers):

@@ -370,7 +370,7 @@ def test_crashes_at_any_moment_leave_each_message_once_and_each_channel_in_order
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_disk_that_loses_what_it_had_synced_is_found_out(seed: int) -> None:
+def test_disk_that_loses_what_it_had_synced_is_detected(seed: int) -> None:
     world = World(seed)
     for name in NAMES:
         world.hear(name)
@@ -389,7 +389,7 @@ def test_disk_that_loses_what_it_had_synced_is_found_out(seed: int) -> None:
     assert {broken.peer_session for broken in told} == {world.parts["a"].session}
 
 
-def test_life_whose_log_knows_nothing_of_a_peer_takes_its_base_from_what_the_peer_knows() -> None:
+def test_session_without_a_logged_peer_takes_its_base_from_that_peer() -> None:
     """It died before it had written that there is a peer, and the peer had sent it something by then."""
     world = World(3)
     world.hear("b")

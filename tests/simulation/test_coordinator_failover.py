@@ -89,7 +89,7 @@ def test_leader_asleep_at_this_step_wakes_after_the_next_one_continued(step):
 
 
 @pytest.mark.parametrize("step", ["all reports", "assembled", "sealed", "manifest written"])
-def test_deposed_leader_that_does_not_know_it_proposes_in_vain(step):
+def test_proposals_of_an_unaware_deposed_leader_have_no_effect(step):
     """It runs on beside the new leader; the library passes its commands on to the new one's log."""
     world = world_at(step, lambda w, leader: None)
     old, new = world.coordinators[:2]

@@ -146,7 +146,7 @@ def test_epochs_continue_after_any_trouble(seed):
 
 @pytest.mark.thorough
 @pytest.mark.simulation
-def test_same_seed_gives_the_same_log_whatever_the_hash_seed():
+def test_same_seed_gives_the_same_log_regardless_of_the_hash_seed():
     code = (
         "from tests.simulation.test_coordinator_swarm import play; from protocol.epochs.digests import digest;"
         "w = play(3); print(digest('\\n'.join(w.log).encode()), w.ledger.digest(), len(w.log))"

@@ -61,7 +61,7 @@ def test_the_stock_library_diverges_under_cuts_and_restarts():
 
 @pytest.mark.thorough(but=["storage", "bad-minority"])
 @pytest.mark.parametrize("kind", [kind for kind, options in KINDS.items() if options.guarded])
-def test_our_shell_loses_and_doubles_nothing_over_the_same_seeds(kind):
+def test_our_raft_wrapper_loses_and_duplicates_nothing_on_the_same_seeds(kind):
     results = outcomes(kind)
     assert violations(kind, results) == []
     assert all(result.acknowledged > 0 for result in results)

@@ -183,7 +183,7 @@ MUTANTS = {
 
 @pytest.mark.thorough(but=["the end of a run is not recorded", "Retry-After is not read"])
 @pytest.mark.parametrize("bug", MUTANTS)
-def test_a_mutant_is_found(monkeypatch, bug):
+def test_a_mutant_is_caught(monkeypatch, bug):
     *patch, crashes, finding = MUTANTS[bug]
     monkeypatch.setattr(*patch)
     with pytest.raises(AssertionError, match=finding):

@@ -66,7 +66,7 @@ def file(tmp_path):
 
 
 @pytest.mark.parametrize(("kind", "code"), [("", 0), ("liveness", 1), ("safety", 4), ("crash", 70)])
-def test_run_and_replay_end_with_the_code_of_what_they_found(cli, ends_with, file, kind, code):
+def test_run_and_replay_exit_codes_reflect_their_findings(cli, ends_with, file, kind, code):
     ends_with(kind)
     for arguments in (("run", *QUICK), ("replay", file), ("run", *QUICK, "--json"), ("replay", file, "--json")):
         found, out, _ = cli(*arguments)
@@ -318,7 +318,7 @@ def test_a_file_of_a_script_says_how_to_run_it(cli, tmp_path):
 
 
 @pytest.mark.parametrize("arguments", [(), ("--runtimes",), ("--mutant", "two-hosts"), ("--mutant", "not-claimed")])
-def test_a_seed_is_the_world_that_a_sweep_has_for_it(cli, ends_with, tmp_path, arguments):
+def test_seed_generates_the_same_world_as_in_a_sweep(cli, ends_with, tmp_path, arguments):
     """Recovering or not, with logs of turns, with agents elsewhere: else the command at a sweep's end would find
     nothing.
     """

@@ -24,7 +24,7 @@ def test_a_seed_gives_the_same_run_again():
 
 
 @pytest.mark.thorough
-def test_the_seeds_reach_each_fate_of_a_write():
+def test_seeds_reach_every_write_outcome():
     fates = ("statement_lost", "answer_lost", "statement_late", "write_refused", "taken_again")
     wanted = {"log.snapshot_installed", *(f"rows.{fate}" for fate in fates)}
     assert wanted <= {probe for seed in range(12, 150) for probe in probes_of(seed)}

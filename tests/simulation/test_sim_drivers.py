@@ -81,7 +81,7 @@ def test_a_connection_that_only_the_participant_knows_to_be_lost_is_replaced():
     assert outcome.probes["control.half_gone"] == 2
 
 
-def test_whoever_breaks_the_rules_of_the_control_connection_loses_it_and_harms_nobody():
+def test_control_protocol_violation_closes_only_the_offending_connection():
     """Silence, garbage, another one's session or name, two registrations: with a token that is right."""
     faults = [Fault(kind="stranger", at_ns=2 * SECOND + at * 100 * MS, who=f"p{1 + at % 3}") for at in range(30)]
     outcome = run(Run(options=Options(seed=5, nodes=3, faults_ns=8 * SECOND), faults=faults))

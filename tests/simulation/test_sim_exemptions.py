@@ -45,7 +45,7 @@ def replay(name, *, other_seed=0):
 # --- liveness ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_disk_that_fails_early_in_a_wait_does_not_give_the_whole_time_again():
+def test_early_disk_failure_does_not_reset_the_wait():
     with running(recovery=True, turns=True) as cluster:
         disk, start = cluster.disk_of("p1").files(LOG_NAME), cluster.world.now
         disk.fail_next_sync = 5

@@ -268,7 +268,7 @@ def test_what_cannot_be_shown_is_reported(tmp_path, arguments, words):
     assert words in result.output
 
 
-def test_an_epoch_that_never_was_is_named_with_those_that_were():
+def test_an_epoch_that_never_was_is_reported_with_those_that_were():
     recorder, outcome = recorded(small_run(faults_ns=SECOND))
     with pytest.raises(NothingToShow, match="it has 1 to"):
         scene_of(recorder, outcome, epoch=4711)

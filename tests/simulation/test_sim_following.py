@@ -165,7 +165,7 @@ MUTANTS = {
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("mutant", MUTANTS)
-def test_a_mutant_is_found(monkeypatch, mutant):
+def test_a_mutant_is_caught(monkeypatch, mutant):
     monkeypatch.setattr(*MUTANTS[mutant])
     with pytest.raises(AssertionError, match="a page has"):
         [run(seed) for seed in range(0, 80, 2)]  # even seeds recover by rollback

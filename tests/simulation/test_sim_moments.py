@@ -175,7 +175,7 @@ async def slow_moment(seconds=0):
         return Moment(cluster.store)
 
 
-def test_a_step_runs_itself_if_told_and_a_turn_that_outlasts_the_failures_is_judged():
+def test_step_runs_for_real_on_request_and_a_turn_outlasting_the_faults_is_checked():
     def got_nothing(cut):
         return not cut.state("slow/main")["got"]
 
@@ -234,7 +234,7 @@ class Relay(Agent, kind="relay"):
             ctx.send("diary/ann", Note(self.id[-1] + number))
 
 
-def test_what_was_in_flight_comes_in_any_order_that_keeps_each_senders():
+def test_in_flight_messages_are_reordered_but_keep_per_sender_order():
     async def record():
         async with Cluster(Diary("ann"), Relay("a"), Relay("b")) as cluster:
             for agent in ("relay/a", "relay/b"):

@@ -65,13 +65,13 @@ def test_a_patcher_restores_what_it_replaced_twice():
 
 
 @pytest.mark.parametrize("name", sorted(MUTANTS))
-def test_a_mutant_takes_the_calls_of_what_it_replaces(name):
+def test_mutant_accepts_the_signature_of_what_it_replaces(name):
     """Else it is caught by its own TypeError, and says nothing of the oracles."""
     with mutant_enabled(name):
         pass  # The patcher raises TypeError if a replacement's signature is incompatible.
 
 
-def test_a_mutant_that_does_not_take_the_calls_is_reported():
+def test_mutant_with_an_incompatible_signature_is_reported():
     class Thing:
         def ack(self, through, *, now, slow=False): ...
 
@@ -101,7 +101,7 @@ def test_a_search_begins_at_the_known_seed_and_skips_failures_of_other_oracles(m
     assert search("told-at-seal", 2, 3) is None
 
 
-def test_a_world_that_was_made_for_a_bug_does_not_count_if_it_fails_without_it(monkeypatch):
+def test_mutant_scenario_does_not_count_if_it_fails_without_the_mutant(monkeypatch):
     broken = Outcome(seed=0, kind="safety", invariant="I6")
     monkeypatch.setattr(searching, "run_seed", lambda seed, mutant: broken)
     monkeypatch.setattr(searching, "run", lambda what: broken if what.options.seed < 2 else Outcome(seed=2))

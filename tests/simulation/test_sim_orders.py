@@ -67,7 +67,7 @@ def test_a_participant_that_dies_at_this_point_of_a_step_an_output_or_an_input_d
 
 @pytest.mark.thorough(but=["True"])
 @pytest.mark.parametrize("turns", [False, True])
-def test_a_participant_that_is_away_while_all_go_back_to_an_epoch_without_it_loses_no_input(turns):
+def test_a_participant_that_is_unavailable_while_all_roll_back_to_an_epoch_without_it_loses_no_input(turns):
     """It comes after the first epoch, takes input, and is away when all go back there; who has a log of turns is not
     waited for when an operator says so.
     """
@@ -182,7 +182,7 @@ def test_the_idempotent_service_accepts_a_repeated_charge_only_with_its_token():
         bank.charge("o2", 5, "t1", sent=5, at=6, forgiving=True)
 
 
-def test_a_charge_of_which_somebody_was_told_that_it_did_not_happen_does_not_arrive_later():
+def test_charge_reported_as_not_happened_never_arrives_later():
     bank = Bank()
     assert bank.find("t1", at=3) is None
     with pytest.raises(BankFailed):

@@ -11,7 +11,7 @@ pytestmark = pytest.mark.simulation
 
 @pytest.mark.thorough(but=["2"])
 @pytest.mark.parametrize("seed", [2, 16])  # with one effect ledger for all, and with one for each
-def test_a_host_that_is_cut_off_and_replaced_charges_nothing_twice(seed):
+def test_a_host_that_is_partitioned_and_replaced_charges_nothing_twice(seed):
     outcome = run(generate_partitioned_host(seed))
     assert outcome.ok, outcome.text
     assert outcome.probes["effect.in_doubt"]

@@ -28,7 +28,7 @@ def crash(at_s: float, who: str = "p1", *, back_s: float = 0.3) -> Fault:
 
 @pytest.mark.thorough(but=["0", "1"])
 @pytest.mark.parametrize("seed", range(6))
-def test_a_seed_of_the_swarm_that_recovers_finds_nothing(seed):
+def test_a_swarm_seed_that_recovers_finds_no_violation(seed):
     outcome = run(generate_swarm_run(seed, recovery=True))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
 
@@ -56,7 +56,7 @@ def test_what_was_in_flight_comes_back():
 
 @pytest.mark.thorough(but=["rollback.applied", "fence.before_raise", "restore.loaded"])
 @pytest.mark.parametrize("point", RECOVERY_POINTS)
-def test_a_participant_that_dies_at_this_point_of_a_rollback_harms_nobody(point):
+def test_a_participant_that_dies_at_this_point_of_a_rollback_affects_no_others(point):
     """A leader or a participant, whoever passes it; twice, so that it hits the second failure, too."""
     deaths = [Fault(kind="crash-at", at_ns=SECOND, for_ns=400 * MS, point=point, nth=nth) for nth in (1, 4)]
     for seed in (7, 8):
@@ -86,7 +86,7 @@ def test_operator_with_a_manual_policy_brings_the_cluster_back():
     assert outcome.probes["restore.loaded_epoch"] >= 2
 
 
-def test_twin_that_wakes_in_place_of_its_successor_is_fenced():
+def test_zombie_that_wakes_in_place_of_its_successor_is_fenced():
     frozen = Fault(kind="twin", at_ns=3 * SECOND, for_ns=6 * SECOND, who="p2")
     outcome = run(world(9, frozen, faults_ns=12 * SECOND))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
@@ -101,7 +101,7 @@ def test_damaged_newest_epoch_rolls_the_cluster_further_back():
     assert outcome.probes["restore.older_epoch"] == 1
 
 
-def test_orders_of_a_session_that_has_ended_have_no_effect_on_the_next_one():
+def test_commands_of_an_ended_session_do_not_affect_the_next():
     late = Fault(kind="queued-orders", at_ns=SECOND, for_ns=10 * SECOND, rate=1000)
     outcome = run(world(3, late, crash(4.0), crash(6.0)))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"

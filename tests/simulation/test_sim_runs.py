@@ -78,7 +78,7 @@ def test_one_seed_in_twenty_has_no_fault_and_three_have_exactly_one_kind():
 
 
 @pytest.mark.thorough
-def test_as_many_seeds_in_a_row_as_there_are_points_force_a_crash_at_nearly_each_of_them():
+def test_consecutive_seeds_crash_at_nearly_every_crash_point():
     """Those that have no fault, or one kind only, force none: the next ones of the same remainder do."""
     every = {*POINTS, *SEALED_POINTS, *RECOVERY_POINTS}
     forced = {fault.point for seed in range(16 * len(every)) for fault in forced_of(seed)}

@@ -24,7 +24,7 @@ def test_agents_get_the_schedules_of_each_process_that_hosts_them():
     assert outcome.probes["sleep.filed_with_timer"]
 
 
-def test_turns_sleep_through_crashes_with_both_homes_of_the_log():
+def test_turns_sleep_through_crashes_with_both_log_backends():
     worlds = [generate_waiters(seed) for seed in range(4)]
     outcomes = [run(world) for world in worlds]
     assert [outcome.text for outcome in outcomes if not outcome.ok] == []

@@ -65,7 +65,7 @@ def outcomes(seeds, **options):
 
 @pytest.mark.thorough(but=["1"])
 @pytest.mark.parametrize("jobs", [1, 3])
-def test_a_process_that_is_killed_is_named_with_its_seed_and_the_others_continue(jobs):
+def test_a_process_that_is_killed_is_reported_with_its_seed_and_the_others_continue(jobs):
     found = {outcome.seed: outcome for outcome in outcomes(range(8), jobs=jobs, run_one=killed_at_three)}
     assert sorted(found) == list(range(8))
     lost = found.pop(3)
@@ -93,7 +93,7 @@ def test_the_child_of_a_dask_worker_is_replaced_after_a_seed_hangs():
     assert "exit code 7" in died.text
 
 
-def test_a_process_that_ends_by_itself_is_named_with_its_exit_code():
+def test_a_process_that_ends_by_itself_is_reported_with_its_exit_code():
     found = {outcome.seed: outcome.text for outcome in outcomes(range(4), jobs=2, run_one=gone_at_two)}
     assert found == {0: "", 1: "", 2: "ProcessLost: the process that ran it ended with exit code 7", 3: ""}
 
@@ -108,7 +108,7 @@ def test_processes_leave_an_interrupt_to_their_parent():
     assert len(outcomes(range(2), jobs=1, run_one=stopped_by_hand)) == 2
 
 
-def test_whoever_stops_early_leaves_no_process_behind():
+def test_stopping_a_sweep_early_leaks_no_process():
     running = run_here(iter(range(1000)), jobs=2, run_one=quick)
     next(outcome for outcome in running if outcome is not None)
     workers = running.gi_frame.f_locals["workers"]
@@ -213,7 +213,7 @@ def test_the_worst_finding_is_the_exit_code(sweep, kinds, code):
     assert ("cleancut simulate run --seed 3" in out) == bool(kinds)
 
 
-def test_among_all_workloads_half_of_the_seeds_have_those_that_no_seed_draws_and_few_have_no_recovery():
+def test_sweep_gives_half_its_seeds_to_opt_in_workloads_and_few_lack_recovery():
     seeds = range(600)
     chosen = Counter(workload_among_all(seed) for seed in seeds)
     assert chosen.keys() == {"", *OPT_IN_WORKLOADS}
@@ -261,7 +261,7 @@ def test_no_seed_starts_after_the_failure_limit(sweep):
     assert len(sweep.asked) == 10
 
 
-def test_ctrl_c_ends_it_with_the_sums_so_far(sweep):
+def test_ctrl_c_ends_the_sweep_with_partial_totals(sweep):
     code, out, _ = sweep(ends=KeyboardInterrupt())
     assert code == 130
     assert "10 seeds in " in out

@@ -57,7 +57,7 @@ def carried_out(what: Run):
 
 @pytest.mark.thorough(but=["0", "1"])
 @pytest.mark.parametrize("seed", range(5))
-def test_a_seed_in_which_agents_go_elsewhere_finds_nothing(seed):
+def test_a_seed_in_which_agents_go_elsewhere_finds_no_violation(seed):
     assert carried_out(generate_swarm_run(seed, recovery=True, elsewhere=True))
 
 
@@ -137,7 +137,7 @@ def test_an_operator_settles_what_nothing_else_can():
     assert carried_out(what)["turn.parked"]
 
 
-def test_a_world_of_before_is_the_same_but_for_what_is_new():
+def test_takeover_faults_are_not_generated_when_disabled():
     what = decode_run(encode_run(generate_swarm_run(2, recovery=True, elsewhere=False)))
     assert not what.options.elsewhere
     assert not any(fault.kind in ELSEWHERE_ONLY for fault in what.faults)

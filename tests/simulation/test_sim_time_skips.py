@@ -63,7 +63,7 @@ def test_unreached_timers_and_their_missing_stand_ins_are_reported(futures, monk
     assert never == ["the timer Archive of budget", "the timer Expire of budget"]
 
 
-def test_a_missing_answer_is_named_and_no_test_is_written(futures, monkeypatch):
+def test_a_missing_answer_is_reported_and_no_test_is_written(futures, monkeypatch):
     monkeypatch.delattr(app, "answer")
     code, said = futures("--seeds 2..99 --faults none")
     assert code == 1

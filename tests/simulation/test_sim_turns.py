@@ -55,14 +55,14 @@ def crash(at_s: float, who: str = "p1", *, back_s: float = 0.2, kind: str = "cra
 
 @pytest.mark.thorough(but=["0"])
 @pytest.mark.parametrize("seed", range(5))
-def test_a_seed_of_the_swarm_that_logs_turns_finds_nothing(seed):
+def test_a_swarm_seed_that_logs_turns_finds_no_violation(seed):
     outcome = run(generate_swarm_run(seed, turns=True))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
 
 
 @pytest.mark.thorough(but=["102", "103"])
 @pytest.mark.parametrize("seed", range(101, 104))
-def test_a_seed_of_the_swarm_whose_agents_go_elsewhere_finds_nothing(seed):
+def test_a_swarm_seed_whose_agents_go_elsewhere_finds_no_violation(seed):
     outcome = run(generate_swarm_run(seed, turns=True, elsewhere=True))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
 
@@ -160,7 +160,7 @@ def test_a_killed_process_writes_nothing_any_more():
 
 
 @pytest.mark.parametrize(("cause", "justified"), [("p1 lost: closed", False), (REASON, True)])
-def test_an_incarnation_begins_only_for_the_reason_that_there_is(cause, justified):
+def test_oracle_rejects_an_unjustified_rollback(cause, justified):
     cluster = SimulatedCluster(Options(seed=1, recovery=True, turns=True), Trace())
     with nullcontext() if justified else pytest.raises(Violation, match="starts with an unnecessary rollback"):
         cluster.truth.turns.rolled_back(2, cause)

@@ -199,7 +199,7 @@ def test_a_failure_shrinks_and_the_result_replays(failed):
 
 
 @pytest.mark.thorough
-def test_variables_do_the_same_without_the_command(failed, tmp_path):
+def test_environment_variables_work_like_the_command(failed, tmp_path):
     shell, ran = failed
     said = re.search(r"(SIM_SEED=\d+) pytest (\S.*)$", ran.stdout, re.MULTILINE)
     assert said is not None, ran.stdout
@@ -218,7 +218,7 @@ def test_variables_do_the_same_without_the_command(failed, tmp_path):
 
 
 @pytest.mark.thorough
-def test_a_test_that_has_changed_or_gone_is_said_by_name(failed, tmp_path):
+def test_a_test_that_has_changed_or_gone_is_reported_by_name(failed, tmp_path):
     shell, ran = failed
     place = shell.folder / "tests" / "test_money.py"
     try:
@@ -335,7 +335,7 @@ def test_a_nondeterministic_failure_is_saved_but_not_shrunk(monkeypatch, tmp_pat
     assert len(list(tmp_path.glob("*.json"))) == 1
 
 
-def test_a_folder_that_cannot_be_written_takes_nothing_from_the_message(monkeypatch, tmp_path):
+def test_unwritable_folder_does_not_hide_the_failure_message(monkeypatch, tmp_path):
     blocked = tmp_path / "file"
     blocked.write_text("")
     monkeypatch.setenv("SIM_DIR", str(blocked / "folder"))
@@ -346,7 +346,7 @@ def test_a_folder_that_cannot_be_written_takes_nothing_from_the_message(monkeypa
     assert "SIM_SEED=1 pytest " in said
 
 
-def test_a_picture_that_cannot_be_written_takes_nothing_from_the_message(monkeypatch, tmp_path):
+def test_unwritable_diagram_does_not_hide_the_failure_message(monkeypatch, tmp_path):
     monkeypatch.setenv("SIM_EXPLAIN", str(tmp_path / "no" / "folder.svg"))
     said = message_of(invariant=lambda cut: False, seeds=[1], faults=[])
     assert "not drawn: " in said
@@ -409,7 +409,7 @@ def test_a_crash_at_each_named_point_is_tried_and_reported():
     assert found.statistics()["crash_points_fired"] == 3
 
 
-def test_a_point_that_nobody_comes_past_is_reported_as_not_fired():
+def test_unreached_crash_point_is_reported_as_not_fired():
     """Epochs do not abort by themselves in a calm world that is over soon; the operator's abort is not part of it."""
     found = simulate(counters, crash_points="abort.applied", faults=[], seeds=[1])
     assert set(found.crash_points) == {"abort.applied"}

@@ -136,7 +136,7 @@ def test_an_effect_that_is_no_step_is_found_to_happen_twice():
 
 
 @pytest.mark.thorough
-def test_a_step_in_doubt_waits_for_the_function_that_settles_it_and_is_named_without_one():
+def test_a_step_in_doubt_waits_for_the_function_that_settles_it_and_is_reported_without_one():
     services, settled = Services(), []
 
     def settle(turn):

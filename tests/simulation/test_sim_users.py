@@ -96,7 +96,7 @@ def test_the_same_seed_is_the_same_run_here_and_in_processes_with_other_hash_see
 
 
 @pytest.mark.thorough
-def test_what_is_lost_with_a_crash_is_accounted_for_and_judged_only_on_demand():
+def test_crash_losses_are_counted_and_checked_only_on_request():
     """Restarted processes bring new money, and transfers to and from crashed ones are accounted for."""
     losses = []
 
@@ -265,7 +265,7 @@ def test_a_handler_that_spins_is_stuck_and_said_to_be():
 
 
 @pytest.mark.filterwarnings("ignore:simulate. the fault .* took effect in no seed")
-def test_an_invariant_that_sees_no_cut_has_proved_nothing():
+def test_invariant_that_never_sees_a_cut_is_reported():
     """The first crash comes before the first commit in some seed. Where participants leave, none recovers."""
 
     def alone(seed):
@@ -482,7 +482,7 @@ def test_a_process_that_sleeps_continues_where_it_was(loop_world):
     assert task.result() == pytest.approx(30, abs=0.001)
 
 
-def test_async_generators_are_closed_and_the_loop_is_nobodys_to_run(loop_world):
+def test_async_generators_are_closed_and_the_loop_cannot_be_run_directly(loop_world):
     closed = []
 
     async def numbers():

@@ -59,7 +59,7 @@ def said_of(work, **options):
 
 
 @pytest.mark.thorough
-def test_a_handler_that_waits_for_an_event_that_nobody_sets_is_named_with_the_line_it_stands_at():
+def test_handler_stuck_on_an_event_is_reported_with_its_line():
     async def asks(agent, ctx):
         await the_answer()
 
@@ -79,7 +79,7 @@ def test_a_handler_that_waits_for_an_event_that_nobody_sets_is_named_with_the_li
 
 
 @pytest.mark.thorough
-def test_a_task_that_is_awaited_is_followed_to_where_it_stands():
+def test_stuck_report_follows_an_awaited_task():
     async def never():
         await asyncio.get_running_loop().create_future()
 
@@ -93,7 +93,7 @@ def test_a_task_that_is_awaited_is_followed_to_where_it_stands():
 
 
 @pytest.mark.thorough
-def test_a_lock_that_is_held_forever_is_shown_where_it_is_wanted():
+def test_stuck_report_shows_where_a_held_lock_is_awaited():
     async def locks(agent, ctx):
         lock = asyncio.Lock()
         await lock.acquire()
@@ -148,7 +148,7 @@ def test_a_stuck_handler_is_found_under_faults_and_crashes_are_not_mistaken_for_
 
 @pytest.mark.thorough(but=["10"])
 @pytest.mark.parametrize("seconds", [PATIENCE - 2, 500])
-def test_a_handler_that_takes_long_or_sleeps_longer_than_the_patience_is_left_alone(seconds):
+def test_slow_or_sleeping_handler_is_not_reported_as_stuck(seconds):
     async def sleeps(agent, ctx):
         async with asyncio.timeout(10 * seconds), asyncio.TaskGroup() as group:
             group.create_task(asyncio.sleep(seconds))

@@ -50,7 +50,7 @@ def test_simulate_starts_workflows_from_their_arguments():
 
 
 @pytest.mark.parametrize("waited", ["1s", "1h"], ids=["in memory", "asleep"])
-def test_a_leap_reaches_the_timeout_of_a_receive(waited):
+def test_time_skip_reaches_the_timeout_of_a_receive(waited):
     async def record():
         async with Cluster(hosts=[remind], sinks=[MemorySink("reminders")]) as cluster:
             await cluster.client.start(remind, "1", "late", "3d")

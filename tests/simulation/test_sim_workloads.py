@@ -118,7 +118,7 @@ def test_users_agents_run_on_any_topology_and_what_has_no_channel_is_set_aside(t
 
 
 @pytest.mark.thorough
-def test_a_topology_is_drawn_for_each_seed_if_asked_for_and_one_that_does_not_exist_is_refused():
+def test_topology_can_be_random_per_seed_and_an_unknown_one_is_refused():
     found = simulate(peers, faults=[], seeds=range(6), topology="any")
     assert found.statistics()["seeds"] == 6
     with pytest.raises(ConfigError, match="unknown value 'circle'; choose from any, mesh"):
@@ -171,14 +171,14 @@ def test_mailboxes_that_are_not_part_of_a_cut_break_transcripts(patcher):
     assert (outcome.invariant, "talk" in outcome.text) == ("I5", True), outcome.text
 
 
-def test_an_agent_that_restarts_with_the_ids_of_before_does_effects_at_their_positions_again(patcher):
+def test_restarted_agent_that_reuses_ids_repeats_its_effects(patcher):
     """The ids of what a start sends are those of its message; the others take them for the same work."""
     patcher.method(AgentHost, "start_fresh", lambda start: lambda self, cluster, session=0: start(self, cluster))
     outcome = caught(world("conversation"), kinds=["crash"], seeds=range(40))
     assert outcome.invariant == "I29", outcome.text
 
 
-def test_an_epoch_that_names_nothing_again_writes_more_than_what_changed(patcher):
+def test_epoch_that_reuses_no_chunks_writes_more_than_what_changed(patcher):
     patcher.method(ChunkWriter, "put", lambda put: lambda self, data, known, **more: put(self, data, {}, **more))
     from participant.snapshots import agents
 
@@ -192,7 +192,7 @@ def test_an_epoch_that_names_nothing_again_writes_more_than_what_changed(patcher
 
 
 @pytest.mark.parametrize("way", ["deliver", "deliver_one"])
-def test_a_sum_of_waiting_messages_that_drifts_is_seen(patcher, way):
+def test_drifting_count_of_waiting_messages_is_detected(patcher, way):
     def careless(deliver):
         def more(self, deliveries, **options):
             deliver(self, deliveries, **options)
@@ -206,7 +206,7 @@ def test_a_sum_of_waiting_messages_that_drifts_is_seen(patcher, way):
     assert "in mailboxes" in outcome.text
 
 
-def test_input_that_is_never_refused_is_seen_in_the_memory_of_senders(patcher):
+def test_missing_backpressure_is_detected_in_sender_memory(patcher):
     def without_limit(start):
         return lambda self, *agents, **settings: start(self, *agents, **{**settings, "in_flight_bytes_max": 1 << 40})
 

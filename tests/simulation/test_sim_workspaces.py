@@ -76,7 +76,7 @@ def test_the_files_are_right_and_the_real_folder_is_not_touched(seeds):
 @pytest.mark.parametrize(
     "bug", [(ChangeTracker, "_is_missing", lambda *_: False), (WorkingCopy, "roll_back", lambda *_: None)]
 )
-def test_a_mutant_is_found(monkeypatch, bug):
+def test_a_mutant_is_caught(monkeypatch, bug):
     monkeypatch.setattr(*bug)
     with pytest.raises(AssertionError, match="the folder has"):
         run(range(40))

@@ -113,7 +113,7 @@ def test_a_store_gives_its_pattern_and_sizes(cli, store):
     assert list(found["strategies"]) == list(STRATEGIES)
 
 
-def test_markers_are_not_taken_for_messages(store):
+def test_markers_are_not_mistaken_for_messages(store):
     opened = open_store(str(store), "test", writable=False)
     seconds = (read_outline(opened, 5).started_at - read_outline(opened, 1).started_at) / 1e9
     assert sum(flow.rate for flow in observe(opened, 5).traffic.flows) * seconds == pytest.approx(40)
@@ -123,7 +123,7 @@ def test_markers_are_not_taken_for_messages(store):
     ("epoch", "code", "words"),
     [(1, 6, "rates need two epochs"), (2, 6, "no message went"), (99, 3, "is not in"), ("monday", 3, "savepoint")],
 )
-def test_epochs_that_tell_nothing_are_refused(cli, store, epoch, code, words):
+def test_epochs_without_usable_data_are_refused(cli, store, epoch, code, words):
     ended, _, err = cli(*QUICK, "--store", store, "--from", epoch)
     assert ended == code
     assert words in err
@@ -144,7 +144,7 @@ def test_epochs_that_tell_nothing_are_refused(cli, store, epoch, code, words):
         ("--dask nowhere --jobs 2", "--jobs"),
     ],
 )
-def test_invalid_options_are_named_before_anything_runs(cli, arguments, words):
+def test_invalid_options_are_reported_before_anything_runs(cli, arguments, words):
     code, out, err = cli("strategies", *arguments.split())
     assert (code, out) == (2, "")
     assert words in err
@@ -169,7 +169,7 @@ def test_an_interrupt_gives_the_seeds_so_far(cli, monkeypatch):
 
 
 @pytest.mark.thorough
-def test_the_literature_is_shown_where_it_agrees_and_where_it_differs(cli, monkeypatch):
+def test_report_compares_results_with_the_literature(cli, monkeypatch):
     dataflow = literature.dataflow
     monkeypatch.setattr(literature, "dataflow", lambda load: dataflow(load)._replace(interval=1, mtbf=0.5))
     code, out, _ = cli("literature", "--seeds", "0..0")

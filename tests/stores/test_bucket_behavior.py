@@ -66,7 +66,7 @@ def test_a_profile_gives_its_keys_and_its_region(url, heard, tmp_path, monkeypat
     assert "/eu-north-1/" in heard[-1]["authorization"]
 
 
-def test_credentials_that_are_not_read_are_named_with_the_remedy(tmp_path):
+def test_credentials_that_are_not_read_are_reported_with_the_remedy(tmp_path):
     config, google = tmp_path / "config", tmp_path / "google.json"
     config.write_text(
         "[profile sso]\nsso_session = work\n[profile role]\nrole_arn = r\n"

@@ -41,7 +41,7 @@ def test_orphans_leftovers_and_tombstones_are_no_damage(cli, filled):
 
 
 @pytest.mark.parametrize(("prefix", "harm"), [(kind, harm) for kind in KINDS for harm in HARMS][:-1])
-def test_damage_is_named_is_not_copied_and_is_fixed_from_a_backup(
+def test_damage_is_reported_is_not_copied_and_is_fixed_from_a_backup(
     cli, filled, original, foreign, tmp_path, prefix, harm
 ):
     before = contents(filled)

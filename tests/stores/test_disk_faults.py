@@ -98,7 +98,7 @@ async def outlast(cluster, fault, cause):
     await rest(cluster)
 
 
-async def test_each_fault_is_named_and_heals_by_itself(tmp_path, monkeypatch):
+async def test_each_fault_is_reported_and_heals_by_itself(tmp_path, monkeypatch):
     # Root's processes obey modes only without these capabilities.
     start, plain = (
         children.start,

@@ -61,7 +61,7 @@ def test_a_folder_without_links_is_for_one_host(tmp_path, monkeypatch, mount):
 
 
 @pytest.mark.parametrize("call", ["fsync", "rename"])
-def test_a_folder_that_lacks_a_call_is_refused_at_the_start(tmp_path, monkeypatch, call):
+def test_file_system_without_a_required_system_call_is_refused_at_startup(tmp_path, monkeypatch, call):
     (tmp_path / "shop").mkdir()
     monkeypatch.setattr(os, call, failing(errno.ENOSYS))
     with pytest.raises(ConfigError, match=f"cannot {call} a file: ENOSYS"):

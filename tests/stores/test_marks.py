@@ -15,7 +15,7 @@ def copies_on_write(monkeypatch):
 
 
 @pytest.mark.parametrize("mapped", [True, False])
-def test_the_next_process_finds_the_marks_as_they_were_last(mapped, tmp_path, request):
+def test_crash_marks_survive_a_restart(mapped, tmp_path, request):
     if not mapped:
         request.getfixturevalue("copies_on_write")
     file = Marks(tmp_path)
@@ -42,7 +42,7 @@ def left_in(folder):
 
 
 @pytest.mark.usefixtures("copies_on_write")
-def test_a_note_that_a_full_disk_refuses_is_a_warning_and_leaves_no_old_marks(tmp_path, caplog):
+def test_crash_mark_write_on_a_full_disk_warns_and_leaves_no_stale_marks(tmp_path, caplog):
     with small_disk(tmp_path / "disk", "1m") as disk:
         file = Marks(disk)
         slots = [file.take() for _ in range(1000)]

@@ -55,9 +55,7 @@ def status(disk, capsys):
 
 @pytest.mark.thorough(but=["turn"])
 @pytest.mark.parametrize("durability", ["turn", "epoch"])
-def test_a_program_waits_continues_and_ends_by_sigterm_with_all_that_it_acknowledged(
-    tmp_path, disk, status, cleancut, durability
-):
+def test_full_disk_pauses_the_program_and_loses_nothing_acknowledged(tmp_path, disk, status, cleancut, durability):
     out, log, folder = tmp_path / "out", tmp_path / "log", str(disk / "shop")
 
     def counts():
@@ -257,7 +255,7 @@ async def sessions(cluster):
     return {(row["session"], row["state"]) for row in rows}
 
 
-async def test_participants_and_a_single_coordinator_wait(tmp_path, disk):
+async def test_participants_and_a_single_coordinator_wait_for_disk_space(tmp_path, disk):
     policy = {"durability": "turn"}
     async with real.real_cluster(disk, participants=2, store=tmp_path / "store", policy=policy) as cluster:
         before, leader = await sessions(cluster), await cluster.leader()

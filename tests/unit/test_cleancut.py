@@ -22,7 +22,7 @@ def test_the_package_runs_as_the_command(tmp_path):
     assert python(tmp_path, "-m", "cleancut", "--version").stdout == f"cleancut {cleancut.__version__}\n"
 
 
-def test_its_modules_need_no_import_of_their_own(tmp_path):
+def test_submodules_need_no_explicit_import(tmp_path):
     program = "import cleancut as c; c.sinks.FileSink, c.testing.SECRET, *map(c.stores.__getattr__, c.stores.__all__)"
     assert python(tmp_path, "-c", program).stderr == ""
 
@@ -43,7 +43,7 @@ def test_a_users_module_that_hides_a_package_is_reported(tmp_path, file, argumen
     assert f"ImportError: {tmp_path / file} hides Cleancut's package" in python(tmp_path, *arguments).stderr
 
 
-def test_a_clone_and_other_plain_folders_hide_nothing_nor_do_modules_in_place_of_what_is_not_used(tmp_path):
+def test_plain_folders_and_unused_module_names_are_not_reported_as_shadowing(tmp_path):
     for name in ("cleancut", "participant"):
         (tmp_path / name).mkdir()
     for name in ("coordinator.py", "simulations.py"):

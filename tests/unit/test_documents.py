@@ -182,7 +182,7 @@ def test_the_versions_of_formats_are_those_of_the_code() -> None:
     assert numbered - set(shown) == set()
 
 
-def test_the_simulator_page_has_all_that_a_run_can_be_given() -> None:
+def test_simulator_page_lists_every_run_option() -> None:
     page = (ROOT / "docs/design/simulator.md").read_text(encoding="utf-8")
     page += (ROOT / "simulations/mutants/README.md").read_text(encoding="utf-8")
     given = {*KINDS, *MUTANTS, *SCENARIOS, *RECOVERING_WORKLOADS, *TOPOLOGIES}

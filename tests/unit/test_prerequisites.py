@@ -17,14 +17,14 @@ def test_root_is_the_repository():
     assert (ROOT / "pyproject.toml").is_file()
 
 
-def test_without_others_vectors_people_get_a_skip_that_says_why(monkeypatch, shared):
+def test_missing_third_party_vectors_skip_with_a_reason(monkeypatch, shared):
     monkeypatch.delenv("CI", raising=False)
     with pytest.raises(pytest.skip.Exception, match=r"not in the repository, since .* licence: .*shared is missing"):
         shared_path("vectors/cases.json")
     assert others_cases("vectors/cases.json") == []
 
 
-def test_without_others_vectors_ci_fails(monkeypatch, shared):
+def test_missing_third_party_vectors_fail_in_ci(monkeypatch, shared):
     monkeypatch.setenv("CI", "true")
     for read in (shared_path, others_cases):
         with pytest.raises(FileNotFoundError, match="shared is missing"):
@@ -32,7 +32,7 @@ def test_without_others_vectors_ci_fails(monkeypatch, shared):
 
 
 @pytest.mark.parametrize("ci", ["true", ""])
-def test_a_file_that_is_missing_in_a_folder_that_is_there_is_an_error_for_everybody(monkeypatch, shared, ci):
+def test_missing_file_in_an_existing_vector_folder_is_always_an_error(monkeypatch, shared, ci):
     monkeypatch.setenv("CI", ci)
     shared.mkdir()
     for read in (shared_path, others_cases):

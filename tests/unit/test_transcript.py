@@ -137,7 +137,7 @@ async def test_no_message_comes_to_the_model_without_a_payment_whose_turn_fails(
         assert cluster["desk/ann"].memory == ["", "paid", NOT_MADE]
 
 
-def test_a_call_that_is_not_known_names_what_was_done_inside_it():
+def test_call_with_unknown_outcome_lists_its_inner_steps():
     with calling("1", "delegate", "{}") as outer:
         current_transcript().answered("", [("1", "pay", '{"sum":5}'), ("2", "mail", "{}")])
         with calling("1", "pay", "") as inner:

@@ -83,7 +83,7 @@ async def fleet(tmp_path):
     ("code", "cause"),
     [(BROKEN, "KeyError: 'euro'"), (WithoutMigration, "no migration from 1 to 2"), (Unmakeable, "BANK_URL")],
 )
-async def test_code_that_loads_no_agent_is_not_ready_and_the_old_host_answers_on(fleet, code, cause):
+async def test_code_that_loads_no_agent_is_not_ready_and_the_old_host_keeps_serving(fleet, code, cause):
     new = await host(fleet, "new", hosts=[code])
     await until(lambda: new._driver.arrival._failure)
     assert await reasons(new) == ["its code cannot load the agents of the kind account; its log says why"]
@@ -105,7 +105,7 @@ async def test_one_agent_whose_migration_raises_holds_nobody_else_up(fleet, odd)
     assert await new.call(NAMES[5], Pay(1)) == 6
 
 
-async def test_a_declared_agent_whose_migration_raises_begins_as_ever_but_its_host_is_not_ready(tmp_path):
+async def test_failing_migration_of_a_declared_agent_makes_its_host_not_ready(tmp_path):
     async with Fleet("websocket", tmp_path) as fleet:
         old = await host(fleet, "old", Account("main"))
         await old.wait_member()

@@ -43,7 +43,7 @@ def alerts(cluster):
 
 
 @pytest.mark.parametrize("policy", [Agent.failure, Retry(), DeadLetter(), Stop()])
-async def test_on_start_is_tried_until_it_succeeds_whatever_the_policy(policy):
+async def test_on_start_is_tried_until_it_succeeds_regardless_of_the_policy(policy):
     class Late(Library, kind="library"):
         failure = policy
 

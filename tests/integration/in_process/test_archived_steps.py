@@ -152,7 +152,7 @@ async def test_a_damaged_archive_never_makes_a_step_look_new(effects, file, tmp_
         await again()
 
 
-async def test_a_crash_between_archive_and_log_loses_and_doubles_nothing(effects, tmp_path, monkeypatch):
+async def test_a_crash_between_archive_and_log_loses_and_duplicates_nothing(effects, tmp_path, monkeypatch):
     add = effects._archiver.archive.add
 
     def add_and_copy(rows):

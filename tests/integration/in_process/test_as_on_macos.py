@@ -31,7 +31,7 @@ os.wait()
 """
 
 
-def test_a_forked_child_keeps_the_programs_socket_that_has_an_old_number_of_ours_and_loses_ours():
+def test_forked_child_closes_our_sockets_but_keeps_one_that_reuses_a_descriptor():
     ended = subprocess.run([sys.executable, "-c", FORKS], capture_output=True, text=True, check=False)
     assert ended.stdout == "[True, False]\n", ended.stderr
 

@@ -219,7 +219,7 @@ async def test_a_turn_that_runs_again_in_another_order_asks_nothing_again(shop: 
         assert sorted(asked(shop)) == ["x1", "x2", "y1", "y2"]
 
 
-async def test_a_call_that_differs_at_the_next_attempt_does_as_it_is_told(shop: Cluster) -> None:
+async def test_call_that_differs_on_retry_follows_its_configured_policy(shop: Cluster) -> None:
     async with shop:
         with pytest.raises(CallFailed, match="has diverged"):
             await shop.call("buyer/main", Run("varies refuse"))
@@ -281,7 +281,7 @@ async def test_two_turns_that_call_each_other_both_get_their_answers() -> None:
         assert cluster.statistics()["turns_failed"] == 1
 
 
-async def test_a_turn_that_has_made_up_for_a_timeout_does_not_take_the_late_answer(shop: Cluster) -> None:
+async def test_turn_that_has_handled_a_timeout_ignores_the_late_reply(shop: Cluster) -> None:
     async with shop:
         await begin_slow(shop, "refunds")
         await shop.advance(110)

@@ -211,7 +211,7 @@ async def test_a_crash_while_a_handler_cleans_up_lets_it_finish_that(cluster, wo
     assert (world.done, cluster.questions()) == ({"book a": 1, "refund a": 1}, ())
 
 
-async def test_a_turn_that_was_cancelled_after_a_crash_first_comes_to_the_step_that_was_in_progress(cluster, world):
+async def test_turn_cancelled_after_a_crash_first_replays_to_the_interrupted_step(cluster, world):
     world.slow = {"send a"}
     await start(cluster, Work("a", "quick call", tidy=True))
     await until(lambda: world.begun["send a"])
@@ -424,7 +424,7 @@ async def test_when_busy_is_evaluated_once_and_skipped_for_a_repeated_token(clus
         await cluster.send("chat/ann", Note("f"), when_busy="stop")
 
 
-async def test_of_inputs_that_come_together_and_refuse_only_one_is_taken(cluster):
+async def test_only_one_of_concurrent_inputs_that_refuse_when_busy_is_accepted(cluster):
     sends = (cluster.send("chat/ann", Note("a"), when_busy="refuse") for _ in range(5))
     assert (await asyncio.gather(*sends, return_exceptions=True)).count(None) == 1
     await cluster.idle()

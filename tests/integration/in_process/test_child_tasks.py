@@ -204,7 +204,7 @@ async def test_a_handler_may_clean_up_in_a_thread_that_the_turn_has_used_before(
         assert await (await cancel_while_it_thinks(cluster, Go())) == "refund"
 
 
-async def test_the_thread_of_a_blocking_handler_tells_it_of_the_stop(tmp_path):
+async def test_blocking_handler_is_notified_of_cancellation_in_its_thread(tmp_path):
     def body(_agent, ctx):
         try:
             in_a_second_thread(ctx)

@@ -92,7 +92,7 @@ def each_has_his_own(cluster: Cluster, bank: Bank, *customers: str) -> None:
 
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
 @pytest.mark.parametrize("comes_back", ["nothing", "an older copy"])
-async def test_a_disk_is_lost_and_new_customers_come(tmp_path, bank, durability, comes_back):
+async def test_new_orders_get_their_own_receipts_after_a_disk_is_lost(tmp_path, bank, durability, comes_back):
     folder, copy = tmp_path / "local" / "p1", tmp_path / "copy"
     async with Cluster(Buyer("main"), local=str(tmp_path / "local"), durability=durability) as cluster:
         await order(cluster, "alice")
@@ -111,7 +111,7 @@ async def test_a_disk_is_lost_and_new_customers_come(tmp_path, bank, durability,
 
 
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
-async def test_two_clusters_of_one_name_ask_one_bank(tmp_path, bank, monkeypatch, durability):
+async def test_clusters_with_the_same_name_use_distinct_tokens(tmp_path, bank, monkeypatch, durability):
     """Which clients give the same tokens, as those of two shops will."""
     emitted: set[str] = set()
     for shop in ("north", "south"):
@@ -141,7 +141,7 @@ def sql_sink(folder) -> SqlSink:
 
 
 @pytest.mark.parametrize("kind", ["sql", "file", "memory"])
-async def test_two_clusters_write_to_one_place(tmp_path, bank, monkeypatch, kind):
+async def test_clusters_sharing_a_sink_do_not_fence_each_other(tmp_path, bank, monkeypatch, kind):
     """The first has had a rollback, so the second one's writers would look older than it."""
     memory = MemorySink("receipts")
     make = {
@@ -172,7 +172,7 @@ async def test_two_clusters_write_to_one_place(tmp_path, bank, monkeypatch, kind
 
 
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
-async def test_a_folder_comes_to_another_cluster_of_its_name(tmp_path, bank, durability):
+async def test_folder_reused_by_a_cluster_of_the_same_name_replays_no_old_input(tmp_path, bank, durability):
     """What the first one took in is not done again there, also where everybody goes back to the start."""
     local = str(tmp_path / "local")
     async with Cluster(Buyer("main"), local=local, durability=durability) as cluster:
@@ -235,7 +235,7 @@ class Till:
 
 
 @pytest.mark.parametrize("comes_back", ["the folder", "an older copy", "an older copy, twice"])
-async def test_what_was_done_since_a_folder_was_copied_is_not_done_again(tmp_path, monkeypatch, comes_back):
+async def test_what_was_done_since_a_folder_was_copied_is_not_repeated(tmp_path, monkeypatch, comes_back):
     """A backup of the machine comes back, and the customer gives the order again, since nobody has answered."""
     till = Till()
     monkeypatch.setattr(Buyer, "bank", till, raising=False)

@@ -161,7 +161,7 @@ async def test_a_dead_letter_is_retried_from_its_last_commit(tmp_path, how):
 
 
 @pytest.mark.parametrize("fails", [False, True])
-async def test_a_commit_that_is_made_again_by_mistake_does_not_repeat_a_step(tmp_path, fails):
+async def test_a_commit_that_is_repeated_by_mistake_does_not_repeat_a_step(tmp_path, fails):
     async def body(agent, ctx):
         agent.at += 1
         await ctx.commit()
@@ -218,7 +218,7 @@ async def test_a_commit_in_the_middle_of_another_task_is_reported(tmp_path, capl
     assert "another task of its turn is still running after step pay" in caplog.text
 
 
-async def test_a_step_that_was_given_up_blocks_no_commit_and_is_not_taken_for_a_later_one(tmp_path):
+async def test_abandoned_step_neither_blocks_a_commit_nor_matches_a_later_step(tmp_path):
     async def slow():
         World.done.append("begun")
         number = len(World.done)

@@ -14,7 +14,7 @@ async def test_the_digest_of_a_call_with_a_token_is_computed_once(tmp_path):
     assert names.count("MessageRegistry.known_encodings") == 1
 
 
-async def test_a_step_without_a_past_takes_four_rounds_of_the_loop_and_no_matching(tmp_path, monkeypatch):
+async def test_new_step_takes_four_loop_iterations_and_no_matching(tmp_path, monkeypatch):
     rounds, loop = [], asyncio.get_running_loop()
     async with Participant(Clerk("one"), folder=tmp_path) as participant:
         await participant.wait_idle()

@@ -18,7 +18,7 @@ def check(store, epoch, *, has_time=True):
     return check_epoch(store, EpochReader.open(store, epoch.number), lambda: has_time)
 
 
-async def test_without_time_the_newest_packs_are_read_and_the_way_back_is_reported(inn):  # noqa: F811
+async def test_time_limited_check_reads_the_newest_packs_and_reports_the_fallback(inn):  # noqa: F811
     epochs = []
     for number in range(9):
         await inn.do(f"guest/{number}", f"word{number}")
@@ -33,7 +33,7 @@ async def test_without_time_the_newest_packs_are_read_and_the_way_back_is_report
 
 
 @pytest.mark.parametrize("older", ["none", "too old"])
-async def test_damage_that_no_recent_epoch_is_free_of_stops_only_its_agent(inn, older, monkeypatch):  # noqa: F811
+async def test_damage_in_all_recent_epochs_stops_only_the_affected_agent(inn, older, monkeypatch):  # noqa: F811
     if older == "too old":
         await inn.epoch()
         await inn.advance(1)

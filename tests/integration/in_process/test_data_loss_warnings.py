@@ -230,7 +230,7 @@ async def test_a_renamed_field_is_reported(timer, tmp_path, caplog, monkeypatch)
 
 
 @pytest.mark.parametrize("on_demand", [False, True])
-async def test_agents_of_a_renamed_kind_are_named_and_come_back_as_the_warning_says(on_demand, tmp_path, caplog):
+async def test_agents_of_a_renamed_kind_are_reported_and_come_back_as_the_warning_says(on_demand, tmp_path, caplog):
     async def count(agent, **names):
         class Counter(Agent, **names):
             count = value(int, default=0)
@@ -320,7 +320,7 @@ async def test_a_step_of_on_restored_runs_at_each_wake(tmp_path):
         ("ctx.emit", lambda ctx: ctx.emit("out", 1)),
     ],
 )
-async def test_a_step_that_sends_or_emits_is_named_and_the_handler_beside_it_is_not(what, call, caplog):
+async def test_a_step_that_sends_or_emits_is_reported_and_the_handler_beside_it_is_not(what, call, caplog):
     class Other(Agent, kind="other"):
         @handler
         def on_go(self, ctx, go: Go):
@@ -350,7 +350,7 @@ LATE = {
 
 @pytest.mark.parametrize("fails", [False, True])
 @pytest.mark.parametrize("how", LATE)
-async def test_what_a_task_does_after_its_turn_is_named_unless_that_turn_has_failed(how, fails, caplog):
+async def test_what_a_task_does_after_its_turn_is_reported_unless_that_turn_has_failed(how, fails, caplog):
     (said, act), over, tasks = LATE[how], asyncio.Event(), []
     warn_once.cache_clear()
 

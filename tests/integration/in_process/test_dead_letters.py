@@ -171,7 +171,7 @@ async def test_an_agent_with_too_many_dead_letters_stops_and_loses_none(tmp_path
 
 @both
 @pytest.mark.parametrize("kind", [Till, Strict])
-async def test_the_step_that_failed_is_done_again_and_finished_ones_are_not(tmp_path, durability, kind):
+async def test_the_step_that_failed_is_repeated_and_finished_ones_are_not(tmp_path, durability, kind):
     agent = f"{kind.kind}/a"
     async with Cluster(kind("a"), local=str(tmp_path), durability=durability) as cluster:
         await pay(cluster, 1, how="steps", agent=agent)

@@ -123,7 +123,7 @@ def parked(cluster):
 # --- 1 to 3: the same ends, for the same calls, in the same order -----------------------------------------------------
 
 
-async def test_of_two_limits_that_run_out_together_the_first_wins_however_long_it_takes_to_cancel(tmp_path):
+async def test_first_of_two_simultaneous_timeouts_wins_despite_slow_cancellation(tmp_path):
     """A step takes more rounds of the loop to be cancelled once it has begun, and that differs from run to run."""
     rounds = iter((0, 20))
 
@@ -183,7 +183,7 @@ class Declined(NotDone):
 
 
 @pytest.mark.parametrize("how", HOW)
-async def test_an_error_that_was_caught_comes_again_and_its_step_is_not_made_again(tmp_path, how):
+async def test_caught_error_is_replayed_without_repeating_its_step(tmp_path, how):
     async def first_provider():
         World.done.append("tried")
         raise Declined(code=51)
@@ -204,7 +204,7 @@ async def test_an_error_that_was_caught_comes_again_and_its_step_is_not_made_aga
 
 
 @pytest.mark.parametrize("how", HOW[:3])
-async def test_a_step_that_was_given_up_is_given_up_again_and_nobody_has_to_settle_it(tmp_path, how):
+async def test_abandoned_step_is_abandoned_again_in_replay_without_an_operator(tmp_path, how):
     async def body(_agent, ctx, _go):
         try:
             return await asyncio.wait_for(ctx.step(never, "slow"), 0.2)
@@ -344,7 +344,7 @@ async def test_a_step_that_is_reached_sooner_and_given_up_leaves_the_fallback_it
 
 
 @pytest.mark.parametrize("why", ["a longer limit", "a reworded rival"])
-async def test_a_step_that_is_reached_sooner_does_not_begin_before_what_had_cancelled_it(tmp_path, monkeypatch, why):
+async def test_step_reached_earlier_in_replay_waits_for_the_event_that_cancelled_it(tmp_path, monkeypatch, why):
     placed, at_last = [], Matcher.match_by_position
 
     def note(self, call):
@@ -375,7 +375,7 @@ async def test_a_step_that_is_reached_sooner_does_not_begin_before_what_had_canc
 
 
 @pytest.mark.parametrize("how", ["from a cut in the turn", "from the log", "moved"])
-async def test_a_record_that_a_sooner_step_gave_back_after_a_commit_reaches_a_thread_after_another_crash(tmp_path, how):
+async def test_record_released_after_a_commit_reaches_a_thread_after_another_crash(tmp_path, how):
     fallback = functools.partial(pay, "fallback")
 
     async def before(_agent, ctx, _go):
@@ -428,7 +428,7 @@ async def test_a_new_step_that_is_cancelled_and_not_awaited_leaves_the_next_one_
 
 
 @pytest.mark.parametrize("pauses", [(0, 0.3), (0.01, 0)], ids=["a new pause", "a pause left out"])
-async def test_a_pause_that_has_lost_its_race_loses_again_while_another_lane_pauses_otherwise(tmp_path, pauses):
+async def test_sleep_that_lost_a_race_loses_again_despite_other_lanes_timing(tmp_path, pauses):
     async def limited(ctx, paid):
         await asyncio.sleep(pauses[len(World.seen)])
         await ctx.step(pay, "other")
@@ -456,7 +456,7 @@ async def test_a_pause_that_has_lost_its_race_loses_again_while_another_lane_pau
     assert World.seen == [True, True]
 
 
-async def test_a_limit_that_is_held_back_for_a_step_that_new_code_leaves_out_runs_out_after_all(tmp_path, monkeypatch):
+async def test_timeout_deferred_for_a_removed_step_eventually_fires(tmp_path, monkeypatch):
     monkeypatch.setattr("participant.runtime.execution.replay.sequencer.REPLAY_TIMEOUT_SECONDS", 0.2)
 
     async def before(_agent, ctx, _go):
@@ -478,7 +478,7 @@ async def test_a_limit_that_is_held_back_for_a_step_that_new_code_leaves_out_run
     assert World.done == ["first", "second"]
 
 
-async def test_a_process_that_stands_still_keeps_the_order_of_a_turn_that_runs_again(tmp_path, monkeypatch):
+async def test_process_pause_does_not_change_replay_order(tmp_path, monkeypatch):
     monkeypatch.setattr("participant.runtime.execution.replay.sequencer.REPLAY_TIMEOUT_SECONDS", 1.0)
 
     async def body(_agent, ctx, _go):
@@ -508,7 +508,7 @@ async def test_a_process_that_stands_still_keeps_the_order_of_a_turn_that_runs_a
     assert World.seen == [["receipt for winner", None]] * 2
 
 
-async def test_a_time_limit_of_anyio_runs_out_again(tmp_path):
+async def test_anyio_timeout_fires_again_in_replay(tmp_path):
     async def body(_agent, ctx, _go):
         with pytest.raises(TimeoutError), anyio.fail_after(0.2):
             await ctx.step(never, "slow")
@@ -658,7 +658,7 @@ async def test_the_retry_asks_the_first_service_again_if_the_fallback_has_done_n
     assert World.done == ["first", "second", "first"]
 
 
-async def test_a_run_that_fails_half_way_keeps_the_errors_on_which_later_steps_rest(tmp_path):
+async def test_failed_run_keeps_the_errors_that_later_steps_depend_on(tmp_path):
     runs = []
 
     async def down():
@@ -1191,7 +1191,7 @@ async def test_invalid_arguments_are_refused_by_name(tmp_path):
 # --- what it costs ----------------------------------------------------------------------------------------------------
 
 
-async def test_pages_cost_no_sync_and_go_with_their_turns(tmp_path):
+async def test_history_pages_need_no_sync_and_are_deleted_with_their_turns(tmp_path):
     async def body(_agent, ctx, _go):
         for round_ in range(5):
             await ctx.step(pay, f"{round_} at {ctx.now()}")

@@ -188,7 +188,7 @@ async def test_strict_stops_where_no_record_tells_a_loop_from_a_repetition(tmp_p
     assert BOOK == ["ann"]
 
 
-async def test_a_loop_that_has_shown_itself_continues_after_a_restart_in_its_pause(tmp_path):
+async def test_recognized_loop_continues_after_a_restart_during_its_sleep(tmp_path):
     async def body(ctx, agent):
         while agent.count < 4:
             await ctx.step(pay, "ann")

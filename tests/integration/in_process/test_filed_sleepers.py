@@ -44,7 +44,7 @@ test_store_away = test_sleep.test_during_a_store_outage_messages_wait_visibly_an
 test_reply_by_token = test_sleep.test_a_token_gets_its_reply_from_a_sleeping_agent
 test_forgetting = test_sleep.test_an_operator_forgets_an_agent_whatever_it_does
 test_moves = test_sleep.test_sleepers_move_with_their_shards_and_migrate_when_they_wake
-test_damaged_state = test_scrub.test_a_sleeping_agent_that_is_hit_is_named_and_its_neighbour_sleeps_on
+test_damaged_state = test_scrub.test_damaged_sleeping_agent_is_reported_and_its_neighbour_stays_asleep
 
 
 async def filed(inn, count):  # noqa: F811
@@ -67,9 +67,7 @@ async def crowd(host, like, count):
 
 
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
-async def test_a_restart_with_many_sleepers_reads_holds_and_writes_what_one_with_few_does(
-    durability, tmp_path, monkeypatch
-):
+async def test_restart_with_many_sleeping_agents_costs_the_same_as_with_few(durability, tmp_path, monkeypatch):
     count, decoded, decode = 12 * SLEEPERS_FILED_AT, [], layers._record.decode
     async with Participant(hosts=[Guest], folder=tmp_path, durability=durability, idle_after=0.01) as host:
         await host.call(ANN, Do("remind"))

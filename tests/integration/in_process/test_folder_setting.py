@@ -78,7 +78,7 @@ async def test_starts_with_either_durability_keep_the_state_and_leave_nothing_op
     assert (tmp_path / "coordinator/journal").read_bytes().count(b"CJB1") <= 5
 
 
-async def test_many_crashes_in_a_row_do_not_stop_it(tmp_path):
+async def test_repeated_crashes_do_not_stop_folder_mode(tmp_path):
     for _ in range(12):
         participant = await Participant(Counter("a"), folder=tmp_path, durability="epoch").__aenter__()
         await participant.ingest("counter/a", Add(1))
@@ -137,7 +137,7 @@ async def test_a_journal_that_is_gone_ends_the_program_by_name(tmp_path, monkeyp
     assert await add_one(tmp_path) == 2
 
 
-def test_a_folder_of_keys_init_stands_for_its_settings_and_the_program_s_own_win(tmp_path):
+def test_keys_init_folder_supplies_settings_that_the_program_can_override(tmp_path):
     folder = tmp_path / "big"
     assert run(["keys", "init", str(folder), "--cluster", "shop", "--https", "--coordinators", "c1=127.0.0.1:1:2"]) == 0
     config = Participant(Counter("a"), folder=folder, id="one", local="elsewhere").config

@@ -237,7 +237,7 @@ async def test_a_stopped_agent_starts_again_with_fixed_code(world):
     await world.has("c", 5)
 
 
-async def test_a_taker_gets_the_agents_after_the_wait_and_gives_them_back_when_it_leaves(world):
+async def test_adopter_takes_the_agents_after_the_wait_and_releases_them_on_leaving(world):
     taker = await world.start("c", takes=[Book])
     await world.leave("a")
     await world.coordinator.epoch()
@@ -339,7 +339,7 @@ async def test_a_crash_right_after_the_deploy_is_recovered_from_the_log_and_a_ne
 
 
 @pytest.mark.parametrize("world", ["turn"], indirect=True)
-async def test_a_message_of_the_process_before_does_not_count_on_the_channel_of_the_next(world):
+async def test_previous_process_message_does_not_count_on_the_new_channel(world):
     await world.a.ingest("book/b", Note(1, "slow"))
     await world.leave("a")
     again = await world.start("a", Book("a"))

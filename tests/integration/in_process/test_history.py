@@ -522,7 +522,7 @@ async def commit(cluster):
     await until(lambda: not cluster.coordinator.ledger.epochs.get(number).open)
 
 
-async def test_on_a_bucket_the_history_goes_beside_the_epoch_and_at_rest_nothing_is_asked():
+async def test_bucket_history_is_written_in_parallel_with_the_epoch_and_not_when_idle():
     cluster, turns = on_a_bucket()
     async with cluster:
         cluster.coordinator.configure(keep_history_ns=10**15)

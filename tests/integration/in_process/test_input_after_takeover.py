@@ -206,7 +206,7 @@ async def test_input_for_an_unhosted_agent_is_not_marked_as_seen(tmp_path):
         assert [message.cents for message in again.messages()] == [5]
 
 
-async def test_a_token_that_came_with_something_else_at_another_participant_is_no_second_message(tmp_path):
+async def test_token_reused_with_other_content_at_another_participant_is_not_delivered(tmp_path):
     async with made(tmp_path) as cluster:
         await cluster.participants["p1"].ingest("till/b", Pay(5), token="t")
         await cluster.idle()

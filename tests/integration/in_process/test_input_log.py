@@ -158,7 +158,7 @@ async def test_a_token_is_known_by_the_digest_of_an_earlier_version(tmp_path):
     await closed(desk)
 
 
-async def test_the_same_token_with_something_else_is_an_error_and_enters_nothing(tmp_path):
+async def test_token_reused_with_other_content_is_rejected(tmp_path):
     desk = await joined(tmp_path)
     await desk.add(1, token="t")
     with pytest.raises(Refused, match="already used with another") as error:
@@ -261,7 +261,7 @@ async def test_a_newer_restore_supersedes_an_older_one(tmp_path):
     await closed(desk)
 
 
-async def test_a_cut_right_behind_the_step_that_enters_an_incarnation_has_the_epoch_s_position(tmp_path):
+async def test_cut_right_after_entering_an_incarnation_has_the_epochs_input_position(tmp_path):
     """Else its epoch would claim inputs that have not entered again yet."""
     desk = await joined(tmp_path)
     desk.input_log.cut(1)
@@ -276,7 +276,7 @@ async def test_a_cut_right_behind_the_step_that_enters_an_incarnation_has_the_ep
     await closed(desk)
 
 
-async def test_a_member_with_fresh_agents_replays_nothing_and_a_rollback_before_it_nothing_of_earlier_memberships(
+async def test_fresh_member_replays_no_input_of_earlier_memberships(
     tmp_path,
 ):
     desk = await joined(tmp_path)
@@ -310,7 +310,7 @@ async def test_a_member_that_came_in_with_a_rollback_gets_its_input_back_by_the_
         assert (await second.add("a", token="ta")).duplicate
 
 
-async def test_a_process_that_started_beside_the_one_before_finds_what_that_acknowledged_meanwhile(tmp_path):
+async def test_overlapping_process_recovers_input_acknowledged_by_its_predecessor(tmp_path):
     before = await joined(tmp_path)
     async with Desk(tmp_path) as after:
         await before.add("late", token="t")
@@ -423,7 +423,7 @@ async def test_a_log_stays_bounded_over_a_thousand_epochs(tmp_path):
     await closed(desk)
 
 
-async def test_going_back_beyond_what_was_deleted_is_refused_by_name_and_can_be_allowed(tmp_path):
+async def test_restore_past_deleted_input_is_refused_unless_allowed(tmp_path):
     desk = await joined(tmp_path, bytes_max=1024 * KIB)
     blob = b"x" * (40 * KIB)
     desk.input_log.cut(1)
@@ -450,7 +450,7 @@ async def test_going_back_beyond_what_was_deleted_is_refused_by_name_and_can_be_
     await closed(desk)
 
 
-async def test_a_savepoint_can_be_gone_back_to_after_any_number_of_epochs_and_input_is_never_refused_for_it(tmp_path):
+async def test_savepoint_stays_restorable_and_never_causes_input_to_be_refused(tmp_path):
     desk = await joined(tmp_path, bytes_max=1024 * KIB)
     blob = b"x" * (3 * KIB)
     cut = {}
@@ -569,7 +569,7 @@ async def test_a_member_that_starts_fresh_replays_nothing_of_a_valid_earlier_mem
         assert later.entered == []
 
 
-async def test_the_cut_of_an_epoch_is_noted_while_input_still_comes_again(tmp_path):
+async def test_epoch_cut_is_recorded_during_input_replay(tmp_path):
     """Else nothing commits for as long as it takes: there may be a million of it."""
     async with await joined(tmp_path) as desk:
         await desk.add("a")
@@ -661,7 +661,7 @@ async def test_input_waits_for_membership_and_ends_with_the_participant(tmp_path
         await adding
 
 
-async def test_another_cluster_s_log_is_refused(tmp_path):
+async def test_another_clusters_log_is_refused(tmp_path):
     desk = await joined(tmp_path)
     await desk.add(1)
     await closed(desk)

@@ -95,7 +95,7 @@ class Broken(MemorySink):
         raise OSError("the disk is gone")
 
 
-async def test_a_sink_that_cannot_tell_is_noted_and_blocks_nothing() -> None:
+async def test_sink_that_cannot_list_outputs_is_reported_and_blocks_nothing() -> None:
     async with Cluster(Buyer("main"), sinks=[MemorySink("receipts")]) as cluster:
         answer = await asked(cluster, 0, sinks=[Mute("mute"), Broken("broken")], steps=None)
         assert (answer.outputs_count, answer.effects_count) == (None, None)

@@ -165,7 +165,7 @@ async def test_a_step_with_a_codec_is_settled_with_its_encoded_result():
     assert results == [Fraction(1, 3)]
 
 
-async def test_a_repeatable_step_is_made_again_and_a_function_keeps_its_own_arguments():
+async def test_a_repeatable_step_is_repeated_and_a_function_keeps_its_own_arguments():
     divisors = [2, 0]
 
     async def work(_agent, ctx, _number):

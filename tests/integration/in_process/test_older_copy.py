@@ -55,7 +55,7 @@ async def shop(request, tmp_path):
 
 
 @pytest.mark.parametrize("ends", ["crash", "leave"])
-async def test_a_copy_from_before_an_epoch_has_all_of_that_epoch_and_doubts_its_steps(shop, caplog, ends):
+async def test_copy_older_than_an_epoch_restores_it_and_puts_steps_in_doubt(shop, caplog, ends):
     shop.copy()
     await shop.give(2, "keyed")
     await shop.coordinator.epoch()
@@ -100,7 +100,7 @@ async def test_a_process_that_only_shows_its_steps_and_dies_does_not_hide_the_co
     assert [parked_turn.cause for parked_turn in shop.one.parked] == ["in-doubt"]
 
 
-async def test_a_copy_is_dealt_with_once(shop, caplog):
+async def test_older_copy_is_recovered_only_once(shop, caplog):
     shop.copy()
     await shop.coordinator.epoch()
     await shop.crash("a")
@@ -115,7 +115,7 @@ async def test_a_copy_is_dealt_with_once(shop, caplog):
     assert shop.alerts() == []
 
 
-async def test_a_copy_that_lacks_nothing_is_the_folder(shop, caplog):
+async def test_up_to_date_copy_raises_no_alert(shop, caplog):
     await shop.give(2, "charge")
     await shop.heard()
     await shop.crash("a")

@@ -106,7 +106,7 @@ async def world(request, tmp_path):
         yield made
 
 
-async def test_joins_and_leaves_under_load_lose_and_double_nothing_and_keep_the_order(world):
+async def test_joins_and_leaves_under_load_lose_and_duplicate_nothing_and_keep_the_order(world):
     await world.host("a")
     door, rounds, over = await world.start("door", messages=[Note]), [], asyncio.Event()
 
@@ -186,7 +186,7 @@ async def test_a_shard_that_needs_its_hosts_own_effect_ledger_stays_and_waits_fo
     assert CHARGED.total() == 1
 
 
-async def test_an_unsaved_agent_doubts_its_steps_at_another_host(world):
+async def test_steps_of_an_unsaved_agent_are_in_doubt_at_another_host(world):
     await world.host("a")
     door = await world.start("door", messages=[Note])
     epoch = await world.coordinator.epoch()
@@ -234,7 +234,7 @@ async def test_an_agent_that_cannot_be_made_blocks_nobody_and_keeps_its_messages
     await world.have({LOW: [1], "customer/7": [2]})
 
 
-async def test_a_taker_begins_what_nobody_declares_and_a_late_participant_runs_without_it(world, monkeypatch):
+async def test_adopter_starts_undeclared_agents_and_a_late_participant_runs_without_them(world, monkeypatch):
     monkeypatch.setattr("coordinator.leader.handovers.UNDECLARED_NS", 0)
     monkeypatch.setattr("participant.runtime.shared.alerts.MISSING_AGENT_NS", 0)
     taker = await world.start("a", takes=[Customer])

@@ -118,7 +118,7 @@ async def test_a_turn_that_raises_emits_nothing() -> None:
         assert sink.values == [{"n": 2}]
 
 
-async def test_typed_payloads_become_maps_and_what_cannot_be_saved_is_named_where_it_is_emitted() -> None:
+async def test_typed_payloads_become_maps_and_what_cannot_be_saved_is_reported_where_it_is_emitted() -> None:
     sink = MemorySink("receipts")
     async with Cluster(Typed("main"), sinks=[sink]) as cluster:
         await cluster.send("typed/main", Order(1))
@@ -214,7 +214,7 @@ def load(participant: Participant, reader: EpochReader, *, epoch: int) -> None:
     participant._driver.output_delivery.restored(participant._program.roster.hosts, epoch=epoch)
 
 
-async def test_after_a_rollback_the_epoch_s_outputs_come_again_and_the_sink_drops_them() -> None:
+async def test_after_a_rollback_the_epochs_outputs_come_again_and_the_sink_drops_them() -> None:
     sink = MemorySink("receipts")
     async with Cluster(Buyer("main"), sinks=[sink]) as cluster:
         participant = cluster.participant_of("buyer/main")
@@ -232,7 +232,7 @@ async def test_after_a_rollback_the_epoch_s_outputs_come_again_and_the_sink_drop
         assert cluster.statistics()["outputs_waiting"] == 0
 
 
-async def test_work_that_is_done_again_after_going_back_further_repeats_no_output_and_says_what_differs() -> None:
+async def test_redone_work_repeats_no_output_and_reports_differences() -> None:
     """Going back beyond what was released: outputs at the same positions are known, whatever they are now."""
     sink = MemorySink("receipts")
     async with Cluster(Buyer("main"), sinks=[sink]) as cluster:
@@ -279,7 +279,7 @@ async def test_an_epoch_whose_outputs_have_no_sink_here_is_refused_by_name() -> 
         sink.failures = 0
 
 
-async def test_a_participant_that_its_sink_calls_a_zombie_ends() -> None:
+async def test_participant_fenced_by_its_sink_exits() -> None:
     sink = MemorySink("receipts")
     cluster = Cluster(Buyer("main"), sinks=[sink])
 

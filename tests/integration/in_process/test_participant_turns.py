@@ -175,7 +175,7 @@ async def test_context_variables_of_one_turn_are_not_the_next_ones() -> None:
         assert cluster["worker/main"].seen == ["tag clean", "after clean"]
 
 
-async def test_a_cancellation_that_a_handler_raises_or_swallows_harms_nobody_else() -> None:
+async def test_a_cancellation_that_a_handler_raises_or_swallows_affects_no_others() -> None:
     async with Cluster(Worker("main")) as cluster:
         for what in ("cancel", "swallow", "time out", "after"):
             await cluster.send("worker/main", Do(what))
@@ -228,7 +228,7 @@ async def test_a_busy_agent_does_not_starve_another_one() -> None:
         assert cluster.statistics()["turn_slice_ns_max"] >= 0
 
 
-async def test_a_context_that_outlives_its_turn_is_of_no_use() -> None:
+async def test_context_is_unusable_after_its_turn() -> None:
     async with Cluster(Worker("main")) as cluster:
         await cluster.send("worker/main", Do("outlive"))
         await cluster.send("worker/main", Do("use leaked"))
@@ -247,7 +247,7 @@ async def test_an_agent_that_stops_keeps_its_message_and_says_so_in_an_epoch() -
         assert epoch.state("counter/main") == {"count": 0}
 
 
-async def test_a_turn_that_runs_at_the_end_has_not_happened() -> None:
+async def test_turn_still_running_at_shutdown_is_rolled_back() -> None:
     worker = Worker("main")
     async with Cluster(worker) as cluster:
         await cluster.send("worker/main", Do("wait"))

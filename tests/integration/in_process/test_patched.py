@@ -156,7 +156,7 @@ async def test_the_new_branch_survives_restarts_and_later_releases(shop):
 
 
 @pytest.mark.parametrize("first", [old_checkout, new_checkout])
-async def test_the_answer_moves_with_its_agent(tmp_path, first):
+async def test_patched_result_moves_with_its_agent(tmp_path, first):
     async with open_shop(tmp_path, "move") as shop:
         await shop.order(first)
         await shop.deploy(new_checkout)
@@ -165,7 +165,7 @@ async def test_the_answer_moves_with_its_agent(tmp_path, first):
 
 @pytest.mark.usefixtures("_any_version")
 @pytest.mark.parametrize("wait", WAITS)
-async def test_only_the_lines_before_the_wait_of_an_old_turn_are_false(shop, wait):
+async def test_patched_is_false_only_before_the_wait_of_an_old_turn(shop, wait):
     async def old(ctx):
         await ctx.step(pay, "goods")
         await WAITS[wait](ctx)
@@ -182,7 +182,7 @@ async def test_only_the_lines_before_the_wait_of_an_old_turn_are_false(shop, wai
 
 
 @pytest.mark.parametrize("wait", WAITS)
-async def test_a_removed_harmless_step_does_not_make_a_later_line_false(shop, wait):
+async def test_removed_harmless_step_does_not_make_a_later_patched_false(shop, wait):
     async def old(ctx):
         await ctx.step(look_up, repeatable=True)
         await WAITS[wait](ctx)
@@ -295,7 +295,7 @@ async def test_the_old_branch_counts_if_a_reverted_deploy_took_it_before_the_new
 
 @pytest.mark.usefixtures("_any_version")
 @pytest.mark.parametrize("first", [old_checkout, new_checkout])
-async def test_the_answer_outlives_commits(shop, first):
+async def test_patched_result_survives_commits(shop, first):
     async def new(ctx):
         is_new = ctx.patched("insurance")
         if not ctx.committed:
@@ -335,7 +335,7 @@ async def test_a_commit_with_nothing_after_it_counts_only_if_other_code_made_it(
         assert await shop.finish() is not is_edited
 
 
-async def test_a_line_just_before_a_commit_of_older_code_is_false(shop):
+async def test_patched_is_false_just_before_a_commit_by_older_code(shop):
     async def old(ctx):
         if not ctx.committed:
             await ctx.commit()

@@ -186,7 +186,7 @@ async def test_a_read_sees_the_last_commit_while_a_turn_waits(cluster, then):
     assert (await cluster.call("talk/ann", History()))[1:] == ONE[1:]
 
 
-async def test_a_read_that_waits_sees_one_moment(cluster):
+async def test_awaiting_read_sees_one_consistent_state(cluster):
     read = asyncio.ensure_future(cluster.call("talk/ann", Slowly()))
     await until(lambda: "reading" in DONE)
     await cluster.send("talk/ann", Say("a"))
@@ -206,7 +206,7 @@ async def test_a_read_that_waits_sees_one_moment(cluster):
         ("ctx.step(pay, 'x')", "ctx.step"),
     ],
 )
-async def test_a_read_changes_nothing_and_is_told_so(does, named):
+async def test_read_that_modifies_state_gets_an_error(does, named):
     async with Cluster(Talk("ann")) as cluster:
         await cluster.send("talk/ann", Say("a"))
         await cluster.idle()
@@ -292,7 +292,7 @@ async def test_a_read_neither_wakes_nor_begins_an_agent(tmp_path, durability):
 
 
 @pytest.mark.parametrize("cut", [False, True])
-async def test_a_turn_that_runs_again_reads_what_it_has_read(cluster, cut):
+async def test_replayed_turn_gets_the_same_read_results(cluster, cut):
     cluster.saved = await cluster.epoch()
     await cluster.send("page/main", Look("talk/ann", asks=True))
     await cluster.idle()
@@ -344,7 +344,7 @@ async def test_a_read_whose_first_answer_is_lost_does_not_wait_in_the_restored_m
 
 
 @pytest.mark.parametrize("comes", ["on demand", "as a class", "from a function"])
-async def test_a_read_is_a_read_while_its_host_is_being_restored(tmp_path, monkeypatch, comes):
+async def test_read_stays_read_only_while_its_host_is_restored(tmp_path, monkeypatch, comes):
     async def slowly(self, order):
         loading.add(self)
         await go_on.wait()

@@ -65,7 +65,7 @@ async def test_what_was_in_flight_to_the_old_name_reaches_the_new_one() -> None:
         assert "account/z" in again.agents()
 
 
-async def test_work_that_is_done_again_under_the_new_name_repeats_no_effect() -> None:
+async def test_work_that_is_repeated_under_the_new_name_repeats_no_effect() -> None:
     Buyer.tokens.clear()
     async with Cluster([Customer("c")], [Buyer("old")]) as cluster:
         for cents in range(1, 6):
@@ -94,7 +94,7 @@ async def test_work_that_is_done_again_under_the_new_name_repeats_no_effect() ->
         assert len(Buyer.tokens) == 6
 
 
-async def test_the_old_name_may_be_another_agent_s_that_the_epoch_does_not_hold() -> None:
+async def test_old_name_can_be_reused_by_an_agent_absent_from_the_epoch() -> None:
     """Two have exchanged their names, and all go back to before there was the second one."""
     async with Cluster([Account("a")], messages=[Got]) as cluster:
         await cluster.send("account/a", Pay("account/a", 3))

@@ -210,7 +210,7 @@ async def test_running_turn_begins_again_and_what_it_still_does_has_no_effect() 
         assert cluster["account/b"].balance == 100
 
 
-async def test_timers_run_on_and_overdue_ones_fire_at_once_and_once() -> None:
+async def test_timers_run_on_and_overdue_ones_fire_immediately_and_once() -> None:
     async with Cluster(Account("a"), messages=[Got]) as cluster:
         await cluster.send("account/a", Later(10))
         await cluster.send("account/a", Later(100))
@@ -313,7 +313,7 @@ async def test_each_kind_of_object_that_is_corrupted_fails_the_restore_and_an_ol
         assert (cluster["account/a"].balance, cluster["account/b"].balance) == (100, 100)
 
 
-async def test_no_listing_of_the_store_is_ever_asked_for_what_to_restore(monkeypatch):
+async def test_restore_never_lists_the_store(monkeypatch):
     """D5: a listing may be old or empty; the committed record says which epoch, and the manifest says which objects."""
     async with Cluster(Account("a"), Account("b"), messages=[Got]) as cluster:
         epoch = await cluster.epoch()
@@ -386,7 +386,7 @@ class Newer(Agent, kind="other", state_version=2):
     count = value(int, default=0)
 
 
-async def test_one_that_cannot_take_its_state_fails_the_restore_before_any_message_is_delivered_anywhere() -> None:
+async def test_state_load_failure_fails_the_restore_before_any_delivery() -> None:
     """The others have their part by then, with messages in mailboxes, in flight and overdue timers: nobody begins."""
     async with Cluster(Account("a"), Account("b"), Older("o"), messages=[Got]) as cluster:
         await cluster.send("account/a", Later(5))

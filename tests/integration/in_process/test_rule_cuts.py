@@ -76,7 +76,7 @@ def series_of(cluster, of=nothing_is_made):
     return lambda epoch: of.reads.of(series.cut(read_outline(cluster.store, epoch.number)))
 
 
-async def test_a_rule_sees_what_it_names_and_describes_a_breach():
+async def test_rule_sees_its_declared_agents_and_describes_a_violation():
     async with Cluster(Account("a"), Clerk("main")) as cluster:
         assert nothing_is_made(await cluster.epoch())
         await cluster.send("account/a", Pay(7))

@@ -91,7 +91,7 @@ async def test_a_rollback_lets_no_output_go_that_a_rule_holds():
         assert sink.values == [150, 2]
 
 
-async def test_a_rule_that_raises_or_hangs_is_not_known_and_blocks_no_agent():
+async def test_failing_or_hanging_rule_has_an_unknown_verdict_and_blocks_no_agent():
     hangs, threads = threading.Event(), set()
 
     @rule(otherwise="hold", timeout=0.05)

@@ -112,7 +112,7 @@ async def test_a_change_does_not_drop_the_message_that_is_being_handled(tmp_path
         assert cluster["bell/a"].rung == ["slow Fri 13:00", "ring Fri 15:00"]
 
 
-async def test_a_time_that_passes_in_the_deploy_comes_and_a_rollback_does_not_repeat_its_step(tmp_path):
+async def test_schedule_due_during_a_deploy_fires_and_a_rollback_does_not_repeat_its_step(tmp_path):
     done = []
 
     class Bell(Plain, kind="bell"):

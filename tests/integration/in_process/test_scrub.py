@@ -71,7 +71,7 @@ async def test_state_timers_replies_and_tokens_of_a_damaged_pack_are_rewritten(h
         assert (cluster["book/0-1"].count, dict(cluster["book/0-2"].pages)) == (1, pages)
 
 
-async def test_only_what_was_hit_is_rewritten_and_the_participant_asks_for_the_epoch():
+async def test_only_damaged_data_is_rewritten_and_the_participant_requests_the_epoch():
     async with library(1, 10, pages=100) as cluster:
         first = packs(cluster.store, await cluster.epoch())
         await cluster.send("book/0-0", Edit("a"))
@@ -148,7 +148,7 @@ class ReadStore(MemoryStore):
         return super().get(key, **options)
 
 
-async def test_a_round_reads_a_few_packs_and_the_rounds_come_to_all():
+async def test_scrub_rounds_read_a_few_packs_each_and_cover_all():
     each_round = SCRUB_BYTES // SCRUB_REQUEST_BYTES
     async with Cluster([Book("a", 400)], store=ReadStore()) as cluster:
         for number in range(2 * each_round):
@@ -163,7 +163,7 @@ async def test_a_round_reads_a_few_packs_and_the_rounds_come_to_all():
         assert sorted({*cluster.store.read}) == packs(cluster.store, epoch)
 
 
-async def test_a_sleeping_agent_that_is_hit_is_named_and_its_neighbour_sleeps_on(inn, caplog):  # noqa: F811
+async def test_damaged_sleeping_agent_is_reported_and_its_neighbour_stays_asleep(inn, caplog):  # noqa: F811
     await inn.do(ANN, "fragile")
     await inn.do(BOB, "b")
     await inn.night()

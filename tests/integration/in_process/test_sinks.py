@@ -155,7 +155,7 @@ async def test_the_same_output_twice_in_one_batch_is_taken_once(kind, tmp_path):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_another_payload_under_the_same_token_is_said_and_the_first_one_stands(kind, tmp_path):
+async def test_conflicting_payload_for_a_token_is_reported_and_the_first_is_kept(kind, tmp_path):
     async with made(kind, tmp_path) as (sink, _, taken):
         await sink.deliver(WRITER, [output(1)])
         (receipt,) = await sink.deliver(WRITER, [output(1, {"n": 99})])
@@ -299,7 +299,7 @@ def _index_knows_its_file(place, look) -> bool:
         index.close()
 
 
-async def test_a_log_of_the_index_that_is_cut_anywhere_brings_back_a_state_in_which_nothing_comes_twice(tmp_path):
+async def test_truncated_index_log_never_causes_duplicate_outputs(tmp_path):
     """An earlier version has left the index in WAL mode."""
     place = tmp_path / "place"
     place.mkdir()
@@ -389,7 +389,7 @@ async def test_readers_can_determine_the_committed_length_of_the_file(tmp_path):
     await sink.close()
 
 
-async def test_a_user_s_own_encoding_is_taken_and_its_failure_named(tmp_path):
+async def test_custom_encoder_is_used_and_its_failure_is_reported(tmp_path):
     sink = FileSink("receipts", tmp_path / "out.bin", encode=lambda each: each.value["n"].to_bytes(4, "big"))
     await sink.deliver(WRITER, [output(7)])
     assert (tmp_path / "out.bin").read_bytes() == b"\0\0\0\7"
@@ -521,7 +521,7 @@ async def test_a_crash_before_the_commit_leaves_neither_row_nor_token_and_after_
         await again.close()
 
 
-async def test_a_commit_whose_fate_is_unknown_comes_again_and_is_taken_once(tmp_path, monkeypatch):
+async def test_commit_with_unknown_outcome_is_retried_and_applied_once(tmp_path, monkeypatch):
     sink = sql_sink(tmp_path / "out.db")
 
     def point(name: str) -> None:

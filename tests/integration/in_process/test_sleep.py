@@ -272,7 +272,7 @@ async def test_an_epoch_with_more_records_than_a_restore_reads_fails(monkeypatch
             await inn.epoch()
 
 
-def test_a_page_of_several_hosts_ends_where_one_of_them_has_more():
+def test_page_over_several_hosts_ends_at_the_first_host_with_more_rows():
     def page(names, more):
         return Page([{"agent": name, "participant": "p"} for name in names], more)
 

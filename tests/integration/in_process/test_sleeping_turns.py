@@ -210,7 +210,7 @@ async def test_sleeping_caller_and_callee_still_deliver_stream_and_reply_to_the_
 
 
 @pytest.mark.parametrize("desk", [("turn", False)], indirect=True)
-async def test_a_replay_gives_an_answer_to_a_turn_that_was_put_away_and_had_not_left_memory(desk):
+async def test_replay_answers_a_suspended_turn_that_is_still_in_memory(desk):
     await desk.do(ANN, "call sleep")
     await desk.advance(10)
     driver = desk.host._driver
@@ -282,7 +282,7 @@ async def test_questions_are_paged_in_one_order_asleep_or_not_and_an_answer_wake
 
 
 @pytest.mark.parametrize("what", STAYS)
-async def test_a_turn_stays_if_running_it_again_would_repeat_or_lose_something(desk, what):
+async def test_turn_stays_in_memory_if_replay_would_repeat_or_lose_work(desk, what):
     await desk.do(ANN, what)
     await desk.night()
     assert (desk.awake(), desk.statistics()["turns_put_away"]) == ({ANN}, 0)

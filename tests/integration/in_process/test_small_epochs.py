@@ -184,7 +184,7 @@ async def test_a_repeated_snapshot_that_is_damaged_fails_one_epoch_and_is_rewrit
         assert verify_epoch(cluster.store, (await cluster.epoch()).number, None).ok
 
 
-async def test_a_damaged_member_table_is_named_and_fixed_and_no_epoch_needs_another_manifest():
+async def test_a_damaged_member_table_is_reported_and_fixed_and_no_epoch_needs_another_manifest():
     async with library(8) as cluster:
         key = snapshot_key((await cluster.epoch()).manifest.table)
         cluster.store.replace(key, b"rot")

@@ -217,7 +217,7 @@ async def test_a_step_settled_as_did_not_happen_runs_again():
             await cluster.settle(parked.token, TakeRecorded())
 
 
-async def test_a_resolver_is_asked_and_the_call_is_not_made_again():
+async def test_a_resolver_is_asked_and_the_call_is_not_repeated():
     """The answer was lost, with the charge made; then before it was made."""
     bank = Bank()
     bank.trouble = ["lost", None, ConnectionError("no route")]
@@ -490,7 +490,7 @@ async def test_arguments_that_cannot_be_compared_are_refused_with_the_remedy():
     assert "intent=" in reason
 
 
-async def test_a_result_that_cannot_be_recorded_was_done_anyway_and_is_never_done_again():
+async def test_a_result_that_cannot_be_recorded_was_done_anyway_and_is_never_repeated():
     calls = []
 
     async def gives(*, token: str) -> object:

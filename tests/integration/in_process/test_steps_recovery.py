@@ -126,7 +126,7 @@ def receipts(cluster: Cluster) -> dict[str, str]:
     return dict(shop.receipts)
 
 
-async def test_after_a_rollback_the_same_place_has_its_receipt_and_the_bank_sees_one_call():
+async def test_replayed_step_gets_its_receipt_and_the_bank_sees_one_call():
     """A4, P7: rolled back to the epoch before the charge."""
     async with Cluster(Shop("main")) as cluster:
         epoch = await cluster.epoch()
@@ -243,7 +243,7 @@ async def hung(hang: str) -> tuple[Cluster, Any]:
 
 @pytest.mark.parametrize("hang", HANGS)
 @pytest.mark.parametrize("how", ["token", "resolve", "nothing"])
-async def test_killed_in_the_middle_of_a_call(hang: str, how: str):
+async def test_kill_during_a_call_never_charges_twice(hang: str, how: str):
     """A3: after the claim, and after the charge.
 
     With key support: exactly one. Without: in doubt, never two, never silent.
@@ -398,7 +398,7 @@ async def test_an_agent_that_moves_mid_step_leaves_no_caller_on_the_old_host(mom
         assert entry.participant == ("p1" if moment == "charging" else "p2")
 
 
-async def test_two_that_exchange_names_and_hosts_in_the_middle_of_a_step_are_not_taken_for_each_other():
+async def test_agents_that_swap_names_and_hosts_mid_step_are_not_confused():
     """The old name is now that of another agent."""
     gate, waiting, asked = asyncio.Event(), asyncio.Event(), []
 
@@ -678,7 +678,7 @@ AGAIN.remove(("moved at the start", 0, True))
 
 
 @pytest.mark.parametrize(("why", "epochs", "crash"), AGAIN)
-async def test_doubt_about_what_was_done_elsewhere_outlives_the_process_that_took_the_agent_over(
+async def test_doubt_about_remote_steps_survives_a_restart_of_the_adopter(
     tmp_path: Path, why: str, epochs: int, crash: bool
 ):
     """The work still waits when that one goes back, or starts anew: from epochs of its own, or from the same
@@ -728,7 +728,7 @@ async def test_in_doubt_status_follows_an_agent_to_its_next_hosts(tmp_path: Path
 
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
 @pytest.mark.parametrize("epoch", ["none", "passed over", "none, from the start"])
-async def test_agent_that_comes_back_to_an_epoch_from_before_it_was_elsewhere_has_left_doubt_there(
+async def test_restore_to_before_a_move_puts_steps_from_the_other_host_in_doubt(
     tmp_path: Path, epoch: str, durability: str
 ):
     """Nothing that its host has on the disk or in the store tells of it: the other one committed no epoch, or one that
@@ -858,7 +858,7 @@ def unnamed_keeper(*args: Any, **settings: Any) -> TurnLog:
 
 
 @pytest.mark.parametrize("begun", ["here", "by an older build", "behind an epoch"])
-async def test_turn_log_whose_effect_ledger_is_lost_is_in_doubt_about_what_it_does_again(
+async def test_replayed_steps_are_in_doubt_if_the_effect_ledger_is_lost(
     tmp_path: Path, begun: str, monkeypatch: pytest.MonkeyPatch
 ):
     """Its turn had begun, and was not logged; then the disk keeps the log alone."""
@@ -888,7 +888,9 @@ async def test_turn_log_whose_effect_ledger_is_lost_is_in_doubt_about_what_it_do
         await in_doubt(cluster)
 
 
-async def test_ledger_that_somebody_has_seen_to_is_asked_for_no_more(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+async def test_lost_ledger_dismissed_by_an_operator_puts_no_new_step_in_doubt(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     async with ledgers_of_their_own(tmp_path) as cluster:
         await gone_elsewhere(cluster, tmp_path, "moved")
         epoch = await cluster.epoch()
@@ -912,7 +914,7 @@ async def test_ledger_that_somebody_has_seen_to_is_asked_for_no_more(tmp_path: P
 
 
 @pytest.mark.parametrize("why", ["same folder", "moved", "disk lost"])
-async def test_epoch_that_names_no_ledger_is_of_the_one_that_its_host_had_then(tmp_path: Path, why: str):
+async def test_legacy_epoch_without_a_ledger_name_uses_its_hosts_ledger(tmp_path: Path, why: str):
     """An older build wrote it, and left a ledger without a name. In its folder nothing is in doubt."""
     async with ledgers_of_their_own(tmp_path) as cluster:
         for participant in cluster.participants.values():

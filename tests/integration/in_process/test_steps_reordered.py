@@ -186,7 +186,7 @@ async def test_replay_in_any_order_duplicates_nothing(
         assert not cluster.dead_letters
 
 
-async def test_an_equal_order_that_comes_after_the_rollback_is_another_one() -> None:
+async def test_equal_order_after_a_rollback_is_a_new_step() -> None:
     """Two equal charges for two equal orders: the new one comes first, and does not get the receipt of the
     undone one.
     """
@@ -226,7 +226,7 @@ class Book(MemoryEffects):
         await super().close_turn(tokens, after, fence)
 
 
-async def test_a_turn_that_is_over_does_not_end_what_another_turn_has_of_it() -> None:
+async def test_finished_turn_does_not_close_a_step_that_another_turn_took_over() -> None:
     """That one may have to be done again, and must not be forgotten with old epochs."""
     cluster = Cluster(*senders(), Equal("main"))
     book = cluster.effects = Book()

@@ -220,7 +220,7 @@ async def test_a_thread_that_has_outlived_its_time_limit_streams_nothing(tmp_pat
 
 
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
-async def test_items_go_up_a_chain_of_calls_and_a_crash_is_told(tmp_path, durability):
+async def test_items_go_up_a_chain_of_calls_and_a_crash_is_reported(tmp_path, durability):
     HELD.add("model")
     groups = [Teller("a"), Teller("b")], Teller("c"), Teller("d")
     async with Cluster(*groups, durability=durability, local=str(tmp_path)) as cluster:

@@ -217,7 +217,7 @@ async def test_money_is_conserved_in_every_epoch_taken_under_traffic() -> None:
         assert flying > 0
 
 
-async def test_several_agents_of_one_participant_and_a_network_that_loses_frames() -> None:
+async def test_several_agents_per_participant_work_over_a_lossy_network() -> None:
     dice = random.Random(8)
 
     def faults(_source: str, _target: str, frame: bytes) -> list[tuple[float, bytes]]:
@@ -241,7 +241,7 @@ async def test_start_hooks_run_once_before_anything_else() -> None:
         assert (await cluster.epoch()).state("diary/main")["started"] == 1
 
 
-async def test_a_start_hook_that_has_not_happened_is_nobodys_message() -> None:
+async def test_pending_start_hook_is_not_listed_as_a_message() -> None:
     """It stands in the mailbox of the cut, and a restore would call it."""
 
     class Broken(Agent, kind="broken"):

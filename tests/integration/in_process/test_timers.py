@@ -163,7 +163,7 @@ async def test_a_schedule_follows_daylight_saving_is_set_once_and_outlives_its_d
 
 
 @pytest.mark.parametrize("schedule", ["1h", "@hourly"])
-async def test_missed_times_come_once_and_the_schedule_keeps_its_beat_until_it_is_cancelled(schedule):
+async def test_missed_ticks_fire_once_and_the_schedule_keeps_its_phase(schedule):
     async with Cluster(Alarm("a"), now=FRIDAY) as cluster:
         await do(cluster, ("every", "e", schedule))
         await do(cluster, ("sleep", "", "3h30m"))

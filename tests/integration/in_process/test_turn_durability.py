@@ -191,7 +191,7 @@ async def pay(world: Turned, name: str, count: int, *, hops: int, first: int = 1
         await world.participants[name].ingest(f"purse/{name}", Pay(1, hops, number), token=f"{name}-{number}")
 
 
-async def test_a_long_log_asks_for_an_epoch_and_not_again_for_what_that_covers(turned, monkeypatch):
+async def test_long_log_requests_an_epoch_only_once_for_the_same_records(turned, monkeypatch):
     monkeypatch.setattr("participant.runtime.execution.turn_log.log.WANTS_EPOCH_BYTES", 4000)
     asked = []
     monkeypatch.setattr(
@@ -339,7 +339,7 @@ async def test_a_missing_log_is_not_treated_as_empty(turned, epoch: bool) -> Non
         assert sum(world.purse(name).cents for name in world.names) == 2000, "the input was in the same log"
 
 
-async def test_base_says_from_where_in_the_input_its_agents_began_and_names_only_what_is_on_the_disk(
+async def test_base_records_its_input_position_and_refers_only_to_durable_data(
     turned, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write, early = TurnLog._write_base, []

@@ -245,7 +245,7 @@ async def test_input_that_a_zombie_acknowledged_before_a_rollback_took_the_folde
         await world.has("a", 1, 2)
 
 
-async def test_nothing_that_a_zombie_writes_behind_what_its_successor_has_read_counts(tmp_path: Path) -> None:
+async def test_zombie_writes_after_the_successors_read_are_ignored(tmp_path: Path) -> None:
     """The successor tells others where its log ends, and may die before it has written anything itself."""
     async with World(tmp_path) as world:
         await world.start("a", "b")
@@ -393,7 +393,7 @@ async def test_input_of_a_member_that_died_before_it_had_noted_its_membership_is
         await world.has("a", 4, 5, 6)
 
 
-async def test_rollback_that_comes_while_a_life_begins_to_log_lets_it_put_that_down(
+async def test_rollback_while_the_log_is_opening_keeps_the_folder(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The folder goes to the next incarnation of the same process; it is not taken for somebody else's."""

@@ -124,7 +124,7 @@ async def test_undo_and_redo_include_all_agents_that_worked_on_the_input(durabil
 
 
 @pytest.mark.parametrize("why", ["has since handled", "has no undo=", "would be lost"])
-async def test_a_tied_agent_is_named_and_nothing_rolls_back_unless_alone(why):
+async def test_a_tied_agent_is_reported_and_nothing_rolls_back_unless_alone(why):
     other = "plain/bob" if "undo" in why else BOB
     async with Cluster(hosts=[Desk, Plain]) as team:
         await team.call(ANN, Note("a", [CY] if "lost" in why else [CY, other]), token="m1")

@@ -143,7 +143,7 @@ async def test_the_replacing_input_takes_each_result_once_and_a_later_one_pays(a
         "next tick",
     ],
 )
-async def test_only_the_work_that_is_done_again_takes_an_undone_result(script, paid):
+async def test_only_the_work_that_is_repeated_takes_an_undone_result(script, paid):
     async with Cluster(hosts=[Payer]) as team:
         for action in script:
             if isinstance(action, Do):

@@ -73,7 +73,7 @@ def test_a_result_without_annotation_keeps_its_classes(result):
     assert read_result(Schema(Any), encode_unannotated(result, "chat/ann", "result")) == result
 
 
-def test_a_plain_answer_names_no_member_of_its_union():
+def test_plain_reply_has_no_union_tag():
     assert encode_answer([{"text": "a"}], list[Said | Thought | dict[str, str]], "chat/ann")[0] == '["list"]'
 
 

@@ -166,7 +166,7 @@ async def test_a_bad_frame_ends_the_connection_with_its_code(stack, frame, code)
     ("old", "new", "status"),
     [(b" / ", b" /x ", b"404"), (b"GET", b"PUT", b"400"), (b"13", b"8", b"400"), (b"Key", b"No", b"400")],
 )
-async def test_another_request_gets_an_http_error(stack, old, new, status):
+async def test_non_websocket_request_gets_an_http_error(stack, old, new, status):
     socket, reader, _ = await raw(stack, REQUEST.replace(old, new))
     assert not await accept(socket, "/")
     await socket.close()
@@ -186,7 +186,7 @@ async def test_another_request_gets_an_http_error(stack, old, new, status):
         (b"HTTP/1.1 302 Found\r\nLocation: http://[\r\n\r\n", "is not the URL"),
     ],
 )
-async def test_another_answer_is_reported(answer, words):
+async def test_unexpected_handshake_response_is_reported(answer, words):
     async def serve(reader, writer):
         await reader.readuntil(b"\r\n\r\n")
         writer.write(answer)
@@ -198,7 +198,7 @@ async def test_another_answer_is_reported(answer, words):
 
 
 @pytest.mark.parametrize("header", ["Sec-WebSocket-Extensions", "Sec-WebSocket-Protocol"])
-async def test_an_answer_with_what_was_not_asked_for_is_refused(stack, header):
+async def test_handshake_response_with_unrequested_options_is_refused(stack, header):
     async def serve(request):
         socket = web.WebSocketResponse()
         socket.headers[header] = "other"

@@ -271,7 +271,7 @@ async def test_a_folder_of_somebody_else_is_refused(ann, pattern, why):
             await cluster.call("coder/bob", Do("true"))
 
 
-async def test_the_note_is_a_file_where_the_system_has_no_attributes(ann, monkeypatch):
+async def test_folder_marker_is_a_file_without_extended_attributes(ann, monkeypatch):
     monkeypatch.delattr(os, "setxattr", raising=False)
     await generated_files.run(5, Path.cwd())
     assert (ann.parent / ".ann.cleancut").exists()

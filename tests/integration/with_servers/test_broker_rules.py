@@ -51,7 +51,7 @@ async def test_a_refused_subscription_fails_the_start_and_is_logged_and_retried_
     await until(lambda: a.send("b", b"frame") and b_sink.frames)
 
 
-async def test_a_file_of_rules_refuses_no_subscription_but_the_log_names_them(network, tmp_path, caplog, monkeypatch):
+async def test_acl_file_refuses_no_subscription_but_the_log_lists_them(network, tmp_path, caplog, monkeypatch):
     monkeypatch.setattr(mqtt, "PING_SECONDS", 0.5)
     rights = ["read cleancut/shop/ch/+/a", "write cleancut/shop/ch/a/+", "write cleancut/shop/ch/b/b"]
     (tmp_path / "rules").write_text("".join(f"topic {right}\n" for right in rights))

@@ -171,7 +171,7 @@ async def test_a_declared_agent_and_its_outputs_need_neither_class_nor_sink(tmp_
         assert (shop.book, new.incarnation) == (["first", "second", "third"], 1)
 
 
-async def test_a_host_whose_class_rejects_the_log_moves_it_as_bytes(tmp_path, log_url):
+async def test_host_whose_class_rejects_the_log_moves_it_as_opaque_bytes(tmp_path, log_url):
     async with open_shop(tmp_path, log_url) as shop:
         lost = await shop.start("lost")
         assert (await order(lost, "guest/ann", "first"))[0] == -1

@@ -50,7 +50,7 @@ async def test_both_sides_report_why_a_certificate_is_rejected(tmp_path, caplog,
     )
 
 
-async def test_both_sides_speak_of_the_name_if_addresses_are_mixed_up(tmp_path):
+async def test_both_sides_report_a_name_mismatch_if_addresses_are_swapped(tmp_path):
     configs = group_configs(tmp_path)
     mixed = replace(configs["c3"], peers={"c1": configs["c2"].listen, "c2": configs["c1"].listen})
     async with Running(configs["c1"]) as one, Running(mixed) as other:

@@ -24,7 +24,7 @@ class Unfit(Agent, kind="guest"):
     did = value(int, default=0)
 
 
-async def test_samples_stand_for_the_sleepers_which_are_still_counted_exactly(tmp_path, monkeypatch):
+async def test_check_samples_sleeping_agents_but_counts_them_exactly(tmp_path, monkeypatch):
     decoded, read = [], state_check.read_fields
     async with shop(tmp_path) as world:
 

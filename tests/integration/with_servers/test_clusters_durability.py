@@ -70,7 +70,7 @@ async def test_a_participant_adopts_the_durability_of_a_later_coordinator(tmp_pa
 
 
 @pytest.mark.thorough
-async def test_what_the_clusters_durability_does_not_allow_ends_it_with_that_reason(tmp_path):
+async def test_setting_incompatible_with_cluster_durability_stops_the_participant(tmp_path):
     async with shop(tmp_path, durability="turn") as world:
         await world.made.c1.end()
 
@@ -87,7 +87,7 @@ async def test_what_the_clusters_durability_does_not_allow_ends_it_with_that_rea
             await world.stacks.pop("one").aclose()
 
 
-async def test_it_follows_a_change_of_the_policy_and_a_named_durability_is_never_replaced(tmp_path):
+async def test_default_durability_follows_the_policy_and_an_explicit_one_never_changes(tmp_path):
     async with shop(tmp_path, durability="turn") as world:
         await world.made.leader()
         with pytest.raises(Refused, match="started with durability 'epoch', the cluster's is 'turn'"):

@@ -74,7 +74,7 @@ def recover_lossless(url, *options):
     return CliRunner().invoke(recover, ["--database", url, "--lossless", *options])
 
 
-def test_upkeep_and_restarts_raise_no_alarm(server):
+def test_maintenance_and_restarts_raise_no_alarm(server):
     name = backups.new_database(server)
     old = Coordinator(url := url_of(name, server))
 
@@ -102,7 +102,7 @@ def test_upkeep_and_restarts_raise_no_alarm(server):
 
 
 @pytest.mark.parametrize("way", ["--clean", "--data-only", "new database"])
-def test_a_dump_in_the_same_place_is_noticed_by_all(server, way):
+def test_dump_restored_in_place_is_detected_by_all_workers(server, way):
     name = backups.new_database(server)
     old = Coordinator(url := url_of(name, server))
     dumped = backups.dump(url)
@@ -219,7 +219,7 @@ def test_a_base_backup_waits_for_a_witness(server, until):
 
 
 @pytest.mark.thorough
-def test_a_pooler_hides_no_server_that_has_come_back_older(server):
+def test_restored_older_server_is_detected_behind_a_pooler(server):
     with databases.pgbouncer(server, "public") as url:
         old = Coordinator(url)
         with backups.base_backup(server) as backup:
@@ -276,7 +276,7 @@ def test_only_a_failover_that_loses_commits_leaves_a_gap(stack, standby_was):
     assert (gap_after_a_start(url) is None) == (standby_was != "let go")
 
 
-def test_a_roll_call_finds_lost_commits_that_no_beat_has_followed(stack, monkeypatch):
+def test_roll_call_detects_lost_commits_after_the_last_heartbeat(stack, monkeypatch):
     primary = stack.enter_context(databases.postgresql_server())
     names = {lost: backups.new_database(primary) for lost in ("nothing", "log commit", "object", "member")}
     standby = stack.enter_context(databases.postgresql_server(standby_of=primary))

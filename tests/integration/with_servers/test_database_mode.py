@@ -54,7 +54,7 @@ def test_new_workers_continue_where_all_earlier_ones_have_ended(workers, count, 
 
 
 @pytest.mark.thorough
-def test_a_handler_that_holds_the_leaders_process_stops_no_call_elsewhere_and_keeps_its_agents(workers, tmp_path):
+def test_handler_blocking_the_leader_process_stops_no_remote_call_and_keeps_its_agents(workers, tmp_path):
     both = workers.start(2, env=SHORT_SILENCE)
     workers.wait_spread(both)
     agents = {member: workers.agent_at(member) for member in both}

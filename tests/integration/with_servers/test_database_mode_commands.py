@@ -153,7 +153,7 @@ def test_the_worker_of_a_new_project_needs_only_the_variable_that_compose_gives(
     assert "Sell o2" in said("questions list")
 
 
-async def test_many_callers_wait_for_the_first_worker_with_one_question_at_a_time(workers, monkeypatch, tmp_path):
+async def test_callers_waiting_for_the_first_worker_share_one_query(workers, monkeypatch, tmp_path):
     from participant.clients import database_discovery
 
     asked, read = [], database_discovery.read_cluster
@@ -169,7 +169,7 @@ async def test_many_callers_wait_for_the_first_worker_with_one_question_at_a_tim
     assert not has_table(workers.pool, "cleancut_cluster")
 
 
-def test_a_mistake_is_named_without_the_password(workers, said):
+def test_a_mistake_is_reported_without_the_password(workers, said):
     url = workers.url
     assert "has no cluster" in said("status", 3)
     assert not has_table(workers.pool, "cleancut_cluster")

@@ -44,7 +44,7 @@ async def test_nothing_works_before_a_local_ledger_is_open(tmp_path: Path):
         await local(tmp_path).claim(entry(), FENCE)
 
 
-async def test_a_local_log_of_what_was_pruned_is_rewritten_and_says_the_same(tmp_path: Path):
+async def test_compacting_the_local_log_preserves_its_entries(tmp_path: Path):
     effects = local(tmp_path, rewrite_bytes_min=20_000)
     await effects.open(FENCE)
     for ordinal in range(200):
@@ -170,7 +170,7 @@ async def test_redis_pages_match_the_whole_ledger_and_read_only_their_part(tmp_p
         server.stop()
 
 
-async def test_a_redis_that_forgets_is_refused_unless_that_is_asked_for(tmp_path: Path):
+async def test_redis_without_persistence_is_refused_unless_allowed(tmp_path: Path):
     server = RedisServer(tmp_path, appendfsync="everysec")
     server.start()
     try:
@@ -216,7 +216,7 @@ async def test_a_ledger_in_memory_is_shared_by_those_who_are_given_it():
     assert isinstance(await effects.claim(entry(claim_id=b"two"), LATER), Known)
 
 
-async def test_a_participant_whose_redis_forgets_does_not_start_and_says_why(tmp_path: Path):
+async def test_participant_does_not_start_on_redis_without_persistence(tmp_path: Path):
     """Not a dead letter: no message of it could ever be handled."""
     server = RedisServer(tmp_path, appendfsync="no")
     server.start()
@@ -268,7 +268,7 @@ async def test_clusters_of_one_name_share_a_redis_server_and_nothing_in_it(tmp_p
         server.stop()
 
 
-async def test_a_result_that_would_hold_redis_up_ends_its_step_with_the_reason(tmp_path):
+async def test_result_too_large_for_redis_fails_its_step_with_the_reason(tmp_path):
     server = RedisServer(tmp_path)
     server.start()
     effects = RedisEffects(server.url, cluster="shop")

@@ -69,7 +69,7 @@ class Commands:
         return [(row["state"], row["body"]) for row in messages]
 
 
-async def test_a_folder_while_its_program_runs_and_afterwards(tmp_path, capsys, monkeypatch):
+async def test_commands_read_a_running_and_a_stopped_folder(tmp_path, capsys, monkeypatch):
     monkeypatch.chdir(tmp_path)
     commands = Commands(capsys, "--dir=shop", "desk/ann")
     async with Participant(Desk("ann"), folder="shop") as shop:
@@ -85,7 +85,7 @@ async def test_a_folder_while_its_program_runs_and_afterwards(tmp_path, capsys, 
 
 
 @pytest.mark.thorough
-def test_a_database_while_its_worker_runs_and_afterwards(workers, tmp_path, capsys, monkeypatch):
+def test_commands_read_a_database_with_and_without_a_worker(workers, tmp_path, capsys, monkeypatch):
     (worker,) = workers.start(program="tests.desk_worker")
     monkeypatch.chdir(tmp_path)
     with BlockingClient(database=workers.url) as team:

@@ -335,7 +335,7 @@ def folders_holding(marker):
     return {str(path.parent.relative_to("projects")) for path in files if contains(path.read_bytes(), marker)}
 
 
-async def test_folders_are_named_and_only_the_agents_own_is_deleted_on_request(site, tmp_path):
+async def test_folders_are_reported_and_only_the_agents_own_is_deleted_on_request(site, tmp_path):
     projects = tmp_path / "projects"
     for name in ("adopted/ann", "own/no-agent"):
         (projects / name).mkdir(parents=True)

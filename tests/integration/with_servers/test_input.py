@@ -83,9 +83,7 @@ async def test_a_crashed_participant_brings_its_acknowledged_input_back_from_its
 
 
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
-async def test_a_participant_that_is_away_while_all_go_back_to_an_epoch_without_it_brings_its_input_back(
-    tmp_path, durability
-) -> None:
+async def test_participant_absent_during_a_rollback_replays_its_input(tmp_path, durability) -> None:
     sinks = [MemorySink("receipts")]
     async with Cluster(Till("a"), sinks=sinks, local=str(tmp_path), durability=durability) as made:
         epoch = await made.epoch()
@@ -173,7 +171,7 @@ async def test_a_rollback_over_several_epochs_replays_from_the_position_of_each(
             assert made["till/a"].seen == [1, 2, 3, 4, 5]
 
 
-async def test_input_while_epochs_commit_and_clusters_roll_back_is_never_lost_nor_doubled(tmp_path) -> None:
+async def test_input_while_epochs_commit_and_clusters_roll_back_is_never_lost_or_duplicated(tmp_path) -> None:
     async with Cluster(Till("a"), Till("b"), sinks=[MemorySink("receipts")], local=str(tmp_path)) as made:
         epoch = await made.epoch()
         expected = 0
@@ -260,7 +258,7 @@ async def test_without_a_local_folder_a_token_is_refused_and_input_is_volatile()
         assert made["till/a"].cents == 0
 
 
-async def test_one_token_for_two_things_is_an_error(tmp_path) -> None:
+async def test_token_reused_for_different_input_is_an_error(tmp_path) -> None:
     async with Cluster(Till("a"), sinks=[MemorySink("receipts")], local=str(tmp_path)) as made:
         await made.send("till/a", Pay(1), token="t")
         with pytest.raises(Refused, match="already used with another"):
@@ -424,7 +422,7 @@ async def test_a_full_log_is_429_and_what_was_acknowledged_is_there_and_epochs_c
         assert (status, record["state"]) == (201, "committed")
 
 
-async def test_a_participant_that_does_not_answer_leaves_the_outcome_open_and_the_token_settles_it(
+async def test_silent_participant_gives_an_unknown_outcome_that_a_retry_with_the_token_resolves(
     tmp_path, monkeypatch
 ) -> None:
     async with cluster(tmp_path) as made, AsyncExitStack() as stack:

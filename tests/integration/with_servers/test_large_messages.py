@@ -137,7 +137,7 @@ async def test_no_epoch_commits_with_more_messages_than_a_restore_reads(monkeypa
             await cluster.epoch()
 
 
-async def test_a_broker_that_drops_silently_is_named_and_gets_smaller_pieces(tmp_path, caplog):
+async def test_a_broker_that_drops_silently_is_reported_and_gets_smaller_pieces(tmp_path, caplog):
     async with broker(tmp_path, limit="message_size_limit 20000") as made, shop(tmp_path) as world:
         await world.join("front", Front("main"), transport=made.url)
         await world.join("back", Back("main"), sinks=[MemorySink("pictures")], transport=made.url)
@@ -190,7 +190,7 @@ def test_a_frame_that_has_lost_a_piece_is_dropped_and_the_next_one_arrives():
     assert list(filter(None, map(joiner.add, [*wrong, first, second, third]))) == [PICTURE[:250]]
 
 
-def test_a_copy_of_a_frame_waits_until_the_first_has_had_its_time(monkeypatch):
+def test_frame_is_not_retransmitted_before_its_timeout(monkeypatch):
     def frame(first, ack):
         numbers = dict.fromkeys(("incarnation", "source_session", "target_session", "epoch", "count"), 1)
         return FrameCodec(CLUSTER, KEYS).encode(

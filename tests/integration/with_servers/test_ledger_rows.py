@@ -98,7 +98,7 @@ def test_the_simulated_rows_are_those_of_a_real_server(pool, monkeypatch):
     assert both.seen == {statements.READ_LOG, statements.WRITE, statements.RENEW_SEAT, statements.DELETE_SEAT}
 
 
-def test_of_many_that_found_a_cluster_and_take_its_lease_at_once_one_wins(pool):
+def test_exactly_one_concurrent_founder_wins_the_lease(pool):
     together = Barrier(8)
 
     def start(number):

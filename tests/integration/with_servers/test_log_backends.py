@@ -186,7 +186,7 @@ def test_each_statement_may_lose_its_answer_and_its_session(in_database, log_url
     assert folder.home.extent(INPUTS) == Extent(2, 3, 1)
 
 
-def test_a_commit_that_was_given_up_is_not_taken_for_the_next_one(in_database, monkeypatch):
+def test_a_commit_that_was_given_up_is_not_mistaken_for_the_next_one(in_database, monkeypatch):
     folder, attempt = in_database(), database_module.Database._attempt
     folder.take_over(WriterId(1, 1))
 
@@ -238,7 +238,7 @@ def test_damaged_rows_are_reported(in_database, log_url, damage, named):
         "DELETE FROM cleancut_logs",
     ],
 )
-def test_a_database_that_came_back_older_takes_no_more(in_database, log_url, older):
+def test_database_restored_to_an_older_state_accepts_no_writes(in_database, log_url, older):
     home = in_database().home
     home.begin(WriterId(1, 1))
     sql(log_url, older)
@@ -300,7 +300,7 @@ async def test_no_message_has_the_password(postgres, tmp_path, wrong):
     assert PASSWORD not in "".join(traceback.format_exception(raised.value))
 
 
-def test_a_program_that_runs_alone_has_no_use_for_it(log_url, tmp_path):
+def test_folder_mode_refuses_a_log_url(log_url, tmp_path):
     with pytest.raises(ConfigError, match="is for a cluster"):
         Participant(folder=tmp_path, log=log_url)
 

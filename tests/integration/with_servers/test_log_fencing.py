@@ -33,7 +33,7 @@ def records(folder):
     return folder.database.run("SELECT count(*) FROM cleancut_records")[0][0]
 
 
-def test_a_replaced_writer_is_refused_also_where_the_counter_has_its_number_again(in_database):
+def test_replaced_writer_is_refused_even_if_the_counter_repeats_its_number(in_database):
     old, new = in_database(), in_database()
     old.home.begin(WriterId(1, 1))
     ((commits,),) = old.database.run("SELECT commits FROM cleancut_logs")
@@ -45,7 +45,7 @@ def test_a_replaced_writer_is_refused_also_where_the_counter_has_its_number_agai
     assert records(new) == 0
 
 
-def test_a_process_does_not_take_the_log_from_a_writer_that_has_become_newer_since_it_looked(in_database):
+def test_takeover_fails_if_a_newer_writer_appeared_since_the_read(in_database):
     writer, late = in_database(), in_database()
     writer.home.begin(WriterId(1, 1))
     before_takeover(late, lambda _: writer.take_over(WriterId(2, 1)))
@@ -54,7 +54,7 @@ def test_a_process_does_not_take_the_log_from_a_writer_that_has_become_newer_sin
     writer.home.write(RECORD, sync=True)
 
 
-def test_a_takeover_that_arrives_once_more_on_a_dead_connection_is_not_taken_for_a_commit(in_database):
+def test_a_takeover_that_arrives_once_more_on_a_dead_connection_is_not_mistaken_for_a_commit(in_database):
     folder, copies = in_database(), []
     before_takeover(folder, copies.append)
     folder.home.begin(WriterId(1, 1))
@@ -73,7 +73,7 @@ def test_a_replaced_writer_removes_no_file(in_database):
     assert new.get("base") == b"kept"
 
 
-async def test_the_fence_of_steps_rises_only_when_the_commits_that_saw_the_lower_one_have_ended(in_database, log_url):
+async def test_step_fence_is_raised_only_after_commits_under_the_old_fence_end(in_database, log_url):
     folder = in_database()
     log = Log(folder.home)
     steps = PostgresEffects(folder, log, identity=lambda: "shop")

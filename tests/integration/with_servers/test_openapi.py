@@ -78,6 +78,6 @@ async def test_each_route_answers_as_the_document_says(tmp_path):
     assert len(succeeded) > 3 * len(others), others
 
 
-def test_the_command_prints_the_document():
+def test_command_prints_the_openapi_document():
     printed = subprocess.run([sys.executable, "-m", "cleancut", "openapi"], cwd=ROOT, capture_output=True, check=True)
     assert printed.stdout == OPENAPI.read_bytes()

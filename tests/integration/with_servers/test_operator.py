@@ -388,7 +388,7 @@ async def test_a_silent_participant_is_listed_and_its_steps_are_not_called_unkno
         assert [missing["participant"] for missing in found["unanswered"]] == ["p1"]
 
 
-async def test_any_coordinator_is_asked_and_without_a_leader_nobody_pretends(tmp_path) -> None:
+async def test_any_coordinator_answers_and_a_missing_leader_is_reported(tmp_path) -> None:
     async with shop(tmp_path, 3) as world:
         leader = await world.made.leader()
         others = [coordinator for coordinator in world.made.coordinators if coordinator is not leader]

@@ -24,12 +24,12 @@ def test_an_order_that_counts_as_paid_without_a_charge_is_lost():
     assert audit([charge(1, order="o1")], paid=["o1", "o2"]).lost == ("o2",)
 
 
-def test_a_charge_that_the_cluster_has_not_heard_of_yet_is_neither():
+def test_charge_not_yet_known_to_the_cluster_is_neither_lost_nor_duplicated():
     found = audit([charge(1, order="o1")], paid=[])
     assert (found.duplicated, found.lost) == ((), ())
 
 
-def test_every_request_is_one_more_charge_and_the_first_receipt_is_told(tmp_path):
+def test_every_request_charges_and_the_first_receipt_is_returned(tmp_path):
     bank = OutsideBank(tmp_path / "ledger.jsonl")
     first = bank.charge("t1", "o1", 100)
     assert bank.charge("t1", "o1", 100) != first

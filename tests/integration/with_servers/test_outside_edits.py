@@ -233,7 +233,7 @@ async def test_an_undone_commit_does_not_stand_in_for_a_commit_of_other_content(
         assert await do(team, "git show HEAD:a") == "second try\n"
 
 
-async def test_commits_that_an_undo_kept_are_not_made_again(repository):
+async def test_commits_that_an_undo_kept_are_not_repeated(repository):
     lines = ["once: echo new > a", "once: git add a", "once: git commit -qm second"]
     async with start(Shared) as team:
         await do(team, *lines)

@@ -43,7 +43,7 @@ CASES = [
 
 
 @pytest.mark.timeout(60)
-def test_a_participant_tells_an_address_that_others_can_reach_and_never_a_wildcard():
+def test_participant_advertises_a_reachable_address_and_never_a_wildcard():
     need_namespaces()
     given = json.dumps([settings for settings, _ in CASES])
     done = subprocess.run([sys.executable, "-c", PROGRAM, given], capture_output=True, text=True, check=False, cwd=ROOT)

@@ -156,7 +156,7 @@ async def test_a_connection_that_breaks_in_mid_epoch_comes_back_and_the_epoch_co
 
 
 @pytest.mark.thorough
-async def test_a_broker_that_is_killed_costs_time_and_nothing_else(tmp_path: Path) -> None:
+async def test_broker_kill_only_delays_messages(tmp_path: Path) -> None:
     async with Fleet("mqtt", tmp_path) as fleet:
         await fleet.mesh("ab")
         for _ in range(20):
@@ -330,7 +330,7 @@ async def test_a_fenced_participant_stops_at_once_with_a_clear_error(memory: Fle
                 await memory.coordinator.wait_epoch(number)
 
 
-async def test_a_twin_is_refused_and_the_first_one_continues(memory: Fleet) -> None:
+async def test_a_duplicate_process_is_refused_and_the_first_one_continues(memory: Fleet) -> None:
     await memory.mesh("ab")
     with pytest.raises(Refused, match="another process holds a"):
         async with Participant(
@@ -519,7 +519,7 @@ def test_pickled_state_must_be_allowed() -> None:
     Participant(Pickled("a"), id="a", cluster="shop", store="memory:x", secret=SECRET, allow_cloudpickle=True)
 
 
-async def test_a_missing_secret_file_and_missing_coordinators_are_told_at_the_start(tmp_path: Path) -> None:
+async def test_a_missing_secret_file_and_missing_coordinators_are_reported_at_the_start(tmp_path: Path) -> None:
     lost = Participant(Holder("a"), id="a", cluster="shop", store="memory:x", secret_file=str(tmp_path / "no"))
     with pytest.raises(ConfigError, match="secret_file"):
         await lost.__aenter__()

@@ -56,7 +56,7 @@ def money(made: Cluster, epoch: int) -> int:
 
 
 @pytest.mark.thorough
-async def test_a_leader_that_is_killed_costs_time_and_no_consistency(tmp_path: Path) -> None:
+async def test_leader_kill_preserves_consistency(tmp_path: Path) -> None:
     """Epochs under traffic on three coordinators; the leader dies by SIGKILL; every committed epoch keeps the total."""
     async with cluster(tmp_path, 3, kind="periodic", interval_ms=100, pause_ms=20) as made, AsyncExitStack() as stack:
         participants = [make(made, name, *set("abc") - {name}) for name in "abc"]
@@ -98,7 +98,7 @@ async def test_a_second_process_with_the_same_id_is_refused(tmp_path: Path, monk
         await first.leave()
 
 
-async def test_a_wrong_secret_and_a_wrong_cluster_are_told(tmp_path: Path) -> None:
+async def test_a_wrong_secret_and_a_wrong_cluster_are_reported(tmp_path: Path) -> None:
     async with cluster(tmp_path) as made:
         with pytest.raises(Refused) as refused:
             async with make(made, "a", secret=bytes(range(32)), secret_file=None) as participant:
@@ -191,7 +191,7 @@ class Sink:
         self.ended.append(error)
 
 
-async def test_a_coordinator_that_talks_nonsense_is_left_and_retried(tmp_path: Path) -> None:
+async def test_coordinator_sending_malformed_messages_is_disconnected_and_retried(tmp_path: Path) -> None:
     """A scripted coordinator: first garbage, then silence after the registration, then a fence."""
     from aiohttp import web
 
@@ -272,7 +272,7 @@ class DeadDialer:
         raise ConnectionRefusedError(f"Connect call failed {url}")
 
 
-async def test_coordinators_that_are_all_gone_are_named_once_each(caplog: pytest.LogCaptureFixture) -> None:
+async def test_coordinators_that_are_all_gone_are_reported_once_each(caplog: pytest.LogCaptureFixture) -> None:
     dialer = DeadDialer()
     client = control.ControlClient(coordinators=["one:1", "two:2", "three:3"], token="token", dialer=dialer)
     await client.start(Sink())

@@ -61,7 +61,7 @@ async def scrape(session, url, token):
     return {line.rpartition(" ")[0].removeprefix(PREFIX): float(line.rpartition(" ")[2]) for line in lines}
 
 
-async def test_a_participant_shows_its_work_to_a_scraper_and_to_no_stranger(tmp_path, monkeypatch):
+async def test_metrics_are_served_only_to_an_authorized_scraper(tmp_path, monkeypatch):
     monkeypatch.setattr(revocations, "TRUSTED_NS", 600 * 10**9)
     async with shop(tmp_path, durability="turn") as world:
         host, made = await world.join("p1", Worker("a"), Worker("b"), durability="turn"), world.made
@@ -101,7 +101,7 @@ async def test_a_participant_shows_its_work_to_a_scraper_and_to_no_stranger(tmp_
         assert await until(scraped)
 
 
-async def test_a_program_with_one_folder_has_them_in_its_api_with_bounded_labels(tmp_path):
+async def test_folder_mode_api_serves_metrics_with_bounded_labels(tmp_path):
     async with (
         Participant(Worker("a"), folder=tmp_path, http="127.0.0.1:0") as host,
         aiohttp.ClientSession() as session,

@@ -40,7 +40,7 @@ except StoreError as error:
 """
 
 
-def test_work_runs_in_several_threads_and_its_outcome_is_told():
+def test_work_runs_in_several_threads_and_its_outcome_is_reported():
     threads = DaemonThreads(2, "test")
     both = threading.Barrier(2)
     together = [threads.submit(both.wait, 10) for _ in range(2)]

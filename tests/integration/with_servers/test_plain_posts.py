@@ -106,7 +106,7 @@ async def test_the_calls_of_a_client_are_plain(host):
         assert len(host.plain) == 1
 
 
-async def test_any_other_request_takes_the_connection_to_aiohttp_with_all_that_follows(host):
+async def test_other_requests_hand_the_connection_over_to_aiohttp(host):
     body = json.dumps(say("hi")).encode()
     chunked = host.post(CALL, b"", "Transfer-Encoding: chunked").replace(b"content-length: 0\r\n", b"")
     for status, other in (
@@ -159,7 +159,7 @@ async def test_a_client_that_does_not_read_holds_one_answer_and_an_idle_one_is_c
 
 
 @pytest.mark.parametrize(("before", "after"), [(700, 10_000), (900, 900)])
-async def test_many_clients_raise_the_threshold_of_the_collector_unless_the_program_has_set_it(host, before, after):
+async def test_many_clients_raise_the_gc_threshold_unless_the_program_set_it(host, before, after):
     async with AsyncExitStack() as stack:
         stack.callback(gc.set_threshold, *gc.get_threshold())
         gc.set_threshold(before)

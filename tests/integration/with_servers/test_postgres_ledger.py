@@ -87,7 +87,7 @@ async def test_a_participant_that_has_missed_a_rollback_changes_nothing(reopen):
     assert await stranger.entries() == [], "another cluster of that name has its own steps and fence"
 
 
-async def test_a_call_that_a_rollback_here_overtakes_is_made_again(effects):
+async def test_a_call_that_a_rollback_here_overtakes_is_repeated(effects):
     await effects.claim(entry(), FENCE)
     await effects.open(FENCE)
     settling = asyncio.ensure_future(effects.settle(entry().token, FENCE, State.DONE))
@@ -184,7 +184,7 @@ async def test_nothing_depends_on_a_result_that_somebody_else_has_settled_otherw
 
 
 @pytest.mark.parametrize("offset", [0, 4])
-async def test_an_answer_that_is_lost_makes_no_known_step_new(reopen, monkeypatch, offset):
+async def test_lost_response_does_not_make_a_known_step_look_new(reopen, monkeypatch, offset):
     effects, attempt, turn = await reopen(FENCE), database.Database._attempt, itertools.count(offset)
 
     def cut(*arguments):
@@ -254,7 +254,7 @@ async def test_searches_go_page_by_page(effects, monkeypatch):
     assert await effects.entry("\0\ud800") is None
 
 
-async def test_a_step_reads_no_other_rows_also_before_the_server_knows_that_there_are_many(effects):
+async def test_step_reads_no_other_rows_even_with_stale_planner_statistics(effects):
     async def rows_read_by_a_step(number):
         counted = "SELECT sum(idx_tup_read) FROM pg_stat_user_indexes WHERE relid = 'cleancut_steps'::regclass"
         await effects.claim(entry(number), FENCE)

@@ -188,7 +188,7 @@ async def test_the_documented_proxies_work_and_no_token_bypasses_them(tmp_path, 
     assert b"cc1." not in read
 
 
-async def test_one_coordinator_and_what_proxies_send_it(tmp_path, stack):
+async def test_coordinator_handles_proxy_health_checks_and_missing_headers(tmp_path, stack):
     running = await stack.enter_async_context(cluster(tmp_path))
     url, token = running.c1.url, running.keys.token("operator")
 
@@ -240,7 +240,7 @@ async def test_one_coordinator_and_what_proxies_send_it(tmp_path, stack):
 
 
 @pytest.mark.parametrize(("status", "hint"), [(401, "Authorization"), (403, "a proxy")])
-async def test_a_proxy_that_refuses_is_named_and_is_no_wrong_secret(stack, status, hint):
+async def test_a_proxy_that_refuses_is_reported_and_is_no_wrong_secret(stack, status, hint):
     async def refuse(_):
         return web.Response(status=status)
 

@@ -270,7 +270,7 @@ async def test_the_certificate_of_a_removed_coordinator_is_refused_permanently(t
         ({"cluster": "other"}, "belongs to cluster 'other'"),
     ],
 )
-async def test_a_claim_that_the_certificate_does_not_bear_out_is_refused(alone, claim, refusal):
+async def test_identity_that_does_not_match_the_certificate_is_refused(alone, claim, refusal):
     async with Intruder(alone, client_context(tls_folder(alone), "c3")) as member:
         member.hello(**claim)
         assert await member.dropped()

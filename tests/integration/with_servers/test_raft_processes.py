@@ -70,7 +70,7 @@ async def leads_no_more(member: RaftProcess) -> bool:
     return not (await member.ask("status"))["is_leader"]
 
 
-async def test_killing_leaders_under_load_loses_no_acknowledged_command_and_doubles_none(tmp_path):
+async def test_killing_leaders_under_load_loses_no_acknowledged_command_and_duplicates_none(tmp_path):
     """I34, I19. The stock library lost up to 177 commands in a round of this, on a loaded machine."""
     times = []
     async with raft_processes(tmp_path) as group:

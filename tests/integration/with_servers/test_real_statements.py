@@ -11,7 +11,7 @@ from simulations.world.storage.step_tables import Failed, Step
 from simulations.world.storage.tables import Head, Record
 from tests.conformance.test_statements import (  # noqa: F401 - a fixture, and the test with the `beside` below
     rig,
-    test_each_statement_of_the_product_does_what_the_product_relies_on,
+    test_sql_statements_behave_as_the_product_expects,
 )
 
 

@@ -246,7 +246,7 @@ async def test_a_host_that_vanishes_as_it_joins_has_no_input_and_undoes_nothing(
         assert (await shop.made.get("/v1/status"))["incarnation"] == 1
 
 
-async def test_a_host_that_is_cut_off_is_fenced_and_its_lease_ends(tmp_path, log_url):
+async def test_a_host_that_is_partitioned_is_fenced_and_its_lease_ends(tmp_path, log_url):
     async with open_shop(tmp_path, log_url) as shop:
         a, b = await shop.start("a", "main"), await shop.start("b")
         reply = await order(a, "desk/main", "first")

@@ -108,7 +108,7 @@ async def test_the_network_sees_no_message_small_or_large(join):
         await until(lambda: not b.sink.up)
 
 
-async def test_a_peer_cannot_make_change_or_turn_round_the_frames_of_another(join):
+async def test_peer_cannot_forge_modify_or_reflect_anothers_frames(join):
     a, b, m = await join("a"), await join("b"), await join("m")
     await meet(a, b, m)
     caught, send = [], a.inner.send
@@ -163,7 +163,7 @@ def test_no_two_frames_have_the_same_key_and_nonce():
     assert len({sent_frame[body : body + len(CANARY)] for sent_frame in a.sent + b.sent}) == 4
 
 
-def test_both_public_keys_open_no_frame():
+def test_public_keys_alone_cannot_decrypt_a_frame():
     (a, b), onlooker = pair(), Wire("b")
     onlooker.keys.public = b.keys.public
     onlooker.end.set_peers({"a": a.end.address})

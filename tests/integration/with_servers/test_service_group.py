@@ -166,7 +166,7 @@ async def _follows(running, one):
     return document if document and document["leader"] else None
 
 
-async def test_a_leader_that_is_cut_off_from_the_others_lets_go_and_the_epoch_continues(tmp_path):
+async def test_a_leader_that_is_partitioned_from_the_others_lets_go_and_the_epoch_continues(tmp_path):
     """Participants and clients still reach it: it must not keep them."""
     async with cluster(tmp_path, 3, deadline_ms=20_000) as running:
         leader = await running.leader()

@@ -92,7 +92,7 @@ async def test_a_report_after_the_end_of_its_epoch_is_refused_and_changes_nothin
         assert (await trigger(running))["state"] == "committed"
 
 
-async def test_a_silent_participant_is_named_when_the_deadline_is_over(tmp_path):
+async def test_a_silent_participant_is_reported_when_the_deadline_is_over(tmp_path):
     async with (
         cluster(tmp_path, deadline_ms=700) as running,
         ScriptedParticipant(running, "p1"),
@@ -174,7 +174,7 @@ async def _committed_alone(running):
     return document if status == 201 and document["state"] == "committed" else None
 
 
-async def test_an_orderly_leave_takes_effect_between_epochs(tmp_path):
+async def test_graceful_leave_takes_effect_between_epochs(tmp_path):
     async with (
         cluster(tmp_path) as running,
         ScriptedParticipant(running, "p1"),

@@ -103,7 +103,7 @@ async def test_a_typo_in_the_settings_is_reported(tmp_path):
     )
 
 
-async def test_a_secret_that_is_missing_or_too_short_is_named_and_never_shown(tmp_path):
+async def test_a_secret_that_is_missing_or_too_short_is_reported_and_never_shown(tmp_path):
     running = made(tmp_path)
     running.secret_file.write_text("hunter2hunter2")
     code, said = await attempt(running)
@@ -116,7 +116,7 @@ async def test_a_secret_that_is_missing_or_too_short_is_named_and_never_shown(tm
     assert "no such file" in said
 
 
-async def test_python_without_checks_is_refused(tmp_path):
+async def test_python_without_assertions_is_refused(tmp_path):
     code, said = await attempt(made(tmp_path), "-O")
     assert code == 2
     assert "python -O" in said

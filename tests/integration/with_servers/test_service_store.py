@@ -62,7 +62,7 @@ async def test_agents_and_their_state_are_read_from_a_committed_epoch(tmp_path):
         assert report["counts"]["packs"] == 1
 
 
-async def test_damage_is_found_and_named(tmp_path):
+async def test_damage_is_found_and_reported(tmp_path):
     async with cluster(tmp_path) as running, ScriptedParticipant(running, "p1") as one:
         number = await an_epoch_with_state(running, one)
         pack = next((tmp_path / "store" / CLUSTER / "packs").rglob("*/*"))

@@ -38,7 +38,7 @@ async def test_a_stalled_connection_is_kept_until_a_new_one_to_the_leader_stands
             assert one.statistics()["control_disconnections"] == 1
 
 
-async def test_a_frozen_leader_is_left_for_its_successor_without_waiting_for_patience(tmp_path, monkeypatch):
+async def test_frozen_leader_is_left_for_its_successor_before_the_timeout(tmp_path, monkeypatch):
     monkeypatch.setattr(silence, "EXTRA_PONG_TIMEOUTS", 1_000)
     async with cluster(tmp_path, 3) as made:
         leader = await made.leader()

@@ -78,7 +78,7 @@ def test_an_invalid_fence_is_refused(text):
         open_fence("x", text)
 
 
-def test_a_sink_s_name_is_checked():
+def test_a_sinks_name_is_checked():
     with pytest.raises(IllegalName):
         open_fence("x", "file:/x#A B")
 

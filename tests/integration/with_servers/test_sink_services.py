@@ -160,7 +160,7 @@ async def test_the_longest_id_of_an_agent_is_kept(database, sinks, older):
     assert sql(database, "SELECT agent FROM cleancut_outputs") == [LONG]
 
 
-async def test_an_index_leaves_wal_mode_once_no_older_process_has_it_and_a_fence_sets_none(tmp_path):
+async def test_an_index_leaves_wal_mode_once_no_older_process_has_it_open_and_a_fence_sets_none(tmp_path):
     path = tmp_path / "out"
     sink = FileSink("out", path)
     with closing(sqlite3.connect(f"{path}.cleancut")) as older:

@@ -49,7 +49,7 @@ def test_the_table_store_meets_its_contract_with_an_ordinary_role(store, promise
     CHECKS[promise](store)
 
 
-def test_it_keeps_all_promises_behind_a_pooler(postgres, role):
+def test_table_store_meets_its_contract_behind_a_pooler(postgres, role):
     with databases.pgbouncer(postgres, role) as pooled:
         for number, check in enumerate(CHECKS.values()):
             check(connect(pooled, f"shop{number}", writable=True))
@@ -90,7 +90,7 @@ def test_an_object_that_no_dump_could_hold_is_refused(store):
         store.put("a", bytes(512 * MIB))
 
 
-def test_a_lost_answer_ends_right(store, monkeypatch):
+def test_lost_response_is_resolved_or_reported_as_indefinite(store, monkeypatch):
     execute, losing = Connection.execute, {table._PUT, table._REPLACE, table._DELETE}
 
     def lose(connection, statement, values):

@@ -101,7 +101,7 @@ async def test_listed_types_and_those_of_on_start_wait_for_any_kind_and_a_test_c
         assert (await cluster.epoch()).messages() == [Note("x"), Page([1])]
 
 
-async def test_participants_start_in_any_order_whatever_the_failure_policy(tmp_path, monkeypatch):
+async def test_participants_start_in_any_order_regardless_of_the_failure_policy(tmp_path, monkeypatch):
     # With such pauses, only the new topology can bring the next attempt.
     monkeypatch.setattr(
         "participant.agents.failures.policies.DEFAULT_RETRY", Retry(backoff=Backoff(first=600, maximum=600))

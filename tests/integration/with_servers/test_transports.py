@@ -205,7 +205,7 @@ async def test_a_peer_that_starts_later_is_reached(network: Network) -> None:
     await a_sink.wait(lambda: a_sink.frames == [b"hello"])
 
 
-async def test_a_peer_that_is_not_named_any_more_is_let_go(network: Network) -> None:
+async def test_peer_removed_from_the_topology_is_disconnected(network: Network) -> None:
     a, a_sink, _, _ = await network.pair()
     a.set_peers({})
     await a_sink.wait(lambda: bool(a_sink.down))
@@ -242,7 +242,7 @@ async def test_closing_waits_for_a_slow_broker_but_not_forever(network: Network,
 # --- only memory: faults to order
 
 
-async def test_the_memory_hub_loses_and_repeats_what_the_test_says() -> None:
+async def test_memory_hub_drops_and_duplicates_frames_as_configured() -> None:
     hub = MemoryHub(faults=lambda _source, _target, frame: [] if frame == b"lose" else [(0, frame), (0.001, frame)])
     sinks = []
     for name, other in (("a", "b"), ("b", "a")):
@@ -309,7 +309,7 @@ async def test_closing_a_shared_port_leaves_no_task_of_a_late_connection(iterati
 
 @pytest.mark.thorough(but=["0", "3"])
 @pytest.mark.parametrize("turns", range(6))
-async def test_closing_leaves_no_socket_of_whoever_came_in_that_moment(turns: int) -> None:
+async def test_closing_leaks_no_socket_of_a_simultaneous_connection(turns: int) -> None:
     """So many turns of the loop after the connection: it is in the queue, taken, or being made."""
     transport = WebSocketTransport(cluster=CLUSTER, participant=participant_id("a"), keys=KEYS)
     await transport.start(Sink())
@@ -426,7 +426,7 @@ async def test_a_broker_that_does_not_answer_is_a_configuration_error(monkeypatc
         await transport.start(Sink())
 
 
-async def test_a_wrong_password_is_told_at_the_start(tmp_path: Path) -> None:
+async def test_a_wrong_password_is_reported_at_the_start(tmp_path: Path) -> None:
     broker = Broker(tmp_path, password="right")
     await broker.start()
     try:
@@ -462,7 +462,7 @@ def quick_pings(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("participant.runtime.network.transports.websocket.transport.PING_SECONDS", 0.1)
 
 
-async def test_time_in_which_the_loop_was_held_does_not_count_against_an_answer() -> None:
+async def test_blocked_loop_time_does_not_count_toward_a_response_timeout() -> None:
     loop = asyncio.get_running_loop()
     sent = 0
 

@@ -74,7 +74,7 @@ async def test_participants_without_their_broker_name_it(tmp_path):
         broker.kill()
 
 
-def test_alerts_about_peers_that_are_not_at_work_are_left_out_with_their_counts():
+def test_alerts_about_inactive_peers_are_omitted_from_lists_and_counts():
     silent = [Alert(kind=UNREACHABLE_PEER, peer=f"p{number}", peer_session=number) for number in range(100)]
     alerts = Alerts().plus([Alert(kind=DISK_FULL), *silent])
     assert alerts.about_peers(lambda session: session != 3).totals == {DISK_FULL: 1, UNREACHABLE_PEER: 99}

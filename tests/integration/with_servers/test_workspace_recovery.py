@@ -239,7 +239,7 @@ async def test_a_shared_restore_reverts_a_turn_whose_input_arrives_again_at_once
         assert sorted(read(ann)) == ["a"]
 
 
-async def test_commits_that_a_shared_restore_kept_are_not_made_again(repository):
+async def test_commits_that_a_shared_restore_kept_are_not_repeated(repository):
     async with start(Shared) as team:
         await do(team, "true")
         epoch = await team.epoch()

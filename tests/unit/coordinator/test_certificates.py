@@ -34,7 +34,7 @@ def test_keys_are_readable_for_the_owner_only(tmp_path):
         assert stat.S_IMODE(key.stat().st_mode) == 0o600
 
 
-def test_making_them_again_adds_what_is_missing_and_changes_nothing(tmp_path):
+def test_regenerating_certificates_only_adds_missing_ones(tmp_path):
     make_certificates(tmp_path, {"c1": []})
     before = {path.name: path.read_bytes() for path in tmp_path.iterdir()}
     make_certificates(tmp_path, {"c1": [], "c2": []})
@@ -44,7 +44,7 @@ def test_making_them_again_adds_what_is_missing_and_changes_nothing(tmp_path):
     server_context(files(tmp_path, "c2"))
 
 
-def test_half_a_pair_is_refused_by_name(tmp_path):
+def test_incomplete_certificate_and_key_pair_is_refused(tmp_path):
     make_certificates(tmp_path, {"c1": []})
     (tmp_path / "c1.key").unlink()
     with pytest.raises(ConfigError, match=r"c1\.pem and c1\.key"):
@@ -71,7 +71,7 @@ def test_validity_begins_a_day_early_because_clocks_differ(tmp_path):
     assert certificate.not_valid_before_utc == now - datetime.timedelta(days=1)
 
 
-def test_a_certificate_without_exactly_one_name_is_nobodys():
+def test_certificate_without_exactly_one_name_has_no_identity():
     assert peer_name({"subject": ((("commonName", "c1"),),)}) == "c1"
     for certificate in (None, {}, {"subject": ((("commonName", "c1"), ("commonName", "c2")),)}):
         with pytest.raises(RemoteProtocolError):

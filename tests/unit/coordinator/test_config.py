@@ -170,7 +170,7 @@ def test_an_address_prints_as_it_is_written():
     assert str(parse_address("http", "localhost:1")) == "localhost:1"
 
 
-def test_an_api_beyond_loopback_speaks_https_or_is_told_not_to(tmp_path):
+def test_non_loopback_api_requires_https_unless_disabled(tmp_path):
     """Tokens would cross the network in the clear (P8)."""
     settings = {"id": "c1", "cluster": "shop", "data_dir": "/d", "store": "/s", "secret_file": "/f"}
     for host in ("10.0.0.1", "0.0.0.0", "coordinator.example", "[::]"):
@@ -200,7 +200,7 @@ def test_only_this_machine_reaches_loopback():
     assert not any(map(is_loopback, ("0.0.0.0", "::", "example.org", "localhost.example.org")))
 
 
-def test_a_lost_folder_is_said_in_the_file_the_environment_or_a_flag_and_needs_others(tmp_path):
+def test_rejoin_comes_from_file_environment_or_flag_and_needs_peers(tmp_path):
     path = written(tmp_path, "rejoin = true\n" + GROUP)
     assert load_config(path).rejoin
     path.write_text(GROUP)

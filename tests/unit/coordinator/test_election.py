@@ -65,7 +65,7 @@ def test_a_term_is_above_all_that_were_seen_and_above_the_ledgers():
     assert [election.take(0, above=above).after.term for above in (2, 20)] == [8, 21]
 
 
-def test_a_replica_that_the_rows_do_not_continue_wants_the_dump():
+def test_replica_with_a_gap_before_the_rows_requests_the_dump():
     one, other = leader(), leader()
     append(one, "x")
     append(other, "y", "z")
@@ -87,7 +87,7 @@ def test_a_dump_leaves_the_entries_since_the_one_before():
     assert not PollResult(first.head, "damp", ["x"]).is_intact
 
 
-def test_a_leader_that_none_of_two_other_workers_reaches_stands_back_for_a_while():
+def test_leader_unreachable_by_two_workers_steps_down_temporarily():
     def stands_back(*looks):
         election = leader()
         for number, (seats, heard) in enumerate(looks):

@@ -35,5 +35,5 @@ def verdict(rounds=range(10), fails=(), busy=(), holder="old.1", winner="we.1"):
         ({"winner": "third.1"}, None),
     ],
 )
-def test_what_a_new_leader_learns_of_the_last_one(seen, silent):
+def test_new_leader_detects_how_the_previous_one_lapsed(seen, silent):
     assert verdict(**seen) == (None if silent is None else LeaderLapsed(silent=silent))

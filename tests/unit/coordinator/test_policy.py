@@ -36,7 +36,7 @@ def test_settings_that_are_wrong_are_refused_with_their_name(document):
     assert next(iter(document)) in str(caught.value)
 
 
-def test_document_and_settings_are_the_same():
+def test_policy_document_round_trips():
     document = {
         "kind": "manual",
         "interval_ms": 7,
@@ -79,7 +79,7 @@ def test_epoch_longer_than_its_interval_is_followed_by_the_pause():
     assert next_start(POLICY, last_started=5_000, last_ended=9_000, failures=0) == 9_100
 
 
-def test_leader_that_saw_no_end_waits_for_no_pause():
+def test_no_pause_applies_before_the_leader_has_seen_an_epoch_end():
     assert earliest_start(POLICY, last_ended=None) == 0
     assert next_start(POLICY, last_started=5_000, last_ended=None, failures=0) == 6_000
 
@@ -91,7 +91,7 @@ def test_tolerable_failures_change_nothing_and_each_one_beyond_doubles_the_inter
     assert [exceeds_tolerable_failures(POLICY, n) for n in (3, 4)] == [False, True]
 
 
-def test_no_number_of_failures_is_too_many_for_zero():
+def test_zero_tolerable_failures_means_unlimited():
     endless = PolicySettings(interval_ns=1_000, tolerable_failures=0)
     assert interval_after(endless, 10**9) == 1_000
     assert not exceeds_tolerable_failures(endless, 10**9)

@@ -91,7 +91,7 @@ def test_the_rules_also_hold_for_epochs_that_the_ledger_has_forgotten(world):
 
 
 @pytest.mark.parametrize("prefix", ["epochs/", "snapshots/"])
-def test_a_forgotten_epoch_that_is_damaged_is_named_and_stays_until_it_is_fixed_or_given_up(world, prefix):
+def test_a_forgotten_epoch_that_is_damaged_is_reported_and_stays_until_it_is_fixed_or_given_up(world, prefix):
     world.oracle._promised = set
     world.run(12)
     objects, keys = world.bucket.objects, world.oracle.keys
@@ -144,7 +144,7 @@ def test_an_object_whose_put_was_late_goes_before_the_collector_rests(world):
     assert late not in world.bucket.objects
 
 
-def test_probes_and_the_oldest_tombstones_go(world):
+def test_probes_and_the_oldest_tombstones_are_deleted(world):
     world.ledger.state.epoch = 101
     world.run(3)
     world.bucket.objects |= {manifest_key(number): tombstone("sim", number, "") for number in range(1, 102)}

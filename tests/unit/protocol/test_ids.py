@@ -77,7 +77,7 @@ def test_an_agents_name_is_refused_with_the_reason(name: str, why: str):
 
 
 @pytest.mark.parametrize("value", [None, 7, b"a", ["a"]])
-def test_what_is_not_text_is_no_name(value: object):
+def test_non_string_name_is_refused(value: object):
     with pytest.raises(IllegalName):
         check_name("participant", value)
     with pytest.raises(IllegalName):

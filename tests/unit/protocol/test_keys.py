@@ -32,7 +32,7 @@ def write(path, data, mode=0o600):
     return path
 
 
-def test_keys_of_one_secret_are_the_same_everywhere_and_forever(keys):
+def test_key_derivation_is_stable(keys):
     """Golden values: a change here locks clusters out of their own epochs."""
     assert keys.frame_key(AB).hex() == "49dee10d9b04dc415e27f18eb0ad211e4036e8159b148cdd349c3c840509f97a"
     assert keys.token("viewer") == "cc1.viewer.9e0dfb8dc9ea971ae569d1bb867228b9f9d03aabab70099c1cecd77e5d00af4d"
@@ -231,7 +231,7 @@ def test_a_file_of_separate_keys_is_the_same_however_its_json_is_saved(tmp_path,
             assert found.vouches_for(b"0")
 
 
-def test_a_key_file_that_is_no_json_object_any_more_is_not_taken_for_a_secret(tmp_path):
+def test_a_key_file_that_is_no_json_object_any_more_is_not_mistaken_for_a_secret(tmp_path):
     fields = json.loads(keys_in(secret_file(SECRET, ())).key_file("worker-*", "a token"))
     text = json.dumps(fields, sort_keys=True)
     for changed in (text[:60], json.dumps(text), json.dumps({"value": text}), repr(fields), text.replace('"', "")):

@@ -13,7 +13,7 @@ OTHERS = keys_in(secret_file(bytes(range(2, 34)), []))
 
 
 @pytest.mark.parametrize("keys", [OURS, keys_in(OURS.key_file("a", "token"))], ids=["coordinator", "participant"])
-def test_a_document_counts_only_with_our_signature_of_it_or_if_it_is_from_before_the_move(keys):
+def test_document_needs_our_signature_unless_it_predates_separate_keys(keys):
     assert keys.verify_manifest(b"new", OURS.sign_manifest(b"new"))
     assert keys.verify_manifest(b"old", FORMER.sign_manifest(b"old"))
     of_a_token = "ed25519:" + base64.b64encode(sign(OURS, "token", b"new")).decode()

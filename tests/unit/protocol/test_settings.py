@@ -52,7 +52,7 @@ def test_an_ambiguous_value_is_refused_with_the_cause(read, cause, typed):
             read("x", spelling)
 
 
-def test_a_duration_with_another_meaning_keeps_its_reading_and_is_told(caplog):
+def test_ambiguous_duration_keeps_its_meaning_and_warns(caplog):
     read = settings.read_duration_ms
     assert [read("x", spelling) for spelling in ("1H30M", "2m", "2 Min", "2MS", "1.500s")] == [
         5_400_000,

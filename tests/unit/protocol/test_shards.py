@@ -8,17 +8,17 @@ import pytest
 from protocol.shards import NO_SHARDS, SHARDS, Shards, shard_of
 
 
-def test_an_agent_stays_in_its_shard_because_stored_epochs_say_so():
+def test_shard_assignment_is_stable_for_stored_epochs():
     assert [shard_of(agent) for agent in ("customer/ann@example.com", "customer/1", "chat/安")] == [635, 982, 510]
 
 
 @pytest.mark.parametrize("count", [40, 4000])
-def test_names_that_count_up_spread_over_four_hosts(count):
+def test_sequential_names_spread_over_four_hosts(count):
     hosts = Counter(shard_of(f"customer/{number}") * 4 // SHARDS for number in range(count))
     assert min(hosts[host] for host in range(4)) >= count / 4 - count**0.5
 
 
-def test_a_named_agent_is_in_no_part_of_a_set():
+def test_declared_agent_is_in_no_subset_of_shards():
     every = Shards.all_of(["a"]).naming(["a/named", "b/other"])
     some = every.first("a", 300)
     assert every.named == ("a/named",)

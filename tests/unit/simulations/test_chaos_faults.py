@@ -22,7 +22,7 @@ def test_every_kind_comes_and_stays_within_its_bounds():
     assert {len(fault.participants) for fault in drawn if fault.kind == "kill-participants"} == {2, 3, 4}
 
 
-def test_each_round_of_network_failures_has_every_kind_in_an_order_that_the_seed_draws():
+def test_each_round_has_every_network_fault_in_seeded_order():
     rounds = list(islice(network_rounds(7, 4), 20))
     assert rounds == list(islice(network_rounds(7, 4), 20)) != list(islice(network_rounds(8, 4), 20))
     assert all(sorted(fault.kind for fault in round_) == sorted(get_args(NetworkKind)) for round_ in rounds)

@@ -82,7 +82,7 @@ def test_an_operators_abort_at_a_point_ends_the_epoch_by_that_name():
         assert cluster.oracles.history.commits >= 1
 
 
-def test_a_replica_that_was_away_gets_a_snapshot_and_agrees_with_the_others():
+def test_a_replica_that_was_unavailable_gets_a_snapshot_and_agrees_with_the_others():
     away = [
         Fault(kind="log-install", who=name, at_ns=2 * SECOND, for_ns=seconds * SECOND)
         for seconds in (2, 3, 4)
@@ -99,7 +99,7 @@ def test_a_replica_that_was_away_gets_a_snapshot_and_agrees_with_the_others():
     pytest.fail("no replica was sent a snapshot")
 
 
-def test_points_are_those_of_the_product():
+def test_crash_points_match_the_products_failpoints():
     assert {*POINTS, *SEALED_POINTS, *RECOVERY_POINTS, *OUTSIDE_POINTS, *TURN_POINTS} == {
         point for point in REAL_POINTS if not point.startswith(NOT_IN_WORLDS)
     }

@@ -71,7 +71,7 @@ def test_a_cancelled_timer_does_not_fire():
     assert found == ["rings"]
 
 
-def test_a_world_that_spins_ends():
+def test_livelocked_simulation_terminates():
     world, random = World(Trace(), steps_max=50), stream(0, "spin")
 
     def again() -> None:
@@ -93,7 +93,7 @@ def test_the_digest_of_a_trace_depends_on_every_note():
     assert len({digest(b"a", b"b"), digest(b"b", b"a"), digest(b"a")}) == 3
 
 
-def test_a_point_acts_at_its_nth_passing_and_once():
+def test_crash_point_fires_once_on_its_nth_hit():
     probes, found = Probes(), []
     probes.point("x", "p1")
     probes.arm("x", 2, found.append)
@@ -103,7 +103,7 @@ def test_a_point_acts_at_its_nth_passing_and_once():
     assert probes.hits == {"x": 4}
 
 
-def test_a_replay_file_reads_back_and_strangers_are_refused():
+def test_replay_file_round_trips_and_other_files_are_refused():
     run = Run(options=Options(seed=1), faults=[Fault(kind="cut", at_ns=5, who="p1", other="p2")], note="why")
     assert decode_run(encode_run(run)) == run
     for data in (b"{}", b"not json", encode_run(run).replace(b'"format": 1', b'"format": 99')):
@@ -118,7 +118,7 @@ def test_of_many_seeds_some_have_no_fault_some_one_kind_and_most_several():
     assert max(kinds) > 10
 
 
-def test_no_fault_is_drawn_for_a_transport_that_cannot_have_it():
+def test_no_fault_is_generated_for_a_transport_that_cannot_have_it():
     for seed in range(200):
         options = generate_options(seed)
         found = {fault.kind for fault in generate_faults(options)}

@@ -33,7 +33,7 @@ def test_the_ledger_must_have_each_payment_once_with_its_amount(release, ledger,
     assert differences("payments", expected.payments, Counter(ledger)) == problems
 
 
-def test_only_problems_that_need_an_operator_page():
+def test_only_problems_that_need_an_operator_trigger_a_page():
     reported = Alerts().plus(
         [
             Alert(kind=DEAD_LETTERS, agent="till/1"),

@@ -67,7 +67,7 @@ def test_a_corrupted_object_reads_as_corrupt_and_its_original_is_remembered(disk
 
 
 @pytest.mark.parametrize("disk", [False, True])
-def test_the_right_bytes_put_again_fix_what_was_spoiled(disk):
+def test_rewriting_the_right_bytes_repairs_a_corrupted_object(disk):
     for seed in range(12):
         where = Put(disk=disk, seed=seed)
         key, _ = where.put(DATA)

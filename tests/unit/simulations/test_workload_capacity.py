@@ -44,7 +44,7 @@ def test_generated_traffic_stays_within_narrow_channel_capacity(seed):
     assert 0 < load(generate_swarm_run(seed).options) <= GENERATED_LOAD_MAX + 0.001
 
 
-def test_narrow_channels_are_drawn_anyway_and_wide_ones_slow_nobody_down():
+def test_narrow_channels_are_still_generated_and_wide_ones_do_not_throttle():
     narrow = 0
     for seed in range(600):
         options = generate_options(seed)
@@ -79,7 +79,7 @@ def test_a_window_of_one_frame_carries_at_least_what_is_computed(turn_ns, jitter
     assert brought * frame_trip_ns(options) < 2.5 * 6 * SECOND
 
 
-def test_slower_agents_have_the_load_that_worlds_are_drawn_with():
+def test_slower_agents_match_the_load_of_generated_worlds():
     options = options_of(nodes=2, window_bytes=1, frame_bytes=1, tick_ns=20 * MS)
     assert load(options) > LOAD_MAX
     slow_down(options)

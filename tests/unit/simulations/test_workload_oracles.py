@@ -78,7 +78,7 @@ def test_agents_that_were_restored_have_the_positions_of_their_former_process():
         effects.apply(Position(effects.origin("p1-2"), "talker/p1", b"m" * 16, 0), "say", 9)
 
 
-def test_what_a_state_counts_and_remembers_is_what_was_done_before_the_cut_but_for_the_running_turn():
+def test_state_reflects_all_turns_before_the_cut_except_the_running_one():
     effects = Effects()
     first = Position("p1-1", "a/b", b"1" * 16, 0)
     result = effects.apply(first, "x", 10)
@@ -171,7 +171,7 @@ class OneObject:
         return self.data
 
 
-def test_a_chunk_that_some_epoch_names_and_that_is_gone_or_another_is_a_violation():
+def test_missing_or_changed_referenced_chunk_is_a_violation():
     from protocol.epochs.packs import PackBuilder
 
     builder = PackBuilder()
@@ -213,7 +213,7 @@ def test_a_receiver_distinguishes_lost_late_and_duplicate_messages():
         ([Parcel(MAGIC, 1, 1, padding_of(2, 1))], "wrong header or other bytes"),
     ],
 )
-def test_the_pipelines_sink_sees_what_is_lost_late_twice_or_spoiled(parcels, count):
+def test_pipeline_sink_detects_lost_late_duplicate_and_corrupt_messages(parcels, count):
     world = AgentWorld(Sink("p1"), messages=[Parcel])
     for parcel in parcels:
         world.handle(parcel)
@@ -223,7 +223,7 @@ def test_the_pipelines_sink_sees_what_is_lost_late_twice_or_spoiled(parcels, cou
         check_arrival("here", fields)
 
 
-def test_a_sink_that_takes_everything_in_order_finds_nothing():
+def test_a_sink_that_takes_everything_in_order_finds_no_violation():
     world = AgentWorld(Sink("p1"), messages=[Parcel])
     for number in range(5, 9):
         world.handle(Parcel(MAGIC, 1, number, padding_of(1, number)))

@@ -48,7 +48,7 @@ def test_takes_an_epoch_and_continues_from_it(ask: Cli, world: FakeApi) -> None:
         ("nonsense", "p2", 2, "nonsense"),
     ],
 )
-def test_what_cannot_be_moved_is_said_before_an_epoch_is_taken(
+def test_what_cannot_be_moved_is_reported_before_an_epoch_is_taken(
     ask: Cli, world: FakeApi, agent: str, target: str, code: int, words: str
 ) -> None:
     ended = ask("agent", "move", agent, target)

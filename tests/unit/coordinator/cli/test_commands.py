@@ -356,7 +356,7 @@ def test_epoch_abort_sends_the_reason(ask: Cli, api: FakeApi) -> None:
     assert api.asked[0].body == {"reason": "too slow"}
 
 
-def test_epoch_why_says_the_sentences_and_the_phases(ask: Cli, api: FakeApi) -> None:
+def test_epoch_why_prints_the_explanation_and_phases(ask: Cli, api: FakeApi) -> None:
     document = {
         "epoch": 13,
         "state": "aborted",
@@ -399,7 +399,7 @@ def test_policy_set_sends_only_what_was_named_in_milliseconds(ask: Cli, api: Fak
     assert ask("policy", "set", "--interval", "1ms").code == 2
 
 
-def test_state_in_words_escapes_what_an_agent_kept(ask: Cli, api: FakeApi) -> None:
+def test_text_output_escapes_agent_state(ask: Cli, api: FakeApi) -> None:
     document = {
         "agent": "buyer/main",
         "state_version": 2,
@@ -429,7 +429,7 @@ def test_state_in_words_escapes_what_an_agent_kept(ask: Cli, api: FakeApi) -> No
     assert ask("epoch", "state", "latest", "buyer/main", "--json").document == document
 
 
-def test_a_number_that_json_does_not_have_still_makes_a_document(ask: Cli, api: FakeApi) -> None:
+def test_non_finite_numbers_still_give_valid_json(ask: Cli, api: FakeApi) -> None:
     raw = b'{"agent": "a/b", "fields": {"x": NaN, "y": [Infinity]}}'
     api.on("GET", "/v1/epochs/1/state", Answer(raw=raw))
     ended = ask("epoch", "state", "1", "a/b", "--json")
@@ -445,7 +445,7 @@ def test_agents_of_an_epoch_are_listed_without_an_agent(ask: Cli, api: FakeApi) 
     assert ask("epoch", "state", "1").out.splitlines()[1].split()[:2] == ["a/b", "p1"]
 
 
-def test_doctor_continues_after_one_check_failed_and_its_code_is_the_gravest(
+def test_doctor_continues_after_a_failed_check_and_exits_with_the_worst_code(
     cli: Cli, api: FakeApi, second_api: FakeApi
 ) -> None:
     api.on("GET", "/healthz", Answer(status=503, document={"ready": False, "reasons": ["no leader"]}))

@@ -18,7 +18,7 @@ from tests.unit.coordinator.cli.fake_api import Cli
 THREE = "c1=10.0.0.1:7500:7400,c2=host-2.example:7500:7400,c3=10.0.0.3:7500:7400"
 
 
-def test_every_coordinator_can_start_from_what_was_made(cli: Cli, tmp_path: Path) -> None:
+def test_generated_files_start_every_coordinator(cli: Cli, tmp_path: Path) -> None:
     """The settings files are read by the coordinator's own reader; paths in them are relative, so the folder
     may move.
     """
@@ -109,7 +109,7 @@ def test_a_single_coordinator_needs_no_certificates(cli: Cli, tmp_path: Path) ->
     assert load_config(tmp_path / "k" / "only.toml").tls is None
 
 
-def test_what_was_made_is_what_the_command_line_reads(cli: Cli, tmp_path: Path) -> None:
+def test_cli_reads_the_generated_files(cli: Cli, tmp_path: Path) -> None:
     cli("keys", "init", tmp_path / "k", "--coordinators", "c1=127.0.0.1:1:2")
     token = cli("keys", "token", "viewer", "--dir", tmp_path / "k")
     keys = ClusterKeys.from_secret(read_secret(tmp_path / "k" / "cluster.secret"))

@@ -24,7 +24,7 @@ def test_at_any_width_tokens_and_words_stay_whole():
         assert left_out == [head for head in ROWS[0] if head not in text]
 
 
-def test_scripts_keep_their_joiners_and_nothing_hides_in_a_name():
+def test_unicode_joiners_are_kept_and_names_hide_no_characters():
     for text in ("\u0645\u06cc\u200c\u062e", "\U0001f469\u200d\U0001f4bb", "山田\u3000太郎"):
         assert safe(text, scripts=True) == text
     assert safe("a\u200db\u202e\x9b", scripts=True).isascii()
@@ -37,7 +37,7 @@ def test_scripts_keep_their_joiners_and_nothing_hides_in_a_name():
     ("typed", "silent", "code"),
     [("ABCD2", [], 0), ("abcd", [], 2), ("ffff", [], 3), ("abcd2", [{"participant": "p2"}], 1)],
 )
-def test_a_beginning_is_enough_if_it_is_known_to_be_unique(ask, api, *, route, verb, rest, typed, silent, code):
+def test_unique_prefix_is_accepted(ask, api, *, route, verb, rest, typed, silent, code):
     api.on(
         "GET",
         f"/v1/{route}",

@@ -45,7 +45,7 @@ def restores(api: FakeApi) -> list[object]:
     return [asked.body for asked in api.asked if asked.path.endswith("/restore")]
 
 
-def test_says_what_is_given_up_and_what_stays_and_how_long_it_took(ask: Cli, world: FakeApi) -> None:
+def test_restore_reports_what_is_lost_and_kept_and_its_duration(ask: Cli, world: FakeApi) -> None:
     ended = ask(*RESTORE, "--yes")
     assert ended.code == 0, ended.err
     assert "2 newer epochs (4, 5); their work is discarded" in ended.err
@@ -55,7 +55,7 @@ def test_says_what_is_given_up_and_what_stays_and_how_long_it_took(ask: Cli, wor
     assert restores(world) == [{"reason": "operator", "wait": False}]
 
 
-def test_nobody_is_asked_in_a_script_and_nothing_happens_without_yes(ask: Cli, world: FakeApi) -> None:
+def test_non_interactive_restore_requires_yes(ask: Cli, world: FakeApi) -> None:
     ended = ask(*RESTORE)
     assert ended.code == 2
     assert "--yes" in ended.err
@@ -119,7 +119,7 @@ def test_invalid_arguments_are_a_usage_error(ask: Cli, world: FakeApi, arguments
     assert restores(world) == []
 
 
-def test_the_start_has_no_agents_to_rename(ask: Cli, world: FakeApi) -> None:
+def test_restore_to_the_start_cannot_rename_agents(ask: Cli, world: FakeApi) -> None:
     assert ask("epoch", "restore", "start", "--yes", "--map", "buyer/a=buyer/b").code == 2
     ended = ask("epoch", "restore", "start", "--yes")
     assert ended.code == 0, ended.err
@@ -139,7 +139,7 @@ def test_an_incarnation_that_does_not_begin_is_a_failure_with_its_cause(
     assert "p1: agent buyer/main: no field x" in ended.err
 
 
-def test_one_that_does_not_end_in_time_says_that_it_continues(ask: Cli, world: FakeApi) -> None:
+def test_restore_that_times_out_reports_that_it_continues(ask: Cli, world: FakeApi) -> None:
     world.on("GET", "/v1/incarnations", {"incarnation": 2, "rollbacks": [BEGUN]})
     ended = ask(*RESTORE, "--yes", "--timeout", "0.5")
     assert ended.code == 1
@@ -177,7 +177,7 @@ def on_a_terminal(api: FakeApi, answer: str) -> tuple[int, str]:
     return child.wait(20), seen.decode()
 
 
-def test_a_person_is_asked_after_the_consequences_and_may_say_no(world: FakeApi) -> None:
+def test_interactive_restore_shows_the_consequences_and_can_be_declined(world: FakeApi) -> None:
     code, seen = on_a_terminal(world, "n")
     assert code == 6, seen
     assert seen.index("newer epochs") < seen.index("Roll back the whole cluster?")

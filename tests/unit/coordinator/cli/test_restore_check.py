@@ -160,7 +160,7 @@ def test_a_running_cluster_is_asked_and_its_answer_told(ask: Cli, api: FakeApi) 
     assert "a/1: no (and 1 more)" in refused.err
 
 
-def test_an_answer_that_does_not_say_that_all_is_well_does_not_pass_for_it(ask: Cli, api: FakeApi) -> None:
+def test_response_without_explicit_success_is_not_treated_as_success(ask: Cli, api: FakeApi) -> None:
     api.on("POST", "/v1/epochs/3/check", {"epoch": 3})
     assert ask(*CHECK).code == 6
 

@@ -59,7 +59,7 @@ def test_a_lost_answer_to_unpin_is_not_asked_for_again(ask: Cli, api: FakeApi) -
     assert asked(api) == [("DELETE", "/v1/savepoints/x")]
 
 
-def test_pinned_and_pinned_again_and_taken_back(ask: Cli, api: FakeApi) -> None:
+def test_pin_repin_and_unpin(ask: Cli, api: FakeApi) -> None:
     api.on("POST", "/v1/epochs/12/pin", PINNED, {**PINNED, "outcome": "already"})
     first, again = ask("epoch", "pin", "12", "x"), ask("epoch", "pin", "12", "x")
     assert (first.code, first.out) == (0, "epoch 12 is savepoint x now, and is kept\n")
@@ -145,7 +145,7 @@ def ask_of_an_older_build(ask: Cli, api: FakeApi) -> str:
     return ask("epoch", "show", "12").out
 
 
-def test_a_restore_by_name_goes_where_it_said_that_it_would(ask: Cli, api: FakeApi) -> None:
+def test_restore_by_name_uses_the_previewed_epoch(ask: Cli, api: FakeApi) -> None:
     """Between the look and the order somebody may give the name to another epoch."""
     api.on("GET", "/v1/status", STATUS)
     api.on("GET", "/v1/epochs", EPOCHS)

@@ -129,7 +129,7 @@ def test_help_fits_the_terminal(cli: Cli, monkeypatch: pytest.MonkeyPatch, colum
     assert width - 5 < max(map(len, cli("--help").out.splitlines())) <= width
 
 
-def test_version_is_the_builds() -> None:
+def test_version_option_prints_the_build_version() -> None:
     assert cleancut("--version").stdout == f"cleancut {__version__}\n"
 
 
@@ -168,7 +168,7 @@ def test_an_interrupt_while_nobody_answers_ends_at_once_without_a_traceback() ->
     assert err.strip() == "cleancut: interrupted"
 
 
-def test_a_reader_that_goes_away_is_not_an_error_message() -> None:
+def test_closed_output_pipe_prints_no_error() -> None:
     read, write = os.pipe()
     os.close(read)
     try:
@@ -178,7 +178,7 @@ def test_a_reader_that_goes_away_is_not_an_error_message() -> None:
     assert (ended.returncode, ended.stderr) == (141, "")
 
 
-def test_a_full_disk_behind_the_output_is_told() -> None:
+def test_full_disk_on_output_is_reported() -> None:
     with open("/dev/full", "w", encoding="utf-8") as full:
         ended = cleancut("--help", capture_output=False, stdout=full, stderr=subprocess.PIPE)
     assert ended.returncode == 1
@@ -263,9 +263,7 @@ def test_damaged_distributions_are_skipped(tmp_path: Path) -> None:
     assert plugin_commands([str(tmp_path), "/no/such/folder", ""]) == {}
 
 
-def test_an_own_command_is_never_replaced_by_another_packages(
-    cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_plugin_cannot_replace_a_built_in_command(cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(install(tmp_path, "[cleancut.commands]\nstatus = extra_commands:hello\n", ""))
     assert "at a glance" in cli("status", "--help").out
 

@@ -84,7 +84,7 @@ def test_rollbacks_of_long_ago_do_not_count_although_the_clock_was_set_back_to_t
     assert not world.ledger.state.stopped
 
 
-def test_the_ledger_has_the_wall_clock_unless_other_rollbacks_would_count():
+def test_ledger_records_wall_time_unless_that_changes_which_rollbacks_count():
     spacing = Spacing(window_ns=100, earlier=((1000, 150), (1100, 50)))
     assert spacing.at(1151) == 1151, "milliseconds more or less are no reason"
     assert spacing.at(5000) == 1150
@@ -92,7 +92,7 @@ def test_the_ledger_has_the_wall_clock_unless_other_rollbacks_would_count():
     assert Spacing(window_ns=100, earlier=()).at(7) == 7
 
 
-def test_an_entry_that_is_applied_again_changes_no_note():
+def test_reapplied_entry_changes_no_recorded_age():
     ages, state = Ages(), LedgerState(cluster="shop")
     started = {"ok": True, "epoch": 3, "topology": 1, "members": 2}
     assert ages.applied(started, state, 100, wall=0)
@@ -101,7 +101,7 @@ def test_an_entry_that_is_applied_again_changes_no_note():
     assert ages.of("epoch 4 started", 1000) is None
 
 
-def test_what_is_found_in_the_log_is_as_old_as_clocks_said_then_and_no_older_than_the_epoch_before():
+def test_replayed_epoch_ages_use_wall_time_capped_by_the_previous_epoch():
     state = LedgerState(cluster="shop")
     for number, at in ((3, 5_000), (4, 5_300), (5, 1_000)):
         state.epochs[number] = EpochRecord(

@@ -132,7 +132,7 @@ def test_object_of_another_participant_is_refused():
         ({"digest": EMPTY}, "digest"),
     ],
 )
-def test_cut_that_breaks_the_first_promise_is_refused_with_channel_and_counts(fields, kind):
+def test_inconsistent_cut_is_refused_with_channel_and_counts(fields, kind):
     result = refusal(b=incoming_of_b(**{"messages": 0, **fields}))
     assert result.violation.kind == kind
     assert result.participant == "b"
@@ -144,7 +144,7 @@ def test_channel_that_was_never_closed_is_refused():
     assert result.violation.kind == "incomplete"
 
 
-def test_sums_that_cancel_out_do_not_help():
+def test_channel_errors_that_cancel_out_are_still_refused():
     """Pitfall 36: one item lost on one channel, one counted twice on another."""
     first, second = snapshot("c").incoming
     result = refusal(
@@ -186,7 +186,7 @@ def test_named_object_that_is_not_a_local_snapshot_is_refused():
     assert "not a Cleancut document" in result.cause
 
 
-def test_store_that_lacks_an_object_may_have_it_later_and_a_corrupt_one_is_final():
+def test_missing_object_is_retryable_and_a_corrupt_one_is_final():
     found = objects()
     store = MemoryStore(ClusterName("shop"))
     for name in ("a", "c"):
@@ -221,7 +221,7 @@ def test_store_that_fails_does_not_say_that_an_object_is_gone():
     assert not event.gone
 
 
-def test_manifest_says_all_there_is_and_is_signed():
+def test_manifest_is_complete_and_signed():
     found = objects()
     result = assemble(request(found), found, KEYS)
     assert isinstance(result, Assembled)

@@ -48,7 +48,7 @@ def test_participant_that_has_not_recorded_is_to_blame_before_those_that_wait_fo
     ]
 
 
-def test_open_channels_are_named_when_everybody_has_recorded():
+def test_open_channels_are_reported_when_everybody_has_recorded():
     verdict = judge({"b": ("channels", ("d", "a"))}, reported=("a", "c", "d"))
     assert (verdict.participant, verdict.phase) == ("b", "channels")
     assert "b was still waiting for markers on its channels (a->b, d->b)" in verdict.cause
@@ -176,7 +176,7 @@ def test_epoch_that_waits_for_nothing_but_the_leader_says_so():
     assert why(epoch)["sentences"][1] == "All reports are in; it waits for the cut to be read and checked."
 
 
-def test_unnamed_rest_is_counted():
+def test_participants_beyond_those_listed_are_counted():
     epoch = record(
         "a", state="aborted", abort=AbortRecord(participant="", phase="operator", cause="x", waiting_count=3)
     )

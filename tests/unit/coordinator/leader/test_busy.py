@@ -43,7 +43,7 @@ def test_a_busy_participant_may_lose_its_connection(world):
     assert (state(world, "b"), world.ledger.state.incarnation) == ("member", 1)
 
 
-def test_a_newcomer_need_not_accept_its_topology_meanwhile(world):
+def test_newcomer_need_not_accept_its_topology_while_busy(world):
     world.add("c", accepts=False)
     world.run(1)
     busy(world, "c", 60)
@@ -52,7 +52,7 @@ def test_a_newcomer_need_not_accept_its_topology_meanwhile(world):
     assert state(world, "c") == "lost"
 
 
-def test_a_rollback_waits_for_it_beyond_its_deadline(world, monkeypatch):
+def test_rollback_waits_past_its_deadline_for_a_busy_participant(world, monkeypatch):
     monkeypatch.setattr("coordinator.leader.restoring.RESTORE_DEADLINE_NS", 10 * SECOND)
     world.participants["b"].restores = False
     world.kill_participant("a")

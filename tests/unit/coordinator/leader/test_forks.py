@@ -72,7 +72,7 @@ def test_fork_outlives_its_first_leader():
     assert world.replicas_agree()
 
 
-def test_participant_whose_store_says_nothing_of_a_fork_is_refused():
+def test_fork_rejects_a_participant_whose_store_is_not_a_fork():
     world = forked()
     stray = world.add("a")
     world.run(1)
@@ -84,7 +84,7 @@ def test_participant_whose_store_says_nothing_of_a_fork_is_refused():
     assert "dry-run" in other.refused
 
 
-def test_folders_of_another_cluster_are_no_fork_and_whoever_comes_is_told():
+def test_fork_rejects_another_clusters_data():
     original = cluster("a", "b", policy=RECOVERING)
     original.trigger()
     original.run(until=lambda: original.state_of(1) == "committed")

@@ -47,7 +47,7 @@ def crash(world, name):
 
 @pytest.mark.thorough(but=["0", "1", "2", "3"])
 @pytest.mark.parametrize("seed", range(12))
-def test_one_without_agents_that_comes_and_goes_stops_no_epochs(seed):
+def test_agentless_participant_joining_and_leaving_stops_no_epochs(seed):
     policy = replace_struct(RECOVERING, kind="periodic", interval_ns=SECOND)
     world = cluster("a", "b", policy=policy, seed=seed, jitter_ns=5 * MS, identity="5" * IDENTITY_CHARS)
     manner = [{"accepts": False}, {"reports": False}, {}][seed % 3]
@@ -69,7 +69,7 @@ def test_one_without_agents_that_comes_and_goes_stops_no_epochs(seed):
 
 
 @pytest.mark.parametrize("last_epoch", [True, False], ids=["committed", "dismissed-before"])
-def test_only_one_whose_last_epoch_has_committed_hears_that_it_has_left_gracefully(last_epoch):
+def test_graceful_leave_is_confirmed_only_after_the_last_epoch_commits(last_epoch):
     world = with_epoch("a", identity="5" * IDENTITY_CHARS)
     guest = world.add("guest", reports=last_epoch)
     guest.agents = ()
@@ -88,7 +88,7 @@ def test_only_one_whose_last_epoch_has_committed_hears_that_it_has_left_graceful
     assert guest.refused == ["left" if last_epoch else "fenced"]
 
 
-def test_an_operator_gets_an_epoch_beside_one_that_never_accepts_a_topology():
+def test_operator_epoch_starts_despite_a_participant_that_never_accepts_the_topology():
     world = with_epoch("a")
     for _ in range(3):
         visit(world, accepts=False)
@@ -98,7 +98,7 @@ def test_an_operator_gets_an_epoch_beside_one_that_never_accepts_a_topology():
     assert world.ledger.state.committed > 1
 
 
-def test_rollback_continues_without_one_that_has_no_agents():
+def test_rollback_continues_without_an_agentless_participant():
     world = with_epoch("a", "b")
     visit(world, restores=False)
     world.run(1)
@@ -111,7 +111,7 @@ def test_rollback_continues_without_one_that_has_no_agents():
     assert world.running(2)
 
 
-def test_one_that_declares_nothing_and_has_adopted_agents_is_rolled_back_for():
+def test_losing_a_host_of_only_adopted_agents_causes_a_rollback():
     world = with_epoch("a", "b")
     visit(world, kinds=("worker",))
     lose(world, "b")
@@ -173,7 +173,7 @@ def test_each_crash_of_a_series_undoes_less():
     assert gap() > 9.9, "afterwards the policy's interval holds again"
 
 
-def test_rollbacks_that_do_not_help_become_rarer_and_a_crash_long_after_them_waits_for_nothing():
+def test_repeated_rollbacks_back_off_and_the_backoff_resets_later():
     world = with_epoch("a", "b")
     waited = [crash(world, "b").waited_ns for _ in range(7)]
     assert all(after > before * 1.5 for before, after in pairwise(waited[1:]))
@@ -181,7 +181,7 @@ def test_rollbacks_that_do_not_help_become_rarer_and_a_crash_long_after_them_wai
     assert crash(world, "b").waited_ns < 100 * MS
 
 
-def test_only_who_was_given_up_is_forgotten_and_is_listed_again_when_it_is_back():
+def test_only_an_abandoned_participant_is_unlisted_until_it_returns():
     world = with_epoch("a", "b")
 
     def forget(name):
@@ -202,7 +202,7 @@ def test_only_who_was_given_up_is_forgotten_and_is_listed_again_when_it_is_back(
 
 
 def comes_and_goes():
-    test_one_without_agents_that_comes_and_goes_stops_no_epochs(0)
+    test_agentless_participant_joining_and_leaving_stops_no_epochs(0)
 
 
 def stays_its_own():
@@ -214,7 +214,7 @@ def stays_its_own():
     [
         (ParticipantRecord, "agentless", False, comes_and_goes),
         (Members, "epoch_first", lambda *_: None, comes_and_goes),
-        (Rollbacks, "continue_without", lambda *_: True, test_rollback_continues_without_one_that_has_no_agents),
+        (Rollbacks, "continue_without", lambda *_: True, test_rollback_continues_without_an_agentless_participant),
         (Participants, "of_lost_members", lambda *_, but: set(), stays_its_own),
         (series, "epoch_due", lambda _, last_started, by_policy: by_policy, test_each_crash_of_a_series_undoes_less),
     ],

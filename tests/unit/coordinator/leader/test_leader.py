@@ -170,7 +170,7 @@ def test_report_of_an_epoch_that_never_was_is_refused():
         {"in_flight": 2**63},
     ],
 )
-def test_report_that_is_not_of_this_epoch_or_not_one_harms_nobody_else(changes):
+def test_invalid_report_does_not_affect_other_participants(changes):
     world = cluster("a", "b")
     b = world.participants["b"]
     b.reports = False
@@ -647,7 +647,7 @@ def test_requests_wait_for_the_pause_and_go_before_periodic_epochs(kind):
     assert others == [first + 1, first + 2]
 
 
-def test_a_request_that_waits_is_refused_when_patience_or_leadership_ends():
+def test_waiting_request_is_refused_on_timeout_or_loss_of_leadership():
     world = cluster("a", "b")
     world.participants["b"].reports = False
     world.trigger()
@@ -810,7 +810,7 @@ def test_earlier_epoch_that_aborts_lets_the_later_one_continue():
     assert world.ledger.state.ended_through == 2
 
 
-def test_timer_is_not_armed_in_the_past_and_not_without_end():
+def test_timer_deadline_is_finite_and_never_in_the_past():
     world = cluster("a", "b", policy=EVERY_SECOND)
     world.run(1)
     before = len(world.trace)
@@ -900,7 +900,7 @@ def test_manifest_that_differs_from_the_sealed_one_is_never_written():
     world.run(until=lambda: world.state_of(1) == "committed")
 
 
-def test_object_of_a_sealed_epoch_that_is_corrupted_is_trouble_and_not_an_abort():
+def test_corrupt_object_of_a_sealed_epoch_is_reported_without_aborting():
     world = sealed_world()
     world.kill(world.coordinators[0])
     world.elect(world.coordinators[1])

@@ -87,7 +87,7 @@ def test_slow_claims_cannot_bunch_up_starts():
 
 
 @pytest.mark.parametrize("estimate", [0, 300, 1500], ids=["none", "too-low", "too-high"])
-def test_tokens_are_settled_by_usage_whatever_the_estimate(estimate):
+def test_tokens_are_settled_by_usage_regardless_of_the_estimate(estimate):
     service = Service(tokens="100000/m")
     sizes = random.Random(1)
     for _ in range(600):

@@ -52,7 +52,7 @@ def test_process_that_is_gone_is_lost_at_once():
     assert world.replicas_agree()
 
 
-def test_connection_that_comes_back_costs_nothing_however_often_it_is_asked():
+def test_reconnecting_participant_is_unaffected_by_repeated_probes():
     world = listening("a", "b")
     b = world.participants["b"]
     b.disconnect("cable")
@@ -64,7 +64,7 @@ def test_connection_that_comes_back_costs_nothing_however_often_it_is_asked():
     assert 4 <= len(b.probes) <= 8  # one when it came, the others with growing pauses; none once it is back
 
 
-def test_process_whose_control_connection_is_the_first_to_die_is_asked_again():
+def test_process_is_probed_again_if_its_connection_closes_first():
     world = listening("a", "b")
     b = world.participants["b"]
     b.disconnect("reset by peer")
@@ -73,7 +73,7 @@ def test_process_whose_control_connection_is_the_first_to_die_is_asked_again():
     assert b.probes[-2:] == ["listens", "refuses"]
 
 
-def test_address_that_never_answered_proves_nothing_when_it_refuses():
+def test_refused_probe_is_ignored_if_the_address_never_answered():
     world = listening("a", "b", firewalled=True)
     b = world.participants["b"]
     b.disconnect("cable")
@@ -84,7 +84,7 @@ def test_address_that_never_answered_proves_nothing_when_it_refuses():
     assert seconds_until_lost(world, "b") > LEASE_S - 0.5
 
 
-def test_refusal_without_a_connection_before_it_proves_nothing_though_it_comes_once_the_participant_is_suspected():
+def test_refused_probe_without_an_earlier_connection_is_ignored_even_for_a_suspect():
     """The first probe of its address ends only after its connection has closed."""
     world = World(policy=RECOVERING)
     world.elect(world.coordinators[0])
@@ -100,7 +100,7 @@ def test_refusal_without_a_connection_before_it_proves_nothing_though_it_comes_o
     assert world.ledger.state.participants["b"].state == "member"
 
 
-def test_another_address_of_the_same_session_has_to_answer_itself():
+def test_new_address_of_a_session_must_answer_its_own_probe():
     world = listening("a", "b")
     b = world.participants["b"]
     b.disconnect("cable")
@@ -113,7 +113,7 @@ def test_another_address_of_the_same_session_has_to_answer_itself():
     stays_when_its_cable_is_pulled(world)
 
 
-def test_no_answer_is_no_evidence():
+def test_unanswered_probe_is_not_evidence_of_death():
     world = listening("a", "b")
     b = world.participants["b"]
     b.reachable = False
@@ -122,7 +122,7 @@ def test_no_answer_is_no_evidence():
     assert "its lease is" in world.ledger.state.participants["b"].cause
 
 
-def test_participant_without_an_address_is_not_asked():
+def test_participant_without_an_address_is_not_probed():
     world = World(policy=RECOVERING)
     world.elect(world.coordinators[0])
     world.add("a", "b")
@@ -139,7 +139,7 @@ def test_no_probe_is_sent_if_its_result_would_change_nothing():
     assert world.participants["b"].probes == []
 
 
-def test_refusal_that_is_wrong_costs_a_rollback_and_nothing_else():
+def test_false_probe_refusal_costs_only_a_rollback():
     world = listening("a", "b")
     b = world.participants["b"]
     b.firewalled = True  # a firewall, from now on
@@ -191,7 +191,7 @@ def test_new_leader_that_never_met_a_participant_waits_for_its_lease():
     assert set(world.participants["b"].probes[asked:]) == {"refuses"}
 
 
-def test_new_leader_that_has_met_a_participant_asks_it_too():
+def test_new_leader_probes_a_participant_that_has_connected_to_it():
     world = listening("a", "b")
     world.kill(world.coordinators[0])
     world.elect(world.coordinators[1])
@@ -200,7 +200,7 @@ def test_new_leader_that_has_met_a_participant_asks_it_too():
     assert seconds_until_lost(world, "b") < 0.05
 
 
-def test_leader_that_leads_again_starts_from_nothing():
+def test_reelected_leader_starts_without_probe_state():
     """It forgets which addresses took its connections in its earlier leadership."""
     world = listening("a", "b")
     b = world.participants["b"]

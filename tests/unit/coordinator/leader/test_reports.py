@@ -49,7 +49,7 @@ def test_a_small_epoch_has_three_entries(fate, identity):
     assert kinds(world) == ["start", "seal", "commit"]
 
 
-def test_reports_that_do_not_fit_the_seal_go_ahead_at_once():
+def test_reports_too_large_for_the_seal_are_proposed_immediately():
     world = cluster(*(f"{'p' * 58}{number}" for number in range(80)), identity=IDENTITY, coordinators=1)
     began = world.now
     world.trigger()

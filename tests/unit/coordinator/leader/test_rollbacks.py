@@ -72,7 +72,7 @@ def test_connection_that_comes_back_at_once_costs_nothing():
     assert world.ledger.state.incarnation == 1
 
 
-def test_without_an_epoch_everybody_goes_back_to_the_start():
+def test_without_an_epoch_everybody_rolls_back_to_the_start():
     world = cluster("a", "b", policy=RECOVERING)
     world.kill_participant("a")
     world.revive("a")
@@ -229,7 +229,7 @@ def test_repeated_command_after_a_change_of_leader_is_acknowledged_again():
     assert len(a.restore_commands) >= 2
 
 
-def test_fence_that_fails_is_raised_again_and_no_order_leaves_before():
+def test_failed_fence_is_retried_before_any_restore_command_is_sent():
     world = with_epoch("a", "b")
     world.fence_fails = "EIO"
     world.kill_participant("b")
@@ -450,7 +450,7 @@ def test_corrupt_object_of_a_participant_falls_back_too():
     assert (world.ledger.state.rollbacks[2].epoch, world.ledger.state.rollback.epoch) == (2, 1)
 
 
-def test_part_that_does_not_fit_the_code_stops_recovery_until_other_code_comes():
+def test_incompatible_state_stops_recovery_until_new_code_arrives():
     world = with_epoch("a", "b")
     world.kill_participant("b")
     world.revive("b", restore_fails=("unfit", "agent worker/b: no field x"))
@@ -507,7 +507,7 @@ def test_manual_recovery_waits_for_the_operator():
     }
 
 
-def test_operator_goes_back_to_an_older_epoch():
+def test_operator_rolls_back_to_an_older_epoch():
     world = with_epoch("a", "b")
     commit(world, 2)
     request = world.restore(1, "epoch 2 holds nonsense")
@@ -562,7 +562,7 @@ def test_operator_is_refused_what_cannot_be_restored(epoch, code):
     assert world.answers[request]["code"] == code
 
 
-def test_participant_that_was_in_the_previous_incarnation_makes_the_next_one():
+def test_participant_from_the_previous_incarnation_triggers_a_new_one():
     world = with_epoch("a", "b")
     world.kill_participant("b")
     world.revive("b", restore_fails=("entered", "its disk says so"))
@@ -665,7 +665,7 @@ def test_all_participants_learn_the_incarnations_ancestry_even_if_absent_at_its_
     ]
 
 
-def test_policy_of_the_world_is_one_that_recovers():
+def test_test_policy_has_automatic_recovery():
     assert isinstance(RECOVERING, PolicySettings)
     assert RECOVERING.recovery == "auto"
 
@@ -750,7 +750,7 @@ def test_unclaimed_agents_are_dropped_only_on_request():
     assert world.ledger.state.rollback.dropped == ()
 
 
-def test_the_same_command_while_it_is_in_progress_is_the_same_rollback():
+def test_repeated_restore_request_joins_the_running_rollback():
     world = with_epoch("a", "b")
     world.participants["b"].restores_slowly = True
     first = world.restore(1)
@@ -780,7 +780,7 @@ def test_with_a_manual_policy_the_same_command_is_another_rollback_when_a_member
     world.run(until=recovered(world, 3))
 
 
-def test_damaged_epoch_never_brings_back_what_an_operator_went_behind():
+def test_fallback_from_a_damaged_epoch_never_undoes_an_operators_restore():
     world = with_epoch("a", "b")
     commit(world, 2)
     world.restore(1)
@@ -833,7 +833,7 @@ def test_names_of_a_swap_are_swapped_once_however_far_the_next_rollback_goes(dam
     assert (world.ledger.state.rollback.epoch, world.ledger.state.rollback.renames) == expected
 
 
-def test_a_map_at_the_start_that_is_asked_for_again_is_the_rollback_that_is_in_progress():
+def test_repeated_rename_restore_to_the_start_joins_the_running_rollback():
     world = renamed_at_the_start("worker/y")
     world.kill_participant("b")
     world.revive("b", agents=("worker/z",))
@@ -872,7 +872,7 @@ def renamed_at_the_start(name):
     return world
 
 
-def test_back_at_the_start_an_operator_s_names_come_on_top_of_those_that_were_given():
+def test_operator_renames_at_the_start_compose_with_earlier_renames():
     world = with_epoch("a", "b")
     world.kill_participant("b")
     world.revive("b", agents=("worker/y",))
@@ -992,7 +992,7 @@ def test_a_participant_that_may_have_a_turn_log_is_waited_for_forever_where_nobo
     assert world.leader.machine.live(world.now).recovery()[0] == "waiting"
 
 
-def test_a_participant_that_comes_back_without_its_turn_log_is_waited_for_no_longer():
+def test_wait_ends_when_a_participant_returns_without_its_turn_log():
     world = with_newcomers("b")
     lose(world, "b")
     world.run(3)
@@ -1001,7 +1001,7 @@ def test_a_participant_that_comes_back_without_its_turn_log_is_waited_for_no_lon
     world.run(until=recovered(world, 2), limit=10)
 
 
-def test_a_participant_that_comes_back_with_its_turn_log_takes_nobody_back():
+def test_participant_returning_with_its_turn_log_causes_no_rollback():
     world = with_newcomers("b")
     session = world.participants["b"].session
     lose(world, "b")
@@ -1050,7 +1050,7 @@ def test_all_participants_with_turn_logs_get_the_same_wait():
     world.run(until=recovered(world, 2), limit=10)
 
 
-def test_each_is_told_whether_an_earlier_process_of_it_was_lost():
+def test_participant_learns_whether_its_previous_process_was_lost():
     """That includes one that becomes a member for the first time by a rollback."""
     world = with_epoch("a", "b")
     world.kill_participant("b")
@@ -1066,7 +1066,7 @@ def test_each_is_told_whether_an_earlier_process_of_it_was_lost():
     assert set(told["c"]) <= {False}
 
 
-def test_a_map_without_an_epoch_is_not_taken_for_the_rollback_that_is_in_progress():
+def test_rename_without_an_epoch_does_not_join_the_running_rollback():
     world = with_epoch("a", "b")
     world.participants["b"].restores_slowly = True
     first = world.restore(1)
@@ -1081,7 +1081,7 @@ def test_a_map_without_an_epoch_is_not_taken_for_the_rollback_that_is_in_progres
     assert world.ledger.state.rollback.renames == SWAP
 
 
-def test_a_move_to_one_that_is_lost_meanwhile_is_refused_and_the_loss_is_made_good():
+def test_move_to_a_lost_participant_is_refused_and_recovery_proceeds():
     world = World(policy=RECOVERING)
     world.elect(world.coordinators[0])
     world.add("a", "b", "c", kinds=("worker",))
@@ -1112,7 +1112,7 @@ def given_away(policy=RECOVERING):
 
 
 @pytest.mark.parametrize("epoch", [1, 2], ids=["before it was given away", "behind that"])
-def test_agent_that_was_given_away_and_has_left_does_not_begin_where_it_was_before_a_rollback_brings_it(epoch):
+def test_moved_agent_that_left_does_not_restart_on_its_old_host_before_a_rollback(epoch):
     """Its first host still declares the agent when it connects again, but does not run it: a message for it would get
     lost.
     """
@@ -1137,7 +1137,7 @@ def test_agent_that_was_given_away_and_has_left_does_not_begin_where_it_was_befo
     assert members == {"a": ("worker/a",), "c": ("worker/c",)}
 
 
-def test_agent_that_was_given_away_waits_for_its_host_where_that_was_only_lost():
+def test_moved_agent_waits_for_its_lost_host():
     world = given_away()
     world.kill_participant("b")
     world.run(until=lambda: world.ledger.state.participants["b"].state == "lost")
@@ -1210,7 +1210,7 @@ def test_a_program_that_renames_its_agents_does_not_get_the_old_names():
     assert hosts(world) == {"worker/new": "a", "worker/b": "b"}
 
 
-def test_host_that_comes_back_after_a_rollback_without_it_has_nothing_of_what_it_had_been_given():
+def test_host_that_missed_a_rollback_loses_its_adopted_agents():
     """The agent was renamed since. Under the old name a second one would begin."""
     world = given_away()
     lose(world, "b")
@@ -1228,7 +1228,7 @@ def test_host_that_comes_back_after_a_rollback_without_it_has_nothing_of_what_it
     assert hosts(world) == {"worker/new": "d", "worker/b": "d", "worker/c": "c", "other/a": "a", "other/b": "b"}
 
 
-def test_agent_that_was_given_away_goes_home_where_its_host_stays_down():
+def test_moved_agent_returns_to_its_original_host_if_the_new_one_stays_down():
     """A participant that declares the agent takes it before any that only takes its kind."""
     world = given_away()
     world.add("d", agents=("worker/z",), kinds=("worker",))
@@ -1255,7 +1255,7 @@ def late_and_given_away():
     return world
 
 
-def test_unsaved_agent_begins_at_home_where_the_host_that_it_was_given_to_stays_down():
+def test_unsaved_agent_starts_on_its_original_host_if_its_adopter_stays_down():
     """A rollback does not wait for an agent that its epoch does not hold, so the first host takes it."""
     world = late_and_given_away()
     world.add("e", agents=("other/e",), kinds=("worker",))
@@ -1270,7 +1270,7 @@ def test_unsaved_agent_begins_at_home_where_the_host_that_it_was_given_to_stays_
     assert hosts(world)["worker/d"] == "d"
 
 
-def test_unsaved_agent_begins_as_it_began_where_it_is_undone():
+def test_undone_unsaved_agent_restarts_with_the_same_ids():
     """It repeats its work with the same ids, even if its first host has left and come back with another number."""
     world = late_and_given_away()
     world.add("e", agents=("other/e",), kinds=("worker",))
@@ -1321,7 +1321,7 @@ def test_an_unsaved_agent_without_a_host_blocks_nothing():
     assert hosts(world)["worker/d"] == "d"
 
 
-def test_unsaved_agent_is_not_begun_for_who_is_back_without_it():
+def test_unsaved_agent_is_not_started_on_a_host_that_no_longer_declares_it():
     """Its host does not take its kind any more, and no live participant declares it."""
     world = late_and_given_away()
     world.add("e", agents=("other/e",), kinds=("worker",))

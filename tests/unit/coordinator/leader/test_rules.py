@@ -102,7 +102,7 @@ def test_a_rule_that_is_far_behind_continues_at_the_newest_epoch(world, monkeypa
     assert spans(world) == [("held", 1, 1), ("unknown", 2, 5), ("held", 6, 6)]
 
 
-def test_a_rule_without_a_host_is_not_known_and_holds_until_it_is_forgotten(world):
+def test_rule_without_a_host_is_unknown_and_holds_outputs_until_forgotten(world):
     def forget():
         request = world.ask(CommandRequested(request="", command=ForgetRuleCommand(rule="budget")))
         world.run(1)

@@ -46,7 +46,7 @@ def test_concurrent_requests_are_serialized_per_name():
 
 
 @pytest.mark.parametrize("fate", ["refuse", "lose", "silent", "twice"])
-def test_whatever_becomes_of_the_proposal_the_name_is_given_once_and_taken_back_once(fate):
+def test_pin_and_unpin_apply_once_despite_proposal_faults(fate):
     world = committed()
     world.proposal_faults["pin"] = fate
     request = pin(world, 1, "x")

@@ -123,7 +123,7 @@ def test_leader_that_finds_the_key_taken_abandons_although_it_could_make_the_man
     assert "was abandoned" in world.epoch(1).abort.cause
 
 
-def test_manifest_of_another_cluster_in_its_place_is_the_end_of_an_epoch_and_not_of_all():
+def test_foreign_manifest_aborts_only_its_own_epoch():
     world = cluster("a", "b")
     data = sign_manifest(plain_manifest(1, cluster="shop", participant="z"), KEYS)
     world.store.put(manifest_key(1), data)
@@ -147,7 +147,7 @@ def test_damaged_manifest_that_cannot_be_made_again_is_replaced_by_the_tombstone
         put_manifest(world.store, manifest_key(1), dying)
 
 
-def test_store_that_fails_when_the_key_is_to_be_taken_is_asked_until_it_answers():
+def test_tombstone_write_is_retried_until_the_store_answers():
     world, _ = orphaned()
     spoil(world)
     next_leader(world)
@@ -181,7 +181,7 @@ def test_damage_that_is_fixed_in_time_costs_nothing():
     world.run(until=lambda: world.state_of(1) == "committed", limit=5)
 
 
-def test_damage_that_was_seen_twice_however_far_apart_is_not_final_yet():
+def test_damage_seen_only_twice_is_not_final():
     world, _ = orphaned()
     key = snapshot_key(world.epoch(1).members["a"].snapshot)
     good = world.store.get(key, size_max=1 << 20)

@@ -90,7 +90,7 @@ def test_deposed_leader_abandons_nothing():
     assert log.ledger.epochs.get(1).state == "sealed"
 
 
-def test_build_that_does_not_know_it_stops_before_the_entry_instead_of_drifting():
+def test_older_build_stops_before_an_abandon_entry():
     """An older build would still take the epoch for sealed, after the others have ended it."""
     log = sealed("a")
     before = log.ledger.dump()
@@ -105,7 +105,7 @@ def test_build_that_does_not_know_it_stops_before_the_entry_instead_of_drifting(
 
 
 @pytest.mark.parametrize("cause", ["", "x" * 400])
-def test_replica_that_is_loaded_continues_the_same(cause):
+def test_replica_loaded_from_a_dump_behaves_identically(cause):
     log = sealed("a")
     forsake(log, cause=cause)
     other = Ledger(log.ledger.state.cluster)

@@ -26,7 +26,7 @@ class Log:
         return parse_result(self.ledger.apply(encode_command(command, at=at_ms * 1_000_000))).get("code", "ok")
 
 
-def test_no_character_of_a_token_can_be_changed():
+def test_modified_token_is_rejected():
     token = token_of(KEYS, grant(agent="chat/ann"))
     assert grant_of(KEYS.public_key(), token) == grant(agent="chat/ann")
     for index, letter in enumerate(token):
@@ -49,7 +49,7 @@ def test_no_character_of_a_token_can_be_changed():
         {"agent": "chat"},
     ],
 )
-def test_a_token_that_cannot_be_is_refused_by_name(wrong):
+def test_invalid_token_definition_is_refused(wrong):
     with pytest.raises(ConfigError):
         grant(**wrong)
 
@@ -76,7 +76,7 @@ def test_a_revocation_survives_a_snapshot_a_wrong_clock_and_a_new_token_of_the_n
     assert later.why_void(copy.keys.revoked, later.ends) == "has ended"
 
 
-def test_room_is_made_only_of_names_whose_tokens_have_ended(monkeypatch):
+def test_only_names_of_expired_tokens_are_evicted(monkeypatch):
     monkeypatch.setattr("coordinator.ledger.keys.KEYS_MAX", 3)
     log = Log()
     log.do(GrantCommand, 1_000, grant=grant("stolen", life=9_000))

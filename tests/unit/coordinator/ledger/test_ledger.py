@@ -189,7 +189,7 @@ def test_largest_abort_fits_an_entry():
     assert len(encode_command(command, at=2**62)) <= COMMAND_BYTES_MAX
 
 
-def test_words_and_sentences_are_printable_and_bounded():
+def test_names_and_reasons_are_printable_and_bounded():
     assert sentence("a\x1b[2Jb\u202ec\n") == "a [2Jb c "
     assert len(sentence("x" * 1000)) == 400
     assert len(word("x" * 1000)) == 64
@@ -396,7 +396,7 @@ def test_participant_that_leaves_before_it_was_a_member_has_left_at_once():
     assert log.ledger.participants.host_of("w/a") is None
 
 
-def test_session_that_never_was_cannot_leave():
+def test_unknown_session_cannot_leave():
     assert Log().do(LeaveCommand, session=5)["code"] == "unknown"
 
 
@@ -889,7 +889,7 @@ def test_a_fork_is_founded_once_and_never_where_something_has_happened():
     assert other.ledger.state.origin is None
 
 
-def test_a_fork_comes_out_of_a_snapshot_as_it_went_in():
+def test_fork_survives_a_ledger_snapshot():
     log = Log()
     found(log)
     log.register("p1")

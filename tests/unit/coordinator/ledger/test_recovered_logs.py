@@ -21,7 +21,7 @@ def recovered(log, seen=NOTHING, *, logs_count=True, at=NOW):
     return log
 
 
-def test_members_continue_from_their_logs_and_only_a_later_rollback_leaps():
+def test_members_resume_from_their_logs_and_only_a_later_rollback_skips_numbers():
     log = recovered(turned("a", "b"))
     state = log.ledger.state
     assert [member.id for member in log.ledger.participants.lost_members()] == ["a", "b"]
@@ -49,7 +49,7 @@ def test_everybody_goes_back_if_the_ledger_may_be_behind_the_logs(why):
 
 @pytest.mark.parametrize("twice", [False, True])
 @pytest.mark.parametrize("shown", ["session", "incarnation", "stream"])
-def test_a_process_that_knows_more_than_the_ledger_ends_the_use_of_all_logs(shown, twice):
+def test_process_ahead_of_the_ledger_invalidates_all_logs(shown, twice):
     log = recovered(turned("a", "b"))
     if twice:
         recovered(log, at=NOW + 10**9)

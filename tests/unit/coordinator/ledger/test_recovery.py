@@ -104,7 +104,7 @@ def test_epochs_and_savepoints_that_the_store_lacks_go_and_the_backups_epoch_is_
     )
 
 
-def test_an_old_ledger_keeps_no_agent_suspended_that_has_run_again(world):
+def test_old_ledger_does_not_keep_a_resumed_agent_suspended(world):
     state = world.ledger.state
     part = SuspendedPart(participant="c", session=9, epoch=1, started_at=1, snapshot=DIGEST, agents=("worker/c",))
     state.suspended = (part,)
@@ -139,6 +139,6 @@ def test_a_running_ledger_keeps_a_backups_epoch_again_only_if_it_is_the_one_that
         (3, Numbers(1, 2, 4, 1), "epoch 4"),
     ],
 )
-def test_a_ledger_is_old_if_the_store_shows_any_number_that_it_has_not_given_out(world, epoch, numbers, said):
+def test_ledger_is_stale_if_the_store_has_a_number_it_never_issued(world, epoch, numbers, said):
     unknown = StoreEvidence(epoch, numbers, None).unknown_to(world.ledger.state)
     assert (said in unknown, bool(unknown)) == (True, bool(said))

@@ -51,7 +51,7 @@ def test_member_that_is_lost_and_has_its_log_is_a_member_again_without_a_rollbac
     assert log.start()["ok"]
 
 
-def test_the_same_ledger_comes_out_of_its_dump_in_the_middle_of_it():
+def test_dump_taken_during_a_resume_round_trips():
     log = turned("a", "b")
     lose(log, "a")
     come_back(log, "a")
@@ -73,7 +73,7 @@ def test_open_epoch_ends_with_the_loss_and_the_next_one_has_the_new_session():
     assert log.ledger.epochs.get(number).members["a"].session == 3
 
 
-def test_it_comes_back_again_and_again_also_before_it_has_written_anything():
+def test_member_can_resume_repeatedly_even_before_writing_anything():
     log = turned("a", "b")
     lose(log, "a")
     come_back(log, "a")
@@ -140,13 +140,13 @@ def test_code_incompatible_with_the_log_gets_no_session_and_the_log_stays_valid(
     assert log.ledger.state.participants["a"].needs == ""
 
 
-def test_a_log_that_no_longer_counts_need_not_fit():
+def test_obsolete_log_need_not_be_compatible():
     log = turned("a", "b")
     lose(log, "a")
     assert unfit(log, line=9)["session"] == 3
 
 
-def test_other_agents_or_targets_are_another_participant():
+def test_changed_agents_or_targets_prevent_a_resume():
     for fields in ({"agents": ("w/a", "w/more")}, {"targets": ("b",)}):
         log = turned("a", "b")
         lose(log, "a")
@@ -237,7 +237,7 @@ def test_a_log_of_other_agents_grants_no_membership(held, fields):
 
 
 @pytest.mark.parametrize("adopted", [False, True])
-def test_member_whose_agent_another_has_or_is_to_have_goes_back_with_all(adopted):
+def test_member_whose_agent_is_reassigned_needs_a_full_rollback(adopted):
     log = moved()
     lose(log, "b")
     if adopted:

@@ -35,7 +35,7 @@ def test_old_epochs_go(ledger):
         ({"epochs": ((1, 4),)}, "still-kept"),
     ],
 )
-def test_a_choice_that_does_not_fit_retires_nothing(ledger, other, code):
+def test_invalid_selection_retires_nothing(ledger, other, code):
     assert retire(ledger, **other) == (code, [1, 2, 3, 4])
 
 

@@ -231,7 +231,7 @@ def test_agents_of_a_lost_member_are_adopted_and_stay_where_they_are():
     [(("w",), "auto", ("w/a",)), ((), "auto", ()), (("w",), "off", ())],
     ids=["takes it", "takes it no more", "nobody is brought back"],
 )
-def test_lost_member_has_again_what_it_had_been_given(kinds, recovery, again):
+def test_lost_member_regains_its_adopted_agents(kinds, recovery, again):
     log = recovering("a", "b")
     assert log.do(AdoptCommand, session=2, agents=("w/a",), move=True)["ok"]
     assert roll_back(log)["ok"]
@@ -299,7 +299,7 @@ def test_what_a_rollback_undoes_decides_whether_an_agent_that_left_elsewhere_is_
     assert log.ledger.state.participants["a"].fresh == fresh, "the same one from then on"
 
 
-def test_a_participant_that_connects_again_is_not_given_back_what_it_gave_away_and_has_left():
+def test_reconnecting_participant_does_not_regain_a_moved_agent_that_left():
     """It does not run the agent any more, so a message for the agent would get lost."""
     log = left_elsewhere()
     assert log.register("a")["resumed"]
@@ -309,7 +309,7 @@ def test_a_participant_that_connects_again_is_not_given_back_what_it_gave_away_a
     assert log.ledger.state.participants["a"].agents == ("w/z",)
 
 
-def test_nobody_takes_an_agent_under_the_name_that_it_had_before():
+def test_renamed_agent_cannot_be_adopted_under_its_old_name():
     log = recovering("a", "b", "c")
     lose(log, "b")
     log.do(AdoptCommand, session=log.ledger.state.participants["a"].session, agents=("w/b",))
@@ -457,7 +457,7 @@ def test_move_does_not_change_the_topology_before_the_rollback():
     assert log.ledger.participants.host_of("w/a") == "a"
 
 
-def test_part_that_does_not_fit_stops_recovery_until_another_process_comes():
+def test_incompatible_state_stops_recovery_until_another_process_registers():
     log = recovering("a", "b")
     roll_back(log)
     fence(log)
@@ -602,7 +602,7 @@ def test_an_incarnations_ancestry_excludes_undone_incarnations():
     assert log.ledger.lineage.ancestry == Ancestry(incarnation=6)
 
 
-def test_what_is_not_remembered_of_incarnations_is_reported():
+def test_forgotten_incarnation_history_is_reported():
     log = recovering("a", "b")
     for _ in range(ROLLBACKS_REMEMBERED_MAX + 2):
         number = log.ledger.state.epoch + 1
@@ -641,7 +641,7 @@ def test_ledger_remembers_where_agents_have_run_since_an_epoch():
     assert log.ledger.lineage.elsewhere("a") == {"b": ("w/a",)}
 
 
-def test_host_of_an_incarnation_that_never_began_is_none():
+def test_host_of_an_incarnation_that_never_started_is_not_a_former_host():
     log = recovering("a", "b")
     move(log, "w/a", "b")
     move(log, "w/a", "a")
@@ -660,7 +660,7 @@ def begin(log, *names):
     restored(log, *names)
 
 
-def test_names_are_told_from_the_last_time_that_everybody_was_back_at_the_start():
+def test_renames_count_from_the_last_rollback_to_the_start():
     log = recovering("a", "b")
     assert roll_back(log, renames=(("w/a", "w/m"),))["ok"]
     begin(log, "a", "b")
@@ -670,7 +670,7 @@ def test_names_are_told_from_the_last_time_that_everybody_was_back_at_the_start(
     assert log.ledger.lineage.ancestry.first_name("w/n") == "w/a"
 
 
-def test_names_of_many_restores_are_carried_on_by_one_rollback():
+def test_one_rollback_carries_the_renames_of_many_restores():
     """An operator renames 64 agents at a time. A rollback to before several of these carries out all the renames."""
     log = recovering("a")
     renames = tuple((f"w/{number}", f"w/{number}-new") for number in range(3 * RENAMES_MAX))
@@ -678,7 +678,7 @@ def test_names_of_many_restores_are_carried_on_by_one_rollback():
     assert log.ledger.lineage.names_since(0, ()) == dict(renames)
 
 
-def test_what_is_left_out_is_remembered_while_an_earlier_epoch_is_kept():
+def test_skipped_input_is_remembered_while_an_earlier_epoch_is_kept():
     log, named = recovering("a"), tuple(f"{index:016x}" for index in range(128))
     for _ in range(LEFT_OUT_KEPT_MAX // len(named)):
         assert roll_back(log, automatic=False, leave_out=named)["ok"]

@@ -82,7 +82,7 @@ def test_name_in_use_is_refused_saying_for_which_epoch_and_stays():
     assert log.ledger.savepoints.names_of(2) == ()
 
 
-def test_number_of_savepoints_is_bounded_and_those_that_are_there_can_be_said_again():
+def test_savepoint_limit_still_allows_repinning_existing_names():
     log = committed()
     for number in range(SAVEPOINTS_MAX):
         assert pin(log, 1, f"s{number}")["ok"]
@@ -102,7 +102,7 @@ def test_an_unknown_savepoint_cannot_be_unpinned():
     assert unpin(log, "x")["code"] == "unknown"
 
 
-def test_command_of_a_term_that_does_not_lead_names_nothing():
+def test_command_of_a_stale_term_creates_no_savepoint():
     log = committed()
     log.term = 7
     assert pin(log, 1, "x")["code"] == "stale-term"
@@ -169,7 +169,7 @@ def test_replica_that_is_loaded_forgets_the_same_members(monkeypatch):
     assert loaded.digest() == log.ledger.digest()
 
 
-def test_the_beginning_of_an_incarnation_stays_though_its_name_is_taken_back():
+def test_base_epoch_of_an_incarnation_is_kept_after_it_is_unpinned():
     """Whoever is lost before the next commit takes everybody back to it."""
     log = recovering("a", "b")
     commit(log, 2, OTHER, MANIFEST)
@@ -189,7 +189,7 @@ def test_the_beginning_of_an_incarnation_stays_though_its_name_is_taken_back():
     assert log.ledger.epochs.get(1) is None
 
 
-def test_rollbacks_and_leaders_change_no_name_not_even_of_what_was_given_up():
+def test_rollbacks_and_leader_changes_preserve_all_savepoints():
     log = recovering("a")
     commit(log, 2, OTHER, MANIFEST)
     pin(log, 1, "old")

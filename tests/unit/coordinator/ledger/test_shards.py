@@ -78,7 +78,7 @@ def test_a_rollback_spreads_a_lost_hosts_shards_and_remembers_it_even_after_one_
     ]
 
 
-def test_old_stays_lose_their_hosts_name_and_keep_their_shards():
+def test_old_shard_placements_drop_the_host_name_and_keep_their_shards():
     state = Ledger("shop").state
     for number in range(2 * SHARD_STAYS_MAX):
         record_former_host(state, f"host-{number}", SOME if number else ALL, number)

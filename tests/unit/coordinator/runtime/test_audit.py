@@ -48,7 +48,7 @@ async def test_age_alone_removes_entries():
     await until(lambda: [entry.what for entry in read(store).entries] == ["0", str(KEPT_DAYS - 1)])
 
 
-async def test_an_entry_that_was_changed_or_moved_is_named_and_not_shown():
+async def test_an_entry_that_was_changed_or_moved_is_reported_and_not_shown():
     store = MemoryStore("shop")
     async with aclosing(Closing(store, KEYS)) as audit:
         key = await audit.order(AuditEntry(kind="order", at_ms=now_ms(), name="ann"))

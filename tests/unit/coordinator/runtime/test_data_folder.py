@@ -30,7 +30,7 @@ def test_a_folder_is_held_until_it_is_closed(tmp_path):
 
 
 @pytest.mark.parametrize(("cluster", "name"), [("shop", "c2"), ("other", "c1")])
-def test_a_folder_of_another_is_refused_and_given_back(tmp_path, cluster, name):
+def test_another_coordinators_folder_is_refused_and_unlocked(tmp_path, cluster, name):
     DataDir(tmp_path, cluster="shop", coordinator="c1").close()
     with pytest.raises(ConfigError, match="belongs to coordinator 'c1' of cluster 'shop'"):
         DataDir(tmp_path, cluster=cluster, coordinator=name)

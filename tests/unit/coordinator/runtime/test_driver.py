@@ -196,7 +196,7 @@ async def test_a_timer_fires_once_at_its_newest_instant(made):
     assert made.driver._timer is None
 
 
-async def test_a_manifest_is_stored_and_again_is_a_success(made):
+async def test_storing_a_manifest_is_idempotent(made):
     data = b"manifest"
     order = StoreManifest(epoch=4, manifest=data, digest=digest(data))
     made.machine.answers[TimerFired] = lambda _: [order]
@@ -208,7 +208,7 @@ async def test_a_manifest_is_stored_and_again_is_a_success(made):
     await made.machine.wait_event(ManifestStored)
 
 
-async def test_a_manifest_in_whose_place_something_whole_lies_is_refused_permanently(made):
+async def test_manifest_conflicting_with_a_valid_object_is_refused_permanently(made):
     data = sign_manifest(plain_manifest(4, snapshot=digest(b"mine")), KEYS)
     made.store.put(manifest_key(4), sign_manifest(plain_manifest(4), KEYS))
     made.machine.answers[TimerFired] = lambda _: [StoreManifest(epoch=4, manifest=data, digest=digest(data))]
@@ -216,7 +216,7 @@ async def test_a_manifest_in_whose_place_something_whole_lies_is_refused_permane
     assert "different content" in (await made.machine.wait_event(ManifestRefused)).cause
 
 
-async def test_a_key_is_taken_and_a_manifest_that_was_there_first_is_stored(made):
+async def test_tombstone_is_written_unless_the_manifest_was_stored_first(made):
     request = request_of()
     order = ForsakeManifest(epoch=4, digest=digest(b"manifest"), request=request)
     made.machine.answers[TimerFired] = lambda _: [order]
@@ -275,7 +275,7 @@ async def test_a_store_that_hangs_counts_as_failed_and_keeps_only_its_thread(mon
     await made.driver.close()
 
 
-async def test_closing_waits_for_no_probe_and_hears_of_none():
+async def test_closing_neither_waits_for_nor_reports_probes():
     asked, ended = asyncio.Event(), []
 
     async def no_answer(address):
@@ -295,7 +295,7 @@ async def test_closing_waits_for_no_probe_and_hears_of_none():
     assert not [event for event in made.machine.events if isinstance(event, Probed)]
 
 
-async def test_a_store_that_hangs_gathers_no_work(monkeypatch):
+async def test_work_does_not_pile_up_behind_a_hanging_store(monkeypatch):
     """A page that polls the doctor of a dead store for a day must not leave a day's probes behind."""
     monkeypatch.setattr(driver_module, "STORE_THREADS", 1)
     made = Fixture()
@@ -341,7 +341,7 @@ async def test_reads_that_keep_every_thread_do_not_keep_the_leader_from_the_stor
     await asyncio.gather(*reads)
 
 
-async def test_objects_that_break_the_checks_abort_their_epoch_and_not_one_leader_after_the_other():
+async def test_invalid_objects_abort_their_epoch_without_crashing_leaders():
     class Odd(MemoryStore):
         def get(self, key, *, size_max):
             raise RecursionError("maximum recursion depth exceeded")

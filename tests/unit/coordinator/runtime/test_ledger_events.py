@@ -113,7 +113,7 @@ async def test_rollback_progress_is_published_from_start_to_end(log):
     assert (shown["state"], shown["restored_count"], shown["cause"]) == ("done", 2, "p2 lost")
 
 
-async def test_losses_leaves_and_aborts_are_told_with_their_cause(log):
+async def test_losses_leaves_and_aborts_are_reported_with_their_cause(log):
     log.apply(ConfigureCommand, policy=PolicySettings(recovery="off"))
     log.apply(StartCommand, topology=1, reason="test", deadline_ns=1_000_000_000)
     log.apply(MarkLostCommand, session=2, cause="silent for 3 s")
@@ -130,7 +130,7 @@ async def test_losses_leaves_and_aborts_are_told_with_their_cause(log):
     assert aborted["abort"]["cause"] == "silent for 3 s"
 
 
-async def test_a_repeated_or_refused_entry_is_not_told(log):
+async def test_a_repeated_or_refused_entry_is_not_reported(log):
     before = log.told()
     text, _ = log.apply(StartCommand, topology=1, reason="test", deadline_ns=1_000_000_000)
     log.repeat(text)
@@ -153,7 +153,7 @@ async def test_waiting_for_a_change_ends_when_it_is_there_or_the_time_is_over():
     assert await changes.wait_until(lambda: True, 0)
 
 
-async def test_old_entries_are_events_and_not_lines_of_the_log(log, caplog):
+async def test_replayed_entries_emit_events_but_no_log_lines(log, caplog):
     """The log's times are of its writing: history that is read again at a start would look like news."""
     caplog.set_level("INFO")
     text = encode_command(LeadCommand(id=("c2.x", 1), term=2, coordinator="c2"), at=5_000_000_000)

@@ -222,7 +222,7 @@ async def generates():
 def plain() -> None: ...
 
 
-def test_coroutines_that_never_await_are_told_by_their_bytecode():
+def test_coroutines_that_never_await_are_detected_from_bytecode():
     assert handler_never_awaits(never)
     assert handler_never_awaits(Plain.on_ping)
     for function in (awaits, iterates, enters, comprehends, generates, plain, len, None):

@@ -171,7 +171,7 @@ def test_an_epoch_request_is_part_of_the_result():
     assert list(sender(act).handle(Do()).epoch_requests)[:2] == ["why 0", "why 1"]
 
 
-def test_a_context_is_of_no_use_after_its_turn():
+def test_context_is_unusable_after_its_turn():
     kept = []
     sender(kept.append).handle(Do())
     for use in (

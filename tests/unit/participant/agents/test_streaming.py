@@ -29,7 +29,7 @@ def test_a_late_record_of_an_earlier_run_voids_nothing():
     assert read(buffer, buffer.after(place)[0].id) == [b"b1", b"b2"]
 
 
-def test_a_place_from_another_process_is_restarted_once():
+def test_position_from_another_process_restarts_the_stream_once():
     (event,) = without_buffer("b1-3")
     assert (event.name, without_buffer(event.id), without_buffer("")) == ("restarted", [], [])
     buffer = Buffer("chat/a", "b2")

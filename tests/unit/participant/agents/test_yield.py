@@ -49,13 +49,13 @@ def test_a_handler_that_yields_fails_its_message(function):
     assert "has `yield`, so its body never runs" in outcome.reason
 
 
-def test_a_decorator_may_run_it(caplog):
+def test_decorator_may_drive_a_generator_handler(caplog):
     world = world_with(running)
     world.handle(Prompt())
     assert (world.host.agent.runs, caplog.text) == (1, "")
 
 
-def test_a_class_with_such_a_hook_or_handler_causes_a_warning(caplog):
+def test_generator_hook_or_handler_causes_a_warning(caplog):
     class Chat(Agent):
         async def on_start(self, ctx):
             yield

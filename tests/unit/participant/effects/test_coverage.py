@@ -35,18 +35,18 @@ def test_a_ledger_covers_itself_and_no_other_one():
         assert not any(coverage.covers(unnamed(other, 0)) for other in ("p2", "", "p11"))
 
 
-def test_what_nobody_has_named_is_in_a_folder_that_was_there_before_names_were():
+def test_adopted_folder_covers_steps_of_an_unnamed_ledger():
     assert reach(adopted=True).covers(unnamed("p1", 7))
     assert reach(adopted=True).covers(unnamed("p1", 0))
     assert not reach().covers(unnamed("p1", 7))
 
 
-def test_what_was_done_since_the_start_is_in_the_first_folder():
+def test_first_folder_covers_all_steps_since_the_start():
     assert reach().covers(unnamed("p1", 0))
     assert not reach(late=True).covers(unnamed("p1", 0))
 
 
-def test_a_shared_ledger_covers_all_that_is_in_no_folder():
+def test_shared_ledger_covers_all_steps_outside_local_folders():
     assert all(map(covered_by_shared, (SHARED, NONE, unnamed("p1", 3), unnamed("", 0))))
     assert not any(map(covered_by_shared, (OURS, MANY)))
 
@@ -88,7 +88,7 @@ def test_a_ledger_has_one_name_as_long_as_its_folder_is_there(tmp_path):
     assert effects(tmp_path / "a").ledger_name != name
 
 
-def test_twins_give_a_ledger_one_name(tmp_path, monkeypatch):
+def test_concurrent_processes_agree_on_the_ledger_name(tmp_path, monkeypatch):
     first, second = (LocalEffects(LocalFolder(tmp_path, "p1"), cluster="shop", participant="p1") for _ in range(2))
     files = first._folder.files(LOG_NAME)
     monkeypatch.setattr(first._folder, "files", lambda _: files)
@@ -117,7 +117,7 @@ async def test_a_ledger_that_an_older_build_left_knows_all_that_its_participant_
     assert not effects(tmp_path / "lost").covers(unnamed("p1", 3))
 
 
-def test_a_participant_that_comes_late_to_a_new_folder_says_so_for_all_that_follow(tmp_path):
+def test_late_start_in_a_new_folder_is_recorded_for_later_processes(tmp_path):
     first = effects(tmp_path)
     assert first.covers(unnamed("p1", 0))
     first.came_late()
@@ -127,7 +127,7 @@ def test_a_participant_that_comes_late_to_a_new_folder_says_so_for_all_that_foll
     assert (tmp_path / "p1" / LOG_NAME / LATE_FILE).is_file()
 
 
-def test_a_participant_that_comes_back_to_a_folder_that_lives_have_had_is_not_late(tmp_path):
+def test_return_to_a_previously_used_folder_is_not_a_late_start(tmp_path):
     effects(tmp_path)
     LocalFolder(tmp_path, "p1").take_over(WriterId(1, 1))
     again = effects(tmp_path)

@@ -52,7 +52,7 @@ def test_a_token_depends_only_on_the_position():
     assert effect_token("shop", "buyer/main", b"m" * 16, Kind.STEP, "charge", 0) == "4de0f7028276692f978d9264c666f3b6"
 
 
-def test_a_key_is_known_whatever_turn_comes_to_it():
+def test_keyed_step_is_found_from_any_turn():
     """Golden, too, like the token of what is done where a place's own one stands for something else."""
     keyed = effect_token("shop", "buyer/main", b"m" * 16, Kind.STEP, "charge", 0, b"\xa2o1")
     assert keyed == effect_token("shop", "buyer/main", b"n" * 16, Kind.STEP, "charge", 7, b"\xa2o1")
@@ -86,7 +86,7 @@ def test_every_part_of_a_position_makes_another_token():
 
 
 @given(st.text(max_size=5), st.text(max_size=5), st.text(max_size=5), st.text(max_size=5))
-def test_no_two_positions_run_together_into_one_text(cluster, agent, other_cluster, other_agent):
+def test_distinct_positions_never_encode_to_the_same_text(cluster, agent, other_cluster, other_agent):
     one = effect_token(cluster, agent, b"", Kind.STEP, "", 0)
     other = effect_token(other_cluster, other_agent, b"", Kind.STEP, "", 0)
     assert (one == other) == ((cluster, agent) == (other_cluster, other_agent))
@@ -114,7 +114,7 @@ def test_more_entries_than_the_limit_are_refused_and_nothing_changes(monkeypatch
     assert set(ledger.entries) == {"one", "two"}
 
 
-def test_an_entry_that_was_given_out_stays_as_it_was():
+def test_returned_entry_is_not_mutated_later():
     ledger = EffectLedger()
     _, claimed = ledger.claim(entry("one"), FENCE)
     ledger.end("one", FENCE, b"c", State.DONE, result=b"r", at=1)

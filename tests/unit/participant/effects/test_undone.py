@@ -62,7 +62,7 @@ def undone(*entries: Entry, over: tuple[str, ...] = (), history: RecoveryHistory
     return found
 
 
-def test_what_was_done_before_the_cut_or_did_not_happen_is_not_given():
+def test_steps_before_the_cut_or_that_did_not_happen_are_not_reused():
     kept = undone(done("one", "m1", after=2), done("two", "m2", state=State.RELEASED))
     assert kept.find(wanted("new"), known=False) == Assignment("new")
     for message in (b"m1", b"other"):
@@ -88,7 +88,7 @@ def test_differing_results_of_finished_turns_need_an_operator():
     assert "t1 (5,), t2 (5,)" in found.unclear
 
 
-def test_arguments_that_are_not_known_to_be_the_same_are_for_a_person_too():
+def test_incomparable_arguments_need_an_operator():
     for theirs, ours, has_distinct_arguments, unclear in (
         (b"x", b"y", True, True),
         (b"x", b"y", False, False),
@@ -106,7 +106,7 @@ def test_a_keyed_result_matches_only_that_key():
     assert left.find(wanted("t1", "m3", key=b"k", repeats_work=False), known=True).token == "t1"
 
 
-def test_a_step_that_got_a_key_since_finds_what_was_done_without_one():
+def test_step_that_gained_a_key_finds_its_unkeyed_result():
     assert undone(done("t1", "m1")).find(wanted("new", key=b"k"), known=False).token == "t1"
 
 
@@ -133,13 +133,13 @@ def test_a_turn_that_was_waiting_continues_with_what_it_did_when_new_code_gives_
 
 
 @pytest.mark.parametrize("key", [b"", b"k"])
-def test_the_same_holds_where_the_ledger_had_heard_of_the_turn_s_end_and_the_turn_log_had_not(key):
+def test_changed_key_matches_if_only_the_ledger_recorded_the_turns_end(key):
     resumed = RecoveryHistory(Ancestry(incarnation=1), participant="p1", session=2, base=3)
     left = undone(done("t1", "m1", key=key, closed_after=3, closed_in=1), history=resumed)
     assert left.find(wanted("new", "m1", key=b"" if key else b"k"), known=False).token == "t1"
 
 
-def test_places_that_nothing_can_bring_back_are_forgotten():
+def test_unrestorable_positions_are_forgotten():
     entry = done("t1", "m1")
     for incarnation in range(2, 200):
         place = Place(

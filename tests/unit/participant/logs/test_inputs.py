@@ -59,7 +59,7 @@ def test_foreign_bytes_are_not_accepted_as_input_records(body):
         decode_records(body, "here")
 
 
-def test_a_token_is_known_with_its_position_and_only_for_what_it_came_with():
+def test_token_maps_to_its_position_only_for_the_same_content():
     index = index_of(taken("one"), taken("two"))
     assert looked_up(index, "two").position == 2
     assert looked_up(index, "three") is None
@@ -92,7 +92,7 @@ def test_an_invalid_token_is_refused(token):
         check_token(token)
 
 
-def test_with_room_the_last_epochs_can_all_be_replayed_and_without_it_fewer_of_the_newest():
+def test_log_retains_input_for_fewer_recent_epochs_when_space_is_short():
     index = index_of(*[MarkRecord(epoch, 10 * epoch) for epoch in range(1, MARKS_KEPT)])
     assert index.deletable() == 0
     assert index.deletable(keep=1) == 10 * (MARKS_KEPT - 1) + 1
@@ -105,7 +105,7 @@ def test_with_room_the_last_epochs_can_all_be_replayed_and_without_it_fewer_of_t
     assert InputIndex().deletable(keep=1) == 0
 
 
-def test_what_comes_behind_a_savepoint_is_kept_as_long_as_none_of_it_is_missing():
+def test_input_after_a_savepoint_is_kept_while_it_is_complete():
     index = index_of(*[MarkRecord(epoch, 10 * epoch) for epoch in range(1, 4 * MARKS_KEPT)])
     newest = 10 * (3 * MARKS_KEPT) + 1
     assert index.deletable(first=1) == newest, "nobody has said yet which epochs are savepoints"
@@ -123,20 +123,20 @@ def test_what_comes_behind_a_savepoint_is_kept_as_long_as_none_of_it_is_missing(
     assert index.deletable(first=1) == index.deletable() == 10 * (5 * MARKS_KEPT) + 1
 
 
-def test_a_log_that_is_read_again_knows_the_marks_of_savepoints_before_it_hears_which_they_are():
+def test_reopened_log_knows_savepoint_positions_before_the_coordinator_lists_them():
     index = index_of(*[MarkRecord(epoch, 10 * epoch) for epoch in range(1, 4 * MARKS_KEPT)])
     index.apply(1_000, MarkRecord(4 * MARKS_KEPT, 10 * 4 * MARKS_KEPT))
     index.keep([7])
     assert index.deletable(first=1) == 71
 
 
-def test_an_epoch_that_was_cut_while_input_came_again_keeps_what_comes_behind_it():
+def test_epoch_cut_during_replay_keeps_the_input_after_it():
     index = index_of(MarkRecord(1, 50), MarkRecord(2, 90), MarkRecord(3, 60))
     assert index.deletable(keep=2) == 61
     assert index.deletable(keep=1) == 61
 
 
-def test_tokens_of_what_is_deleted_are_carried_on_up_to_a_bound_the_newest_of_them():
+def test_newest_tokens_of_deleted_input_are_kept_up_to_a_limit():
     index = index_of(*[taken(f"t{number}") for number in range(10)], tokens_kept=3)
     carried = index.carried(9)
     assert [position for _, _, position in carried.tokens] == [6, 7, 8]
@@ -234,7 +234,7 @@ def test_a_participant_that_has_no_agents_knows_by_itself_where_an_epoch_was_cut
     assert index.position_since(AGAIN, 99) == position
 
 
-def test_cuts_are_remembered_up_to_a_bound_the_newest_of_them():
+def test_newest_cuts_are_kept_up_to_a_limit():
     index = index_of(JoinRecord(0, 0, 1), *[TokensRecord((), (epoch, epoch)) for epoch in range(1, CUTS_KEPT + 2)])
     newest = CUTS_KEPT + 1
     assert index.position_since(Ancestry(incarnation=2, through=((1, newest),)), 9_999) == newest

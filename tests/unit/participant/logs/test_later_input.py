@@ -64,14 +64,14 @@ def test_the_preview_says_when_input_may_come_again_in_another_order():
     assert not warns(InputExclusion(everything=True), a=none, b="it is not running")
 
 
-def test_an_order_to_cancel_holds_and_the_largest_input_still_fits_a_channel():
+def test_cancel_command_persists_and_the_largest_input_still_fits_a_channel():
     sieve = InputFilter([LeftOut(2, 5)], {})
     assert sieve.rule_for(1, message(version=SIGNAL)) is None
     marked, data = sieve.marked(1, (message(body=bytes(MESSAGE_BYTES_MAX - 70)), b""))
     assert (why_left_out(marked), len(data) <= MESSAGE_BYTES_MAX) == ("left out by the restore to epoch 5", True)
 
 
-def test_no_caller_can_give_the_mark():
+def test_caller_cannot_set_the_left_out_header():
     with pytest.raises(LimitExceeded):
         checked_headers({LEFT_OUT: "by me"})
 

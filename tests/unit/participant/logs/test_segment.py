@@ -128,7 +128,7 @@ def test_sectors_that_were_never_written_are_a_torn_tail(missing: int):
     assert (len(batches), end) == (1, ends[1])
 
 
-def test_sectors_that_are_zeros_by_right_do_not_hide_damage():
+def test_legitimately_zero_sectors_do_not_hide_damage():
     """A user's state may be all zeros. Damage in such a batch is damage, and a missing sector is a torn tail still."""
     data, _ = segment([b"\x01"], [b"\xc5\x10\x00" + bytes(4096), b"\xc4\xff" + b"x" * 255, b"\xc4\xff" + b"x" * 255])
     assert len(read(data)[0]) == 2
@@ -149,7 +149,7 @@ def test_damage_before_a_good_batch_is_a_hole_even_if_it_looks_torn():
         read(holed)
 
 
-def test_what_lies_behind_the_end_that_the_next_segment_names_is_not_read():
+def test_data_past_the_end_recorded_by_the_next_segment_is_ignored():
     data, ends = segment([b"\x01"], [b"\x02"])
     batches, end = read(data, size=ends[1].size)
     assert (len(batches), end) == (1, ends[1])
@@ -175,7 +175,7 @@ def test_other_files_are_no_segments():
 
 
 @given(st.binary(max_size=200), st.integers(0, 400), st.integers(0, 30))
-def test_any_bytes_in_place_of_any_others_are_read_or_refused_and_nothing_else(found: bytes, offset: int, cut: int):
+def test_arbitrary_corruption_raises_only_expected_errors(found: bytes, offset: int, cut: int):
     """Hostile or rotten: a log's reader raises `CorruptLog`, or gives whole batches that were written."""
     data, ends = segment([b"\x01", b"\x02"], [b"\x03"], [b"\x04"] * 9)
     damaged = data[:offset] + found + data[offset + len(found) :]

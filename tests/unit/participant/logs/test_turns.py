@@ -118,7 +118,7 @@ def test_a_message_that_comes_and_is_handled_between_two_flushes_costs_one_recor
     assert [(turn.source, turn.number) for turn in turns] == [("q", 1), ("q", 2)]
 
 
-def test_a_turn_that_only_looks_logs_no_change_and_one_that_appends_logs_only_that():
+def test_read_only_turn_logs_no_change_and_an_append_logs_only_the_addition():
     world = World()
     world.arrive("worker/a", tuple(("append", "", 4) for _ in range(40)))
     world.run("worker/a")
@@ -135,7 +135,7 @@ def test_a_turn_that_only_looks_logs_no_change_and_one_that_appends_logs_only_th
     assert len(payload) < len(first.changes[0][1]) / 10
 
 
-def test_an_agent_with_a_state_of_its_own_is_captured_once_a_turn():
+def test_an_agent_with_custom_state_is_captured_once_a_turn():
     world = World()
     host = world.hosts["whole/w"]  # type: ignore[index]
     captures = []

@@ -78,7 +78,7 @@ def test_new_code_finds_what_the_old_code_had_and_migrates_it_once(seed):
     assert fields(new) == fields(old) | {"count": 100 * fields(old)["count"]}
 
 
-def test_an_agent_with_a_state_of_its_own_is_migrated_after_its_turns():
+def test_an_agent_with_custom_state_is_migrated_after_its_turns():
     old, new = world_of(Whole), world_of(Loud, logged=False)
     for word in ("one", "two"):
         do(old, ("say", word, 0), agent="whole/a")

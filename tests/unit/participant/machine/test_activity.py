@@ -20,7 +20,7 @@ def meter():
 
 
 @pytest.mark.parametrize(("more", "due"), [({"turns": 110}, "10 turns"), ({"bytes": 6000}, "1,000 bytes of messages")])
-def test_it_reports_the_first_change_and_the_limit_and_nothing_in_between(meter, more, due):
+def test_only_the_first_change_and_reaching_the_limit_are_reported(meter, more, due):
     assert meter.poll(1, Counts(101, 5000, 7), 0).changed
     assert meter.poll(1, Counts(109, 5999, 7), 0) is None
     assert meter.poll(1, AT_CUT._replace(**more), 0).due == due

@@ -32,7 +32,7 @@ def listed(*, plain=True):
     return directory, directory.host_of("desk/a"), directory.host_of("chat/ann")
 
 
-def test_only_those_who_ask_over_plain_loopback_are_told_addresses_without_tls():
+def test_non_tls_addresses_are_given_only_to_plain_loopback_callers():
     assert [host.url for host in hosts_of(MEMBERS, plain=True)] == [A, B, None]
     assert [host.url for host in hosts_of(MEMBERS, plain=False)] == ["https://127.0.0.1:1", B, None]
 
@@ -58,7 +58,7 @@ def test_a_host_gets_requests_only_between_a_probe_and_a_failure():
     assert directory.wants_probe(a, 100 + RETRY_SECONDS)
 
 
-def test_a_caller_that_uses_tls_never_takes_an_address_without():
+def test_tls_caller_never_uses_a_non_tls_address():
     directory, a, b = listed(plain=False)
     directory.reached(A)
     assert [directory.url(a), directory.wants_probe(a, 0), directory.wants_probe(b, 0)] == ["", False, True]

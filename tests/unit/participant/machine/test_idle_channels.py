@@ -96,7 +96,7 @@ def test_an_epoch_completes_under_a_next_leader_that_does_not_know_the_rule() ->
     assert world.check(1, total=300) == 0
 
 
-def test_an_order_that_comes_after_a_marker_can_still_ask_for_all_markers() -> None:
+def test_start_command_after_a_marker_can_still_request_all_markers() -> None:
     world = World("ab")
     start(world, 1)
     answer(world, 1)

@@ -167,7 +167,7 @@ def test_repeated_command_is_answered_again_and_changes_nothing() -> None:
     assert world["a"].machine.topology is not None
 
 
-def test_failure_is_resent_too_and_no_topology_begins_it() -> None:
+def test_restore_failure_is_resent_and_a_topology_does_not_start_the_incarnation() -> None:
     world = World("ab")
     order(world, "a")
     world["a"].step(LocalNotRestored(incarnation=2, kind="unfit", cause="agent x/y: no field z"))
@@ -188,7 +188,7 @@ def test_a_newer_command_supersedes_the_running_one() -> None:
     assert [answer.incarnation for answer in world["a"].sent_controls(Restored)] == [3]
 
 
-def test_topology_before_the_part_is_there_does_not_begin() -> None:
+def test_topology_before_the_state_is_loaded_does_not_start_the_incarnation() -> None:
     world = World("ab")
     order(world, "a")
     begin(world)
@@ -196,7 +196,7 @@ def test_topology_before_the_part_is_there_does_not_begin() -> None:
     assert world["b"].machine.incarnation == 1
 
 
-def test_nothing_of_the_old_incarnation_is_taken_after_the_order() -> None:
+def test_old_incarnation_is_ignored_after_the_restore_command() -> None:
     world = World("ab")
     world["b"].pay("a", 5)
     world["b"].flush()
@@ -354,7 +354,7 @@ def test_stale_frames_of_two_incarnations_do_not_reach_agents() -> None:
 
 
 @pytest.mark.parametrize("loaded", [False, True])
-def test_start_command_while_it_comes_back_is_refused_at_once_and_not_met_with_silence(loaded: bool) -> None:
+def test_start_command_during_a_restore_is_refused_immediately(loaded: bool) -> None:
     """Not ready: its part is being loaded, or is there and nobody has said that all begin."""
     world = World("ab")
     order(world, "a")

@@ -591,7 +591,7 @@ def test_a_participant_that_hears_nothing_gives_the_epoch_up_by_itself() -> None
     assert [drop.epoch for drop in world["a"].dropped] == [1]
 
 
-def test_news_of_an_epoch_prolongs_the_wait() -> None:
+def test_epoch_progress_extends_the_timeout() -> None:
     world = World("ab")
     world.start(1, deadline_ms=2_000)
     world.run()
@@ -794,7 +794,7 @@ def test_a_later_incarnation_begins_with_nothing_of_the_earlier_one() -> None:
     assert [(frame.incarnation, frame.first) for _, frame in world.network] == [(2, 1)]
 
 
-def test_an_older_epoch_gives_way_at_the_bound_and_says_why() -> None:
+def test_older_epoch_is_dropped_at_the_limit_with_a_reason() -> None:
     world = World("ab", max_concurrent_epochs=1)
     world.start(1, "a")
     world.start(2, "a")

@@ -163,7 +163,7 @@ def test_sinks_do_not_wait_for_each_other():
     assert box.step(answered(batch_of(effects, "audit")), 0) == [DiscardOutputs(outputs=((SELLER, 2),))]
 
 
-def test_a_failing_sink_is_retried_with_doubling_pauses_and_said_once():
+def test_a_failing_sink_is_retried_with_doubling_pauses_and_reported_once():
     box = Outbox(["receipts"])
     batch = released(box, 1)
     now, pause = 0, RETRY_NS
@@ -273,7 +273,7 @@ def test_an_overtaken_incarnation_waits_for_its_restore_command_with_nothing_lea
     assert not any(isinstance(effect, EndFenced) for effect in box.step(OutboxTimerFired(), 10 * FENCED_NS))
 
 
-def test_an_overtaken_incarnation_without_an_order_ends():
+def test_overtaken_incarnation_exits_without_a_restore_command():
     box = Outbox(["receipts"])
     batch = released(box, 1)
     box.step(SinkFenced(sink="receipts", batch=batch.batch, reason="incarnation 2", final=False), 5)
@@ -281,12 +281,12 @@ def test_an_overtaken_incarnation_without_an_order_ends():
     assert box.fenced
 
 
-def test_a_sink_that_does_not_open_for_the_writer_of_the_moment_stops_it_too():
+def test_sink_that_refuses_to_open_for_the_current_writer_stops_it():
     box = Outbox(["receipts"])
     assert box.step(SinkFenced(sink="receipts", batch=0, reason="session 2"), 5) == [EndFenced(reason="session 2")]
 
 
-def test_outputs_know_the_newest_epoch_that_they_are_no_part_of():
+def test_outputs_record_the_newest_epoch_that_excludes_them():
     box = Outbox(["receipts"])
     (held,) = box.step(emitted(1), 0)
     assert held.outputs[0].after == 0
@@ -318,7 +318,7 @@ def test_a_restore_lets_agents_emit_again():
     assert box.step(OutboxReset(), 0) == [RefuseEmits(reason="")]
 
 
-def test_a_sink_that_gives_too_few_receipts_is_our_own_bug():
+def test_a_sink_that_gives_too_few_receipts_is_an_internal_error():
     box = Outbox(["receipts"])
     batch = released(box, 1, 2)
     with pytest.raises(AssertionError, match="one receipt per output"):

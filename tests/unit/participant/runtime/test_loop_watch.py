@@ -20,7 +20,7 @@ STALLS = {
 
 
 @pytest.mark.parametrize(("intervals", "agents", "warns"), STALLS.values(), ids=STALLS)
-async def test_only_code_that_blocks_is_named(intervals, agents, warns, monkeypatch, caplog):
+async def test_only_code_that_blocks_is_reported(intervals, agents, warns, monkeypatch, caplog):
     clocks = [100.0, 0.0, 0.0]
     monkeypatch.setattr(loop_watch, "monotonic", lambda: clocks[0])
     monkeypatch.setattr(loop_watch, "process_time", lambda: clocks[1])

@@ -134,7 +134,7 @@ def test_each_setting_reaches_the_configuration() -> None:
         ({"targets": "two"}, "targets: expected a list, got the string 'two'"),
     ],
 )
-def test_a_setting_that_is_none_or_misspelt_is_refused_by_name(wrong: dict[str, object], answer: str) -> None:
+def test_unknown_or_misspelled_setting_is_refused(wrong: dict[str, object], answer: str) -> None:
     class Shop(Agent, kind="shop-of-settings"):
         pass
 

@@ -42,7 +42,7 @@ class World:
         return SimpleNamespace(cancel=self.due.clear)
 
 
-def test_a_peer_that_stays_silent_is_reported_once_and_at_once_and_so_is_its_return(caplog):
+def test_silent_peer_and_its_return_are_each_reported_once_immediately(caplog):
     caplog.set_level(logging.INFO)
     world = World(p2=2, p3=3)
     world.silent = {"p2": "no answer"}

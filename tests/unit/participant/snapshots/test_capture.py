@@ -390,7 +390,7 @@ def test_an_epoch_is_frozen_once():
     assert world.capturer.open_epochs == (1,)
 
 
-def test_the_last_agent_that_goes_is_in_no_later_epoch():
+def test_removed_last_agent_is_in_no_later_epoch():
     world = AgentWorld(Store("first"), Store("last"))
     assert list(world.epoch(1)) == ["store/first", "store/last"]
     world.capturer.remove("store/first")
@@ -443,7 +443,7 @@ def test_an_invalid_mailbox_is_corrupt():
             split_timers(data, "x")
 
 
-def test_a_step_is_small_and_so_is_the_cut():
+def test_encoding_steps_and_the_cut_are_small():
     """In work, not in time: the cut touches no field, and no step puts more than two pieces."""
     world, _ = store(fill)
     frozen = world.capturer.freeze(1, world.hosts.values(), now=0)

@@ -32,14 +32,14 @@ def said(declared, typed):
 
 
 @pytest.mark.parametrize("cls", [Plain, Model])
-def test_the_field_is_reported(cls):
+def test_type_mismatch_names_the_field(cls):
     assert said(cls, {"amount": "1,10"}) == "Amount must be a number such as 1.10."
     assert said(cls, {"amount": 1, "due_on": "Monday"}) == "Due on must be a date such as 2030-01-31."
     assert said(list[cls], [{"amount": 1}, {}]) == "Amount of item 2 is missing."
     assert said(cls, True) == 'The answer must be an object with "amount" and "due_on".'
 
 
-def test_plain_values_bounds_and_choices():
+def test_mismatch_messages_describe_plain_types_bounds_and_choices():
     assert said(int | None, 1.5) == "The answer must be a whole number or null."
     assert said(Annotated[int, msgspec.Meta(ge=1)], 0) == "The answer must be at least 1."
     assert said(Literal["a", "b"], "c") == "The answer cannot be 'c': that is not one of the choices."

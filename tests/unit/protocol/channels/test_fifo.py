@@ -201,7 +201,7 @@ def test_marker_lost_on_reconnect():
     assert hand_on(receiver, frame.first_seq, split_items(frame.body, frame.count)) == [encode_marker_item(Epoch(5))]
 
 
-def test_time_without_progress_sends_the_oldest_frame_again_and_doubles():
+def test_timeout_resends_the_oldest_frame_and_doubles():
     end = SendingEnd(C, frame_bytes=1, resend_ns=100, resend_ns_max=300)
     assert end.next_timeout() is None
     end.put(items(1, 2))
@@ -227,7 +227,7 @@ def test_time_without_progress_sends_the_oldest_frame_again_and_doubles():
     assert end.frames(Instant(now + 1_000_000)) == []
 
 
-def test_lost_window_comes_back_in_a_logarithm_of_round_trips():
+def test_lost_window_is_recovered_in_logarithmic_round_trips():
     end = SendingEnd(C, frame_bytes=1, resend_ns=100)
     end.put(items(1, 64))
     end.frames(NOW)
@@ -393,7 +393,7 @@ def test_advance_moves_the_cut_item_by_item():
     assert continued_digest(at_cut, run[2:]) == end.digest(), "the hasher at the cut is not used up"
 
 
-def test_handing_on_more_than_was_accepted_is_our_own_bug():
+def test_advancing_past_accepted_items_is_an_internal_error():
     end = ReceivingEnd(C)
     end.accept(1, items(1, 2))
     with pytest.raises(LocalProtocolError):

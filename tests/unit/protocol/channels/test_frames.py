@@ -44,7 +44,7 @@ def patched(frame, offset, form, value):
 
 
 @pytest.mark.parametrize(("name", "fields"), [("frame-v1-data", FIELDS), ("frame-v1-ack", ACK)])
-def test_version_1_is_these_bytes_forever(codec, name, fields):
+def test_version_1_encoding_is_stable(codec, name, fields):
     """Golden bytes: a change here is a new format version."""
     golden = bytes.fromhex((DATA / f"{name}.hex").read_text())
     assert codec.encode(**fields) == golden
@@ -99,7 +99,7 @@ def test_a_frame_of_exactly_the_limit_passes_and_one_byte_more_does_not(codec):
         {"target": "buyer-1"},
     ],
 )
-def test_our_own_bugs_do_not_become_frames(wrong):
+def test_invalid_frames_cannot_be_encoded(wrong):
     with pytest.raises(AssertionError):
         FrameCodec("demo", KEYS).encode(**(FIELDS | wrong))
 
@@ -152,7 +152,7 @@ def test_each_wrong_field_is_reported(codec, offset, form, value, error, says):
         codec.verify_and_open(patched(codec.encode(**FIELDS), offset, form, value))
 
 
-def test_names_whose_border_was_moved_are_refused(codec):
+def test_shifted_boundary_between_names_is_refused(codec):
     """Source and target lie back to back: shifting a letter from one to the other must not verify."""
     frame = bytearray(codec.encode(**FIELDS))
     frame[70] -= 1
@@ -185,7 +185,7 @@ def test_a_frame_of_another_cluster_is_refused_even_with_the_same_secret(codec):
         codec.verify_and_open(FrameCodec("demo-2", KEYS).encode(**FIELDS))
 
 
-def test_a_replayed_frame_is_genuine_here(codec):
+def test_codec_accepts_a_replayed_frame(codec):
     """Repetition is for the channel machine to see: the frame opens the same way twice."""
     frame = codec.encode(**FIELDS)
     assert codec.verify_and_open(frame) == codec.verify_and_open(frame)
@@ -217,7 +217,7 @@ def test_the_memory_of_channels_is_bounded(monkeypatch):
     target=st.from_regex(r"[n-z][a-z0-9._-]{0,62}", fullmatch=True),
     payload=st.binary(max_size=300),
 )
-def test_whatever_is_encoded_opens_as_itself(incarnation, first, ack, epoch, source, target, payload):
+def test_encoded_frames_round_trip(incarnation, first, ack, epoch, source, target, payload):
     codec = FrameCodec("demo", KEYS)
     fields = FIELDS | {
         "incarnation": incarnation,

@@ -39,13 +39,13 @@ def test_encoded_items_are_exactly_these_bytes():
     assert END_ITEM == b"\x03\x00\x00\x00\x00"
 
 
-def test_items_say_what_they_are():
+def test_items_report_their_kind():
     assert [item_kind(item) for item in (MESSAGE, MARKER, END_ITEM)] == [KIND_MESSAGE, KIND_MARKER, KIND_END]
     assert message_payload(MESSAGE) == b"hello"
     assert marker_epoch(MARKER) == 7
 
 
-def test_asking_one_kind_for_what_another_has_is_refused():
+def test_accessor_for_the_wrong_item_kind_is_refused():
     for item in (MARKER, END_ITEM):
         with pytest.raises(LocalProtocolError):
             message_payload(item)
@@ -143,7 +143,7 @@ def test_announced_count_cannot_make_us_allocate():
 
 
 @given(ITEMS)
-def test_control_positions_are_where_the_others_lie(items: list[bytes]):
+def test_control_positions_index_the_non_message_items(items: list[bytes]):
     positions = control_positions(items)
     assert positions == [index for index, item in enumerate(items) if item_kind(item) != KIND_MESSAGE]
     assert message_count(items) == len(items) - len(positions)

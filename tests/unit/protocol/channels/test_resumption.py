@@ -31,7 +31,7 @@ def test_a_new_member_starts_its_own_lineage():
     assert lineage_of(member("a", 7, 3)) == 3
 
 
-def test_the_later_session_says_where_the_digest_begins():
+def test_later_session_determines_the_digest_base():
     a = member("a", 9, 1, StreamEnd("b", 2, 40, 50))
     b = member("b", 2)
     assert stream_base(a, b) == 40
@@ -42,7 +42,7 @@ def test_the_later_session_says_where_the_digest_begins():
     assert stream_base(again, a) == 55
 
 
-def test_a_stream_with_somebody_new_is_computed_from_its_beginning():
+def test_digest_with_a_new_peer_covers_the_whole_stream():
     a = member("a", 9, 1, StreamEnd("b", 2, 40, 50))
     assert stream_base(a, member("b", 12)) == 0, "b began after a came back"
     assert stream_base(a, member("b", 5)) == 0, "a's log knows an earlier b"

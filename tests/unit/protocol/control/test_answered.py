@@ -27,7 +27,7 @@ def test_an_epoch_saves_the_calls_before_its_cut_and_a_rollback_undoes_the_other
     assert calls.alerts(10 + UNDONE_CALLS_ALERT_NS) == []
 
 
-def test_a_reply_that_a_rollback_or_a_commit_has_overtaken_is_judged_too():
+def test_reply_overtaken_by_a_rollback_or_commit_is_classified_too():
     calls = AnsweredCalls()
     calls.settle(BACK_TO_4, 6, 0)
     overtaken = note(calls, "undone", 4)

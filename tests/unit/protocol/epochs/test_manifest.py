@@ -129,7 +129,7 @@ def test_manifest_keys_sort_as_their_epochs():
 
 
 @pytest.mark.parametrize("epoch", [0, -1, 2**63, 10**30])
-def test_a_number_that_no_epoch_has_is_a_missing_object(epoch):
+def test_invalid_epoch_number_is_a_missing_object(epoch):
     with pytest.raises(ObjectMissing, match="there is no epoch"):
         manifest_key(epoch)
     assert epoch_of_key(f"epochs/{epoch:020d}.json") is None
@@ -177,7 +177,7 @@ def test_documents_round_trip():
         ("manifest-v1", sign_manifest(a_manifest(), KEYS)),
     ],
 )
-def test_format_1_is_these_bytes_forever(name, data):
+def test_format_1_encoding_is_stable(name, data):
     """Golden bytes: a change here is a new format version."""
     golden = (DATA / f"{name}.json").read_bytes().removesuffix(b"\n")
     assert data == golden
@@ -265,7 +265,7 @@ def test_a_later_format_says_so(decode):
     ("decode", "document"),
     [(decode_manifest, encode_manifest(a_manifest())), (decode_local_snapshot, encode_local_snapshot(a_snapshot()))],
 )
-def test_no_document_says_two_formats(decode, document):
+def test_document_cannot_declare_two_formats(decode, document):
     """However it begins: the last one counts, for whoever reads it afterwards, too."""
     beginning = document.replace(b'"format":1,', b"").replace(b"{", b'{"format":1,', 1)
     with pytest.raises(UnsupportedVersion):
@@ -330,7 +330,7 @@ def test_order_and_uniqueness_are_part_of_the_form(change, says):
         ),
     ],
 )
-def test_a_local_snapshot_out_of_form_is_refused_both_ways(change, says):
+def test_malformed_local_snapshot_is_refused_on_encode_and_decode(change, says):
     plain = msgspec.to_builtins(msgspec.structs.replace(a_snapshot(), **change))
     with pytest.raises(ObjectCorrupt, match=says):
         decode_local_snapshot(documents.canonical_json(plain))

@@ -78,20 +78,20 @@ def test_what_shrinks_is_compressed_and_what_does_not_is_stored():
     assert (random.method, random.stored) == (pack_module.STORED, 5000)
 
 
-def test_a_chunk_that_is_added_twice_lies_there_once():
+def test_duplicate_chunk_is_stored_once():
     builder = PackBuilder()
     assert builder.add(TEXT) == builder.add(bytes(TEXT)) == digest(TEXT)
     assert len(builder) == 1
     assert digest(TEXT) in builder
 
 
-def test_an_empty_pack_is_a_pack():
+def test_empty_pack_is_valid():
     data, _, index = packed()
     assert index == ()
     assert PackReader.from_bytes(data).entries == ()
 
 
-def test_version_1_is_these_bytes_forever():
+def test_version_1_encoding_is_stable():
     """Golden bytes, read only: another version of zstd may compress differently, but must read this."""
     data = bytes.fromhex((DATA / "pack-v1.hex").read_text())
     reader = PackReader.from_bytes(data)
@@ -136,7 +136,7 @@ def test_the_largest_chunk_comes_back():
 # --- hostile and damaged ---------------------------------------------------------------------------------------------
 
 
-def test_a_bomb_is_refused_after_one_byte_too_many():
+def test_compression_bomb_is_refused_at_the_first_excess_byte():
     """200 KB that unfold into 2 GB: never more is unfolded than the index says, whatever the zstd frame says."""
     bomb = zstd.compress(bytes(64 * MIB))
     data = forged(bomb, length=100)
@@ -144,7 +144,7 @@ def test_a_bomb_is_refused_after_one_byte_too_many():
         PackReader.from_bytes(data).chunk(digest(b"x"))
 
 
-def test_a_bomb_with_an_honest_size_is_refused_from_the_index():
+def test_compression_bomb_with_a_true_size_is_refused_from_the_index():
     data = forged(zstd.compress(bytes(64 * MIB)), length=64 * MIB)
     with pytest.raises(ObjectCorrupt, match="67108864 uncompressed"):
         PackReader.from_bytes(data)
@@ -182,7 +182,7 @@ def test_refusing_a_bomb_takes_no_more_memory_than_the_index_allows():
         (b"", "not one zstd frame"),
     ],
 )
-def test_a_chunk_that_does_not_fit_is_named_with_what_was_found(payload, says):
+def test_a_chunk_that_does_not_fit_is_reported_with_what_was_found(payload, says):
     reader = PackReader.from_bytes(forged(payload, length=len(TEXT)), key="packs/ab/abcd")
     with pytest.raises(ObjectCorrupt, match=says) as caught:
         reader.chunk(digest(b"x"))

@@ -98,7 +98,7 @@ def test_a_damaged_chunk_and_a_lost_pack_fail_only_their_own_reads(count):
     assert [reader.read(refs[0]), reader.read(refs[2])] == [chunks[0], chunks[2]]
 
 
-def test_a_store_that_is_away_is_asked_once_for_each_try():
+def test_unavailable_store_gets_one_request_per_attempt():
     store = DistantStore()
     _, refs, chunks = stored(store, 1)
     store.operations.clear()

@@ -38,7 +38,7 @@ def test_a_reader_with_the_old_index_continues(monkeypatch):
         reader.read(ChunkRef(entries[0].digest, name, 100))
 
 
-def test_each_flipped_byte_and_each_cut_is_found_and_never_stamped_again():
+def test_corruption_and_truncation_are_detected_and_never_repacked():
     data, name, entries = pack_of(1)
     small = repack(data, name, {entries[2].digest})
     assert is_pack(small, name)

@@ -52,7 +52,7 @@ def there(store):
 # -------------------------------------------------------------------------------------------------------
 
 
-def test_a_manifest_that_comes_after_the_key_was_taken_is_refused(store):
+def test_manifest_is_refused_after_its_tombstone(store):
     assert take(store)
     with pytest.raises(ObjectConflict, match="epoch 7 was abandoned"):
         put_manifest(store, KEY, OURS)
@@ -61,13 +61,13 @@ def test_a_manifest_that_comes_after_the_key_was_taken_is_refused(store):
     assert decode_tombstone(there(store)).forsaken == digest(OURS)
 
 
-def test_a_manifest_that_came_first_stays_and_the_key_is_not_taken(store):
+def test_existing_manifest_prevents_the_tombstone(store):
     put_manifest(store, KEY, OURS)
     assert not take(store)
     assert there(store) == OURS
 
 
-def test_to_take_a_key_again_changes_nothing(store):
+def test_writing_a_tombstone_is_idempotent(store):
     assert take(store)
     before = there(store)
     assert take(store)
@@ -92,7 +92,7 @@ def test_a_tombstone_of_another_epoch_is_damage(store):
     assert decode_tombstone(there(store)).epoch == 7
 
 
-def test_a_whole_manifest_of_others_stays_and_the_key_counts_as_taken(store):
+def test_valid_foreign_manifest_is_kept_and_counts_as_a_tombstone(store):
     others = manifest(snapshot=digest(b"somebody else's"))
     store.put(KEY, others)
     assert take(store)
@@ -113,7 +113,7 @@ def test_a_tombstone_of_this_epoch_stays_whatever_was_sealed(store):
 # --------------------------------------------------------------------------------
 
 
-def test_a_read_that_goes_wrong_costs_no_manifest_that_is_there():
+def test_failed_read_never_destroys_an_existing_manifest():
     """What is not certain is an error, and tried again."""
 
     class Flipping(MemoryStore):
@@ -128,7 +128,7 @@ def test_a_read_that_goes_wrong_costs_no_manifest_that_is_there():
     assert MemoryStore.get(flipping, KEY, size_max=MANIFEST_BYTES_MAX) == OURS
 
 
-def test_a_read_that_calls_a_manifest_too_large_costs_none():
+def test_false_size_error_never_destroys_a_manifest():
     class Wrong(MemoryStore):
         def get(self, key, *, size_max):
             raise ObjectCorrupt("get", key, "too large")
@@ -150,7 +150,7 @@ def test_an_oversized_manifest_is_replaced(monkeypatch):
     assert is_abandoned(store, 7)
 
 
-def test_a_replacement_that_a_store_answers_and_does_not_do_is_not_a_success():
+def test_acknowledged_but_unapplied_replacement_is_a_failure():
     class Forgetful(MemoryStore):
         def replace(self, key, data):
             pass
@@ -173,7 +173,7 @@ def test_a_store_that_fails_decides_nothing():
 # ---------------------------------------------------------------------------------------------------
 
 
-def test_a_tombstone_is_small_and_a_manifest_that_is_as_small_is_none():
+def test_small_manifest_is_not_mistaken_for_a_tombstone():
     largest = tombstone("c" * 63, 2**63 - 1, digest(b"x"))
     assert len(largest) <= TOMBSTONE_BYTES_MAX
     bare = msgspec.structs.replace(decode_manifest(OURS), members=(), policy="", cluster="c", epoch=1)

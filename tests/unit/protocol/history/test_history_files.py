@@ -94,7 +94,7 @@ def test_a_segment_of_format_1_is_read(store):
     assert all_pages(store, state="failed", kind="stock") == [("order-4711", "failed")]
 
 
-def test_a_question_reads_a_small_part_of_a_large_history(store):
+def test_query_reads_a_small_part_of_a_large_history(store):
     for first in range(1, 40_000, 10_000):
         write(store, (turn(number, f"order/{number % 5000}") for number in range(first, first + 10_000)))
     whole, read, get_range = sum(size for _, size in list_sizes(store, "")), [], store.get_range
@@ -119,7 +119,7 @@ def test_a_turn_is_undone_if_it_came_after_the_epoch_that_its_successors_began_f
     assert Lineage([forgetful, {3: (1, 4)}]).undone(turn(1, after=4)), "a segment remembers what the ledger does not"
 
 
-def test_a_forgotten_agent_is_hidden_at_once_and_purged_however_the_work_is_cut_off():
+def test_a_forgotten_agent_is_hidden_at_once_and_purged_however_the_work_is_interrupted():
     for steps in range(100):
         store = MemoryStore("shop")
         write(store, [turn(1), turn(2, "order/2")])
@@ -168,7 +168,7 @@ def test_a_reader_finds_what_was_merged_after_its_listing(store):
     assert len(HistoryReader(store, listing, {}).of_agent("order/1", before=0, limit=50)[0]) == 9
 
 
-def test_a_damaged_segment_is_named_and_keeps_no_other_from_being_read_or_merged(store):
+def test_a_damaged_segment_is_reported_and_keeps_no_other_from_being_read_or_merged(store):
     key, *_ = (write(store, [turn(number)]) for number in range(1, 10))
     store.replace(key, store.get(key, size_max=10_000)[:-1] + b"!")
     with pytest.raises(ObjectCorrupt):
@@ -186,7 +186,7 @@ def test_a_damaged_segment_is_replaced_when_it_is_put_again(store):
     assert numbers(store) == [1]
 
 
-def test_a_large_segment_with_the_bytes_of_another_one_is_named_as_damaged(store, monkeypatch):
+def test_a_large_segment_with_the_bytes_of_another_one_is_reported_as_damaged(store, monkeypatch):
     monkeypatch.setattr("protocol.history.segments._READ_AT_ONCE", 64)
     older, newer = write(store, [turn(1)]), write(store, [turn(2)])
     store.replace(newer, store.get(older, size_max=1 << 20))

@@ -120,7 +120,7 @@ def test_a_manifest_under_another_epochs_key_is_refused(made):
         EpochReader.open(made.store, 8)
 
 
-def test_an_agent_that_the_manifest_places_where_it_is_not_is_corrupt(made):
+def test_agent_missing_from_its_listed_host_is_corruption(made):
     made.write()
     members = tuple(msgspec.structs.replace(member, agents=("ghost/x",)) for member in made.manifest.members[:1])
     reader = EpochReader(made.store, msgspec.structs.replace(made.manifest, members=members))
@@ -128,7 +128,7 @@ def test_an_agent_that_the_manifest_places_where_it_is_not_is_corrupt(made):
         reader.state("ghost/x")
 
 
-def test_other_serializers_and_keys(made):
+def test_json_fields_and_composite_keys_are_decoded(made):
     json_ref, bad_json, deep_json, odd = made.pack(
         b'{"a":[1]}', b"{", b"[" * 50_000, msgspec.msgpack.encode([[[1, [2]], "x"], [None, "y"], [{"k": [1]}, "z"]])
     )
@@ -268,7 +268,7 @@ def test_an_object_of_another_tenant_is_refused_by_its_digest(made):
         reader.snapshot(swapped)
 
 
-def test_a_damaged_chunk_is_named_with_its_pack(made):
+def test_a_damaged_chunk_is_reported_with_its_pack(made):
     reader = reader_of(made)
     ref = made.snapshots["a"].agents[0].fields[1].segments[0][0]
     data = bytearray(made.packs[ref.pack])

@@ -227,7 +227,7 @@ def test_a_chain_that_cannot_be_followed_is_noted(made):
 # --- members ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_missing_local_snapshot_is_named_once_and_the_rest_is_checked(made):
+def test_a_missing_local_snapshot_is_reported_once_and_the_rest_is_checked(made):
     made.write()
     member = made.manifest.members[1]
     made.store.delete(snapshot_key(member.snapshot))
@@ -278,7 +278,7 @@ def test_agents_that_are_not_where_the_manifest_says_are_reported(made):
     assert (finding.expected, finding.found) == ("bank/main, ghost/x", "bank/main, tool/opaque")
 
 
-def test_two_members_with_one_agent_are_no_topology(made):
+def test_two_members_with_the_same_agent_are_an_invalid_topology(made):
     made.change("b", agents=made.snapshots["a"].agents)
     report = verified(made.write())
     assert kinds(report) == ["manifest"]
@@ -323,7 +323,7 @@ def test_a_row_of_a_stranger_is_reported(made):
         ({"digest": digest(b"other")}, "digest"),
     ],
 )
-def test_an_inconsistent_cut_is_named_by_its_kind_and_channel(made, change, kind):
+def test_an_inconsistent_cut_is_reported_by_its_kind_and_channel(made, change, kind):
     report = incoming(made, **change)
     finding = next(candidate for candidate in report.findings if candidate.kind == kind)
     assert finding.channel == "a->b"
@@ -353,7 +353,7 @@ def test_a_pack_that_is_not_listed_and_one_that_is_not_needed_are_reported(made)
     assert (finding.kind, finding.key) == ("packs", pack_key(surplus.pack))
 
 
-def test_a_missing_pack_is_named_once_not_for_each_chunk(made):
+def test_a_missing_pack_is_reported_once_not_for_each_chunk(made):
     made.write()
     gone = made.snapshots["a"].agents[0].mailbox[0].pack
     made.store.delete(pack_key(gone))
@@ -374,7 +374,7 @@ def test_a_disk_that_fails_is_a_finding_with_its_errno(made):
     assert (finding.kind, finding.key, finding.detail) == ("unreadable", pack_key(gone), "EIO: I/O error")
 
 
-def test_every_damaged_chunk_is_named_with_pack_owner_and_place(made):
+def test_every_damaged_chunk_is_reported_with_pack_owner_and_place(made):
     made.write()
     mailbox = made.snapshots["a"].agents[0].mailbox[0]
     data = bytearray(made.packs[mailbox.pack])
@@ -531,7 +531,7 @@ def test_none_is_a_valid_value(made):
     assert changed(made, "b", agents=(AgentSnapshot(id="shop/x", fields=(field,)),)).ok
 
 
-def test_contents_too_large_to_be_read_are_named_before_anything_is_read(made, monkeypatch):
+def test_contents_too_large_to_be_read_are_reported_before_anything_is_read(made, monkeypatch):
     made.write()
     monkeypatch.setattr("protocol.offline.verify_contents.CONTENT_BYTES_MAX", 50)
     report = verified(made)

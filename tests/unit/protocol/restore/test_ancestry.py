@@ -22,11 +22,11 @@ LINE = Ancestry(incarnation=7, through=((5, 12), (2, 4)), known_from=2)
         (8, 0, False),
     ],
 )
-def test_a_membership_is_left_where_an_epoch_of_the_line_has_it(incarnation, epoch, undone):
+def test_ancestry_reports_whether_a_membership_was_undone(incarnation, epoch, undone):
     assert LINE.undone(incarnation, epoch) == undone
 
 
-def test_back_at_the_start_nothing_is_left():
+def test_rollback_to_the_start_leaves_no_membership():
     assert Ancestry(incarnation=3).undone(1, 0)
     assert Ancestry(incarnation=3).undone(2, 0)
 
@@ -73,7 +73,7 @@ def test_an_agents_work_is_identified_by_its_original_name():
     assert NAMED.first_name("w/a") == "w/a"
 
 
-def test_of_what_is_not_remembered_any_more_the_rest_counts():
+def test_truncated_rename_history_applies_the_remaining_renames():
     forgotten = Ancestry(incarnation=6, named=NAMED.named[-1:])
     assert forgotten.first_name("w/n") == "w/m"
     assert forgotten.current_name("w/m", 5) == "w/n"

@@ -18,7 +18,7 @@ def test_agents_that_stay_where_they_are_are_not_remembered():
     assert through({"w/a": "a", "w/b": "b"}, {"w/a": "a", "w/b": "b"}, {"w/a": "a"}) == {}
 
 
-def test_an_agent_that_comes_back_has_been_elsewhere_since_an_epoch_from_before():
+def test_returned_agent_has_former_hosts_since_an_earlier_epoch():
     stays = through({"w/a": "a", "w/b": "b"}, {"w/a": "b", "w/b": "b"}, {"w/a": "a", "w/b": "b"})
     assert stays == {"w/a": {"a": 1, "b": 2}}
     assert elsewhere(stays, ("w/a",), "a", 1) == {"b": ("w/a",)}
@@ -42,7 +42,7 @@ def test_hosts_and_agents_are_named_in_order():
     assert list(elsewhere(stays, ("w/a", "w/c"), "z", 0)) == ["x", "y"]
 
 
-def test_an_agent_under_another_name_has_been_where_it_was_under_the_old_one():
+def test_renamed_agent_keeps_its_former_hosts():
     renames = (("w/old", "w/new"),)
     stays = through({"w/old": "a"}, {"w/old": "b"}, {"w/new": "a"}, renames=renames)
     assert elsewhere(stays, ("w/new",), "a", 1) == {"b": ("w/new",)}
@@ -52,7 +52,7 @@ def test_an_agent_under_another_name_has_been_where_it_was_under_the_old_one():
     assert elsewhere(through({"w/old": "a"}, {"w/new": "a"}, renames=renames), ("w/new",), "a", 0) == {}
 
 
-def test_two_that_take_each_others_names_have_been_where_either_was():
+def test_agents_that_swap_names_share_their_former_hosts():
     swap = (("w/x", "w/y"), ("w/y", "w/x"))
     stays = through({"w/x": "a", "w/y": "b"}, {"w/x": "b", "w/y": "b"}, {"w/x": "b", "w/y": "a"}, renames=swap)
     assert elsewhere(stays, ("w/y",), "a", 1) == {"b": ("w/y",)}

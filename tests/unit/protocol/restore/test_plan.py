@@ -69,7 +69,7 @@ def test_an_older_state_is_migrated_when_the_chain_is_whole(manifest):
     assert (line.fate, line.steps, line.saved_version, line.version) == ("migrated", ("1 to 2", "2 to 3"), 1, 3)
 
 
-def test_a_gap_in_the_chain_and_a_downgrade_are_refused_and_named(manifest):
+def test_a_gap_in_the_chain_and_a_downgrade_are_refused_and_reported(manifest):
     gap = one(SavedAgent(id="x/1", participant="p9"), AgentCode(kind="x", state_version=4, migrations=(2,)), manifest)
     assert gap.fate == "refused"
     assert "no migration from 1 to 2, 3 to 4" in gap.reason
@@ -155,7 +155,7 @@ def test_a_plan_is_a_json_document(manifest):
     assert msgspec.json.decode(msgspec.json.encode(document))["epoch"] == manifest.epoch
 
 
-def test_the_epoch_s_agents_are_read_with_what_waits_for_them():
+def test_the_epochs_agents_are_read_with_what_waits_for_them():
     store = MemoryStore("demo")
     made = made_epoch(store).write()
     reader = EpochReader(store, made.manifest)
@@ -170,5 +170,5 @@ def test_the_epoch_s_agents_are_read_with_what_waits_for_them():
 
 
 @pytest.mark.parametrize(("saved", "code", "steps", "problem"), [(1, 1, (), ""), (1, 2, (1,), ""), (3, 3, (1,), "")])
-def test_versions_that_fit(saved, code, steps, problem):
+def test_version_problem_reports_incompatible_state_versions(saved, code, steps, problem):
     assert version_problem(saved, code, steps) == problem

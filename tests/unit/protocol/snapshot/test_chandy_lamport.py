@@ -238,7 +238,7 @@ def test_marker_that_comes_again_by_its_number_is_not_recorded_for_another_epoch
     assert closed(effects).received == 0
 
 
-def test_record_by_reference():
+def test_recording_shares_item_bytes_but_not_the_callers_list():
     """What is recorded is the immutable bytes; a list that the driver goes on using may change."""
     q = Q()
     q.start(1)
@@ -252,7 +252,7 @@ def test_record_by_reference():
     assert closed(q.marker(C1, 1)).items[0] is M, "and not a copy either"
 
 
-def test_wrong_channel_identity():
+def test_marker_closes_only_its_own_channel():
     """Two peers with one local number each, and the opposite direction to one of them: only the marker's channel
     closes.
     """
@@ -276,7 +276,7 @@ def test_self_channels_are_refused_loudly(event: Event):
         Q().step(event)
 
 
-def test_source_without_inputs_is_complete_in_the_step_of_its_order():
+def test_source_without_inputs_completes_on_its_start_command():
     q = Q(incoming=())
     assert kinds(q.start(1)) == ["RecordState", "SendMarkers", "LocalPartComplete"]
     assert not q.machine.recording
@@ -291,7 +291,7 @@ def test_participant_without_any_channel_completes():
     assert kinds(Q(incoming=(), outgoing=()).start(1)) == ["RecordState", "LocalPartComplete"]
 
 
-def test_participant_that_no_marker_can_reach_takes_part_by_its_order():
+def test_participant_unreachable_by_markers_joins_by_its_start_command():
     world = World({"p": 1, "q": 2, "r": 3}, [channel("p", "q"), channel("q", "p"), channel("r", "p")])
     assert world.topology.unreachable_from([ParticipantId("p")]) == ("r",)
     for name in world.topology.starters("minimal"):
@@ -303,7 +303,7 @@ def test_participant_that_no_marker_can_reach_takes_part_by_its_order():
     assert world.violation(1) is None
 
 
-def test_several_starts_of_one_epoch_cross():
+def test_concurrent_starts_of_one_epoch_merge():
     world = World({"p": 5, "q": 5}, [channel("p", "q"), channel("q", "p")])
     world.start("p", 1)
     world.send("p", "q", b"after p's record", 1)
@@ -545,7 +545,7 @@ def test_recording_past_its_bound_gives_the_epoch_up_and_frees_its_memory():
     assert kinds(q.start(2))[0] == "RecordState"
 
 
-def test_markers_of_others_count_against_the_bound():
+def test_markers_of_other_epochs_count_against_the_limit():
     q = Q(incoming=(C1, C2), recording_bytes_max=0)
     q.start(1)
     effects = q.marker(C1, 2)
@@ -617,7 +617,7 @@ def test_mark_that_rises_within_a_step_ends_each_epoch_once(event: Event):
     assert not q.machine.recording
 
 
-def test_order_of_an_epoch_older_than_all_open_ones_is_refused_at_the_bound():
+def test_start_of_an_epoch_older_than_all_open_ones_is_refused_at_the_limit():
     q = Q(max_concurrent_epochs=1)
     q.start(5)
     assert q.start(4) == (EpochDropped(epoch=Epoch(4), reason=DropReason.TOO_MANY, recorded=False),)

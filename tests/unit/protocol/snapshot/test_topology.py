@@ -28,7 +28,7 @@ def everyone(*names: str) -> Topology:
     return topology(*(Member(id=name, session=1) for name in names))
 
 
-def test_no_targets_named_means_all_others():
+def test_no_targets_means_a_channel_to_every_other_member():
     assert everyone("b", "a", "c").channels() == tuple(channel(s, t) for s in "abc" for t in "abc" if s != t)
 
 

@@ -120,7 +120,7 @@ def test_nobody_writes_plain_objects_by_mistake(tmp_path, keyring, monkeypatch):
         open_store(str(tmp_path), "shop")
 
 
-async def test_the_name_of_a_pack_confirms_no_guess_and_a_reader_without_keys_sees_no_damage(keyring):
+async def test_pack_name_leaks_no_content_and_a_keyless_reader_reports_no_damage(keyring):
     class Safe(Agent, kind="safe"):
         pin = value(int, default=1234)
 

@@ -120,7 +120,7 @@ def test_the_parents_of_new_folders_are_synced_once_and_of_old_ones_too(store, t
     assert [call[0] for call in system.calls].count("sync") == 2
 
 
-def test_files_and_folders_are_for_this_user_only_whatever_the_umask(tmp_path):
+def test_files_and_folders_are_for_this_user_only_regardless_of_the_umask(tmp_path):
     before = os.umask(0)
     try:
         open_store(str(tmp_path), "demo").put(KEY, DATA)
@@ -405,7 +405,7 @@ def tiny_disk(folder):
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
 
 
-def test_a_full_disk_is_named_leaves_nothing_and_heals_when_there_is_room(tmp_path):
+def test_a_full_disk_is_reported_leaves_nothing_and_heals_when_there_is_room(tmp_path):
     with tiny_disk(tmp_path / "disk") as expected:
         store = open_store(str(tmp_path / "disk"), "demo")
         store.put("a/first", bytes(20_000))
@@ -483,7 +483,7 @@ def test_a_key_below_an_object_is_an_error_of_the_disk_not_a_crash(store):
 
 
 @pytest.mark.parametrize("form", ["{}", "file:{}", "file://{}", "file://localhost{}"])
-def test_a_folder_may_be_written_in_these_ways(tmp_path, form):
+def test_accepted_folder_url_formats(tmp_path, form):
     store = open_store(form.format(tmp_path), "demo")
     assert store.url == f"file:{tmp_path}"
     identity = ensure_format(store, "demo")

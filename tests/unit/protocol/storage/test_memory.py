@@ -66,7 +66,7 @@ def test_a_name_is_one_store_per_cluster_in_a_process_while_it_is_held():
     assert list(open_store("memory:shared", "demo").list("")) == ["format.json"]
 
 
-def test_an_object_can_be_damaged_behind_everybodys_back():
+def test_object_can_be_corrupted_silently():
     store = MemoryStore("demo")
     store.put("a", b"1")
     store.replace_for_test("a", b"2")

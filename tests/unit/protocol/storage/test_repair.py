@@ -62,7 +62,7 @@ def test_an_object_is_never_absent_during_a_repair(store, put):
 
 
 @pytest.mark.parametrize("put", [put_content, put_manifest])
-def test_a_repair_that_comes_to_nothing_is_to_be_tried_again_and_is_not_a_success(put):
+def test_ineffective_repair_is_a_retryable_failure(put):
     """A store that answers and does nothing, or whose next object is damaged as well.
 
     No refusal: the key is nobody else's.
@@ -138,7 +138,7 @@ def test_an_older_epochs_manifest_under_this_key_is_replaced(store):
     assert store.get(key, size_max=MIB) == manifest()
 
 
-def test_a_whole_manifest_of_others_stays(store):
+def test_valid_foreign_manifest_is_kept(store):
     """A store that another cluster of this name has written to, before its ledger was lost: nothing of it
     is destroyed.
     """

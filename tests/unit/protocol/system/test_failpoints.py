@@ -146,7 +146,7 @@ def test_exit_ends_the_process_at_once_and_leaves_one_line():
     assert done.stderr.splitlines()[-1] == "failpoint local.frozen: exit (passed 1 times)"
 
 
-def test_every_point_has_one_place_a_sentence_and_only_drivers_have_places():
+def test_each_failpoint_is_described_and_used_once_and_only_in_drivers():
     """A machine must stay pure: crash points lie between its events."""
     placed: Counter[str] = Counter()
     for folder in ("protocol", "participant", "coordinator"):

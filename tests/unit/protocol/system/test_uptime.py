@@ -14,14 +14,14 @@ def test_the_uptime_counts_as_long_as_the_machine_is_up():
     assert Clocks(wall=0, uptime=130, boot="b1").since(earlier) == 30
 
 
-def test_wall_clocks_count_over_a_start_of_the_machine_and_never_backwards():
+def test_wall_clock_is_used_across_a_reboot_and_never_goes_backwards():
     earlier = Clocks(wall=5_000, uptime=100, boot="b1")
     assert Clocks(wall=5_070, uptime=3, boot="b2").since(earlier) == 70
     assert Clocks(wall=4_000, uptime=3, boot="b2").since(earlier) == 0
     assert Clocks(wall=5_070, uptime=130).since(Clocks(wall=5_000, uptime=100)) == 70, "no name of the start"
 
 
-def test_two_looks_at_this_machine():
+def test_two_clock_readings_share_a_boot_and_do_not_go_backwards():
     first = read_clocks()
     second = read_clocks()
     assert 0 <= second.since(first) < 60_000_000_000

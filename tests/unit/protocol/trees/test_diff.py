@@ -41,7 +41,7 @@ def test_each_kind_of_change_is_reported_as_text(tmp_path):
     ]
 
 
-def test_what_is_left_out_is_said_and_can_be_had(tmp_path):
+def test_omitted_diff_content_is_reported_and_retrievable(tmp_path):
     new = {f"in/{number}": b"x" * 999 + b"\n" for number in range(DIFF_FILES_MAX + 2)} | {"inner": b""}
     found = compared(tmp_path, {}, new)
     assert found["more"] == 3

@@ -74,7 +74,7 @@ def test_a_time_is_read_with_its_zone(text, meant, caplog):
         ("14:00-15:00", "2026-03-28 14:00:00 UTC-15:00", "a clear form"),
     ],
 )
-def test_an_unclear_time_keeps_its_reading_and_is_told(text, read, told, caplog):
+def test_ambiguous_time_keeps_its_meaning_and_warns(text, read, told, caplog):
     assert in_words(read_time("--at", text, NOW)) == read
     assert told in caplog.text
 
@@ -106,7 +106,7 @@ def test_the_audit_begins_at_a_time_that_it_has_printed(ask, api):
     assert api.asked[-1].query["since"] == "1772373600000"
 
 
-def test_a_month_is_not_taken_for_a_minute_silently(caplog):
+def test_a_month_is_not_mistaken_for_a_minute_silently(caplog):
     assert in_words(read_time("--at", "3M ago", NOW)) == "2026-03-29 11:57:00 CEST"
     assert "'3M' is read as minutes" in caplog.text
 

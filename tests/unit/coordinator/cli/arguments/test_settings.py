@@ -32,7 +32,7 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_without_anything_the_coordinator_is_expected_on_this_machine() -> None:
+def test_default_coordinator_address_is_localhost() -> None:
     assert addresses(Session(given=ConnectionFlags(), env={})) == ["127.0.0.1:7400"]
 
 
@@ -44,7 +44,7 @@ def test_a_flag_beats_the_environment_and_coordinators_beat_a_folder(folder: Pat
     assert addresses(Session(given=ConnectionFlags(), env={"CLEANCUT_DIR": str(folder)})) == ["d1:1"]
 
 
-def test_the_folders_secret_gives_the_token_and_reading_takes_the_lesser_one(folder: Path) -> None:
+def test_token_comes_from_the_folder_secret_and_reads_use_the_lesser_role(folder: Path) -> None:
     session = Session(given=ConnectionFlags(folder=folder), env={"CLEANCUT_SECRET_FILE": "/another/cluster's"})
     keys = ClusterKeys.from_secret(bytes.fromhex(SECRET))
     assert session.token(False) == keys.token("viewer")

@@ -37,7 +37,7 @@ def test_each_spelling_is_understood_and_a_function_may_import_later(tmp_path):
     ("place", "said"),
     [("a_shop.py", "No module named"), ("a_shop", "no attribute 'rules'"), ("a_script", "SystemExit"), ("", "Empty")],
 )
-def test_what_cannot_be_loaded_is_named_with_its_option(place, said):
+def test_what_cannot_be_loaded_is_reported_with_its_option(place, said):
     with pytest.raises(Failure, match=f"--app {place} cannot be loaded: .*{said}") as caught:
         load("--app", place, "rules")
     assert (caught.value.exit, "such as shop:rules" in caught.value.hint) == (Exit.USAGE, True)

@@ -84,7 +84,7 @@ def test_durations_are_formatted(milliseconds: object, shown: str) -> None:
     assert format_duration(milliseconds) == shown
 
 
-def test_moments_are_utc_and_impossible_ones_are_numbers() -> None:
+def test_timestamps_are_utc_and_invalid_ones_print_as_numbers() -> None:
     assert format_time(0) == "1970-01-01 00:00:00Z"
     assert format_time(10**20) == f"{10**20} ms"
     assert format_time(None) == ""

@@ -76,7 +76,7 @@ def test_an_endless_election_is_reported_as_unreachable_with_the_api_message(api
     assert raised.value.message == "no coordinator is currently the leader"
 
 
-def test_a_write_that_must_not_be_repeated_is_not_asked_again_after_it_left(api: FakeApi, second_api: FakeApi) -> None:
+def test_non_idempotent_write_is_not_retried_once_sent(api: FakeApi, second_api: FakeApi) -> None:
     """The first may have started an epoch before it died; a second one must not be started by us."""
     api.on("POST", "/v1/epochs", Answer(cut=True))
     second_api.on("POST", "/v1/epochs", {"epoch": 2})
@@ -87,7 +87,7 @@ def test_a_write_that_must_not_be_repeated_is_not_asked_again_after_it_left(api:
     assert second_api.asked == []
 
 
-def test_a_write_that_must_not_be_repeated_continues_where_nothing_was_done(api: FakeApi, second_api: FakeApi) -> None:
+def test_non_idempotent_write_fails_over_if_it_was_not_executed(api: FakeApi, second_api: FakeApi) -> None:
     api.refuse("POST", "/v1/epochs", 503, "no-leader", "no coordinator leads")
     second_api.on("POST", "/v1/epochs", {"epoch": 2})
     addresses = (f"127.0.0.1:{closed_port()}", api.address, second_api.address)
@@ -102,13 +102,13 @@ def test_a_write_of_unknown_outcome_is_reported_as_such(api: FakeApi, second_api
     assert second_api.asked == []
 
 
-def test_a_write_that_may_be_repeated_goes_to_the_next(api: FakeApi, second_api: FakeApi) -> None:
+def test_idempotent_write_fails_over_to_the_next_coordinator(api: FakeApi, second_api: FakeApi) -> None:
     api.on("PUT", "/v1/policy", Answer(cut=True))
     second_api.on("PUT", "/v1/policy", {"kind": "manual"})
     assert client(api.address, second_api.address).call("PUT", "policy", body={}) == {"kind": "manual"}
 
 
-def test_an_answer_that_dribbles_ends_with_the_timeout(api: FakeApi) -> None:
+def test_trickling_response_times_out(api: FakeApi) -> None:
     """Each single read makes progress; only the whole is too slow."""
     never = threading.Event()
     api.on("GET", "/v1/status", Answer(document={"much": "x" * 1000}, dribble=never))
@@ -122,7 +122,7 @@ def test_an_answer_that_dribbles_ends_with_the_timeout(api: FakeApi) -> None:
     assert time.monotonic() - begun < 5
 
 
-def test_something_that_is_not_http_is_said_to_be_so() -> None:
+def test_non_http_response_is_reported() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
 
         def greet() -> None:
@@ -196,7 +196,7 @@ def test_common_address_formats_are_accepted(text: str, places: tuple[ApiAddress
     assert parse_api_addresses("--coordinators", text) == places
 
 
-def test_a_read_asks_for_a_fresh_answer_and_says_nothing_where_it_gets_one(
+def test_read_requests_fresh_data_and_does_not_warn_if_it_gets_it(
     api: FakeApi, capsys: pytest.CaptureFixture[str]
 ) -> None:
     api.on("GET", "/v1/status", {"leader": "c1"})
@@ -234,7 +234,7 @@ def test_a_coordinator_that_is_not_ready_is_skipped(api: FakeApi, second_api: Fa
         assert str(place) == second_api.address
 
 
-def test_one_that_hangs_does_not_use_up_the_time_of_the_next(api: FakeApi, second_api: FakeApi) -> None:
+def test_hanging_coordinator_does_not_consume_the_next_ones_timeout(api: FakeApi, second_api: FakeApi) -> None:
     release = threading.Event()
     api.on("GET", "/v1/status", Answer(document={}, dribble=release))
     second_api.on("GET", "/v1/status", {"leader": "c2"})

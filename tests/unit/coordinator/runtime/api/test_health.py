@@ -26,7 +26,7 @@ def replaced(cause):
 
 
 @pytest.mark.parametrize("end", ["comes back", "is forgotten"])
-def test_a_host_that_fell_silent_and_was_replaced_is_a_problem_until_it(end):
+def test_replaced_silent_host_is_a_problem_until_it_returns_or_is_forgotten(end):
     log = replaced("silent for 3.0 s; its lease is 3.0 s")
     found = check_of(log, "replaced")
     assert not found["ok"]
@@ -37,7 +37,7 @@ def test_a_host_that_fell_silent_and_was_replaced_is_a_problem_until_it(end):
     assert check_of(log, "replaced") is None
 
 
-def test_a_process_that_has_ended_and_was_replaced_is_named_and_no_problem():
+def test_exited_and_replaced_process_is_listed_but_is_not_a_problem():
     found = check_of(replaced("disconnected (closed), and nothing listens at ws://10.0.0.1:7600 any more"), "replaced")
     assert found["ok"]
     assert "without a at ws://10.0.0.1:7600" in found["detail"]
@@ -54,7 +54,7 @@ def test_a_process_that_has_ended_and_was_replaced_is_named_and_no_problem():
         ([-3_600] * 9, False, False),
     ],
 )
-def test_elections_are_told_when_there_are_some_and_are_a_problem_while_many_continue(seconds_ago, told, frequent):
+def test_elections_are_reported_and_frequent_ones_are_a_problem(seconds_ago, told, frequent):
     events = [
         {"kind": kind, "at_ms": -1000 * ago} for ago in seconds_ago for kind in ("leader-elected", "epoch-started")
     ]

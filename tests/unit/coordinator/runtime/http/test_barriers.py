@@ -23,7 +23,7 @@ async def settle():
         await asyncio.sleep(0)
 
 
-async def test_a_flood_of_fresh_reads_makes_two_barriers_and_none_begins_before_its_question():
+async def test_concurrent_fresh_reads_share_two_barriers_that_start_after_the_request():
     log = Log()
     shared = SharedBarrier(log.barrier)
     first = asyncio.create_task(shared.passed())
@@ -46,7 +46,7 @@ async def test_a_flood_of_fresh_reads_makes_two_barriers_and_none_begins_before_
     await late
 
 
-async def test_a_barrier_that_fails_fails_for_those_who_share_it_and_a_reader_that_goes_takes_nobody_along():
+async def test_barrier_failure_reaches_all_readers_and_a_cancelled_reader_affects_no_other():
     log = Log()
     shared = SharedBarrier(log.barrier)
     readers = [asyncio.create_task(shared.passed()) for _ in range(3)]

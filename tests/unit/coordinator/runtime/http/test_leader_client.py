@@ -10,7 +10,7 @@ from coordinator.runtime.http.leader_client import LeaderClient
 EVENT = b"data: {}\n\n"
 
 
-async def test_after_its_close_nothing_reaches_the_leader_and_clients_are_sent_elsewhere():
+async def test_closed_leader_client_forwards_nothing_and_redirects_clients():
     asked = []
 
     async def leader(request):

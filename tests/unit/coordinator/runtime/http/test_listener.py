@@ -16,7 +16,7 @@ def limits():
     resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
-def test_connections_leave_files_for_the_journal_whatever_the_system_allows(limits):
+def test_connection_limit_reserves_file_descriptors_for_the_journal(limits):
     for soft in (600, 1024, 4096):
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, limits[1]))
         assert connections_max() == max(1, soft - FILES_KEPT)

@@ -24,7 +24,7 @@ def record(name: str, session: int) -> ParticipantRecord:
     return ParticipantRecord(id=name, session=session, boot_id="", state=MEMBER)
 
 
-def test_each_change_is_reported_once_and_heartbeats_that_say_the_same_are_no_news():
+def test_each_change_is_reported_once_and_identical_heartbeats_are_ignored():
     told: list[tuple[str, str]] = []
     board = WaitingAgents(lambda kind, details: told.append((kind, details["agent"])))
     board.on_heartbeat("p1", beat(1))
@@ -42,7 +42,7 @@ def test_each_change_is_reported_once_and_heartbeats_that_say_the_same_are_no_ne
     assert board.of(1).total == 0
 
 
-def test_one_that_was_only_pushed_off_the_list_is_not_said_to_continue():
+def test_agent_truncated_from_the_list_is_not_reported_as_resumed():
     told: list[tuple[str, str]] = []
     board = WaitingAgents(lambda kind, details: told.append((kind, details["agent"])))
     board.on_heartbeat("p1", beat(1, "x"))
@@ -50,7 +50,7 @@ def test_one_that_was_only_pushed_off_the_list_is_not_said_to_continue():
     assert told == [("agent-waits", "a/x"), ("agent-waits", "a/y")]
 
 
-def test_the_same_agent_waiting_for_another_step_is_news():
+def test_agent_waiting_for_another_step_is_reported_again():
     told: list[str] = []
     board = WaitingAgents(lambda kind, details: told.append(f"{kind} {details['token']}"))
     board.on_heartbeat("p1", beat(1, "x"))

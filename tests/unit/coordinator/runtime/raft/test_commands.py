@@ -68,7 +68,7 @@ def test_any_other_entry_is_refused_phantom_members_and_version_changes_included
 
 
 @given(st.binary(max_size=200))
-def test_no_bytes_raise_anything_but_malformed_frame(data):
+def test_arbitrary_bytes_raise_only_malformed_frame(data):
     with contextlib.suppress(MalformedFrame):
         restricted_loads(data)
 

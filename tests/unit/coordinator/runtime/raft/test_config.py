@@ -44,7 +44,7 @@ def test_presets_hold_their_own_rules_and_slow_is_slower():
         {"reconnect": 0.0},
     ],
 )
-def test_clocks_that_would_depose_leaders_are_refused(change):
+def test_timings_that_would_depose_leaders_are_refused(change):
     with pytest.raises(ConfigError, match="raft timing"):
         replace(TIMINGS["normal"], **change)
 

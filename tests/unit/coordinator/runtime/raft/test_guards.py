@@ -178,7 +178,7 @@ def test_a_coordinator_that_lost_its_folder_neither_votes_nor_stands_for_electio
     assert rejoining.answers == []
 
 
-def test_it_votes_again_once_it_has_applied_what_a_leader_committed_in_its_own_term(rejoining):
+def test_rejoined_coordinator_votes_after_applying_an_entry_of_the_leaders_term(rejoining):
     raft = rejoining.member.raft
     rejoining.append((1, 0), [(2, 1), (3, 1)], term=4, commit=3)
     raft.doTick(0)
@@ -189,7 +189,7 @@ def test_it_votes_again_once_it_has_applied_what_a_leader_committed_in_its_own_t
     assert [row["type"] for row in rejoining.hear(VOTE)] == ["response_vote"]
 
 
-def test_that_it_lost_its_folder_is_not_forgotten_by_a_restart(rejoining):
+def test_rejoin_state_survives_a_restart(rejoining):
     rejoining.member.raft.journal.sync()
     rejoining.files.lose_power()
     again = GuardedMember("c1", NAMES, lambda *_: None, rejoining.files, lambda: 0.0, 10**9)
@@ -197,14 +197,14 @@ def test_that_it_lost_its_folder_is_not_forgotten_by_a_restart(rejoining):
     again.end()
 
 
-def test_rejoin_means_nothing_for_a_folder_that_is_there(follower):
+def test_rejoin_is_ignored_if_the_folder_exists(follower):
     follower.member.raft.journal.sync()
     again = GuardedMember("c1", NAMES, lambda *_: None, follower.files, lambda: 0.0, 10**9, rejoin=True)
     assert not again.raft.journal.rejoining
     again.end()
 
 
-def test_a_leader_forgets_what_a_coordinator_acknowledged_that_lost_its_folder(leader):
+def test_leader_discards_acknowledgements_of_a_coordinator_that_lost_its_folder(leader):
     leader.hear(acknowledgement(4, 1))
     leader.member.disconnected("c2")
     leader.member.connected("c2", rejoining=True)

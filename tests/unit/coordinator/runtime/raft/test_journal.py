@@ -49,7 +49,7 @@ def test_synced_entries_term_vote_and_commit_are_there_after_a_power_loss():
     assert again.getRaftCommitIndex() == 5
 
 
-def test_nothing_is_written_before_sync_and_nothing_to_do_is_said_so():
+def test_nothing_is_written_before_sync_and_an_empty_sync_is_reported():
     files = disk()
     journal = filled(files, 3)
     before = files.read(JOURNAL_NAME)
@@ -70,7 +70,7 @@ def test_one_sync_serves_all_entries_of_a_tick():
     assert files.operations - before == 2  # one append, one fdatasync
 
 
-def test_cutting_entries_off_is_durable_and_overwrites_nothing():
+def test_truncation_is_durable_and_overwrites_nothing():
     files = disk()
     journal = filled(files, 9)
     before = files.read(JOURNAL_NAME)
@@ -81,7 +81,7 @@ def test_cutting_entries_off_is_durable_and_overwrites_nothing():
     assert opened(files)[:] == [(b"command %d" % i, i, 1) for i in range(1, 5)] + [(b"other 5", 5, 2)]
 
 
-def test_cutting_off_alone_is_durable_too():
+def test_truncation_without_an_append_is_durable():
     files = disk()
     journal = filled(files, 9)
     journal.deleteEntriesFrom(2)

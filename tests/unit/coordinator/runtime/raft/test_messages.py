@@ -95,7 +95,7 @@ def test_hellos_round_trip_and_other_messages_are_not_hellos():
 
 
 @given(st.binary(max_size=300))
-def test_no_bytes_raise_anything_but_malformed_frame(data):
+def test_arbitrary_bytes_raise_only_malformed_frame(data):
     for decode in (decode_message, decode_hello):
         with contextlib.suppress(MalformedFrame):
             decode(data)

@@ -62,7 +62,7 @@ def test_a_leader_that_hears_nothing_is_replaced_and_leaves_the_new_one_alone(wo
     assert (roles(world)[0].raft.leads, max(terms(world))) == (True, term + 1)
 
 
-def test_a_follower_that_was_cut_off_in_a_later_term_comes_back_in(world):
+def test_a_follower_that_was_partitioned_in_a_later_term_comes_back_in(world):
     _, ahead, _ = roles(world)
     pinned.enter_term(ahead.raft, ahead.raft.raftCurrentTerm + 3)
     run(world, 3)
@@ -71,7 +71,7 @@ def test_a_follower_that_was_cut_off_in_a_later_term_comes_back_in(world):
     assert [member.applied for member in world.members.values()] == [[7]] * 3
 
 
-def test_a_yes_to_an_earlier_question_does_not_count(world):
+def test_grant_from_an_earlier_pre_vote_round_is_ignored(world):
     leader, deaf, other = roles(world)
     (term,) = terms(world)
     world.stalled = {(leader.name, deaf.name), (other.name, deaf.name)}
@@ -83,7 +83,7 @@ def test_a_yes_to_an_earlier_question_does_not_count(world):
         assert deaf.raft.raftCurrentTerm == term_then
 
 
-def test_a_follower_that_lacks_entries_gets_no_yes(world):
+def test_lagging_follower_is_denied_a_pre_vote(world):
     leader, behind, other = roles(world)
     (term,) = terms(world)
     world.stalled = {(leader.name, behind.name)}

@@ -42,7 +42,7 @@ def test_a_turn_that_computes_gets_more_chances_while_the_kills_come_from_outsid
     assert blamed_after(*deaths[:2], {"busy": State.ENDS}, cause=KILLED) == ["busy"]
 
 
-def test_a_turn_that_gets_further_each_time_is_not_blamed_until_it_does_not():
+def test_turn_is_not_blamed_while_it_makes_progress_between_crashes():
     deaths = [{"long": OPEN}, *({"long": (RUNS, steps)} for steps in range(20))]
     assert blamed_after(*deaths) == []
     assert blamed_after(*deaths, {"long": (RUNS, 3)}, {"long": (RUNS, 19)}) == ["long"]
@@ -54,7 +54,7 @@ def test_two_that_always_run_in_parallel_are_distinguished_only_when_one_runs_al
     assert blamed_after(*deaths, {"bad": RUNS}) == ["bad"]
 
 
-def test_in_a_crowd_of_ever_new_turns_it_takes_more_deaths():
+def test_blame_needs_more_crashes_among_constantly_changing_turns():
     deaths = [{"bad": RUNS if n else OPEN, f"new {n}": OPEN} for n in range(UNKNOWN.poison_after)]
     assert blamed_after(*deaths[:-1]) == []
     assert blamed_after(*deaths) == ["bad"]

@@ -67,7 +67,7 @@ def test_a_reason_is_one_line_of_bounded_length():
     assert describe(KeyError()) == "KeyError"
 
 
-def test_an_error_whose_text_cannot_be_had_is_described_anyway():
+def test_error_whose_str_fails_is_still_described():
     class Mute(ValueError):
         def __str__(self):
             raise RuntimeError("no words")

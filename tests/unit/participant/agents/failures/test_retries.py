@@ -88,7 +88,7 @@ def test_an_explicit_policy_holds_all_later_messages_unless_it_says_otherwise():
         Retry(order="none")
 
 
-def test_input_from_outside_keeps_its_order_through_a_short_outage_and_does_not_wait_behind_what_goes_on_to_fail():
+def test_external_input_keeps_its_order_in_a_short_outage_but_overtakes_lasting_failures():
     worker = Worker("main")
     worker.fails = frozenset({"bad"})
     world = AgentWorld(worker)
@@ -221,7 +221,7 @@ def test_timers_that_failed_before_a_restore_delay_no_timer_after_it():
 
 
 @pytest.mark.parametrize("restored", [False, True])
-def test_in_the_order_of_the_agent_a_failing_timer_blocks_all_messages_and_no_timer(restored):
+def test_with_agent_ordering_a_failing_timer_blocks_messages_but_no_timer(restored):
     worker = Strict("main")
     worker.fails = frozenset({"bad", "worse"})
     world = AgentWorld(worker)
@@ -246,7 +246,7 @@ def test_in_the_order_of_the_agent_a_failing_timer_blocks_all_messages_and_no_ti
     assert worker.done[len(before) + 2 :] == ["bad", *(f"{who} {at}" for at in range(3) for who in ("own", "sent"))]
 
 
-def test_in_the_order_of_the_agent_timers_wait_behind_a_failing_message_to_itself():
+def test_with_agent_ordering_timers_wait_behind_a_failing_self_message():
     worker = Strict("main")
     worker.fails = frozenset({"bad"})
     world = AgentWorld(worker)

@@ -305,7 +305,7 @@ class Own(Agent, kind="own"):
         self.things.append(object())
 
 
-def test_own_state_is_rolled_back_by_restore():
+def test_captured_state_is_rolled_back_by_restore():
     own = Own()
     world = AgentWorld(own)
     world.handle(Do(1))
@@ -313,7 +313,7 @@ def test_own_state_is_rolled_back_by_restore():
     assert own.things == [1]
 
 
-async def test_a_cut_that_meets_a_turn_holds_own_state_from_before_it():
+async def test_cut_during_a_turn_has_the_captured_state_from_before_it():
     own = Own()
     world = AgentWorld(own)
     world.handle(Do(1))
@@ -332,7 +332,7 @@ async def test_a_cut_that_meets_a_turn_holds_own_state_from_before_it():
     assert msgspec.msgpack.decode(world.host.capture_cell.stored_at(later)) == {"things": [1, "early", "late"]}
 
 
-def test_own_state_goes_through_an_epoch_and_later_turns_do_not_change_it():
+def test_captured_state_in_an_epoch_is_unaffected_by_later_turns():
     own = Own()
     world = AgentWorld(own)
     world.handle(Do(1))
@@ -341,7 +341,7 @@ def test_own_state_goes_through_an_epoch_and_later_turns_do_not_change_it():
     assert own.things == [1, 2]
 
 
-def test_unsavable_own_state_fails_the_epoch_and_not_the_agent():
+def test_unsavable_captured_state_fails_the_epoch_and_not_the_agent():
     from protocol.errors import Unsavable
 
     own = Own()
@@ -441,7 +441,7 @@ class Host(Agent, kind="host"):
         self.kept[moody.n] = moody
 
 
-def test_a_message_whose_own_code_refuses_it_is_a_dead_letter(monkeypatch: pytest.MonkeyPatch):
+def test_message_that_fails_its_own_validation_is_a_dead_letter(monkeypatch: pytest.MonkeyPatch):
     world = AgentWorld(Host("main"))
     world.put(Moody(1))
     monkeypatch.setattr(Moody, "refuse", True)
@@ -453,7 +453,7 @@ def test_a_message_whose_own_code_refuses_it_is_a_dead_letter(monkeypatch: pytes
         world.registry.decode("Moody", 1, b"\x81\xa1n\x01")
 
 
-def test_state_whose_own_code_refuses_it_is_reported_by_name(monkeypatch: pytest.MonkeyPatch):
+def test_state_that_fails_its_own_validation_is_reported(monkeypatch: pytest.MonkeyPatch):
     world = AgentWorld(Host("main"))
     monkeypatch.setattr(Moody, "refuse", True)
     with pytest.raises(RecoveryError, match=r"agent host/main: field kept does not fit .* KeyError"):

@@ -52,7 +52,7 @@ def refused(declared: Any, candidate: Any, path: str = "memory") -> Unsavable:
     return caught.value
 
 
-def test_name_and_version_travel_and_no_class_path():
+def test_messages_carry_name_and_version_but_no_class_path():
     registry = MessageRegistry([Order, NewOrder])
     assert registry.encode(Order("a", 1)) == ("Order", 1, msgspec.msgpack.encode({"id": "a", "cents": 1}))
     name, version, body = registry.encode(NewOrder("a", ["x"]))
@@ -101,7 +101,7 @@ def test_a_type_is_known_from_when_it_is_first_sent():
     assert registry.known_encodings(*sent) == listed.known_encodings(*sent)
 
 
-def test_a_type_that_was_only_sent_gives_its_name_up_to_one_that_is_handled():
+def test_handled_type_takes_the_name_of_a_send_only_type():
     sent, handled = (dataclasses.make_dataclass("Twin", [("id", str)]) for _ in range(2))
     registry = MessageRegistry()
     encoded = registry.encode(sent("a"))
@@ -206,7 +206,7 @@ def test_pydantic_models_are_messages():
 # ---------------------------------------------------------------------------
 
 
-def test_kinds_of_types():
+def test_types_are_classified_as_plain_frozen_or_mutable():
     kinds = {
         int: Kind.PLAIN,
         str: Kind.PLAIN,
@@ -308,7 +308,7 @@ def test_nesting_beyond_the_limit_is_refused_and_at_the_limit_taken():
     assert f"more than {NESTING_MAX} levels" in refused(Any, nested(100_000)).problem
 
 
-def test_a_float_that_is_not_a_number_is_a_float():
+def test_nan_is_accepted_as_a_float():
     schema = Schema(dict[str, Any])
     copy = schema.decode(schema.encode({"x": float("nan")}, "", "x"))
     assert copy["x"] != copy["x"]
@@ -391,14 +391,14 @@ class Found(typing.Generic[T]):
         (Found(page=Page([1])), "Found[int]"),
     ],
 )
-def test_the_values_tell_the_arguments_of_a_generic_class_that_is_only_sent(sent, name):
+def test_type_arguments_of_a_send_only_generic_are_inferred_from_values(sent, name):
     registry = MessageRegistry()
     registry.encode(Page([True]))
     encoded = registry.encode(sent)
     assert (encoded[0], registry.decode(*encoded)) == (name, sent)
 
 
-def test_a_subclass_travels_whole_and_is_found_by_who_knows_its_base():
+def test_subclass_is_sent_whole_and_resolved_through_its_base():
     name, version, body = MessageRegistry([Order]).encode(Urgent("a", 5, "noon", "ann"))
     assert (name, version) == ("Urgent", 1)
     assert MessageRegistry([Order]).decode(name, version, body) == Urgent("a", 5, "noon", "ann")
@@ -435,7 +435,7 @@ def test_posted_json_keeps_the_digits_of_a_decimal():
         registry.encode_json("Priced", 0, b'{"theAmount":1,"nota":"x"}')
 
 
-def test_a_message_is_known_again_however_it_is_written():
+def test_message_identity_is_independent_of_its_encoding():
     def spelled(cls: type, value: Any) -> bytes:
         registry = MessageRegistry([cls])
         return registry.known_encodings(*registry.encode(value))[0]

@@ -66,7 +66,7 @@ def test_overlays_and_removed_keys_of_an_epoch_are_carried(cls):
 
 
 @pytest.mark.parametrize("changes", [[("count", "", 7)], []])
-def test_state_that_was_too_large_to_log_is_never_taken_for_empty(monkeypatch, changes):
+def test_state_that_was_too_large_to_log_is_never_mistaken_for_empty(monkeypatch, changes):
     monkeypatch.setattr(logged_state, "LOGGED_STATE_BYTES_MAX", 3)
     canary = world_of(Worker)
     do(canary, *changes)

@@ -25,6 +25,6 @@ def some(count, kind, version, outcome):
         (0, some(3, "account", 1, "untried"), False),
     ],
 )
-def test_a_kind_is_unfit_if_no_agent_of_a_version_loads_and_these_are_no_exception(failure, failing, others, unfit):
+def test_incompatible_kinds_are_detected_from_load_failures(failure, failing, others, unfit):
     bad = some(failing, "account", 1, failure)
     assert incompatible_kinds([*bad, *others]) == ({"account": bad[0]} if unfit else {})

@@ -118,7 +118,7 @@ class Keeper(Agent, kind="keeper"):
             raise ValueError("no")
 
 
-def test_an_agent_that_does_not_take_its_state_back_is_named_with_what_it_left(caplog):
+def test_incomplete_restore_is_reported_with_the_missing_state(caplog):
     world = AgentWorld(Keeper())
     world.handle(Do())
     fields = read_fields(world.epoch(1)["keeper/main"], world.read)
@@ -141,7 +141,7 @@ def test_an_agent_that_counts_what_failed_continues_after_a_failure(caplog):
 
 
 @pytest.mark.parametrize("made_by", ["version 1", "another host"])
-def test_what_a_capture_says_of_its_own_making_need_not_be_taken_back(made_by, caplog):
+def test_unrestored_capture_metadata_only_causes_a_warning(made_by, caplog):
     class Signed(Keeper, kind="keeper"):
         forgets = ("by",)
 
@@ -158,7 +158,7 @@ def test_what_a_capture_says_of_its_own_making_need_not_be_taken_back(made_by, c
     assert "keeper/main: its restore() does not restore 'by'" in caplog.text
 
 
-def test_a_restore_that_takes_nothing_is_named_whatever_the_agent_begins_with():
+def test_no_op_restore_is_reported_whatever_the_initial_state():
     class Account(Agent, kind="account"):
         balance = 100
 

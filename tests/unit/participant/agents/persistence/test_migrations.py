@@ -125,7 +125,7 @@ def test_keyed_state_with_overlays_and_removed_keys_is_whole_before_its_migratio
     assert (agent.items["7"], agent.items.get("8"), agent.items["9"]) == (-1, None, 9)
 
 
-def test_an_agent_with_a_state_of_its_own_is_migrated_too():
+def test_an_agent_with_custom_state_is_migrated_too():
     class Own1(Agent, kind="own", state_version=1):
         seen = 0
 
@@ -193,7 +193,7 @@ def test_pickled_fields_come_to_a_migration_as_they_were_and_only_where_that_is_
 # --- refused ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_missing_step_is_named_and_the_agent_untouched():
+def test_a_missing_step_is_reported_and_the_agent_untouched():
     class Gap(Agent, kind="shop", state_version=4):
         total_cents = value(int, default=7)
 
@@ -216,7 +216,7 @@ def test_a_downgrade_is_refused():
         world.restored(V1("main"), newer)
 
 
-def test_a_step_that_raises_is_named_by_a_check_and_left_to_a_turn_by_a_restore():
+def test_a_step_that_raises_is_reported_by_a_check_and_left_to_a_turn_by_a_restore():
     class Broken(Agent, kind="shop", state_version=2):
         @staticmethod
         @migration(1)
@@ -298,7 +298,7 @@ def test_a_plain_migration_gets_no_context():
         type(Agent)("Odd", (Agent,), {"wait": migration(1)(wait)}, kind="odd", state_version=2)
 
 
-def test_a_subclass_replaces_a_base_s_migration_by_its_name():
+def test_subclass_overrides_a_base_migration_by_name():
     class Base(Agent, kind="base", state_version=2):
         x = value(int, default=0)
 

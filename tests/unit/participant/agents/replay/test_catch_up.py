@@ -35,7 +35,7 @@ def test_a_lane_is_behind_if_the_next_replay_event_or_call_is_its_own(missing, l
         (".1.4", True, []),
     ],
 )
-def test_only_the_pauses_nearest_to_a_lane_that_is_behind_may_end(behind, only_own, lanes):
+def test_only_sleeps_nearest_to_a_lagging_lane_may_end(behind, only_own, lanes):
     pauses = [(PAUSE, lane, 0, b"") for lane in (".1", ".2", ".3")]
     found = blocking_pauses([*pauses, (LIMIT, ".1", 0, b"")], {behind}, pauses[2:], only_own=only_own)
     assert [of[1] for of in found] == lanes

@@ -36,7 +36,7 @@ def test_a_daily_time_comes_once_a_day_and_an_hourly_one_each_hour_when_the_cloc
     assert following(schedule, start, len(wanted)) == wanted
 
 
-def test_a_tick_that_comes_early_does_not_name_its_own_time_again():
+def test_early_tick_does_not_schedule_the_same_time_again():
     nine = moment_ns(datetime(2027, 1, 1, 9, tzinfo=UTC), 0)
     assert next_time(("0 9 * * *", "UTC"), nine, nine - 10**9) == nine + 86_400 * 10**9
 
@@ -76,7 +76,7 @@ def test_an_invalid_schedule_is_refused_with_its_fault(schedule, zone, says):
         next_time(read_schedule(schedule, zone), 0, 0)
 
 
-def test_a_moment_needs_a_zone():
+def test_datetime_needs_a_time_zone():
     with pytest.raises(ValueError, match="with a time zone"):
         moment_ns(datetime.fromisoformat("2030-01-01T09:00"), 0)
 
@@ -97,7 +97,7 @@ def test_a_moment_needs_a_zone():
         ('"@Daily"', "UTC", ""),
     ],
 )
-def test_a_schedule_that_is_often_meant_otherwise_is_told(schedule, zone, told, caplog):
+def test_easily_misread_schedule_causes_a_warning(schedule, zone, told, caplog):
     warn_ambiguous.cache_clear()
     read_schedule(schedule, zone)
     assert [told in record.getMessage() for record in caplog.records] == ([True] if told else [])

@@ -161,7 +161,7 @@ def test_built_in_errors_keep_their_details(function, name):
     assert (type(again), str(again), getattr(again, name)) == (type(error), str(error), getattr(error, name))
 
 
-def test_of_a_response_the_numbers_stay_and_no_text():
+def test_http_response_keeps_its_numbers_but_no_text():
     response = types.SimpleNamespace(status_code=429, key="secret", lock=object())
     data = encode_error(Refusal(response=response, status=1))
     again = decode_error(encode_error(decode_error(data)))

@@ -37,7 +37,7 @@ def compared(first, second, *, times=(FIRST, REPLAY), **clocks):
         "{:%H:%M:%S}".format,
     ],
 )
-def test_a_reading_is_fresh_and_a_stored_one_is_data(spell):
+def test_clock_reading_is_fresh_but_a_stored_one_is_data(spell):
     assert compared(f"{spell(FIRST)}", f"{spell(REPLAY)}") is Match.SIMILAR
     assert compared(f"{spell(FIRST)} and {spell(FIRST)}", f"{spell(FIRST)} and {spell(REPLAY)}") is Match.SIMILAR
     assert compared(f"{spell(FIRST)} for 5", f"{spell(REPLAY)} for 6") is Match.DIFFERENT

@@ -72,7 +72,7 @@ def last_run(*runs):
         (["order1/old! order2/same!", "order2/same order1/new"], "order2/same waits:order1/old"),
     ],
 )
-def test_each_rule(runs, got):
+def test_each_input_matching_rule_gives_its_result(runs, got):
     assert last_run(*runs) == got
 
 

@@ -44,7 +44,7 @@ def test_equal_calls_are_distinguished_by_their_lanes():
     assert ordinals(found, call(pay, 5, lane=".1"), call(pay, 5, lane=".2")) == [1, 0]
 
 
-def test_a_call_finds_its_place_from_another_lane_before_a_new_call_in_its_old_lane_takes_it():
+def test_call_matches_its_position_across_lanes_before_a_new_call_takes_it():
     found = matcher({0: call(pay, 5, lane=".1")})
     assert ordinals(found, call(pay, 900, lane=".1"), call(pay, 5, lane=".2")) == [1, 0]
 
@@ -55,11 +55,11 @@ def test_a_call_with_other_arguments_takes_the_place_in_its_own_lane_and_no_othe
     assert list(found.unmatched) == [("step", "pay", 0, b"")]
 
 
-def test_an_ordinal_of_which_nothing_is_known_comes_before_a_later_one():
+def test_unknown_ordinal_is_used_before_a_later_one():
     assert ordinals(matcher({1: call(pay, 7)}), call(pay, 5)) == [0]
 
 
-def test_what_a_function_holds_tells_calls_apart():
+def test_bound_values_distinguish_calls():
     for holding in (lambda n: lambda: pay(n), lambda n: lambda held=n: pay(held), lambda n: functools.partial(pay, n)):
         found = matcher({0: call(holding(5)), 1: call(holding(900))})
         assert ordinals(found, call(holding(900)), call(holding(5))) == [1, 0]
@@ -86,7 +86,7 @@ def test_a_step_that_differs_only_in_its_name_is_a_twin():
     assert not any(differs_only_in_name(old, other) for other in (old, named("new", 8), named("new", 7, abs)))
 
 
-def test_a_step_is_still_to_come_until_the_run_has_come_to_its_twin():
+def test_step_stays_pending_until_replay_reaches_its_twin():
     old, new = named("old", 7), named("new", 7)
     assert Matcher([old, new], by_order=False).may_reach(old, [old, new], lambda _: True)
     assert not Matcher([old], by_order=False).may_reach(old, [old, new], lambda _: True)
@@ -108,7 +108,7 @@ def test_a_call_renames_only_a_step_of_its_lane_with_its_arguments_and_another_n
     assert not list(found.former_names(new, lambda _: False)), "the old code had both steps"
 
 
-def test_a_call_that_is_given_up_leaves_a_guessed_place_to_one_equal_call():
+def test_abandoned_call_releases_a_guessed_position_to_one_equal_call():
     found, sooner = matcher({0: call(pay, 5)}), call(pay, 900)
     assert ordinals(found, sooner) == [0]
     assert [bool(found.release_guess(sooner, has_begun=True)) for _ in range(2)] == [True, False]
@@ -116,20 +116,20 @@ def test_a_call_that_is_given_up_leaves_a_guessed_place_to_one_equal_call():
     assert ordinals(found, call(pay, 7), call(pay, 5), call(pay, 5)) == [1, 0, 2]
 
 
-def test_a_call_that_is_given_up_keeps_its_own_place():
+def test_abandoned_call_keeps_its_own_position():
     found, same = matcher({0: call(pay, 5)}), call(pay, 5)
     ordinals(found, same)
     assert found.release_guess(same, has_begun=True) is None
 
 
-def test_a_call_keeps_a_guessed_place_under_whose_token_it_may_have_run():
+def test_call_keeps_a_guessed_position_if_it_may_have_run_with_its_token():
     found, other = matcher({0: call(functools.partial(pay, 5))}), call(functools.partial(pay, 900))
     assert ordinals(found, other) == [0]
     assert found.release_guess(other, has_begun=True) is None
     assert found.release_guess(other, has_begun=False) is not None
 
 
-def test_a_place_goes_back_to_the_call_that_has_ended_there_although_the_replay_history_has_the_guess():
+def test_position_returns_to_the_call_that_finished_there_despite_a_recorded_guess():
     sooner, fallback = call(pay, 900), call(pay, 5)
     found = Matcher(matcher({0: sooner}).earlier.values(), {fallback.position: fallback.intent}, by_order=False)
     assert ordinals(found, sooner) == [0]

@@ -95,18 +95,18 @@ SHAPES = {
 
 
 @pytest.mark.parametrize("shape", SHAPES.values(), ids=SHAPES)
-def test_an_ordinary_object_is_equal_or_not_known_however_the_step_gets_it(shape):
+def test_plain_object_compares_equal_or_unknown_however_it_is_passed(shape):
     assert same_objects(shape(Account("ann")), shape(Account("ann"))) is True
     assert same_objects(shape(Account("ann")), shape(Account("bob"))) is None
     client = Account(threading.Lock())
     assert same_objects(shape(client), shape(client)) is None
 
 
-def test_a_client_that_has_changed_is_not_another_client():
+def test_mutated_client_keeps_its_identity():
     assert same_objects(objects(Counting("bank").debit), objects(Counting("bank", [500]).debit)) is None
 
 
-def test_what_is_too_large_or_has_a_cycle_or_only_an_identity_is_not_known():
+def test_large_cyclic_or_identity_only_objects_compare_as_unknown():
     circle = Account(None)
     circle.owner = circle
     for card in (Card(list(range(10_000))), circle, Card(object()), Card(10**5000)):
@@ -185,7 +185,7 @@ def test_functions_of_one_name_are_distinguished_however_the_step_gets_them(func
     assert same_objects(holder(function("ann")), holder(function("bob"))) is not True
 
 
-def test_other_code_may_be_a_deploy_so_only_other_values_show_another_step():
+def test_only_changed_values_and_not_changed_code_make_a_different_step():
     old, new = FUNCTIONS["operator"]("ann"), FUNCTIONS["operator"]("bob")
     assert same_objects(objects(Card(("ann", old)).debit), objects(Card(("ann", new)).debit)) is None
     assert same_objects(objects(Card(("ann", old)).debit), objects(Card(("bob", new)).debit)) is False
@@ -277,7 +277,7 @@ CHANGES = {
 
 
 @pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
-def test_what_a_fixture_has_got_since_its_start_counts_as_far_as_it_can_be_read(change):
+def test_readable_changes_to_a_fixture_count(change):
     ann, again, bob = (of_a_fixture(till(), functools.partial(change, name=name)) for name in ("ann", "ann", "bob"))
     assert same_objects(ann, again) is True
     assert same_objects(ann, bob) is None
@@ -343,7 +343,7 @@ def test_a_client_is_equal_whatever_its_sockets_and_pools_have_done():
     other.close()
 
 
-def test_no_code_of_an_object_runs():
+def test_comparison_runs_no_code_of_the_object():
     assert same_objects(objects(Lazy().debit), objects(Lazy().debit)) is True
 
 
@@ -355,7 +355,7 @@ def test_an_entry_from_before_objects_were_recorded_fits_only_a_step_without_any
 @pytest.mark.parametrize(
     "key", [str, "charge-{}".format, lambda id_: ("charge", {"of": f"{id_}"}), lambda id_: f"{id_}".encode()]
 )
-def test_a_key_is_spelled_as_when_an_id_printed_like_any_bytes(key):
+def test_key_with_a_message_id_keeps_its_legacy_spelling(key):
     identity = bytes(range(32, 48))
     now, then = (encoded_key("a/b", "step", key(spelling)) for spelling in (identity.hex(), identity))
     assert with_legacy_message_id(now, identity) == then != now

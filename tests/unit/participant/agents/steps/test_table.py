@@ -109,7 +109,7 @@ def test_decision_for_a_step_without_history():
     assert decide(call, Known(entry(call))) == Recorded(finished_of(entry(call)))
 
 
-def test_claimed_before_is_resolved():
+def test_previously_claimed_step_is_resolved():
     call = step()
     claim = entry(call, State.CLAIMED)
     assert verdict(call, claimed=Known(claim)) == Resolve(claim, "was started, and its outcome is not recorded")
@@ -131,23 +131,23 @@ def test_claimed_before_is_resolved():
         ({"idempotent": True, "key": "o1"}, True, Park),
     ],
 )
-def test_claimed_before_with_other_arguments_is_not_tried_under_that_token(options, failed_before, kind):
+def test_claim_with_other_arguments_is_not_retried_under_its_token(options, failed_before, kind):
     claim = entry(step(cents=7, **options), State.CLAIMED)
     assert type(verdict(step(**options), claimed=Known(claim), failed_before=failed_before)) is kind
 
 
-def test_claimed_before_with_arguments_that_a_person_has_accepted_is_resolved():
+def test_claim_with_operator_accepted_arguments_is_resolved():
     claim = entry(step(cents=7), State.CLAIMED, accepted=step().intent)
     assert isinstance(verdict(step(), claimed=Known(claim)), Resolve)
 
 
-def test_claimed_before_for_a_person_is_not_left_to_a_resolver():
+def test_claim_reserved_for_an_operator_skips_the_resolver():
     call = step(resolve=find)
     why = parked(verdict(call, claimed=Known(entry(call, State.CLAIMED, reason="may have been done"))), StepUndecided)
     assert "may have been done" in str(why)
 
 
-def test_claimed_before_by_another_function_with_that_name_and_key():
+def test_decision_for_a_claim_by_another_function_with_the_same_name_and_key():
     method = step(Refunds().create, key="o1")
     assert verdict(method, claimed=Known(entry(step(Charges().create, key="o1")))) == Move("Refunds.create", method.key)
     theirs = entry(step(refund, key="o1"), name="charge")
@@ -167,7 +167,7 @@ def test_decision_for_a_failed_step_that_another_message_has_restarted():
     assert verdict(call, later, claimed=Known(failed)) == Move(call.name, call.key, finished_of(failed))
 
 
-def test_an_end_with_other_arguments_counts_only_if_somebody_has_said_so():
+def test_result_for_other_arguments_needs_operator_approval():
     old = entry(step(cents=7))
     end = finished_of(old)
     assert parked(verdict(step(), old, claimed=Known(old)), StepDiverged).token == old.token
@@ -223,7 +223,7 @@ def test_decision_for_a_step_without_a_token():
     assert verdict(step(), token="of an undone turn") == Do("of an undone turn")
 
 
-def test_has_raised_although_a_person_has_settled_it_since():
+def test_recorded_error_is_replayed_even_after_an_operator_settles_the_step():
     assert verdict(step(), entry(step()), error=b"down") == Raised(b"down")
 
 
@@ -301,7 +301,7 @@ def test_an_entry_that_nobody_has_read_is_not_taken_as_absent():
     assert decide(call, Facts(agent="till/a", token=call.position_id, unheard=["p9/0123"])) == Need(call.position_id)
 
 
-def test_a_copy_that_a_crash_has_cut_off_is_finished_and_the_step_is_not_done():
+def test_interrupted_copy_is_completed_without_running_the_step():
     call = step(resolve=find)
     claim = msgspec.structs.replace(entry(call, State.CLAIMED), claim_id=COPYING, result=b"receipt")
     assert verdict(call, claimed=Known(claim)) == Copy(call.position_id, b"receipt")

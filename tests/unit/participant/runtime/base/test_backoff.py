@@ -42,7 +42,7 @@ def test_retries_slow_down_during_a_long_outage() -> None:
     assert max(found) <= 3.0
 
 
-def test_after_a_success_the_first_retry_is_as_soon_as_ever() -> None:
+def test_success_resets_the_backoff() -> None:
     backoff = Backoff(first=0.05, most=1.0, later=3.0)
     delays(backoff, 2 * LONG_SECONDS)
     backoff.reset()
@@ -50,7 +50,7 @@ def test_after_a_success_the_first_retry_is_as_soon_as_ever() -> None:
     assert max(delays(backoff, LONG_SECONDS - 1)) <= 1.0
 
 
-def test_without_a_later_bound_the_first_one_stays() -> None:
+def test_first_bound_applies_if_there_is_no_later_one() -> None:
     assert max(delays(Backoff(first=0.05, most=1.0), 3 * LONG_SECONDS)) <= 1.0
 
 
@@ -175,7 +175,7 @@ def test_once_a_coordinator_answers_again_the_next_attempts_are_soon() -> None:
     in_skipped_time(play)
 
 
-def test_the_longest_wait_leaves_a_new_leaders_grace_for_one_coordinator_that_hangs() -> None:
+def test_longest_backoff_fits_a_new_leaders_grace_despite_one_hanging_coordinator() -> None:
     assert control.OUTAGE_BACKOFF_SECONDS + control.CONNECT_SECONDS < (LEASE_NS + RECONNECT_NS) / 1e9
 
 

@@ -75,7 +75,7 @@ class Parrot(Agent, kind="parrot"):
         raise ValueError(say.text)
 
 
-async def test_a_handler_that_quotes_its_message_writes_no_line(caplog, tmp_path):
+async def test_logged_message_text_cannot_inject_a_log_line(caplog, tmp_path):
     caplog.set_level(logging.INFO)
     async with Participant(Parrot("a"), folder=tmp_path) as participant:
         await participant.ingest("parrot/a", Say(TEXT))

@@ -33,7 +33,7 @@ def test_a_collector_that_was_off_before_stays_off():
     assert not gc.isenabled()
 
 
-def test_it_is_on_again_after_an_error():
+def test_gc_is_reenabled_after_an_error():
     gc.enable()
     with pytest.raises(KeyError), collector_off():
         raise KeyError

@@ -37,7 +37,7 @@ async def test_work_that_is_cancelled_continues_only_if_it_has_begun():
     thread.shutdown()
 
 
-async def test_the_thread_ends_when_nobody_has_it_any_more():
+async def test_thread_exits_when_it_is_no_longer_referenced():
     thread = SerialThread("test log")
     real = await run(thread, threading.current_thread)
     del thread

@@ -66,7 +66,7 @@ def contents(folder: Path) -> dict[str, bytes]:
     return {str(path): path.read_bytes() for path in sorted(folder.rglob("*")) if path.is_file()}
 
 
-def test_a_folder_that_is_none_or_holds_nothing_is_an_error_and_stays_as_it_is(tmp_path: Path):
+def test_missing_or_empty_folder_is_an_error_and_is_not_modified(tmp_path: Path):
     for read in (folder_reader.effects_page, folder_reader.questions_page, folder_reader.logged_agents):
         with pytest.raises(StoreError, match="ENOENT"):
             read(tmp_path / "nowhere")
@@ -160,7 +160,7 @@ def test_history_is_read_from_the_newest_segment_back(tmp_path: Path, monkeypatc
     assert folder_reader.history_page(tmp_path / "p1", "buyer/b").rows == []
 
 
-def test_a_log_that_is_written_and_cut_off_at_its_beginning_meanwhile_is_read_whole(tmp_path: Path):
+def test_log_is_read_whole_during_concurrent_appends_and_truncation(tmp_path: Path):
     """What is read is always an unbroken run of turns up to a newest one that only grows."""
     folder = tmp_path / "p1" / "log"
     log = LogFiles(FolderFiles.made(folder), LogIdentity("shop", "p1"), segment_bytes=4_000)
@@ -198,7 +198,7 @@ def test_a_log_that_is_written_and_cut_off_at_its_beginning_meanwhile_is_read_wh
         log.close()
 
 
-def test_drops_that_change_no_name_are_not_taken_for_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_drops_that_change_no_name_are_not_mistaken_for_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     log = LogFiles(
         FolderFiles.made(tmp_path / "p1" / "log"), LogIdentity("shop", "p1"), segment_bytes=1, input_bytes=16
     )

@@ -37,7 +37,7 @@ def names(hosts):
     return "".join(host.id[-1] for host in hosts)
 
 
-def test_parts_learn_of_each_change_when_the_roster_has_made_it():
+def test_components_are_notified_after_each_roster_change():
     a, b, c, d = hosts_of("abcd")
     roster = Roster([a])
     part, same_list, notes = Witness(roster), roster.hosts, ShardNotes()

@@ -10,7 +10,7 @@ from participant.runtime.workspaces.claims import check_pattern, claim, folder_o
 from protocol.errors import ConfigError
 
 
-def test_each_name_gets_a_folder_of_its_own_in_that_of_the_pattern(tmp_path):
+def test_each_name_gets_its_own_folder_under_the_pattern(tmp_path):
     names = [
         "ann",
         "Ann Lee",

@@ -143,7 +143,7 @@ def test_a_save_that_has_failed_hides_nothing_from_the_next(folder, blobs):
     assert stored(blobs.get, folder.save()) == EVERYTHING
 
 
-def test_sockets_and_pipes_are_named_and_stay(folder, blobs, monkeypatch):
+def test_sockets_and_pipes_are_reported_and_stay(folder, blobs, monkeypatch):
     write(folder.path, {"run/a": b"1"})
     monkeypatch.chdir(folder.path)
     os.mkfifo("pipe")
@@ -166,7 +166,7 @@ def without_root():
         os.seteuid(user)
 
 
-def test_what_cannot_be_read_is_named_and_stays_and_a_read_only_folder_goes(without_root, blobs):
+def test_what_cannot_be_read_is_reported_and_stays_and_a_read_only_folder_goes(without_root, blobs):
     folder = Folder(without_root, blobs)
     write(folder.path, {"secret": b"1", "closed/a": b"2", "cache/b": b"3"})
     for name, mode in {"secret": 0, "closed": 0, "cache": 0o555}.items():

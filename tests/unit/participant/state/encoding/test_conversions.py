@@ -74,7 +74,7 @@ def test_a_value_assigned_to_a_model_is_converted():
     assert repr(schema.decode(schema.encode(model, "a/b", "x")).status) == "'paid'"
 
 
-def test_where_no_type_is_declared_the_log_says_once_that_it_comes_back_as_text(caplog):
+def test_untyped_value_warns_once_that_it_is_restored_as_text(caplog):
     schema = Schema(dict[str, Any])
     for key in "ab":
         assert schema.decode(schema.encode({key: Status.PAID}, "a/b", "x")) == {key: "paid"}

@@ -25,7 +25,7 @@ VALUES = [[Counter("aab")], {"of": defaultdict(list, a=[1])}]
 
 
 @pytest.mark.parametrize("value", VALUES, ids=repr)
-def test_what_has_been_done_or_goes_out_is_saved_as_plain_data_with_a_warning(value, caplog):
+def test_step_results_and_outputs_fall_back_to_plain_data_with_a_warning(value, caplog):
     with pytest.raises(Unsavable):
         Schema(Any).encode(value, "a/b", "x")
     for data in (encode_result(Schema(Any), value, "a/b", "charge"), encode_payload(value, "a/c")):
@@ -54,7 +54,7 @@ class Word:
     text: str
 
 
-def test_an_agent_that_makes_its_counter_again_captures_it_as_it_is():
+def test_captured_counter_round_trips():
     class Words(Agent, kind="words"):
         def __init__(self, name: str) -> None:
             super().__init__(name)

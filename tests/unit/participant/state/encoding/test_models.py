@@ -123,7 +123,7 @@ def test_a_model_comes_back_and_so_does_what_a_released_version_saved(model):
     assert released(model).model_dump() == type(model).model_validate(model.model_dump(mode="json")).model_dump()
 
 
-def test_a_choice_of_types_that_are_written_alike_keeps_the_type():
+def test_union_of_identically_encoded_types_preserves_the_type():
     class Row(pydantic.BaseModel):
         cells: list[str | Colour | uuid.UUID | float | int | Cat]
         price: float | Cat = 0
@@ -178,7 +178,7 @@ def test_an_excluded_field_is_kept_if_it_can_be_saved_and_has_its_default_else()
     assert (copy.url, copy.retries, copy.connection, copy.point) == ("u", 3, None, None)
 
 
-def test_names_that_a_class_says_how_to_read_are_read_by_it():
+def test_validation_aliases_read_renamed_fields():
     class Old(pydantic.BaseModel):
         total: int
         note: str = "-"
@@ -211,7 +211,7 @@ def test_names_that_a_class_says_how_to_read_are_read_by_it():
         released(Old(total=7), Neither)
 
 
-def test_a_secret_is_refused_where_its_stars_would_come_back():
+def test_secret_that_would_be_restored_masked_is_refused():
     class Login(pydantic.BaseModel):
         word: pydantic.SecretStr
 

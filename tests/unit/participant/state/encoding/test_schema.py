@@ -80,7 +80,7 @@ class Tree(msgspec.Struct):
         self.name += "!"
 
 
-def test_a_type_that_holds_itself_and_runs_code():
+def test_recursive_type_with_custom_code_round_trips():
     tree = Tree("a", [Tree("b", []), Tree("c", [Tree("d", [])])])
     assert again(tree) == tree
 
@@ -218,7 +218,7 @@ def test_a_zone_that_another_library_made_of_the_same_database_becomes_a_zone_in
         again(datetime.datetime(2027, 3, 1, tzinfo=wrong))
 
 
-def test_a_zone_that_nobody_could_make_again_is_refused():
+def test_time_zone_that_cannot_be_rebuilt_is_refused():
     class Summer(datetime.tzinfo):
         def utcoffset(self, at: datetime.datetime | None) -> datetime.timedelta | None:
             return at and datetime.timedelta(hours=at.month % 2)
@@ -250,7 +250,7 @@ def test_an_attribute_that_is_no_field_is_refused_unless_the_object_makes_it_its
         Schema(list[Circle]).encode([circle], "a/b", "x")
 
 
-def test_a_choice_beside_a_class_with_code_of_its_own_keeps_ints_and_floats():
+def test_union_beside_a_class_with_custom_code_preserves_ints_and_floats():
     declared = list[float | int | Basket | None]
     values = [1, 1.0, None, Basket(["tea"])]
     assert list(map(type, again(values, declared))) == list(map(type, values))

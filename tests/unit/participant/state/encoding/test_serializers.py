@@ -102,7 +102,7 @@ def test_stored_bytes_are_not_unpickled_without_the_right(tmp_path):
     assert not (tmp_path / "ran").exists()
 
 
-def test_state_that_only_python_can_describe_goes_through_an_epoch():
+def test_python_only_state_round_trips_through_an_epoch():
     world, agent = filled()
     snapshot = world.epoch(1)["pickler/main"]
     assert {field.serializer for field in snapshot.fields} == {"cloudpickle"}

@@ -24,7 +24,7 @@ KINDS = pytest.mark.parametrize("kind", ["dataclass", "struct", "model"])
 
 
 @KINDS
-def test_posted_fields_that_the_type_lacks_are_named_at_every_level(kind):
+def test_posted_fields_that_the_type_lacks_are_reported_at_every_level(kind):
     pay, ignored = record(kind, cents=0), []
     text = b'{"a": [{"cents": 5, "livemode": true, "data": {"x": 1}}]}'
     assert Schema(dict[str, list[pay]]).decode_json(text, ignored) == {"a": [pay(cents=5)]}
@@ -53,7 +53,7 @@ def test_a_similar_name_is_not_a_misspelling(given, name):
     assert ignored == [given]
 
 
-def test_the_log_names_them_if_no_answer_can(caplog):
+def test_unknown_fields_are_logged_if_no_response_can_report_them(caplog):
     pay = record("dataclass", cents=0)
     assert Schema(pay).construct(msgspec.msgpack.encode({"cents": 5, "by": "ann"})) == pay(5)
     assert "they are ignored: by" in caplog.text

@@ -210,7 +210,7 @@ def move_on(it):
         lambda it: it.__setitem__(7, {"a": [1.0]}),
     ],
 )
-def test_changes_that_look_like_none_are_kept(change):
+def test_changes_that_look_like_no_ops_are_saved(change):
     plain = [{"a": [1]} for _ in range(1000)]
     held = Held(list[Any], plain)
     held.turn(change)
@@ -218,7 +218,7 @@ def test_changes_that_look_like_none_are_kept(change):
     assert json.dumps(held.cell.current) == json.dumps(plain)
 
 
-def test_what_cannot_be_saved_is_named_by_its_place_in_the_whole():
+def test_what_cannot_be_saved_is_reported_by_its_place_in_the_whole():
     held = Held(list[int], [1] * 1000)
     with pytest.raises(Unsavable, match=r"it\[700\]"):
         held.turn(lambda it: it.__setitem__(700, True))

@@ -10,7 +10,7 @@ from participant.runtime.execution.replay.sequencer import Sequencer, UnmatchedC
 
 @pytest.mark.parametrize("kind", ["step", PAUSE])
 @pytest.mark.parametrize("unplaced", [False, True], ids=["alone", "beside-a-call-without-a-place"])
-async def test_an_end_is_a_race_if_another_call_still_waits_for_its_place(kind, unplaced):
+async def test_completion_is_a_race_if_another_call_still_awaits_its_position(kind, unplaced):
     raced: list[ReplayEvent] = []
     order = Sequencer(raced.extend)
     order.history = ReplayHistory([], [], 0, 0)

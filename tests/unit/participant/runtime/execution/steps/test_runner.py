@@ -121,7 +121,7 @@ class World:
 
 
 @pytest.mark.parametrize("rolled_back_to", [2, 3])
-async def test_turn_whose_end_the_ledger_hears_of_after_a_rollback_is_remembered_until_it_has_come_again(
+async def test_turn_end_reported_after_a_rollback_is_kept_until_the_turn_is_replayed(
     rolled_back_to,
 ):
     """Else its entry goes with the epochs of before, and the turn, done again, charges again."""
@@ -140,7 +140,7 @@ async def test_turn_whose_end_the_ledger_hears_of_after_a_rollback_is_remembered
     assert await world.steps.prune(9) == 1
 
 
-async def test_turn_whose_end_the_ledger_hears_of_late_goes_with_its_epochs_where_nothing_was_rolled_back():
+async def test_late_turn_end_is_pruned_with_its_epochs_if_nothing_was_rolled_back():
     world = World()
     await world.do_a_step()
     world.effects.reached = False
@@ -166,7 +166,7 @@ async def test_entries_that_a_rollback_may_bring_back_are_not_pruned_before_the_
     assert await world.steps.prune(9) == 0
 
 
-async def test_of_two_rollbacks_that_the_ledger_hears_of_late_the_one_that_goes_back_further_counts():
+async def test_deeper_of_two_late_reported_rollbacks_wins():
     world = World()
     await world.do_a_step()
     world.end_turn()
@@ -182,7 +182,7 @@ async def test_of_two_rollbacks_that_the_ledger_hears_of_late_the_one_that_goes_
 
 
 @pytest.mark.parametrize("goes_on", [True, False], ids=["this very process", "somebody else"])
-async def test_ledger_that_is_taken_while_it_is_opened(goes_on):
+async def test_ledger_takeover_during_open_fences_only_another_process(goes_on):
     """By this process in its next incarnation it is no reason to end; by another one it is."""
     world = World()
     later = FencingToken("p1", 2, 1)

@@ -35,7 +35,7 @@ def _patient(monkeypatch):
     monkeypatch.setattr(shared_marks, "_WRITE_SECONDS", 60)
 
 
-def test_only_the_message_running_alone_at_the_sixth_crash_poison_messages():
+def test_only_the_message_running_alone_at_the_sixth_crash_is_poison():
     worker = Worker()
     worker.slots[b"a"].set_state(State.RUNS)
     assert worker.poison_messages() == {b"a": 6}

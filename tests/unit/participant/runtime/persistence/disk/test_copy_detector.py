@@ -71,7 +71,7 @@ def test_the_original_folder_does_not_warn(shop, caplog, commands):
     assert not starts_as_a_copy(shop, caplog)
 
 
-def test_a_file_system_with_a_clock_of_its_own_says_nothing(shop, caplog, monkeypatch):
+def test_file_system_with_its_own_clock_causes_no_warning(shop, caplog, monkeypatch):
     monkeypatch.setattr(copy_detector.time, "time_ns", lambda: 10**18)
     assert not starts_as_a_copy(shop, caplog)
     assert not starts_as_a_copy(shop, caplog)
@@ -80,7 +80,7 @@ def test_a_file_system_with_a_clock_of_its_own_says_nothing(shop, caplog, monkey
 class Idle(Agent, kind="idle"): ...
 
 
-async def test_a_program_says_it_and_each_epoch_renews_the_time(tmp_path, caplog):
+async def test_program_warns_about_a_copied_folder_with_its_last_epoch_time(tmp_path, caplog):
     mark = tmp_path / "shop" / "local" / "main" / ORIGINAL_NAME
     async with Participant(Idle("a"), folder=tmp_path / "shop"):
         os.utime(mark, (1, 1))

@@ -114,7 +114,7 @@ def test_a_process_that_was_declared_dead_cannot_begin_the_segment_that_its_succ
     assert found_in(files) == [1, 2]
 
 
-def test_a_segment_that_an_earlier_process_began_in_this_very_moment_asks_for_another_start():
+def test_segment_created_concurrently_by_an_older_process_requires_a_restart():
     """The successor has read the log; then the earlier life, not stopped yet, begins the next segment."""
     files = disk()
     zombie, _ = opened(files, segment_bytes=1)
@@ -355,7 +355,7 @@ def test_a_segment_missing_in_the_middle_is_a_hole():
         found_in(files)
 
 
-def test_a_missing_newest_segment_is_named_if_an_older_one_has_dropped_records_for_it():
+def test_a_missing_newest_segment_is_reported_if_an_older_one_has_dropped_records_for_it():
     files = disk()
     log, _ = opened(files, segment_bytes=1)
     for number in (1, 2, 3):
@@ -390,7 +390,7 @@ def test_a_segment_of_an_older_process_behind_a_newer_one_is_refused():
         found_in(files)
 
 
-def test_somebody_elses_log_is_refused_by_name():
+def test_another_owners_log_is_refused_by_name():
     files = disk()
     log, _ = opened(files)
     written(log, 1)
@@ -646,7 +646,7 @@ def test_a_start_reads_the_segments_of_earlier_processes_once_for_all_parts_unle
     assert names.count(segment_name(2)) == 3  # nothing stays in memory
 
 
-def test_large_batches_soon_get_no_zeros(tmp_path):
+def test_large_batches_stop_zero_preallocation(tmp_path):
     log = LogFiles(FolderFiles(tmp_path), IDENTITY)
     log.begin(WriterId(1, 1))
     for number in range(1, 120):

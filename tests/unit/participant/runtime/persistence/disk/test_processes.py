@@ -12,14 +12,14 @@ def process(root, number):
     return found
 
 
-def test_a_folder_that_the_last_process_had_is_no_copy(tmp_path):
+def test_folder_of_the_last_process_is_not_a_copy(tmp_path):
     process(tmp_path, 1)
     process(tmp_path, 2)  # never registered, since no coordinator answered
     assert not process(tmp_path, 3).missed(f"1{NOTED}")
     assert not process(tmp_path, 4).missed("")
 
 
-def test_a_copy_that_is_older_than_the_last_process_is_one_until_that_is_dealt_with(tmp_path):
+def test_older_copy_is_flagged_until_it_is_recovered(tmp_path):
     process(tmp_path / "a", 1)
     shutil.copytree(tmp_path / "a", tmp_path / "b")
     process(tmp_path / "a", 2)
