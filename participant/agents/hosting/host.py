@@ -35,7 +35,7 @@ from blake3 import blake3
 from participant.agents.agent import Agent, Handler
 from participant.agents.calls.answers import answering
 from participant.agents.context import Context
-from participant.agents.failures import refused_outputs
+from participant.agents.failures import overtaken, refused_outputs
 from participant.agents.failures.dead_letters import DeadLetterQueue
 from participant.agents.failures.policies import (
     DeadLettered,
@@ -586,6 +586,8 @@ class AgentHost:
                 message = decode(body)
         except Exception as error:  # noqa: BLE001 - a message class's own __post_init__ or validation may raise anything
             reason = f"message {envelope.type!r} version {abs(envelope.version)} cannot be decoded: {describe(error)}"
+            return self._unhandled(reason, envelope, data, now)
+        if envelope.commits and (reason := overtaken.refuse_once(self, envelope)):
             return self._unhandled(reason, envelope, data, now)
         if self.fixtures is None and self.may_step and not self.in_lifecycle_turn:
             self.fixtures = Fixtures(self.agent)

@@ -49,7 +49,7 @@ def committed_fields(agent: Agent, bytes_max: float = float("inf")) -> dict[str,
         return None
     for name, cell in agent._cc_cells.items():  # noqa: SLF001 - the agent's state is ours
         pieces = []
-        for piece in _pieces(cell):
+        for piece in encoded_pieces(cell):
             remaining -= len(piece)
             if remaining < 0:
                 return None
@@ -58,7 +58,7 @@ def committed_fields(agent: Agent, bytes_max: float = float("inf")) -> dict[str,
     return fields
 
 
-def _pieces(cell: Any) -> Iterator[bytes]:  # noqa: ANN401 - any cell
+def encoded_pieces(cell: Any) -> Iterator[bytes]:  # noqa: ANN401 - any cell
     """Yield a field's encoding as one segment, in pieces. Yields nothing if the field was never set."""
     if isinstance(cell, KeyedState):
         yield container_header(len(cell.data), is_map=False)

@@ -70,6 +70,10 @@ class BeforeCommit(msgspec.Struct, array_like=True, frozen=True):
     """The answers of `Context.patched`."""
     code_version: int = 0
     """The version of the code that made the latest commit."""
+    set_aside_after: int = 0
+    """The number of commits after which the message last became a dead letter under ``strict``."""
+    field_digests: dict[str, bytes] = {}
+    """The agent's fields at that moment (`participant.agents.failures.overtaken`)."""
 
     def extended(self, effects: list[SideEffect], *, passed_records: bool, saves_progress: bool) -> BeforeCommit:
         """Add the side effects of a turn that commits. `saves_progress`: a restart can tell that it has."""

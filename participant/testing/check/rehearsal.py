@@ -256,6 +256,8 @@ class Rehearsal:
             why = f"needs the function of the step {plain_name(reached[-1].name)}, which is not called"
             if spec_of(reached[-1].function).is_node:
                 why += ". If your nodes act only through tools and steps, pass --run-nodes"
+            else:
+                why += " here. It will run after the deploy; to keep it out of open turns, use ctx.patched"
         else:
             why = (
                 f"did not reach that point within {seconds:g} s"

@@ -13,7 +13,7 @@ import logging
 import shlex
 from typing import TYPE_CHECKING, Final
 
-from participant.agents.failures import dead_letters, refused_outputs
+from participant.agents.failures import dead_letters, overtaken, refused_outputs
 from participant.agents.failures.policies import DeadLettered, Stopped
 from participant.agents.messaging.messages import encode_envelope
 from participant.agents.persistence.code_digest import code_digest
@@ -143,7 +143,7 @@ class Failures(Part):
                 outcome.attempts,
                 read_clocks().wall,
                 outcome.at,
-                outcome.steps,
+                overtaken.with_field_digests(host, outcome.message, outcome.steps),
                 outcome.traceback,
             )
             if turn_log is not None:

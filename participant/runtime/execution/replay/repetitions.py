@@ -24,8 +24,9 @@ if TYPE_CHECKING:
     from protocol.epochs.journal import FinishedStep
 
 _REMEDY = (
-    "After a commit, a handler restarts from its top. Put what it has committed under `if not ctx.committed:`. In a "
-    "loop, pass ctx.committed, the number of the round, as an argument. Then retry the message"
+    "After a commit, a handler restarts from its top. Put what it has committed under `if not ctx.committed:`. If a "
+    "loop is meant to make equal calls, pass ctx.committed, the number of the round, as an argument. Then retry the "
+    "message"
 )
 
 

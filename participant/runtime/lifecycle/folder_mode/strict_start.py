@@ -59,7 +59,8 @@ def _refuse_renamed_kind(folder: Path, program: LastProgram) -> None:
             "folder",
             f"the last program in {folder} had the kind {min(removed)}. This one has {min(added)} instead, whose "
             f"agents would start empty. If you have renamed it, give its class renamed_from=({min(removed)!r},), and "
-            "keep the old ids. If the kinds are unrelated, start once with both, or use a new folder",
+            "keep the old ids. For an adapter's kind(), write a subclass with kind= and renamed_from=. "
+            "If the kinds are unrelated, start once with both, or use a new folder",
         )
 
 
