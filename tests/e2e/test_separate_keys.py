@@ -218,7 +218,7 @@ def test_pods_share_a_key_load_no_pickle_of_another_and_end_when_it_is_revoked(
 
     cleancut("agent move diary/w1 worker-2")
     block_until(lambda: two.order().get("w1") == ["hello"])
-    assert "would run code written under another key" in json.dumps(cleancut("agent move diary/w1 a", code=1))
+    assert "would run code written under another key" in json.dumps(cleancut("agent move diary/w1 a", code=6))
     assert "w1" not in a.order()
 
     block_until(lambda: {key["name"] for key in cleancut("keys list")["keys"]} == {"a", "worker-*"})
