@@ -408,6 +408,24 @@ async def test_a_cancellation_after_a_rollback_reaches_the_last_callee(run):
 # --- questions and workflows ---
 
 
+async def test_answer_waits_for_the_replay_of_a_restored_question(run):
+    may_ask = asyncio.Event()
+    may_ask.set()
+
+    async def script(desk, ctx):
+        await may_ask.wait()
+        desk.total = await ctx.ask("How many?", answer=int)
+
+    async with run(script) as cluster:
+        (question,) = cluster.questions()
+        may_ask.clear()
+        await cluster.restore(await cluster.epoch())
+        asyncio.get_running_loop().call_soon(may_ask.set)
+        await cluster.participants["p1"].answer(question.token, 3)
+        await cluster.idle()
+        assert cluster["desk/main"].total == 3
+
+
 async def test_an_answer_is_refused_until_its_type_is_known(run, monkeypatch):
     monkeypatch.setattr(InterruptedQuestions, "wait_asked", lambda *_: asyncio.sleep(0))  # as if it had timed out
     may_ask = asyncio.Event()

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
     from participant.effects.entries import Entry
 
-_REPLAY_SECONDS: Final = 2.0
+REPLAY_SECONDS: Final = 2.0
 """Most replays take milliseconds. A slow one must not hold up the start of a program, or an answer."""
 
 
@@ -72,7 +72,7 @@ class InterruptedQuestions:
         if self._entries.keys().isdisjoint(tokens):
             return
         with suppress(TimeoutError):
-            async with asyncio.timeout(_REPLAY_SECONDS):
+            async with asyncio.timeout(REPLAY_SECONDS):
                 while not self._entries.keys().isdisjoint(tokens):
                     self._changed.clear()
                     await self._changed.wait()

@@ -17,7 +17,7 @@ from participant.effects.entries import WITHDRAWN, Kind, State, intent_digest, r
 from participant.effects.ledger import Claimed
 from participant.runtime.execution.replay.run import run_of
 from participant.runtime.execution.steps.dormant_entries import DormantEntries
-from participant.runtime.execution.steps.interrupted_questions import InterruptedQuestions
+from participant.runtime.execution.steps.interrupted_questions import REPLAY_SECONDS, InterruptedQuestions
 from protocol.epochs.course import ANSWERED, Course
 from protocol.epochs.journal import ANSWERED_BY
 from protocol.errors import Refused
@@ -93,6 +93,7 @@ class Questions:
         """Turns that wait for an answer, by token. A question with a key may be asked twice at the same time."""
         self.asked = self.replayed = 0
         self._checking: set[asyncio.Task[None]] = set()
+        self._asked_again = asyncio.Event()
         self.dormant_entries = DormantEntries(ledger, runner)
         self.interrupted = InterruptedQuestions(hosts)
         self.sleeping = Sleeping()
@@ -158,7 +159,10 @@ class Questions:
         """
         await self.sleeping.ask_again(token)
         await self.interrupted.wait_asked({token})
-        question = next((host.questions[token] for host in self._hosts if token in host.questions), None)
+        question = self._listed(token)
+        if self._runner.strict and question is not None and question.answer is None:
+            await self._wait_for_answer_type(question)
+            question = self._listed(token)
         schema = None if question is None else question.answer
         data = encode_given(schema, value, "answer")
         known = await self._ledger.ask(lambda: self._ledger.backend.entry(token))
@@ -195,6 +199,17 @@ class Questions:
         for host in self._hosts:
             _unlist(host, token)
         return None if isinstance(response, Claimed) else response.entry
+
+    def _listed(self, token: str) -> WaitingQuestion | None:
+        return next((host.questions[token] for host in self._hosts if token in host.questions), None)
+
+    async def _wait_for_answer_type(self, question: WaitingQuestion) -> None:
+        """Wait briefly for a replay. A question from a snapshot is listed before its turn has reached it again."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(REPLAY_SECONDS):
+                while question.answer is None:
+                    self._asked_again.clear()
+                    await self._asked_again.wait()
 
     async def outcome_of(self, host: AgentHost, context: Context, calls: TurnSteps, call: AskCall, token: str) -> Entry:
         """Ask a question, or find its recorded outcome. Return the entry of its current wording."""
@@ -287,6 +302,7 @@ class Questions:
             known.unconfirmed = False
             known.message_id = context.turn_id
             known.ordinal = call.ordinal
+            self._asked_again.set()
             return known
         question = host.questions[token] = WaitingQuestion(
             token=token,
