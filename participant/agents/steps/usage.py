@@ -14,6 +14,7 @@ from protocol.epochs.journal import INCLUDES, USED, note_in
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from participant.effects.entries import Entry
     from protocol.epochs.journal import FinishedStep
 
 _MODEL_CHARS_MAX: Final = 100
@@ -52,7 +53,7 @@ def _add(usage: dict[str, Any], more: dict[str, Any]) -> None:
             usage[name] = figure if name == "model" else usage.get(name, 0) + figure
 
 
-def notes_with_usage(note: str, usage: dict[str, Any], token: str, journal: Iterable[FinishedStep]) -> str:
+def notes_with_usage(note: str, usage: dict[str, Any], token: str, steps: Iterable[FinishedStep | Entry]) -> str:
     """Append a finished step's usage to the notes that are stored with its result.
 
     The usage of nested steps is included, because a replay no longer reaches them.
@@ -60,7 +61,7 @@ def notes_with_usage(note: str, usage: dict[str, Any], token: str, journal: Iter
     usage = dict(usage)
     usage.pop("cached_tokens", None)  # only limits use it
     notes = [note]
-    for step in journal:
+    for step in steps:
         if step.state == "done" and step_around(step.name) == token and (used := note_in(step.reason, USED)):
             _add(usage, msgspec.json.decode(used))
             notes[1:] = [INCLUDES + token]

@@ -90,10 +90,19 @@ class InnerSteps:
 
     def notes(self, usage: dict[str, Any]) -> str:
         """Return the notes to store with the step's result: its last agent call and its model usage."""
-        last = run_of(self.context).last_request_id if self.used else b""
-        journals = self.context.host.journals if self.used else {}
-        journal = journals.get(self._call.turn_id, {}).values()
-        return notes_with_usage(f"{LAST_CALL}{last.hex()}" if last else "", usage, self._call.nesting_id, journal)
+        if not self.used:
+            return notes_with_usage("", usage, self._call.nesting_id, ())
+        run = run_of(self.context)
+        turn_id = self._call.turn_id
+        journal = self.context.host.journals.get(turn_id, {})
+        # A request from before a crash was paid for, even if this run has not made it again.
+        unreached = (
+            entry
+            for entry in run.top.nested.entries
+            if entry.message_id == turn_id and (entry.kind.value, entry.name, entry.ordinal, entry.key) not in journal
+        )
+        note = f"{LAST_CALL}{run.last_request_id.hex()}" if run.last_request_id else ""
+        return notes_with_usage(note, usage, self._call.nesting_id, [*journal.values(), *unreached])
 
     def interrupt(self) -> None:
         """Interrupt the function, because its turn or enclosing step has ended."""
