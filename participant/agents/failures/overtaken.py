@@ -24,13 +24,13 @@ from participant.state.keyed_state import KeyedState
 from protocol.calls import UNDO_PREFIX
 
 if TYPE_CHECKING:
-    from participant.agents.hosting.interface import MailboxHost
+    from participant.agents.hosting.host import AgentHost
     from protocol.envelope import Envelope
     from protocol.epochs.journal import FinishedStep
 
 
 def with_field_digests(
-    host: MailboxHost, message: Envelope, steps: tuple[FinishedStep, ...]
+    host: AgentHost, message: Envelope, steps: tuple[FinishedStep, ...]
 ) -> tuple[FinishedStep, ...]:
     """Return the journal that a message keeps as a dead letter."""
     if not (message.commits and host.state.mistakes.strict) or _is_managed(host, message):
@@ -44,7 +44,7 @@ def with_field_digests(
     return tuple(journal.values())
 
 
-def refuse_once(host: MailboxHost, message: Envelope) -> str:
+def refuse_once(host: AgentHost, message: Envelope) -> str:
     """Return why a message that has committed must not resume, or "". A refusal lets the next retry pass."""
     before = before_commit.from_entry(before_commit.entry_of(host, message.turn_id))
     if before.set_aside_after != message.commits or not before.field_digests:
@@ -62,14 +62,14 @@ def refuse_once(host: MailboxHost, message: Envelope) -> str:
     )
 
 
-def _is_managed(host: MailboxHost, message: Envelope) -> bool:
+def _is_managed(host: AgentHost, message: Envelope) -> bool:
     """Conversations, workflows and undo commands keep their own positions."""
     agent = host.agent
     is_conversation = agent.__cleancut_adapter__.transcript is not None
     return is_conversation or bool(agent.__cleancut_fallback__) or message.type.startswith(UNDO_PREFIX)
 
 
-def _field_digests(host: MailboxHost) -> dict[str, bytes]:
+def _field_digests(host: AgentHost) -> dict[str, bytes]:
     return {
         name: blake3(b"".join(encoded_pieces(cell))).digest(length=8)
         for name, cell in host.state.cells.items()
