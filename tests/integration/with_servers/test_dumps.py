@@ -172,7 +172,7 @@ def test_a_copy_charges_nobody_and_never_reaches_its_original(postgres, shop_at,
         assert "looks like the original" in shop.command("recover", "--copy", code=6)
     staging.command("recover", "--copy", *(["--epochs-from", str(tmp_path)] if settings else []))
     if settings:
-        assert "leave store= out" in staging.refusal(**settings)
+        assert "omit store=" in staging.refusal(**settings)
         assert "would share that" in staging.refusal(effects=f"redis://127.0.0.1:{ears[0].getsockname()[1]}")
     assert "127.0.0.1" not in staging.ledger.dump() + str(staging.cluster.urls)
     (worker,) = staging.start(id="a-first-to-dial")
