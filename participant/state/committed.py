@@ -102,6 +102,8 @@ class _ValueView:
     def __init__(self, state: CommittedState, cell: PlainCell | ObjectCell) -> None:
         self._state = state
         self._cell = cell
+        self.state = cell.state
+        """The agent's own state, as a field finds it in any cell."""
         self._stored = cell.committed if isinstance(cell, PlainCell) else cell.stored
         self._value: object = MISSING
 

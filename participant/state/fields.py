@@ -30,6 +30,7 @@ from participant.state.cells import ObjectCell, PlainCell, WholeCell
 from participant.state.encoding.lenient import CapturedForm
 from participant.state.encoding.schema import Kind, Schema
 from participant.state.encoding.serializers import Serializer, unpickle_own
+from participant.state.encoding.untyped_enums import refusing_enums
 from participant.state.forms import BlocksForm, Form, PickleForm, RedactedForm, whole_form
 from participant.state.history import MISSING, Cell, CutClock
 from participant.state.in_step import STEP_WATCH
@@ -180,9 +181,10 @@ class AgentState:
         """
         touched = self.touched
         references = self.kept.references
-        if references and self.mistakes.strict:
+        strict = self.mistakes.strict
+        if references and strict:
             self.kept.refuse_lost_changes()
-        if len(touched) == 1 and not self.logged and self.record_extras is None:
+        if len(touched) == 1 and not (self.logged or strict) and self.record_extras is None:
             # Most turns write one field, and the loops below would cost more than its change.
             cell = touched[0]
             cell.prepare()
@@ -191,7 +193,11 @@ class AgentState:
         elif touched:
             # Everything that can fail comes before the first `apply`, which makes the commit atomic.
             for cell in touched:
-                cell.prepare()
+                if strict and cell.spec.checks_enums:
+                    with refusing_enums():
+                        cell.prepare()
+                else:
+                    cell.prepare()
             if self.record_extras is not None:
                 self.record_extras.check_commit()
             if self.logged:
@@ -266,7 +272,7 @@ _decode_raws: Final = msgspec.msgpack.Decoder(list[tuple[msgspec.Raw, msgspec.Ra
 class Field(Generic[T]):
     """Base of the two descriptors."""
 
-    __slots__ = ("declared", "name", "problem", "redact", "schema")
+    __slots__ = ("checks_enums", "declared", "name", "problem", "redact", "schema")
 
     def __init__(self, declared: Any, redact: Callable[[Any], Any] | None = None) -> None:  # noqa: ANN401 - a type form
         if redact is not None and not callable(redact):
@@ -281,11 +287,15 @@ class Field(Generic[T]):
             self.problem = str(error)
             self.schema = Schema(Any)
         self.name = ""
+        self.checks_enums = False
+        """Whether ``strict`` refuses an enum under ``Any`` here."""
 
     def __set_name__(self, owner: type, name: str) -> None:
         if name.startswith("_cc_"):
             raise TypeError(f"{owner.__qualname__}.{name}: names that begin with _cc_ are reserved")
         self.name = name
+        # An adapter stores a library's values, which the program cannot change.
+        self.checks_enums = self.schema.may_hold_any and not owner.__module__.startswith("cleancut.")
 
     def make_cell(self, state: AgentState, serializer: Serializer) -> Any:  # noqa: ANN401 - a cell
         """Create the cell that holds this field for one agent."""
@@ -343,7 +353,12 @@ class Value(Field[T]):
         return current  # type: ignore[no-any-return]  # `cast` is a call, and this is read in every turn
 
     def __set__(self, agent: StateOwner, value: T) -> None:
-        agent._cc_cells[self.name].set(value)  # noqa: SLF001 - the agent's state is ours
+        cell = agent._cc_cells[self.name]  # noqa: SLF001 - the agent's state is ours
+        if self.checks_enums and cell.state.mistakes.strict:
+            with refusing_enums():
+                cell.set(value)
+        else:
+            cell.set(value)
 
     def make_cell(self, state: AgentState, serializer: Serializer) -> PlainCell | ObjectCell:
         if serializer == "cloudpickle" or self.redact is not None:

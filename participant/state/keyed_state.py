@@ -18,6 +18,7 @@ from participant.state.changes import NOTHING, Change
 from participant.state.encoding.exact import step_into
 from participant.state.encoding.schema import ENCODER
 from participant.state.encoding.serializers import PickleAllowed, Serializer
+from participant.state.encoding.untyped_enums import refusing_enums
 from participant.state.forms import Form, container_header
 from participant.state.history import DELETED, MISSING, RELEASED, Cell
 from participant.state.in_step import STEP_WATCH
@@ -158,7 +159,12 @@ class KeyedState(Cell, MutableMapping[K, V]):
             if not FAST_CHECKS[plain.plain](value):
                 value = plain.check_plain(value, state.agent_id, step_into(self.name, key))
         elif not (self.mutable and self.writes.get(checked, MISSING) is value):
-            self.encodings[checked] = self.form.save(value, state.agent_id, step_into(self.name, key))
+            path = step_into(self.name, key)
+            if self.spec.checks_enums and state.mistakes.strict:
+                with refusing_enums():
+                    self.encodings[checked] = self.form.save(value, state.agent_id, path)
+            else:
+                self.encodings[checked] = self.form.save(value, state.agent_id, path)
         self.writes[checked] = value
         if not self.touched:
             self.touched = True

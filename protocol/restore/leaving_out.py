@@ -74,7 +74,9 @@ class InputExclusion(NamedTuple):
         """What a restore with this choice would add to the ledger."""
         return () if self.named is None else (LeftOut(incarnation, epoch, self.named),)
 
-    def preview(self, plan: RestorePlan, logs: Mapping[str, LaterInputs | str]) -> RestorePlan:
+    def preview(
+        self, plan: RestorePlan, logs: Mapping[str, LaterInputs | str], departed: frozenset[str] = frozenset()
+    ) -> RestorePlan:
         """Add all participants' later inputs to the plan. A string in `logs` explains why that log was not read."""
         read = [log for log in logs.values() if isinstance(log, LaterInputs)]
         listed = {item.token: item for log in read for item in log.listed}
@@ -90,7 +92,8 @@ class InputExclusion(NamedTuple):
             unknown=() if notes else absent,
         )
         redelivering = sorted(name for name, log in logs.items() if isinstance(log, str) or log.count > log.left_out)
-        if not self.everything and (len(redelivering) > 1 or notes):
+        comes_late = not departed.isdisjoint(redelivering)
+        if not self.everything and (len(redelivering) > 1 or comes_late or notes):
             shown = ", ".join(redelivering[:3]) + " and others" * (len(redelivering) > 3)
             notes.insert(0, f"the later input of {shown} keeps its order only within each participant. {_OVERTAKEN}")
         return replace(plan, inputs=inputs, notes=(*plan.notes, *notes))

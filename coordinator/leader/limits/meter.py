@@ -8,7 +8,8 @@ Two rules must both allow a grant:
   minute's quota in seconds, and an urgent step would have to wait for the rest of that minute. ``burst=`` says how
   far steps may run ahead of it.
 
-A rate with a long period is *durable*: the ledger stores its window (`coordinator.leader.limits.usage`).
+A rate with a long period is *durable*: the ledger stores its window (`coordinator.leader.limits.usage`). So is one
+with a slow pace or a large burst. For any other, a new leader keeps the quota just by continuing the pace.
 """
 
 from __future__ import annotations
@@ -87,7 +88,10 @@ class Meter:
     @property
     def is_durable(self) -> bool:
         """Whether the ledger stores its use."""
-        return self.rate is not None and self.rate.period_ns >= LONG_PERIOD_NS
+        if self.rate is None:
+            return False
+        has_large_burst = self._burst is not None and self._burst > _BURST
+        return has_large_burst or self.unit_ns > _UNKNOWN_WAIT_NS_MAX or self.rate.period_ns >= LONG_PERIOD_NS
 
     def dump(self, now: int, wall_offset: int) -> tuple[tuple[int, int], ...]:
         """Return the window in the form of `StoredUsage`. A grant that has not started counts from now."""
@@ -152,7 +156,7 @@ class Meter:
         if self.rate is None or not amount:
             return now
         paced = max(now, self._paid_at - self._burst_ns(urgent=urgent))
-        if borrows or (self._burst == 1 and self.is_durable):
+        if borrows or (self._burst == 1 and self.rate.period_ns >= LONG_PERIOD_NS):
             paced = now
         if used + amount <= self.rate.amount:
             return paced

@@ -108,4 +108,5 @@ async def with_later_input(service: RunningCoordinator, plan: RestorePlan, choic
             return f"its log was not read within {INPUT_SECONDS_MAX:g} s"
 
     answers = await asyncio.gather(*map(read, hosts))
-    return choice.preview(plan, {record.id: answer for record, answer in zip(hosts, answers, strict=True)})
+    departed = frozenset(record.id for record in hosts if not record.live)
+    return choice.preview(plan, {record.id: answer for record, answer in zip(hosts, answers, strict=True)}, departed)

@@ -50,6 +50,15 @@ def decode(sinks: Container[str], body: bytes) -> RefusedOutput:
     return refused
 
 
+def check_none_left(ctx: Context) -> None:
+    """Fail a turn that would delete refused outputs together with its agent."""
+    if any(letter.message.type == OUTPUT_TYPE for letter in ctx.host.dead_letters.all()):
+        raise ctx.fail_turn(
+            f"agent {ctx.self_id}: ctx.forget() would delete outputs that a sink has refused. Retry or drop their "
+            "dead letters, and then retry this message"
+        )
+
+
 def emit_again(_agent: object, ctx: Context, refused: RefusedOutput) -> None:
     """Handle the retried message."""
     ctx.outputs = [(refused.id, refused.sink, bytes(refused.payload))]

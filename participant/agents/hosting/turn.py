@@ -37,6 +37,7 @@ import msgspec
 from participant.agents.agent import Handler
 from participant.agents.calls.errors import is_repairable
 from participant.agents.context import Context
+from participant.agents.failures import refused_outputs
 from participant.agents.failures.failed_steps import reset_failed_steps
 from participant.agents.failures.policies import (
     RESOLVER_BACKOFF,
@@ -197,6 +198,8 @@ class Turn(msgspec.Struct, eq=False):
         context = self.context
         calls = context.calls
         state = host.state
+        if context.forgets and context.strict:
+            refused_outputs.check_none_left(context)
         if calls is None and not (
             handler_continues or state.logged or host.may_step or context.commit_count or context.timers
         ):

@@ -114,7 +114,7 @@ class RecordedRequest(msgspec.Struct, array_like=True, frozen=True, gc=False):
     input_digest: int = 0
     """As in `Traits`."""
     errors_seen: int = 0
-    """For a workflow's send: how many steps, questions and calls had raised in its run."""
+    """How many steps, questions and calls had raised in its run."""
     waits_seen: int = 0
     """For a workflow's send: how many receives, sleeps and questions had ended before it."""
 

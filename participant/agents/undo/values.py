@@ -187,6 +187,7 @@ class _Unset:
     def __init__(self, cell: Any) -> None:
         self.cell = cell
         self.name = cell.name
+        self.spec = cell.spec
 
     def prepare(self) -> None:
         pass

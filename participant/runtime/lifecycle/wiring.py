@@ -307,6 +307,7 @@ class Wiring(ABC):
                 gate=self.input,
                 turn_log=self.turn_log,
             )
+            self.alerts.sources.append(self._local_tasks.waits.alerts)
         return self._local_tasks
 
     def _get_erasure(self, resources: Resources) -> Erasure:

@@ -47,6 +47,7 @@ from participant.state.encoding.models import is_pydantic, model_in, model_out
 from participant.state.encoding.protobuf import is_protobuf, protobuf_in, protobuf_out, protobuf_to_json
 from participant.state.encoding.records import Makers, holds_choice, needs_maker, parts_of
 from participant.state.encoding.unknown_fields import UnknownField, listed, name_of, unknown_fields
+from participant.state.encoding.untyped_enums import check_enums
 from participant.state.warn_once import warn_once
 from protocol.epochs.contents import decode_value
 from protocol.errors import Unsavable, describe
@@ -454,6 +455,7 @@ class Schema:
             raise Unsavable(agent, mismatch.path, type_name(mismatch.value), _lost(mismatch.value, mismatch.copy))
         if converted and self._loose:
             # If the part is declared as Any, the user did not ask for this conversion.
+            check_enums(value, self.info, converted, agent)
             _, part, copy = converted[0]
             warn_once(f"a {type_name(part)} in a {self.shown} is saved, but comes back as {type_name(copy)}", self)
         if not self._depth_known and len(data) > NESTING_MAX and not depth_is_legal(value):
@@ -461,6 +463,11 @@ class Schema:
                 agent, path, type_name(value), f"it is nested more than {NESTING_MAX} levels deep"
             )
         return check_size(data, len(data), agent, path)
+
+    @property
+    def may_hold_any(self) -> bool:
+        """Whether some part of the type may be ``Any``."""
+        return self._loose
 
     @property
     def container(self) -> type | None:

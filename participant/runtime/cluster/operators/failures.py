@@ -179,11 +179,14 @@ class Failures(Part):
         self._set_aside(host, message, effect.reason)
 
     def output_refused(self, output: Output, reason: str) -> None:
-        """Keep an output as a dead letter of its agent. A forgotten agent has no dead letters."""
-        host = self._core.roster.by_id.get(output.agent)
-        if host is not None and not host.forgotten:
+        """Keep an output as a dead letter of its agent. Like any message, it creates a forgotten agent again."""
+        message = refused_outputs.as_message(output)
+        host = self._core.roster.get(output.agent)
+        if host is None and self._core.machine.router.is_here(output.agent):
+            host = self._on_demand.begin(message)
+        if host is not None:
             reason = one_line(f"sink {output.sink} has refused this output: {reason}", REASON_CHARS_MAX)
-            self._set_aside(host, refused_outputs.as_message(output), reason)
+            self._set_aside(host, message, reason)
 
     def _set_aside(self, host: AgentHost, message: Envelope, reason: str) -> None:
         letter = Letter(message, reason, 0, read_clocks().wall, self._core.clock.now())

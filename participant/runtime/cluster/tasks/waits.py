@@ -23,12 +23,13 @@ import msgspec
 from participant.agents.calls.errors import CallDeadlock
 from participant.agents.steps.errors import decode_error
 from participant.runtime.execution.replay.run import run_of
+from protocol.control.alerts import PROGRAM_MISTAKE, Alert
 from protocol.control.tasks import TaskStatus
 from protocol.envelope import task_of
 from protocol.errors import Refused, SnapshotError
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine, Iterable
+    from collections.abc import Coroutine, Iterable, Iterator
 
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
 
 _KEY: Final = "task"
 _GENERATED_TOKEN: Final = re.compile("[0-9a-f]{32}")
+_STALLED_MINUTES: Final = 5
 
 
 class TaskWaits:
@@ -52,6 +54,8 @@ class TaskWaits:
         self._waiting: dict[str, dict[asyncio.Future[TaskStatus], AgentHost]] = {}
         self._timed: set[asyncio.Future[TaskStatus]] = set()
         """The waits with a timeout, which ends any cycle that they are part of."""
+        self._alert_at: dict[asyncio.Future[TaskStatus], int] = {}
+        """Under ``strict``, the instant from which each wait without a timeout may raise an alert."""
 
     def wait(self, context: Context, token: str, timeout_ns: int | None) -> Coroutine[Any, Any, TaskStatus]:
         """Return an awaitable for the final status of a task."""
@@ -107,6 +111,8 @@ class TaskWaits:
             self._timed.add(future)
             timeout = TimeoutError(f"task {token!r} has not finished in time, and continues")
             timer = clock.call_at(clock.now() + left_ns, partial(_fail, future, timeout))
+        elif context.strict:
+            self._alert_at[future] = clock.now() + _STALLED_MINUTES * 60 * 1_000_000_000
         asking = self._core.tasks.spawn(
             self._ask(future, token, exists=exists),
             name="wait for a task",
@@ -121,6 +127,7 @@ class TaskWaits:
             return await future
         finally:
             asking.cancel()
+            self._alert_at.pop(future, None)
             if timer is not None:
                 timer.cancel()
                 self._timed.remove(future)
@@ -151,6 +158,18 @@ class TaskWaits:
                 await asyncio.wait(self._waiting[token])
 
         await asyncio.gather(*map(check, self._waiting))
+
+    def alerts(self) -> Iterator[Alert]:
+        """Report the oldest long wait without a timeout. `break_deadlocks` sees no cycle through a call or a peer."""
+        oldest = next(iter(self._alert_at), None)
+        if oldest is not None and self._alert_at[oldest] <= self._core.clock.now():
+            agent = self._calls.task_waits[oldest].self_id
+            yield Alert(
+                kind=PROGRAM_MISTAKE,
+                agent=agent,
+                detail=f"it has waited over {_STALLED_MINUTES} minutes for a task, which may be waiting for it. "
+                "If so, cancel its turn. Give ctx.wait_task a timeout=",
+            )
 
     def break_deadlocks(self, tokens: Iterable[str]) -> None:
         """Fail each wait for a task that needs the waiting agent, which handles nothing else meanwhile."""

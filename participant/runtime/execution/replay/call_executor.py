@@ -30,6 +30,7 @@ from participant.agents.steps.rules import (
     StepCall,
     StepFailed,
 )
+from participant.effects.entries import plain_name
 from participant.runtime.execution.replay import failure_records
 from participant.runtime.execution.replay.sequencer import Sequencer
 from participant.runtime.execution.replay.supervision import watch_child
@@ -214,10 +215,35 @@ class CallExecutor(msgspec.Struct, eq=False):
 
     def _record_error(self, operation: Operation, error: Exception) -> None:
         """Keep an error for replay, because a handler that catches it must take the same branch in the next run."""
+        if self._run.nested.undone_callers and isinstance(operation.call, StepCall) and not isinstance(error, Parking):
+            self._fail_if_calls_stay_undone(operation.call)
         is_replayed = bool(operation.error)
         if is_replayed or _is_replayable(error):
             failure_records.record_error(self._run, operation.call or operation.request, error, again=is_replayed)
             operation.error = operation.error or encode_error(error)
+
+    def _fail_if_calls_stay_undone(self, step: StepCall) -> None:
+        """Under ``strict``, fail the turn if a step's error is replayed, and a rollback has undone its agent calls.
+
+        The function cannot run again to repeat them: it might get past its error, and act beside a fallback.
+        """
+        run = self._run.top
+        context = self._run.context
+        has_run_again = step.has_steps
+        if has_run_again or step.position_id not in run.nested.undone_callers:
+            return
+        if not context.strict or context.closed or run.cancelling.event is not None or run.store.ledger is None:
+            return
+        # The mark lets an operator's retry pass, but not the run after another rollback.
+        key = f"undone calls {step.position_id}".encode()
+        mark = str(run.store.ledger.incarnation()).encode()
+        if run.history.reads.get(key) != mark:
+            run.history.replace_read(key, mark)
+            context.fail_turn(
+                f"agent {context.self_id}: step {plain_name(step.name)} called other agents and then raised, and a "
+                "rollback has undone those calls. Check these agents, then retry the message. To have such calls "
+                "repeated, let the step return its failure instead of raising it"
+            )
 
     async def _wait_for_delivery(self, operation: Operation, error: Exception | None) -> None:
         run = self._run

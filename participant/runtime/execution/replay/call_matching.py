@@ -28,13 +28,14 @@ from participant.effects.entries import Kind, State, in_step, step_around
 from participant.runtime.execution.replay.identities import add_legacy_encodings, adopt_earlier_name
 from participant.runtime.execution.replay.operation import Operation
 from participant.runtime.execution.replay.sequencer import UnmatchedCall
+from protocol.calls import CALL, decode_note
 from protocol.errors import ABOUT_PROGRAM
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from participant.agents.context import Context
-    from participant.agents.replay.history import RecordedCall
+    from participant.agents.replay.history import RecordedCall, RecordedRequest
     from participant.agents.steps.rules import Call
     from participant.runtime.execution.replay.guesses import Disputes
     from participant.runtime.execution.replay.run import HandlerRun
@@ -405,6 +406,36 @@ class CallMatching:
                     f"{record.position[1]}, retry the message"
                 )
                 return
+        if (request := self._omitted_request()) is not None:
+            self._context.fail_turn(
+                f"agent {self._host.id}: a failed attempt has called {request.target} with {request.name}, and this "
+                "attempt has taken another branch. Make the decision in a step, so that it is recorded. To commit "
+                "without that call, retry the message"
+            )
+
+    def _omitted_request(self) -> RecordedRequest | None:
+        """Find an agent call that may have had an effect, and that the same code has omitted without a cause."""
+        run = self._run
+        records = self._records
+        if run.cancelling.event is not None:
+            return None
+        journal = self._host.journals.get(self._context.turn_id, {})
+        for request_id, request in run.history.requests.items():
+            entry = journal.get((CALL, request.name, 0, request_id))
+            if (
+                entry is None
+                or (CALL, "", 0, request_id) in records.waits_reached
+                or request.name in records.called_anew
+            ):
+                continue
+            if request.code_version != records.code_version or request.errors_seen > run.errors_seen:
+                continue
+            note = decode_note(entry.result)
+            has_failed = note.answer is not None and not note.answer.value
+            is_read = note.read or (note.answer is not None and note.answer.read)
+            if not (has_failed or is_read):
+                return request
+        return None
 
     def passes_steps(self, call: Call) -> bool:
         """Whether this call has no recorded outcome and would overtake unmatched steps."""

@@ -53,6 +53,9 @@ class _CodeVersions(dict[str, int]):
 class RunRecords:
     """The recorded calls of one handler or step function. It is empty until `load`."""
 
+    called_anew: frozenset[str] = frozenset()
+    """The names of this run's agent calls with ``diverged="anew"``, which may leave their records unreached."""
+
     def __init__(self, run: HandlerRun, context: Context) -> None:
         self._run = run
         self._context = context

@@ -174,6 +174,23 @@ class Canceller:
         for delivery in messages:
             self._end(host, delivery, tuple(host.journals.get(delivery[0].turn_id, {}).values()), first=first)
 
+    @staticmethod
+    def final_if_cleaned_up(turn: Turn, error: BaseException) -> BaseException:
+        """Under ``strict``, make an error after a cleanup's commit final. An automatic retry would silently skip it."""
+        context = turn.context
+        cancellation = run_of(context).cancelling.event
+        if not context.strict or cancellation is None or not cancellation.seen or cancellation.is_cleaning_up:
+            return error
+        is_failure = isinstance(error, Exception) and rejection_in(error) is None
+        if not is_failure or not has_cleaned_up(context.host, turn.envelope):
+            return error
+        final = context.fail_turn(
+            f"agent {context.self_id}: its cleanup raised {describe(error)} after ctx.commit(), which marks the turn "
+            "as cleaned up. Do the rest by hand, and drop this message. In the code, commit last"
+        )
+        final.__cause__ = error
+        return final
+
     def end_if_cancelled(self, turn: Turn, error: BaseException | None) -> bool:
         """Roll back a cancelled turn whose handler raised `error`, or returned if that is None.
 
@@ -191,8 +208,7 @@ class Canceller:
         cleaning_up = cancellation.is_cleaning_up or (parked and cancellation.was_seen and run.records.is_behind())
         cleaning_up = cleaning_up or (isinstance(run.restarted, ResumedCleanup) and not run.follows_commit)
         if context.strict and cancellation.seen and isinstance(error, Exception) and rejection_in(error) is None:
-            # The error may have come just before a refund. After the cleanup's commit, a retry would do nothing.
-            cleaning_up = cleaning_up or not has_cleaned_up(host, turn.envelope)
+            cleaning_up = True  # the error may have come just before a refund
         if (parked or isinstance(error, Exception)) and (cleaning_up or run.cancelling.later_attempt_got_further()):
             return False
         try:

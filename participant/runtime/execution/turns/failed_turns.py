@@ -78,6 +78,7 @@ class FailedTurns:
             return
         if turn.context.run is not None:
             error = error_if_cleanup_missed(turn.context.run, error)
+            error = self._cancelling.final_if_cleaned_up(turn, error)
             if self._cancelling.end_if_cancelled(turn, error):
                 return
         calls = turn.context.calls

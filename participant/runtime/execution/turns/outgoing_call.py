@@ -86,7 +86,10 @@ class OutgoingCall:
             LocalProtocolError: It has diverged.
         """
         run = self._run
-        if self._diverged == "anew" or run.context.cancelled or request_id in run.history.requests:
+        if self._diverged == "anew":
+            run.records.called_anew |= {self.request.name}
+            return request_id
+        if run.context.cancelled or request_id in run.history.requests:
             return request_id
         if self._replaced() is not None:
             await run.executor.stall(operation, lambda: self._replaced() is None)
@@ -114,7 +117,14 @@ class OutgoingCall:
         target, name, _ = self.request
         identity = encode_identity(self.identity)
         history.requests[request_id] = RecordedRequest(
-            target, name, identity, self.lane, records.code_version, records.history_digest, records.input_digest
+            target,
+            name,
+            identity,
+            self.lane,
+            records.code_version,
+            records.history_digest,
+            records.input_digest,
+            errors_seen=run.errors_seen,
         )
         # A write for each call would slow down a loop of calls. Their ids do not depend on their messages, so the other
         # agent still recognizes them after a rollback. Only `Context.patched` between two of them needs the record.

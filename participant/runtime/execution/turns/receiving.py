@@ -16,7 +16,7 @@ from participant.agents.exchanges.receipts import Receipt, Receipts
 from participant.agents.hosting.cancelling import mark_of, why_left_out
 from participant.agents.messaging.messages import MessageRegistry
 from participant.runtime.execution.replay.pending import PendingResult
-from participant.state.dropped_fields import check_result, refuse_renamed
+from participant.state.dropped_fields import check_message, check_result, refuse_renamed
 from protocol.errors import LimitExceeded, describe
 from protocol.limits import CALL_SECONDS, CALLS_PER_TURN_MAX
 
@@ -167,8 +167,11 @@ class Receiver:
 
     def _is_readable(self, message: Envelope, types: _Types) -> bool:
         """Try to decode a message. One that is malformed must not fail the turn, so it becomes a dead letter."""
+        check: Callable[[Sequence[UnknownField]], None] = refuse_renamed
+        if self._context.strict:
+            check = partial(check_message, removed=self._host.registry.removed_fields.get(message.type, ()))
         try:
-            types.decode(message, refuse_renamed)
+            types.decode(message, check)
         except Exception as error:  # noqa: BLE001 - a message class's own validation may raise anything
             reason = f"message {message.type!r} cannot be decoded: {describe(error)}"
             if not self._exchanges.refuse(self._host, message, reason):

@@ -1,0 +1,86 @@
+"""Finds an enum member where ``Any`` is declared, which ``strict`` refuses in a program's own state.
+
+Such a member comes back as its value. It still compares equal, but ``is`` and ``.name`` stop working after the turn.
+"""
+
+from __future__ import annotations
+
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from enum import Enum
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec import inspect as shape
+
+from participant.state.encoding.describing import described
+from participant.state.encoding.models import is_pydantic
+from protocol.errors import Unsavable
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from participant.state.encoding.exact import Difference
+
+_REFUSES: Final = ContextVar("cleancut refuses untyped enums", default=False)
+"""Not an attribute of a schema, since strict and other participants share those."""
+
+
+@contextmanager
+def refusing_enums() -> Iterator[None]:
+    """Enable `check_enums` for everything that this block encodes."""
+    previous = _REFUSES.set(True)
+    try:
+        yield
+    finally:
+        _REFUSES.reset(previous)
+
+
+def check_enums(value: object, info: shape.Type, converted: list[Difference], agent: str) -> None:
+    """Inside `refusing_enums`, raise `Unsavable` if one of a value's `converted` parts is an enum under ``Any``."""
+    if not _REFUSES.get():
+        return
+    untyped = set(map(id, _untyped_enums(value, info)))
+    for path, part, copy in converted:
+        if id(part) in untyped:
+            problem = f"under Any it would come back as {type(copy).__name__}. Declare its type, or store its .value"
+            raise Unsavable(agent, path, type(part).__qualname__, problem)
+
+
+def _untyped_enums(value: object, info: shape.Type) -> Iterator[Enum]:
+    if isinstance(value, Enum) and isinstance(info, shape.AnyType):
+        yield value
+    for part, declared in _typed_parts(value, info):
+        yield from _untyped_enums(part, declared)
+
+
+def _typed_parts(value: Any, info: shape.Type) -> Iterator[tuple[object, shape.Type]]:  # noqa: ANN401 - any state
+    """Yield the parts of a value with their declared types. A member of a union that does not fit yields none."""
+    match info, value:
+        case shape.Metadata(type=inner), _:
+            yield value, inner
+        case shape.UnionType(types=members), _:
+            yield from ((value, member) for member in members)
+        case shape.AnyType(), list():
+            yield from ((item, info) for item in value)
+        case shape.AnyType(), dict():
+            yield value, shape.DictType(info, info)
+        case shape.CollectionType(item_type=item_type), list() | tuple() | set() | frozenset():
+            yield from ((item, item_type) for item in value)
+        case shape.TupleType(item_types=item_types), tuple():
+            yield from zip(value, item_types, strict=False)
+        case shape.DictType(key_type=key_type, value_type=value_type), dict():
+            yield from ((key, key_type) for key in value)
+            yield from ((item, value_type) for item in value.values())
+        case shape.TypedDictType(fields=fields), dict():
+            yield from ((value[field.name], field.type) for field in fields if field.name in value)
+        case shape.StructType(fields=fields) | shape.DataclassType(fields=fields) | shape.NamedTupleType(
+            fields=fields
+        ), _:
+            yield from ((getattr(value, field.name), field.type) for field in fields if hasattr(value, field.name))
+        case shape.CustomType(), _ if is_pydantic(type(value)):
+            yield value.model_extra, shape.AnyType()
+            for name, field in type(value).model_fields.items():
+                with suppress(TypeError):  # a type that only pydantic knows
+                    yield getattr(value, name, None), described(field.annotation)
+        case _:
+            return
