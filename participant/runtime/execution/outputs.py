@@ -30,6 +30,7 @@ from participant.machine.outbox import (
     Outbox,
     OutboxReset,
     OutboxTimerFired,
+    Outcome,
     OutputsEmitted,
     OutputsRestored,
     PutOutputAside,
@@ -124,6 +125,7 @@ class OutputDelivery(Part):
         delivered: Callable[[Sequence[bytes]], None] = lambda _: None,
         has_room: Callable[[], None] = lambda: None,
         keep_refused: Callable[[Output, str], None] | None = None,
+        is_here: Callable[[str], bool] = lambda _: True,
         stands_in: bool = False,
     ) -> None:
         self._keep_refused = keep_refused
@@ -139,6 +141,7 @@ class OutputDelivery(Part):
         """Called when the turns that could not emit should run again."""
         self._was_full = False
         self._diverged_by_sink: Counter[str] = Counter()
+        self._is_here = is_here
         self._is_recovery_worker = stands_in
         self._sinks = {sink.name: sink for sink in sinks}
         if len(self._sinks) < len(sinks):
@@ -439,6 +442,15 @@ class OutputDelivery(Part):
                 token = output_token(self._cluster(), output.sink, output.id)
                 self._expiring[output.sink].assume_sent(token, output.at / 1e9)
 
+    def _check_refusals_can_be_kept(self, outputs: Sequence[Output], receipts: Sequence[Receipt]) -> None:
+        """Have a batch retried while a rollback or a move keeps a forgotten agent from being created."""
+        for output, receipt in zip(outputs, receipts, strict=True):
+            if receipt.outcome is not Outcome.REFUSED:
+                continue
+            host = self._hosts.get(output.agent)
+            if host is not None and host.forgotten and not self._is_here(output.agent):
+                raise SinkError(output.sink, f"refuses an output of {output.agent}, which is not placed yet")
+
     async def _deliver(self, effect: DeliverBatch) -> None:
         sink = self._sinks[effect.sink]
         writer = self._writer
@@ -457,6 +469,8 @@ class OutputDelivery(Part):
             if self._lease is not None:
                 await self._lease.wait()
             receipts = _checked(effect.sink, await sink.deliver(writer, outputs), len(outputs))
+            if self._keep_refused is not None:
+                self._check_refusals_can_be_kept(effect.outputs, receipts)
         except FencedError as error:
             self._fenced(effect.sink, effect.batch, error)
         except Exception as error:  # noqa: BLE001 - a user's sink may raise anything: it is tried again

@@ -407,6 +407,7 @@ class Wiring(ABC):
             changed=self._outputs_changed.set,
             delivered=self._outputs_delivered,
             has_room=self._retry_emits,
+            is_here=self._is_here,
             keep_refused=self._keep_refused if self.config.strict else None,
             stands_in=bool(self.program.stands_in),
             lease=self.lease,
@@ -818,6 +819,9 @@ class Wiring(ABC):
         for host in self.roster.hosts:
             if host.parked is not None and host.parked.token == token:
                 self.scheduler.resume(host.id)
+
+    def _is_here(self, agent: str) -> bool:
+        return self.core.machine.router.is_here(agent)
 
     def _keep_refused(self, output: Output, reason: str) -> None:
         self.failures.output_refused(output, reason)

@@ -455,7 +455,7 @@ class Schema:
             raise Unsavable(agent, mismatch.path, type_name(mismatch.value), _lost(mismatch.value, mismatch.copy))
         if converted and self._loose:
             # If the part is declared as Any, the user did not ask for this conversion.
-            check_enums(value, self.info, converted, agent)
+            check_enums(value, self.info, converted, agent, described)
             _, part, copy = converted[0]
             warn_once(f"a {type_name(part)} in a {self.shown} is saved, but comes back as {type_name(copy)}", self)
         if not self._depth_known and len(data) > NESTING_MAX and not depth_is_legal(value):

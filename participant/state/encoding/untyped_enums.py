@@ -8,18 +8,19 @@ from __future__ import annotations
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from msgspec import inspect as shape
 
-from participant.state.encoding.describing import described
-from participant.state.encoding.models import is_pydantic
 from protocol.errors import Unsavable
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from participant.state.encoding.exact import Difference
+
+    Describe: TypeAlias = Callable[[Any], shape.Type]
+    """Returns the shape of an annotation."""
 
 _REFUSES: Final = ContextVar("cleancut refuses untyped enums", default=False)
 """Not an attribute of a schema, since strict and other participants share those."""
@@ -35,25 +36,25 @@ def refusing_enums() -> Iterator[None]:
         _REFUSES.reset(previous)
 
 
-def check_enums(value: object, info: shape.Type, converted: list[Difference], agent: str) -> None:
+def check_enums(value: object, info: shape.Type, converted: list[Difference], agent: str, described: Describe) -> None:
     """Inside `refusing_enums`, raise `Unsavable` if one of a value's `converted` parts is an enum under ``Any``."""
     if not _REFUSES.get():
         return
-    untyped = set(map(id, _untyped_enums(value, info)))
+    untyped = set(map(id, _untyped_enums(value, info, described)))
     for path, part, copy in converted:
         if id(part) in untyped:
             problem = f"under Any it would come back as {type(copy).__name__}. Declare its type, or store its .value"
             raise Unsavable(agent, path, type(part).__qualname__, problem)
 
 
-def _untyped_enums(value: object, info: shape.Type) -> Iterator[Enum]:
+def _untyped_enums(value: object, info: shape.Type, described: Describe) -> Iterator[Enum]:
     if isinstance(value, Enum) and isinstance(info, shape.AnyType):
         yield value
-    for part, declared in _typed_parts(value, info):
-        yield from _untyped_enums(part, declared)
+    for part, declared in _typed_parts(value, info, described):
+        yield from _untyped_enums(part, declared, described)
 
 
-def _typed_parts(value: Any, info: shape.Type) -> Iterator[tuple[object, shape.Type]]:  # noqa: ANN401 - any state
+def _typed_parts(value: Any, info: shape.Type, described: Describe) -> Iterator[tuple[object, shape.Type]]:  # noqa: ANN401 - any state
     """Yield the parts of a value with their declared types. A member of a union that does not fit yields none."""
     match info, value:
         case shape.Metadata(type=inner), _:
@@ -77,7 +78,7 @@ def _typed_parts(value: Any, info: shape.Type) -> Iterator[tuple[object, shape.T
             fields=fields
         ), _:
             yield from ((getattr(value, field.name), field.type) for field in fields if hasattr(value, field.name))
-        case shape.CustomType(), _ if is_pydantic(type(value)):
+        case shape.CustomType(), _ if hasattr(value, "__pydantic_fields_set__"):
             yield value.model_extra, shape.AnyType()
             for name, field in type(value).model_fields.items():
                 with suppress(TypeError):  # a type that only pydantic knows

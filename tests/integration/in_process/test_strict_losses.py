@@ -274,12 +274,12 @@ async def mailing(ctx: WorkflowContext) -> None:
 @pytest.fixture
 async def mails(tmp_path):
     """A service that refuses all outputs until it `is_fixed`, and a program that sends to it."""
-    service = SimpleNamespace(is_fixed=False, refused=set(), accepted=[])
+    service = SimpleNamespace(is_fixed=False, error=422, refused=set(), accepted=[])
 
     async def receive(request):
         record = service.accepted.append if service.is_fixed else service.refused.add
         record(request.headers["Idempotency-Key"])
-        return web.Response(status=200 if service.is_fixed else 422)
+        return web.Response(status=200 if service.is_fixed else service.error)
 
     def program(**settings):
         sinks = [HttpSink("mails", str(server.make_url("/")))]
@@ -309,6 +309,19 @@ async def test_refused_outputs_outlive_their_sender(mails, tmp_path, sender, dur
         await team.retry_dead_letters()
         await until(lambda: len(mails.accepted) >= 2)
     assert sorted(mails.accepted) == sorted(mails.refused)
+
+
+@pytest.mark.parametrize("durability", ["turn", "epoch"])
+async def test_a_forgotten_agents_output_is_kept_if_it_is_refused_after_a_restart(mails, durability):
+    mails.error = 503
+    async with mails.program(durability=durability) as team:
+        await team.call("job/a", Say("mail and forget"))
+        await until(lambda: mails.refused)
+        await team.abort()
+    mails.error = 422
+    for _ in range(2):
+        async with mails.program(durability=durability) as team:
+            await until(lambda: len(team.dead_letters) == 2)
 
 
 async def test_an_agent_cannot_forget_its_refused_outputs(mails):
