@@ -237,7 +237,7 @@ async def test_an_enum_that_is_added_in_place_fails_a_strict_commit(run, strict,
             assert cluster["desk/main"].settings["color"] == "red"
 
 
-async def test_commands_fail_if_outside_edits_are_not_saved(tmp_path, monkeypatch):
+async def test_commands_warn_if_outside_edits_are_not_saved(tmp_path, monkeypatch):
     class Coder(Stock, kind="coder"):
         files = workspace(str(tmp_path / "projects/{name}"))
 
@@ -252,7 +252,7 @@ async def test_commands_fail_if_outside_edits_are_not_saved(tmp_path, monkeypatc
             line = [sys.executable, "-m", "cleancut", *command, "--dir", tmp_path / "data"]
             result = await asyncio.to_thread(subprocess.run, line, capture_output=True, text=True, check=False)
             assert "the disk is full" in result.stderr
-            assert result.returncode == 1
+            assert result.returncode == 0
 
 
 class Job(Agent, kind="job"):
