@@ -297,7 +297,7 @@ class AgentRequests:
         """Durably delete all on-demand agents that match a pattern.
 
         Body:
-            pattern: Required. Such as ``customer/test-*``. ``customer/*`` also retires a kind that nobody hosts.
+            pattern: Such as ``customer/test-*``. ``customer/*`` also retires a kind that nobody hosts. Required.
             dry_run: true: only list them.
 
         Returns:

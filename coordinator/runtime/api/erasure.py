@@ -141,7 +141,7 @@ class AgentErasure:
         """Erase [all forgotten agents that match a pattern](docs/reference/erasure.md#many-agents-at-once).
 
         Body:
-            pattern: Required. Such as ``customer/test-*``.
+            pattern: Such as ``customer/test-*``. Required.
             dry_run: true: only report what would be erased.
             delete_folders: true: also delete their workspace folders, except shared and adopted ones.
             token: Idempotency key, as for one agent.

@@ -117,7 +117,8 @@ class TaskRoutes:
             state: Only tasks in this state, as in ``GET /v1/tasks``.
             kind: Only tasks that have reached an agent of this kind.
             prefix: Only tasks whose token starts with this.
-            tokens: A list of tasks, instead of these filters.
+            tokens: A list of tasks, instead of these filters. Required without ``labels``, ``state``, ``kind`` or
+                ``prefix``.
             dry_run: true: only report what would happen.
 
         Refusals:

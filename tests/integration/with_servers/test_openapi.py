@@ -53,7 +53,7 @@ async def test_each_route_answers_as_the_document_says(tmp_path):
             "POST /v1/agents/forget": {"body": {"pattern": "buyer/none-*"}},
             "POST /v1/tasks/cancel": {"body": {"tokens": ["none"]}},
             "POST /v1/tasks/retry": {"body": {"tokens": ["none"]}},
-            "POST /v1/agents/erase": {"body": {"pattern": "buyer/none-*", "dry_run": True}},
+            "POST /v1/agents/erase": {"body": {"pattern": "buyer/none-*"}},
             "POST /v1/gaps/close": {"body": {"gap": "recover/1"}},
             "POST /v1/keys": {"body": {"name": "new", "role": "client"}},
         }
