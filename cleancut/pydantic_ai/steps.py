@@ -58,8 +58,6 @@ from participant.agents.hosting.running import warn_or_fail
 from participant.effects.entries import Kind
 
 _JSON: Final = durable_exec.JSON_CODEC
-_ALWAYS_WATCHED_BYTES_MAX: Final = 16_384
-"""Comparing shared ``deps`` holds the event loop. Above this size, or without ``strict``, each tool is checked once."""
 
 
 @dataclass
@@ -369,8 +367,7 @@ async def _tool(run: Run | None, params: Any, body: Callable[[], Awaitable[Any]]
                 "not saved. To keep that for each conversation, give kind() a function: deps=lambda ctx: ... "
                 "Keep a shared cache in an attribute that is an object of a plain class"
             )
-        size = sum(len(part or b"") for part in watch.before.values())
-        if not is_strict or size > _ALWAYS_WATCHED_BYTES_MAX:
+        if not is_strict:  # the comparison holds the event loop, so a mere warning gets only one per tool
             watched.add(call.tool_name)
         used = {"usage_delta": _JSON.dump(RunUsage, added)} if added.requests else {}
         return [result | used, {} if own is None else changes]

@@ -424,3 +424,16 @@ async def test_a_recorded_answer_does_not_go_to_another_order(ask, model, strict
     clients.record_model_calls()
     await ask(handler_kind(body), strict=strict)
     assert len(model.calls) == sent
+
+
+async def test_large_shared_deps_are_checked_in_every_call(tmp_path):
+    def look_up(ctx: pydantic_ai.RunContext) -> None:
+        if ctx.prompt == "change":
+            ctx.deps["stock"][0] -= 1
+
+    agent = pydantic_ai.Agent(CallsEveryTool(), tools=[look_up])
+    desk = pydantic_adapter.kind("desk", agent, deps={"stock": [1000] * 10_000})
+    async with Participant(hosts=[desk], folder=tmp_path, strict=True) as host:
+        await host.call(ANN, "read")
+        with pytest.raises(CallFailed, match="all conversations"):
+            await host.call("desk/bob", "change")

@@ -29,9 +29,7 @@ if TYPE_CHECKING:
     from protocol.epochs.journal import FinishedStep
 
 
-def with_field_digests(
-    host: AgentHost, message: Envelope, steps: tuple[FinishedStep, ...]
-) -> tuple[FinishedStep, ...]:
+def with_field_digests(host: AgentHost, message: Envelope, steps: tuple[FinishedStep, ...]) -> tuple[FinishedStep, ...]:
     """Return the journal that a message keeps as a dead letter."""
     if not (message.commits and host.state.mistakes.strict) or _is_managed(host, message):
         return steps
