@@ -5,9 +5,10 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, Final
 
+from langchain_core.messages import BaseMessage
 from langgraph.channels import UntrackedValue
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.store.base import PutOp
@@ -29,25 +30,60 @@ class InputWatch:
         fields = node_input if isinstance(node_input, dict) else getattr(node_input, "__dict__", {})
         self._shared = {name: value for name, value in fields.items() if _is_saved_in(channels.get(name), value)}
         self._before = {name: self._fingerprint(name) for name in self._shared}
+        self._messages: list[tuple[object, object]] = []
+        if isinstance(messages := self._shared.get("messages"), list):
+            self._messages = [(message, _message_digest(message)) for message in messages]
 
     def _fingerprint(self, name: str) -> object:
         value = self._shared[name]
         if name == "messages" and isinstance(value, list):
-            # Serializing a long conversation for each node would be slow. The next write saves edited messages.
-            return [*map(id, value)]
-        try:
-            return ref_of(_SERIALIZER.dumps_typed(value)[1])
-        except TypeError:
-            return None  # only a change of its length is found, at the checkpoint
+            return [*map(id, value)]  # their contents are compared one by one
+        return _digest(value)
 
-    def check(self, node: str, writes: Iterable[tuple[str, object]]) -> None:
-        """Fail the turn if the node has changed a value that it has not returned."""
+    def check(self, node: str, writes: Collection[tuple[str, object]]) -> None:
+        """Fail the turn if the node has changed a value or a message that it has not returned."""
         for name in sorted(self._shared.keys() - dict(writes).keys()):
             if self._fingerprint(name) != self._before[name]:
-                warn_or_fail(
-                    f"{name} in a graph's state was changed in place during node {node}. A crash loses that, so "
-                    "change a copy, and return it"
-                )
+                _report_change(name, node)
+        # Returning a new message is not enough: the node's record would have only that one.
+        returned = set(map(_message_key, _written_messages(writes)))
+        for message, before in self._messages:
+            if _message_key(message) not in returned and _message_digest(message) != before:
+                _report_change("a message", node)
+
+
+def _report_change(what: str, node: str) -> None:
+    warn_or_fail(
+        f"{what} in a graph's state was changed in place during node {node}. A crash loses that, so "
+        "change a copy, and return it"
+    )
+
+
+def _digest(value: object) -> object:
+    try:
+        return ref_of(_SERIALIZER.dumps_typed(value)[1])
+    except TypeError:
+        return None  # only a change of its length is found, at the checkpoint
+
+
+def _message_digest(message: object) -> object:
+    if not isinstance(message, BaseMessage):
+        return _digest(message)
+    # The program cannot keep LangGraph from assigning an id, or a model's client from annotating content blocks.
+    return _digest(vars(message) | {"id": None, "content": [str(message.text), len(message.content)]})
+
+
+def _message_key(message: object) -> object:
+    if isinstance(message, BaseMessage) and message.id:
+        return message.id
+    return id(message)
+
+
+def _written_messages(writes: Iterable[tuple[str, object]]) -> Iterator[object]:
+    for name, written in writes:
+        if name == "messages":
+            update = getattr(written, "value", written)  # unwraps an ``Overwrite``
+            yield from update if isinstance(update, list | tuple) else [update]
 
 
 def _is_saved_in(channel: Any, value: object) -> bool:

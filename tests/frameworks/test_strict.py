@@ -18,7 +18,7 @@ import requests
 from langchain_core.tools import tool
 from langgraph.config import get_store
 from langgraph.func import task
-from langgraph.graph import START, StateGraph
+from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.runtime import get_runtime
 from langgraph.store.memory import InMemoryStore
 from pydantic_ai.capabilities import PrefixTools
@@ -437,3 +437,35 @@ async def test_large_shared_deps_are_checked_in_every_call(tmp_path):
         await host.call(ANN, "read")
         with pytest.raises(CallFailed, match="all conversations"):
             await host.call("desk/bob", "change")
+
+
+def chat_kind(node):
+    return langgraph.kind("desk", StateGraph(MessagesState).add_node("n", node).add_edge(START, "n").compile())
+
+
+@pytest.mark.parametrize("update", [None, {"messages": [("ai", "done")]}], ids=["no reply", "reply"])
+@pytest.mark.parametrize("attribute", ["content", "name"])
+async def test_a_node_must_return_a_message_that_it_edits(ask, attribute, update):
+    def edits(state):
+        setattr(state["messages"][0], attribute, "redacted")
+        return update
+
+    def returns_it(state):
+        edits(state)
+        return {"messages": [state["messages"][0], ("ai", "done")]}
+
+    assert await ask(chat_kind(returns_it)) == "done"
+    with pytest.raises(CallFailed, match="a message in a graph's state was changed in place"):
+        await ask(chat_kind(edits))
+
+
+async def test_a_models_client_may_annotate_content_blocks(ask):
+    def write(state):
+        return {"messages": [("user", [{"type": "text", "text": "hi"}])]}
+
+    def annotate(state):
+        state["messages"][-1].content[0]["cache_control"] = {"type": "ephemeral"}
+        return {"messages": [("ai", "done")]}
+
+    graph = StateGraph(MessagesState).add_sequence([write, annotate]).add_edge(START, "write").compile()
+    assert await ask(langgraph.kind("desk", graph)) == "done"
