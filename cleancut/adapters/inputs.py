@@ -253,7 +253,9 @@ class Naming:
         """Object to runs with equal digests. They may differ in state that is not input, such as a global."""
         context: Any = self._context
         with setting(LANE, None):
-            is_first = not context.current_lane().count(digest)
+            lane = context.current_lane()
+        is_first = not lane.count(digest)
+        may_be_retry = context.strict and not lane.count(f"{digest} {current_scope().retry_round}")
         if is_first or _declared_key():
             return
         kind = context.self_id.partition("/")[0]
@@ -264,7 +266,7 @@ class Naming:
             "After a crash they get their records by their order. Say what each is about with "
             "cleancut.adapters.identified_by(). Interchangeable ones may have the same key"
         )
-        if recorded or current_scope().may_retry:
+        if recorded or may_be_retry:
             warn_once(mistake)
         else:
             # This does not wait for a replay: by then a run may already have taken the wrong record.

@@ -140,7 +140,7 @@ class _Request(Work):
             vars(original)[_NOTE] = ["refusal", vars(rejected)["status"]]
             raise original from original.__cause__
         except Exception:
-            current_scope().may_retry = True
+            current_scope().retry_round += 1
             raise
 
 

@@ -255,7 +255,7 @@ class _Call(Work):
         except (NotDone, Rejected, FencedError, StoreError):
             raise
         except Exception as error:
-            current_scope().may_retry = True
+            current_scope().retry_round += 1
             # If the nested agent's model failed, a retry can resume the tool, as after a crash.
             can_resume = self._stretch.is_open and any(map(noted_failure, errors_in(error)))
             if self._cut_off == "doubt" and not can_resume:

@@ -21,6 +21,7 @@ from langgraph.func import task
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.runtime import get_runtime
 from langgraph.store.memory import InMemoryStore
+from langgraph.types import RetryPolicy, interrupt
 from pydantic_ai.capabilities import PrefixTools
 from pydantic_ai.models.test import TestModel as CallsEveryTool
 
@@ -469,3 +470,49 @@ async def test_a_models_client_may_annotate_content_blocks(ask):
 
     graph = StateGraph(MessagesState).add_sequence([write, annotate]).add_edge(START, "write").compile()
     assert await ask(langgraph.kind("desk", graph)) == "done"
+
+
+async def test_each_failure_allows_one_repetition_of_a_run(ask):
+    @tool
+    def search() -> str:
+        """Always fails."""
+        raise LookupError
+
+    async def retries(state):
+        for _ in range(3):
+            await pay_tool.ainvoke({})
+            with contextlib.suppress(LookupError):
+                await search.ainvoke({})
+
+    async def continues(state):
+        await retries(state)
+        await pay_tool.ainvoke({})
+        await pay_tool.ainvoke({})
+
+    await ask(graph_kind(retries, cut_off="repeat"))
+    with pytest.raises(CallFailed, match="input looks the same"):
+        await ask(graph_kind(continues, cut_off="repeat"))
+
+
+@pytest.mark.parametrize("cause", ["question", "policy"])
+@pytest.mark.parametrize(("runs", "outcome"), [(1, "done"), (2, "failed")])
+async def test_a_node_that_runs_again_may_start_each_run_once(tmp_path, cause, runs, outcome):
+    outages = [ConnectionError(), ConnectionError()]
+
+    async def node(state):
+        await pydantic_ai.Agent(CallsEveryTool()).run("plan")
+        if cause == "question":
+            interrupt("Sure?")
+        elif outages:
+            raise outages.pop()
+        for _ in range(runs):
+            await pay_tool.ainvoke({})
+
+    policy = RetryPolicy(initial_interval=0, jitter=False, retry_on=ConnectionError) if cause == "policy" else None
+    graph = StateGraph(MessagesState).add_node(node, retry_policy=policy).add_edge(START, "node").compile()
+    async with Participant(hosts=[langgraph.kind("desk", graph)], folder=tmp_path, strict=True) as host:
+        await host.ingest(ANN, Say("go"), token="order")
+        if cause == "question":
+            await until(host.questions)
+            await host.answer(host.questions()[0].token, True)
+        assert ((await host.client.task("order").wait(timeout=60)).state, len(PAID)) == (outcome, 1)

@@ -43,8 +43,8 @@ class Scope:
     """By a nested run's name: its declared key, or else the start of its prompt."""
     rendered: dict[str, tuple[object, dict[str, object]]] = field(default_factory=dict)
     """By a system prompt's text: the template from startup that has rendered it, and its variables."""
-    may_retry: bool = False
-    """Something in the step has failed or asked a question, so a second run with equal input is probably a retry."""
+    retry_round: int = 0
+    """Rises when a call fails or the node starts again. A run that equals one of an earlier round may be its retry."""
     shows_labels: bool = True
     """See `Watch`."""
     _watches: OrderedDict[int, Watch] = field(default_factory=OrderedDict)

@@ -6,7 +6,7 @@ question, and the attempt after the answer is another step. So waiting for an an
 *Notes* are transcript updates (`cleancut.langgraph.memory`). A *lane* names a concurrent task for replay.
 """
 
-# ruff: noqa: ANN401, TC002 - the values of any graph, and names for help()
+# ruff: noqa: ANN401 - the values of any graph
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from langgraph.constants import START
 from langgraph.errors import ParentCommand
-from langgraph.types import Command
+from langgraph.types import Command, RetryPolicy
 
 from cleancut.adapters import Approval
 from cleancut.adapters.identity.scope import current_scope, inherit, restore_changes
@@ -57,8 +57,17 @@ _WRITES: Final = "writes"
 
 async def run_node(caller: Caller, inner: Callable[..., Any], task: Any, *more: Any, **settings: Any) -> Any:
     """Replaces LangGraph's function that runs a task."""
+    if task.retry_policy and current().strict:
+        # LangGraph retries inside the node's step. The task is frozen, and its cache would not recognize a copy.
+        object.__setattr__(task, "retry_policy", (RetryPolicy(retry_on=_count_failure), *task.retry_policy))
     with own_transcript() if caller.run.graph is None and caller.run.part.outer is None else nullcontext():
         return await _Node(caller, task, lambda: inner(task, *more, **settings)).run()
+
+
+def _count_failure(_error: Exception) -> bool:
+    """Match no error, so that the node's own policies decide."""
+    current_scope().retry_round += 1
+    return False
 
 
 class _Node:
@@ -176,7 +185,7 @@ class _Node:
         try:
             return await self._record(f"node {ascii(self._task.name)[1:-1][:100]}", self._body, position)
         except Exception as error:
-            current_scope().may_retry = True
+            current_scope().retry_round += 1
             notes = detached(error)
             if notes and notes[-1][0] == _WRITES:
                 _, refs, blobs = notes.pop()
@@ -247,7 +256,7 @@ class _Node:
         watch = None
         if current().strict:
             watch = InputWatch(self._task.input, self._channels)
-            current_scope().may_retry |= bool(part.answers or self._task.retry_policy)
+            current_scope().retry_round += 1
         with self._watching_context(), setting(ENCLOSING_TASK, self._task), nested_runs(self._run.rules) as transcripts:
             try:
                 status, payload = await outcome_of(self._caller, self._invoke, given, part)
