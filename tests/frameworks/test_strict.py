@@ -516,3 +516,41 @@ async def test_a_node_that_runs_again_may_start_each_run_once(tmp_path, cause, r
             await until(host.questions)
             await host.answer(host.questions()[0].token, True)
         assert ((await host.client.task("order").wait(timeout=60)).state, len(PAID)) == (outcome, 1)
+
+
+@pytest.mark.parametrize(
+    ("cleans_up", "strict", "fails"),
+    [("subclass", True, True), ("subclass", False, False), ("caller", True, False), ("nobody", True, False)],
+)
+async def test_a_cleanup_may_not_follow_an_adapters_commit(tmp_path, cleans_up, strict, fails):
+    async def waits(state):
+        await current().ask("Sure?")
+
+    @contextlib.asynccontextmanager
+    async def refunding(ctx, who):
+        try:
+            yield
+        except asyncio.CancelledError:
+            if ctx.cancelled and who == cleans_up:
+                await ctx.step(pay)
+            raise
+
+    class Desk(graph_kind(waits), kind="desk"):
+        @handler
+        async def on_say(self, ctx, say: Say) -> None:
+            async with refunding(ctx, "subclass"):
+                await super().on_say(ctx, say)
+
+    class Front(Agent, kind="front"):
+        @handler
+        async def on_say(self, ctx, say: Say) -> None:
+            async with refunding(ctx, "caller"):
+                await ctx.call(ANN, say)
+
+    async with Participant(hosts=[Desk, Front], folder=tmp_path, strict=strict) as host:
+        await host.ingest("front/ann", Say("go"), token="order")
+        await until(host.questions)
+        await host.client.task("order").cancel()
+        await host.client.task("order").wait(timeout=60)
+        assert len(PAID) == (cleans_up != "nobody")
+        assert ["an agent that calls this one" in letter.reason for letter in host.dead_letters] == [True] * fails

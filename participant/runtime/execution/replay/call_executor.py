@@ -187,9 +187,10 @@ class CallExecutor(msgspec.Struct, eq=False):
             f"an agent of kind {kind} continues its cleanup after ctx.commit(). That "
             "commit marks the cancelled turn as cleaned up, so a crash just after it skips the rest. Commit last"
         )
+        if context.is_conversation:
+            mistake += ". An adapter commits when it is cancelled, so clean up in an agent that calls this one"
         warn_once(mistake)
-        # An adapter commits in its own cleanup, so a handler around it cannot commit last.
-        if context.strict and not (context.closed or context.is_conversation):
+        if context.strict and not context.closed:
             context.fail_turn(mistake)  # without raising: that would skip the rest for certain
 
     async def _wait_for_position(self, operation: Operation) -> None:
