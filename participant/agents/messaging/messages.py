@@ -41,6 +41,7 @@ from participant.state.dropped_fields import check_message
 from participant.state.encoding.canonical import canonical_encoding
 from participant.state.encoding.lenient import encode_plain
 from participant.state.encoding.schema import Schema, released_encoding, type_name
+from participant.state.encoding.untyped_enums import refusing_enums
 from participant.state.strict import NOT_STRICT, StrictError
 from participant.state.warn_once import warn_once
 from protocol.calls import UNDO_PREFIX
@@ -199,7 +200,12 @@ class MessageRegistry:
                     self._encoders[cls] = entry
                     if not hasattr(cls, _OPTIONAL) and (shortcut := entry.schema.shortcut()) is not None:
                         self._shortcuts[cls] = entry.name, entry.version, *shortcut
-        body = _without_empty(entry, entry.schema.encode(value, agent, entry.shown))
+        if self.mistakes.strict and entry.schema.may_hold_any:
+            with refusing_enums():
+                body = entry.schema.encode(value, agent, entry.shown)
+        else:
+            body = entry.schema.encode(value, agent, entry.shown)
+        body = _without_empty(entry, body)
         return entry.name, entry.version, body if len(body) <= MESSAGE_BYTES_MAX else _too_long(entry, body)
 
     def _type_of(self, value: Any, agent: str) -> MessageType:  # noqa: ANN401 - any value

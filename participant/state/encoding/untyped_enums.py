@@ -1,4 +1,4 @@
-"""Finds an enum member where ``Any`` is declared, which ``strict`` refuses in a program's own state.
+"""Finds an enum member where ``Any`` is declared, which ``strict`` refuses in a program's own state and messages.
 
 Such a member comes back as its value. It still compares equal, but ``is`` and ``.name`` stop working after the turn.
 """

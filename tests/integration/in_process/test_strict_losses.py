@@ -395,3 +395,43 @@ async def test_a_restore_warns_that_the_input_of_one_departed_worker_is_overtake
     service.driver.hub.asks.ask = ask
     plan = await later_input.with_later_input(service, RestorePlan(epoch=1, agents=()), InputExclusion.of({}))
     assert any("keeps its order only" in note for note in plan.notes) == (has_input == "departed")
+
+
+class Painter(Agent, kind="painter"):
+    failure = Retry(attempts=1)
+    color = value(str, default="")
+
+    @handler
+    def on_paint(self, ctx, paint: Paint) -> None:
+        self.color = paint.extra
+
+    @handler
+    def on_say(self, ctx, say: Say) -> None:
+        match say.text:
+            case "send":
+                ctx.send(ctx.self_id, Paint("wall", Color.RED))
+            case "timer":
+                ctx.after(0, Paint("wall", Color.RED))
+            case _:
+                ctx.send(ctx.self_id, Paint(Color.RED, Color.RED.value))
+
+
+@pytest.mark.parametrize("strict", [True, False])
+@pytest.mark.parametrize("way", ["send", "timer", "value"])
+async def test_an_enum_under_any_is_refused_in_messages(way, strict):
+    async with Cluster([Painter("a")], strict=strict) as cluster:
+        await cluster.send("painter/a", Say(way))
+        await cluster.advance(10)
+        if strict and way != "value":
+            assert "store its .value" in failure_of(cluster)
+        else:
+            assert cluster["painter/a"].color == "red"
+
+
+async def test_a_workflow_may_take_a_declared_enum():
+    @workflow
+    async def paint(ctx: WorkflowContext, color: Color) -> str:
+        return color.name
+
+    async with Cluster(hosts=[paint], strict=True) as cluster:
+        assert await (await cluster.client.start(paint, "a", Color.RED)).result() == "RED"
