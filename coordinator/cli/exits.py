@@ -69,6 +69,13 @@ _BY_CLASS: tuple[tuple[type[errors.SnapshotError], Exit, str], ...] = (
 )
 
 
+def unsaved_edits(epoch: object) -> Failure:
+    """The failure of a command that has done its work and printed its result, but with an epoch that lacks files."""
+    problem = f"epoch {epoch} may lack outside edits of workspaces, which are still in their folders"
+    hint = "fix the cause in the warning, and run the command again"
+    return Failure(Exit.FAILED, problem, hint, code="unsaved-edits", shown=True)
+
+
 def as_failure(error: errors.SnapshotError | OSError) -> Failure:
     """The failure for an error that a command did not catch, with its exit code and a hint."""
     if isinstance(error, OSError):

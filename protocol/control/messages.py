@@ -101,6 +101,8 @@ class Register(Control, frozen=True, kw_only=True, tag="register"):
     """The rules of its program -> whether they hold outputs back."""
     catalog: str = ""
     """The messages that its code can read (`protocol.control.catalogs`)."""
+    strict: bool | msgspec.UnsetType = msgspec.UNSET
+    """Set under ``strict``: a command fails if its epoch lacks outside edits of this participant."""
 
 
 class WaitingAgent(msgspec.Struct, frozen=True, kw_only=True):

@@ -96,6 +96,7 @@ class Operations:
 
         Returns:
             201: `views.epoch_full` and ``warnings``: outside edits in workspaces that could not be saved first.
+                ``incomplete`` is true if their participant is strict.
 
         Refusals:
             epoch-open: Another epoch is still open after 40 s. Without ``wait``: after the pause and 3 s.
@@ -106,8 +107,10 @@ class Operations:
         """
         body = await read_object(request, {"reason": str, "wait": bool})
         wait = body.get("wait", False)
+        warnings: list[str]
+        is_incomplete: bool
         if self._service.leads:
-            warnings: list[str] = await save_outside_edits(self._service.driver.hub)
+            warnings, is_incomplete = await save_outside_edits(self._service.driver.hub)
             short = min(TURN_NS_MAX, self._service.ledger.policy.pause_ns + TURN_BEYOND_PAUSE_NS)
             patience = TURN_NS_MAX if wait or "patient" in request.query else short
             result = require_accepted(
@@ -122,12 +125,14 @@ class Operations:
                 return answer
             number = int(_document(answer)["epoch"])
             warnings = _document(answer).get("warnings", [])
+            is_incomplete = _document(answer).get("incomplete", False)
         if wait:
             await self._wait_end(number)
         ledger = self._service.ledger
         record = ledger.epochs.get(number)
         assert record is not None
-        return json_answer({**views.epoch_full(record, self._service.live, ledger), "warnings": warnings}, status=201)
+        document = views.epoch_full(record, self._service.live, ledger)
+        return json_answer({**document, "warnings": warnings, "incomplete": is_incomplete}, status=201)
 
     async def _wait_end(self, number: int) -> None:
         ledger = self._service.ledger

@@ -119,6 +119,7 @@ class Connection:
         "session",
         "silence",
         "sources",
+        "strict",
         "unanswered",
         "waiting_bytes",
         "workspaces",
@@ -139,6 +140,7 @@ class Connection:
         self.sources: tuple[SplitStatus, ...] | None = None
         self.ending = False
         """Whether its latest heartbeat announced a shutdown."""
+        self.strict = False
         self.workspaces = True
         """Whether it may have workspaces. Assumed until its first heartbeat."""
         self.silence: asyncio.Timeout | None = None
@@ -373,9 +375,9 @@ class ParticipantHub:
         """Participants that a signal has told to leave, and that are still connected."""
         return sorted(link.participant for link in self._by_session.values() if link.ending)
 
-    def with_workspaces(self) -> dict[int, str]:
+    def with_workspaces(self) -> dict[int, Connection]:
         """The connected participants that may have workspaces, by session."""
-        return {session: link.participant for session, link in self._by_session.items() if link.workspaces}
+        return {session: link for session, link in self._by_session.items() if link.workspaces}
 
     def work_peaks(self) -> list[tuple[int, Work]]:
         """See `WorkHistory.peaks`."""
@@ -637,6 +639,7 @@ class ParticipantHub:
             self.send(connection.id, RegisterRefused(code="wrong-token", sentence=text))
             return False
         connection.participant = message.participant or "?"
+        connection.strict = bool(message.strict)
         self._listener.message_arrived(connection.id, message)
         return connection.closing is None
 

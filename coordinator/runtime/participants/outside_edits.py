@@ -24,16 +24,21 @@ _ATTEMPTS: Final = 3
 """A participant answers within eight seconds, and keeps what it has saved until then."""
 
 
-async def save_outside_edits(hub: ParticipantHub) -> list[str]:
-    """Returns a warning for each participant that has failed. An epoch without its edits is still of use."""
+async def save_outside_edits(hub: ParticipantHub) -> tuple[list[str], bool]:
+    """Returns a warning for each participant that has failed, and whether one of them is strict.
+
+    It does not raise, since an epoch without those edits is still of use.
+    """
     participants = hub.with_workspaces()
     failures = await asyncio.gather(*(_ask(hub, session) for session in participants))
     warnings = []
-    for participant, failure in zip(participants.values(), failures, strict=True):
+    has_strict_failure = False
+    for link, failure in zip(participants.values(), failures, strict=True):
         if failure:
-            warnings.append(f"the epoch may lack files of {participant}: {failure}. Fix the cause and try again")
+            warnings.append(f"the epoch may lack files of {link.participant}: {failure}. Fix the cause and try again")
             log.warning("%a", warnings[-1])
-    return warnings
+            has_strict_failure |= link.strict
+    return warnings, has_strict_failure
 
 
 async def _ask(hub: ParticipantHub, session: int) -> str:

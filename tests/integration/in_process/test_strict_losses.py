@@ -35,6 +35,7 @@ from cleancut import (
 )
 from cleancut.sinks import HttpSink
 from cleancut.testing import Cluster
+from coordinator.cli.root import run as run_command
 from coordinator.runtime.api import later_input
 from participant.runtime.workspaces.service import WorkspaceService
 from protocol.control.messages import Inspected
@@ -237,14 +238,15 @@ async def test_an_enum_that_is_added_in_place_fails_a_strict_commit(run, strict,
             assert cluster["desk/main"].settings["color"] == "red"
 
 
-async def test_commands_warn_if_outside_edits_are_not_saved(tmp_path, monkeypatch):
+@pytest.mark.parametrize("strict", [True, False])
+async def test_unsaved_outside_edits_fail_commands_only_under_strict(tmp_path, monkeypatch, strict):
     class Coder(Stock, kind="coder"):
         files = workspace(str(tmp_path / "projects/{name}"))
 
     async def fail(*_):
         raise OSError("the disk is full")
 
-    async with Participant(Coder("main"), folder=tmp_path / "data") as team:
+    async with Participant(Coder("main"), folder=tmp_path / "data", strict=strict) as team:
         await team.call("coder/main", Say("go"))
         (tmp_path / "projects/main/notes.txt").write_text("edited")
         monkeypatch.setattr(WorkspaceService, "_save_outside_edits", fail)
@@ -252,7 +254,9 @@ async def test_commands_warn_if_outside_edits_are_not_saved(tmp_path, monkeypatc
             line = [sys.executable, "-m", "cleancut", *command, "--dir", tmp_path / "data"]
             result = await asyncio.to_thread(subprocess.run, line, capture_output=True, text=True, check=False)
             assert "the disk is full" in result.stderr
-            assert result.returncode == 0
+            assert result.returncode == int(strict)
+        monkeypatch.undo()
+        assert await asyncio.to_thread(run_command, ["epoch", "trigger", f"--dir={tmp_path / 'data'}"]) == 0
 
 
 class Job(Agent, kind="job"):

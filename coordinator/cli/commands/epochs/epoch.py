@@ -37,7 +37,7 @@ from coordinator.cli.display.output import (
     size,
 )
 from coordinator.cli.display.sources import print_positions
-from coordinator.cli.exits import Exit, Failure
+from coordinator.cli.exits import Exit, Failure, unsaved_edits
 from coordinator.cli.sources.stored_epoch import UNDONE, open_epoch, reads_a_store, warn_if_undone
 
 if TYPE_CHECKING:
@@ -282,6 +282,8 @@ def trigger(session: Session, *, reason: str, wait: bool, name: str | None) -> N
             say(f"epoch {number} committed in {format_duration(field(document, 'duration_ms'))}{saved}")
         else:
             say(f"epoch {number} {field(document, 'state') or 'started'}")
+    if field(document, "incomplete"):
+        raise unsaved_edits(number)
 
 
 @epoch.command()

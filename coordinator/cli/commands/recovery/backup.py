@@ -13,7 +13,7 @@ from coordinator.cli.arguments.settings import Session, folder_of_session, pass_
 from coordinator.cli.commands.storage.store_copy import open_target
 from coordinator.cli.display.output import listed, note, plural, print_json, say, size
 from coordinator.cli.display.progress import epoch_progress
-from coordinator.cli.exits import Exit, Failure
+from coordinator.cli.exits import Exit, Failure, unsaved_edits
 from coordinator.cli.sources.coordinator_data import coordinators_in, first_listening, own_ledgers
 from coordinator.cli.sources.epoch_hold import holding
 from protocol.errors import ConfigError, ObjectConflict
@@ -67,8 +67,9 @@ def backup(session: Session, *, dest: str) -> None:
     into = open_target(session, store, str(path.absolute() / STORE_NAME), cluster, repair=False)
     pin_name = ""
     warnings: list[str] = []
+    is_incomplete = False
     if alone.runs if alone is not None else first_listening((address.host, address.port) for address in session.places):
-        warnings = _take_epoch(session)
+        is_incomplete, warnings = _take_epoch(session)
         # Pin the epoch. Otherwise retention could remove it, and truncate the logs, before they are copied.
         if fresh := newest_epoch(store):
             pin_name = click.get_current_context().with_resource(holding(session, store, fresh, "backup"))
@@ -130,6 +131,8 @@ def backup(session: Session, *, dest: str) -> None:
     if copied.damaged:
         problem = f"{plural(len(copied.damaged), 'damaged epoch')} could not be copied"
         raise Failure(Exit.INCONSISTENT, problem, "`cleancut store check` says what is wrong", shown=True)
+    if is_incomplete:
+        raise unsaved_edits(epoch)
 
 
 def copy_epochs(source: ObjectStore, target: ObjectStore, keys: ClusterKeys, *, repair: bool) -> CopyResult:
@@ -168,15 +171,18 @@ def _claim_folder(dest: str, copied: list[Path]) -> Path:
     return path
 
 
-def _take_epoch(session: Session) -> list[str]:
-    """Take an epoch to capture recent work on hosts whose logs are not copied. Returns warnings."""
+def _take_epoch(session: Session) -> tuple[bool, list[str]]:
+    """Take an epoch for the recent work of hosts whose logs are not copied.
+
+    Returns whether it may lack files of a strict participant, and warnings.
+    """
     try:
         body = {"reason": "backup", "wait": True}
         seconds = session.given.timeout or EPOCH_SECONDS
         taken = session.client.call("POST", "epochs", body=body, repeatable=False, timeout=seconds)
         if taken.get("state") == "committed":
-            return list(taken.get("warnings", ()))
+            return bool(taken.get("incomplete")), list(taken.get("warnings", ()))
         why = f"epoch {taken.get('epoch')} was aborted"
     except Failure as failure:
         why = failure.message
-    return [f"no new epoch was taken, so the backup has the previous one: {why}"]
+    return False, [f"no new epoch was taken, so the backup has the previous one: {why}"]

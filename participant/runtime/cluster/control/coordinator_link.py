@@ -202,6 +202,7 @@ class CoordinatorLink:
             stands_in=program.stands_in,
             former_id=program.former_id or msgspec.UNSET,
             catalog=program.versions.catalog,
+            strict=config.strict or msgspec.UNSET,
             rules={rule.name: rule.otherwise == "hold" for rule in program.rules},
         )
 
