@@ -46,6 +46,7 @@ class Report(logging.Handler):
 
     def __init__(self) -> None:
         super().__init__(logging.WARNING)
+        self._agents_found: dict[tuple[str, str, str], set[str]] = {}
         self._found: dict[tuple[str, str, str], Finding] = {}
         self.tried = {"agents": 0, "messages": 0, "timers": 0, "turns": 0}
         self.versions: dict[str, tuple[int, int]] = {}
@@ -70,10 +71,12 @@ class Report(logging.Handler):
         """Record a finding, merging identical ones for agents of the same kind."""
         text = text.replace(f"agent {agent}: ", "")
         key = level, agent.partition("/")[0], text.replace(agent, "") if agent else text
-        if key in self._found:
-            self._found[key].count += bool(agent) and self._found[key].agent != agent
-        else:
+        # Turns fail in any order, so the lowest id stands for the group.
+        if key not in self._found or agent < self._found[key].agent:
             self._found[key] = Finding(level, agent, text)
+        agents = self._agents_found.setdefault(key, set())
+        agents.add(agent)
+        self._found[key].count = len(agents)
 
     def failed(self, agent: str, text: str, refused: int) -> None:
         """Record an exception. It is inconclusive if a call was blocked since the counter was at `refused`."""
