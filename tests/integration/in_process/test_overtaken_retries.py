@@ -98,3 +98,12 @@ async def test_a_second_retry_continues_even_after_a_restart(tmp_path):
         await retry(cluster)
         assert "".join(PAID) == "abxcd"
         assert not cluster.dead_letters
+
+
+async def test_a_second_retry_continues_although_its_agent_keeps_working(tmp_path):
+    async with after_a_failure_at_c(tmp_path, "committed", "x") as cluster:
+        await retry(cluster)
+        await cluster.send("refunds/committed", Say("uvw"))
+        await cluster.idle()
+        await retry(cluster)
+        assert "".join(PAID) == "abxuvwcd"
