@@ -53,6 +53,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
         "order",
         "prepared",
         "replayed",
+        "was_cleared",
         "writes",
     )
 
@@ -77,6 +78,8 @@ class KeyedState(Cell, MutableMapping[K, V]):
         self.replayed: set[Any] = set()
         """Keys that a replay has set, until it is checked."""
         self.order: KeyOrder | None = None
+        self.was_cleared = False
+        """Internal: the program has called `clear` (`participant.agents.failures.overtaken`)."""
 
     @property
     def serializer(self) -> Serializer:
@@ -411,6 +414,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
     # The names `keys`, `items`, `values`, `get`, `pop`, ... come from MutableMapping.
     def clear(self) -> None:
         """Remove every key, as part of the turn."""
+        self.was_cleared = True
         for key in list(self):
             del self[key]
 

@@ -57,6 +57,15 @@ class SideEffect(msgspec.Struct, array_like=True, frozen=True):
         return compare(self.identity, other.identity)
 
 
+class WatchedField(msgspec.Struct, array_like=True, frozen=True):
+    """A field in which a message may keep its position."""
+
+    keys: tuple[bytes, ...] | None = None
+    """The encoded keys that it has written in a ``keyed`` field. None stands for the whole field."""
+    digest: bytes = b""
+    """Of their values when it became a dead letter. Empty if there is nothing to compare."""
+
+
 class BeforeCommit(msgspec.Struct, array_like=True, frozen=True):
     """What the committed turns of a message have done. Fields may only be appended."""
 
@@ -72,8 +81,8 @@ class BeforeCommit(msgspec.Struct, array_like=True, frozen=True):
     """The version of the code that made the latest commit."""
     set_aside_after: int = 0
     """The number of commits after which the message last became a dead letter under ``strict``."""
-    field_digests: dict[str, bytes] = {}
-    """The agent's fields at that moment (`participant.agents.failures.overtaken`)."""
+    watched: dict[str, WatchedField] = {}
+    """What its retry compares, by field name (`participant.agents.failures.overtaken`)."""
 
     def extended(self, effects: list[SideEffect], *, passed_records: bool, saves_progress: bool) -> BeforeCommit:
         """Add the side effects of a turn that commits. `saves_progress`: a restart can tell that it has."""

@@ -4,7 +4,7 @@ import contextlib
 
 import pytest
 
-from cleancut import Agent, DeadLetter, Say, handler, keyed, value
+from cleancut import Agent, DeadLetter, Participant, Say, handler, keyed, migration, value
 from cleancut.testing import Cluster
 
 PAID = []
@@ -28,12 +28,24 @@ class Refunds(Agent, kind="refunds"):
     count = value(int, default=0)
     done = value(list[str], default=[])
     by_job = keyed(str, int)
+    shared = keyed(str, int)
+    nested = keyed(str, list[str])
+    flags = keyed(int, bool)
+    large = keyed(str, int)
 
     @handler
     async def on_say(self, ctx, say: Say) -> None:
         if not ctx.committed:
             self.save(say.text, 0)
-        positions = {"count": self.count, "done": len(self.done), "by_job": self.by_job.get(say.text)}
+        positions = {
+            "count": self.count,
+            "done": len(self.done),
+            "by_job": self.by_job.get(say.text),
+            "shared": self.shared.get("position"),
+            "nested": len(self.nested.get("done", [])),
+            "flags": len(self.flags),
+            "large": self.large.get("row 999"),
+        }
         for index in range(positions.get(self.name, ctx.committed), len(say.text)):
             await refund(ctx, say.text[index])
             self.save(say.text, index + 1)
@@ -44,6 +56,15 @@ class Refunds(Agent, kind="refunds"):
             self.done = list(job[:position])
         elif self.name == "by_job":
             self.by_job[job] = position
+        elif self.name == "shared":
+            self.shared["position"] = position
+        elif self.name == "nested":
+            self.nested.setdefault("done", [])[:] = job[:position]
+        elif self.name == "flags":
+            self.flags.clear()
+            self.flags.update(dict.fromkeys(range(position), True))
+        elif self.name == "large":
+            self.large.update({f"row {row}": position for row in range(1_000)})
         else:
             self.count = position
 
@@ -71,7 +92,7 @@ async def retry(cluster):
     await cluster.idle()
 
 
-@pytest.mark.parametrize("field", ["count", "done"])
+@pytest.mark.parametrize("field", ["count", "done", "shared", "nested", "flags", "large"])
 @pytest.mark.parametrize("later", ["x", "wxyz"], ids=["would-repeat", "would-skip"])
 async def test_a_retry_is_refused_if_its_position_was_overwritten(tmp_path, field, later):
     async with after_a_failure_at_c(tmp_path, field, later) as cluster:
@@ -83,7 +104,8 @@ async def test_a_retry_is_refused_if_its_position_was_overwritten(tmp_path, fiel
 
 
 @pytest.mark.parametrize(
-    ("name", "later", "strict"), [("count", "", True), ("by_job", "x", True), ("committed", "x", False)]
+    ("name", "later", "strict"),
+    [("count", "", True), ("nested", "", True), ("large", "", True), ("by_job", "x", True), ("committed", "x", False)],
 )
 async def test_one_retry_is_enough_if_no_value_has_changed_or_without_strict(tmp_path, name, later, strict):
     async with after_a_failure_at_c(tmp_path, name, *later, strict=strict) as cluster:
@@ -107,3 +129,43 @@ async def test_a_second_retry_continues_although_its_agent_keeps_working(tmp_pat
         await cluster.idle()
         await retry(cluster)
         assert "".join(PAID) == "abxuvwcd"
+
+
+async def test_jobs_with_their_own_keys_are_retried_together(tmp_path):
+    async with after_a_failure_at_c(tmp_path, "by_job", "xcz") as cluster:
+        assert await cluster.retry_dead_letters() == 2
+        await cluster.idle()
+        assert "".join(PAID) == "abxcdcz"
+
+
+@pytest.mark.parametrize("field", ["count", "shared"])
+@pytest.mark.parametrize("change", ["renamed", "removed"])
+async def test_a_retry_is_refused_if_new_code_lacks_its_field(tmp_path, field, change):
+    class Migrated(Agent, kind="refunds", state_version=2):
+        position = value(int, default=0)
+
+        @staticmethod
+        @migration(1)
+        def to_position(state):
+            if change == "removed":
+                return {}
+            return {"position": state["shared"].get("position", state["count"])}
+
+        @handler
+        async def on_say(self, ctx, say: Say) -> None:
+            assert ctx.committed
+            await refund(ctx, say.text[self.position])
+
+    PAID.clear()
+    BROKEN.add("c")
+    async with Participant(Refunds(field), folder=tmp_path, strict=True) as team:
+        for job in ("abcd", "x"):
+            await team.ingest(f"refunds/{field}", Say(job))
+        await team.wait_idle()
+    BROKEN.clear()
+    async with Participant(Migrated(field), folder=tmp_path, strict=True) as team:
+        await team.retry_dead_letters()
+        await team.wait_idle()
+        assert "".join(PAID) == "abx"
+        (letter,) = team.dead_letters
+        assert field in letter.reason.partition(" since ")[0]

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
+from participant.agents.failures import overtaken
 from participant.agents.failures.deaths import verdict
 from participant.agents.hosting.cancelling import CANCELLATION, cleaned_up_mark, mark_of, put_mark
 from participant.agents.hosting.turn import Turn, begin_next
@@ -280,6 +281,8 @@ class TurnExecutor:
             retryable.save_with_commit(host, turn)
         inherited = before_commit.entry_of(host, turn.context.turn_id)
         effects = entry_after_commit(run, inherited)
+        if host.state.mistakes.strict:
+            effects = overtaken.with_written_keys(host, turn.envelope, effects)
         run.is_committing = True
         try:
             result = turn.commit(self._clock.now(), handler_continues=True)
