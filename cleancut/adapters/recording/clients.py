@@ -17,25 +17,19 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing, closing
 from datetime import UTC, datetime, timedelta
-from http.client import HTTPConnection, responses
+from http.client import responses
 from importlib.util import find_spec
 from types import SimpleNamespace
 from typing import Any, Final
-from urllib.parse import urlsplit
 
 from cleancut.adapters.keys import info_without_keys, keys_of, without_keys
 from cleancut.adapters.recording.exchange import Answer, Exchange, Head, Item
-from cleancut.adapters.recording.requests import Request, goes_to_a_model, looks_like_model_request, model_request
+from cleancut.adapters.recording.requests import Request, goes_to_a_model, model_request
+from cleancut.adapters.recording.unrecordable import in_step, report_post, watch_unrecordable_clients
 from cleancut.adapters.turns import awaited, in_turn
-from cleancut.adapters.unrecorded import (
-    RECORDS_REQUESTS,
-    check_thread,
-    report_unrecorded,
-    works_for_a_turn,
-)
+from cleancut.adapters.unrecorded import RECORDS_REQUESTS, check_thread
 from participant import Context
 from participant.agents.steps.limit import Limit, limited_by
-from participant.agents.steps.rules import IN_STEP, INNER
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
 from protocol import LocalProtocolError
@@ -71,37 +65,20 @@ def watch_model_calls() -> None:
     for name, patch in (("httpx", _patch_httpx), ("httpx2", _patch_httpx), ("aiohttp", _patch_aiohttp)):
         if find_spec(name) is not None:
             patch(importlib.import_module(name))
-    _patch_http_client()
-
-
-def _in_step() -> bool:
-    # A step that buffers its sends, such as a graph node, is treated as part of the handler.
-    return bool(IN_STEP.get()) and getattr(INNER.get(), "held", None) is None
-
-
-def _not_recorded(url: str, body: bytes, remedy: str) -> None:
-    address = urlsplit(url)
-    if works_for_a_turn() and looks_like_model_request(address.path, body):
-        check_thread("a model")
-        # A tool's result is recorded, or its author has allowed it to be repeated.
-        report_unrecorded(
-            f"a request to {address.hostname}{without_keys(address.path, set())} looks like one to a model, and is not "
-            f"recorded, so a turn that runs again pays for it again. {remedy}",
-            include_tools=False,
-        )
+    watch_unrecordable_clients()
 
 
 def _recorded(sent: Any, body: bytes | None) -> tuple[Context, Request, set[str]] | None:
     """Return the context, request and API keys if a POST must be recorded. `body` is None for a streamed upload."""
     url = str(sent.url)
     if body is None:
-        _not_recorded(url, b"", "Its body comes in pieces: send it whole, or make the request in a model_step")
+        report_post(url, b"", "Its body comes in pieces: send it whole, or make the request in a model_step")
         return None
     if not RECORDS_REQUESTS.is_set():
-        _not_recorded(url, body, "Call cleancut.record_model_calls() at the start of the program")
+        report_post(url, body, "Call cleancut.record_model_calls() at the start of the program")
         return None
     if not goes_to_a_model(url, body, next(iter(_paths), None)):
-        _not_recorded(url, body, "Name its path with record_model_calls(paths=...)")
+        report_post(url, body, "Name its path with record_model_calls(paths=...)")
         return None
     turn: Any = TURN_CONTEXT.get()
     # A background task that outlives its turn may continue. `in_turn` stops a task whose turn was rolled back.
@@ -209,7 +186,7 @@ def _patch_httpx(httpx: Any) -> None:
     send_async = httpx.AsyncClient.send
 
     def recorded(request: Any) -> tuple[Context, Request, set[str]] | None:
-        if request.method != "POST" or _in_step():
+        if request.method != "POST" or in_step():
             return None
         # A JSON body is already in memory. A streamed upload must not be consumed here.
         return _recorded(request, request.read() if isinstance(request.stream, httpx.ByteStream) else None)
@@ -297,7 +274,7 @@ def _patch_aiohttp(aiohttp: Any) -> None:
             await super().wait_for_close()
 
     async def middleware(request: Any, handler: Any) -> Any:
-        if request.method != "POST" or _in_step():
+        if request.method != "POST" or in_step():
             return await handler(request)
         body = await request.body.as_bytes() if isinstance(request.body, aiohttp.BytesPayload) else None
         if (recording := _recorded(request, body)) is None:
@@ -352,25 +329,3 @@ def _patch_aiohttp(aiohttp: Any) -> None:
         return await send(session, *arguments, middlewares=(middleware, *(existing or ())), **options)
 
     aiohttp.ClientSession._request = awaiting
-
-
-def _patch_http_client() -> None:
-    """Warn of model requests from requests, botocore, urllib3 and urllib, which cannot be recorded."""
-    send = HTTPConnection.send
-
-    @functools.wraps(send)
-    def watched(connection: Any, data: Any) -> None:
-        if isinstance(data, bytes) and TURN_CONTEXT.get() is not None and not _in_step():
-            # The body is sent with the headers, or in the next call.
-            path = vars(connection).pop("cleancut_path", None)
-            body = data
-            if data.startswith(b"POST /"):
-                path = connection.cleancut_path = data.split(b" ", 2)[1].decode("latin-1")
-                body = data.partition(b"\r\n\r\n")[2]
-            if path is not None:
-                host = f"[{connection.host}]" if ":" in connection.host else connection.host
-                remedy = "Its client is on requests, botocore or urllib: make the request in a model_step"
-                _not_recorded(f"//{host}{path}", body, remedy)
-        send(connection, data)
-
-    HTTPConnection.send = watched  # type: ignore[assignment]
