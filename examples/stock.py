@@ -1,6 +1,6 @@
 """A shop whose stock is counted twice now and then. ``python examples/stock.py ./shop`` records one evening of it.
 
-`docs/incidents.md` finds the bug, and mends it.
+`docs/incidents.md` finds the bug, and fixes it.
 """
 
 import asyncio

@@ -20,7 +20,7 @@ from participant import Agent, BlockingContext, Context, DeadLetter, Participant
 from participant.agents.failures import isolation
 
 FOLDER, SCENARIO, WAY, DURABILITY = [*sys.argv[1:], "", ""][:4]
-FIXED = Path(FOLDER + ".mended")
+FIXED = Path(FOLDER + ".fixed")
 """If this file is there, nothing kills the process, and no turn lasts."""
 BEGUN = threading.Event()
 """The long step has begun."""

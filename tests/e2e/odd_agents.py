@@ -34,7 +34,7 @@ class Spoil:
 
 
 @dataclass(frozen=True)
-class Mend:
+class Fix:
     """Let go of it."""
 
 
@@ -97,7 +97,7 @@ class Hoarder(Agent, kind="hoarder"):
         self._tools = ["hammer", threading.Lock()]
 
     @handler
-    def on_mend(self, ctx: Context, mend: Mend) -> None:
+    def on_fix(self, ctx: Context, fix: Fix) -> None:
         """Be good again."""
         self._tools = ["hammer", "nail"]
 
@@ -153,4 +153,4 @@ KINDS: dict[str, type[Agent]] = {
     "picky": Picky,
     "notebook": Notebook,
 }
-MESSAGES: dict[str, type] = {"ask": Ask, "grow": Grow, "spoil": Spoil, "mend": Mend, "note": Note}
+MESSAGES: dict[str, type] = {"ask": Ask, "grow": Grow, "spoil": Spoil, "fix": Fix, "note": Note}

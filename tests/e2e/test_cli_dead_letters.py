@@ -41,7 +41,7 @@ class Strict(Till, kind="strict"):
     failure = Stop()
 
 
-class Mended(Strict, kind="strict"):
+class Fixed(Strict, kind="strict"):
     @handler
     def on_pay(self, ctx: Context, pay: Pay) -> None:
         self.paid += pay.cents
@@ -59,9 +59,9 @@ async def test_acknowledged_work_survives_a_crash_and_fixed_code_starts_an_agent
         assert (status, done["count"], done["durable"]) == (200, 1, True)
         await world.crash("p1")
         assert (await world.refused("POST", "/v1/dead-letters/retry", {"all": True}))[0] == 503
-        till, mended = Till("a", broken=False), Mended("a")
-        one = await world.join("p1", till, mended, durability=durability)
-        await until(lambda: mended.paid == 8, "it has started by itself")
+        till, fixed = Till("a", broken=False), Fixed("a")
+        one = await world.join("p1", till, fixed, durability=durability)
+        await until(lambda: fixed.paid == 8, "it has started by itself")
         assert (await one.retry_dead_letters()).count == 1
         await one.wait_idle()
         assert (till.paid, one.dead_letters, one.stopped) == (2, (), {})
@@ -115,9 +115,9 @@ async def test_deploy_keeps_dead_letters_and_the_list_names_unavailable_particip
         await one.leave()
         await world.crash("p1")
         assert "has left" in (await world.call("GET", "/v1/dead-letters"))[1]["unanswered"][0]["why"]
-        mended = Mended("a")
-        one = await world.join("p1", Till("a"), mended)
-        await until(lambda: mended.paid == 8 and len(one.dead_letters) == 1, "both are back")
+        fixed = Fixed("a")
+        one = await world.join("p1", Till("a"), fixed)
+        await until(lambda: fixed.paid == 8 and len(one.dead_letters) == 1, "both are back")
 
 
 @pytest.mark.thorough

@@ -100,7 +100,7 @@ def wait_asleep(pid):
 
 
 def assert_turn_ends_well(tmp_path, *arguments):
-    (tmp_path / "team.mended").touch()
+    (tmp_path / "team.fixed").touch()
     code, said = run(tmp_path, *arguments)
     assert (code, said[-2:]) == (0, [{"reply": "done"}, {"dead": {}, "stopped": {}, "questions": 0}])
 

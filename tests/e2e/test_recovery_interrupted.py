@@ -184,7 +184,7 @@ async def test_crash_loop_ends_as_recovery_stopped_which_the_command_shows_and_r
         await until(there, f"{VICTIM} has registered")
         assert await stopped(), "nothing comes back by itself any more"
         code, document, text = await cleancut(
-            "epoch", "restore", "latest", "--reason", "mended", "--yes", "--dir", str(cluster.folder)
+            "epoch", "restore", "latest", "--reason", "fixed", "--yes", "--dir", str(cluster.folder)
         )
         assert code == 0, text
         assert (document["epoch"], document["state"]) == (epoch, "done")

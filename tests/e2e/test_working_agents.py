@@ -109,7 +109,7 @@ async def test_epoch_holds_the_list_as_it_was_at_the_cut_however_it_grows_during
 
 
 async def test_unsavable_state_aborts_only_its_epoch_and_is_reported(cluster):
-    """A11: agent, key path and type, in under a second; agents work on, the last epoch stays good, and mending is
+    """A11: agent, key path and type, in under a second; agents work on, the last epoch stays good, and fixing is
     enough.
     """
     good = await cluster.commit_one()
@@ -130,13 +130,13 @@ async def test_unsavable_state_aborts_only_its_epoch_and_is_reported(cluster):
     assert (await cluster.call("POST", f"/v1/epochs/{good['epoch']}/verify", {}))["ok"]
     events = cluster.participants["bank-3"].log.read_text()
     assert "EpochPartFailed" in events, "a failing epoch is an event, not only a line in a log"
-    await cluster.send("hoarder/main", "mend")
+    await cluster.send("hoarder/main", "fix")
 
     async def committed():
         found = await cluster.ended(await cluster.begin())
         return found if found["state"] == "committed" else None
 
-    record = await until(committed, "mended")
+    record = await until(committed, "fixed")
     state = reader_of(cluster, record["epoch"]).state("hoarder/main").fields
     assert state == {"capture": {"memory": {"tools": ["hammer", "nail"]}}}
     await cluster.check_invariants()

@@ -65,7 +65,7 @@ class Payout(Agent, kind="payout"):
             "diverges": {"intent": ctx.attempt},
         }
         await ctx.step(transfer, pay.way, **options.get(pay.way, {}))
-        if (pay.way == "broken" and not CALLS["mended"]) or (pay.way == "diverges" and ctx.attempt == 1):
+        if (pay.way == "broken" and not CALLS["fixed"]) or (pay.way == "diverges" and ctx.attempt == 1):
             raise ValueError("no address")
         if pay.way == "asks":
             await ctx.ask("Close it?")
@@ -160,7 +160,7 @@ async def test_history_records_who_retried_dropped_resumed_or_cancelled(folder, 
         for name in "abc":
             await desk.ingest(f"payout/{name}", Pay("asks"), token=name)
         await until(lambda: len(set(desk.dead_letters)) == 3 == len(desk.questions()) and desk.stopped)
-        CALLS["mended"] = 1
+        CALLS["fixed"] = 1
         await desk.drop_dead_letters(agent="payout/dropped")
         await cleancut("dead-letters", "retry", "--all")
         await cleancut("agent", "resume", "strict/a")

@@ -71,7 +71,7 @@ class Coder(Agent, kind="coder"):
             await ctx.ask("go on?", answer=bool)
         if do.then == "forget":
             ctx.forget()
-        if do.then == "fail" and not Path("mended").exists():
+        if do.then == "fail" and not Path("fixed").exists():
             raise OSError
         return said
 
@@ -186,7 +186,7 @@ async def test_a_message_that_is_retried_keeps_what_other_turns_have_done_since(
     async with Cluster(hosts=[Hasty]) as cluster:
         await cluster.send(ANN, Do("echo 1 >> a", "fail"))
         assert await cluster.call(ANN, Do(f"ls; echo 2 >> {between}")) == ""
-        Path("mended").touch()
+        Path("fixed").touch()
         await cluster.retry_dead_letters()
         await cluster.idle()
         assert read(ann) == then

@@ -42,7 +42,7 @@ def test_a_damaged_object_is_replaced_by_the_right_one(store, name, damage):
 
 @pytest.mark.parametrize("put", [put_content, put_manifest])
 def test_an_object_is_never_absent_during_a_repair(store, put):
-    """Somebody else may have mended it, and committed an epoch that names it, an instant before."""
+    """Somebody else may have fixed it, and committed an epoch that names it, an instant before."""
     right = DATA if put is put_content else manifest()
     key = pack_key(digest(right)) if put is put_content else manifest_key(7)
     store.replace_for_test(key, b"damaged")

@@ -209,15 +209,15 @@ def test_a_failing_message_to_itself_blocks_the_next_one_and_no_timer():
 
 def test_timers_that_failed_before_a_restore_delay_no_timer_after_it():
     worker = Worker("main")
-    worker.fails = frozenset({"bad", "mended"})
+    worker.fails = frozenset({"bad", "fixed"})
     world = AgentWorld(worker)
-    set_timers(world, "bad", "mended")
+    set_timers(world, "bad", "fixed")
     run_all(world)
     world.host.load({}, mailbox=[data for _, data in world.host.unhandled()])
     worker.fails = frozenset({"bad"})
     set_timers(world, "later")
     run_all(world)
-    assert worker.done == ["mended", "later"]
+    assert worker.done == ["fixed", "later"]
 
 
 @pytest.mark.parametrize("restored", [False, True])
