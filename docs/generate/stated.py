@@ -102,7 +102,7 @@ STATED: Final[dict[str, dict[str, Any]]] = {
     "/v1/gaps": {"gap": str},
     "/v1/keys": {"kinds": list[str], "grant": Grant},
     "/v1/participants": {"participant": str},
-    "/v1/questions": {"participant": str},
+    "/v1/questions": {"participant": str, "enums": list[str]},
     "/v1/rules": {"rule": str, "through": int},
     "/v1/savepoints": {"epoch": int},
     "/v1/store/gc": {"give_up": list[int]},

@@ -19,7 +19,8 @@ def conversation(request: Request, chat_id: str) -> str | None:
 
 
 app = FastAPI()
-app.mount("/chat", ag_ui("chat", Client(folder=os.environ.get("CLEANCUT_DIR", "data")), conversation=conversation))
+team = Client(folder=os.environ.get("CLEANCUT_DIR", "data"), strict=True)
+app.mount("/chat", ag_ui("chat", team, conversation=conversation))
 
 
 @app.get("/")

@@ -49,7 +49,7 @@ class Backend(Protocol):
     async def list_questions(self, agent: str, before: str, seconds: float | None) -> dict[str, Any]:
         """Return a page as ``GET /v1/questions`` does."""
 
-    async def answer(self, token: str, value: bytes, seconds: float | None) -> dict[str, Any]:
+    async def answer(self, token: str, value: bytes, enums: tuple[str, ...], seconds: float | None) -> dict[str, Any]:
         """Submit a JSON value, with the response and refusals of ``POST /v1/questions/{token}/answer``."""
 
     async def list_tasks(self, query: Mapping[str, str], seconds: float | None) -> dict[str, Any]:

@@ -223,9 +223,16 @@ class BlockingClient:
         token: str = "",
         ca_file: str | os.PathLike[str] | None = None,
         direct: bool = True,
+        strict: bool = False,
     ) -> None:
         self._client = Client(
-            folder=folder, database=database, coordinators=coordinators, token=token, ca_file=ca_file, direct=direct
+            folder=folder,
+            database=database,
+            coordinators=coordinators,
+            token=token,
+            ca_file=ca_file,
+            direct=direct,
+            strict=strict,
         )
         self._threads: dict[int, _LoopThread] = {}
         """Keyed by process id, because threads do not survive a fork."""

@@ -29,6 +29,7 @@ from participant.runtime.api.ingress.input_log import Taken
 from participant.runtime.api.ingress.reply_json import model_json
 from participant.runtime.execution.steps.settlement import AnswerResult, Question
 from participant.state.encoding.schema import type_name
+from participant.state.encoding.untyped_enums import enum_values
 from participant.workflows.definition import Arguments, Workflow, definition_of
 from protocol.agent_selection import AgentPattern
 from protocol.control.tasks import BulkResult, TaskAction
@@ -81,6 +82,7 @@ class Client(UndoMethods):
         token: From ``cleancut keys token operator``. A participant's token is enough for all but questions.
         ca_file: Authority that has signed the coordinators' ``https://`` certificates.
         direct: Connect directly to each agent's host if it is reachable. If False, always use the coordinators.
+        strict: Refuse a message or an answer with an enum where ``Any`` is declared, which would arrive as its value.
 
     Raises:
         ConfigError: A setting is wrong or missing.
@@ -95,14 +97,18 @@ class Client(UndoMethods):
         token: str = "",
         ca_file: str | os.PathLike[str] | None = None,
         direct: bool = True,
+        strict: bool = False,
     ) -> None:
         from participant.clients.discovery import Discovery
         from participant.clients.http_backend import HttpBackend
 
         discovery = Discovery(folder=folder, database=database, coordinators=coordinators, token=token, ca_file=ca_file)
-        self._use(HttpBackend(ApiLink(discovery.find, patient=True, direct=read_bool("direct", direct))))
+        link = ApiLink(discovery.find, patient=True, direct=read_bool("direct", direct))
+        strict = read_bool("strict", strict)
+        self._use(HttpBackend(link, strict=strict), strict=strict)
 
-    def _use(self, backend: Backend) -> None:
+    def _use(self, backend: Backend, *, strict: bool) -> None:
+        self._strict = strict
         self._backend = backend
         self._unclaimed: dict[str, float] = {}
         """Question that no turn waits for -> when that was first seen."""
@@ -341,8 +347,9 @@ class Client(UndoMethods):
             ) from None
         if not (token.isascii() and token.isalnum()):
             raise Refused("no-question", f"there is no question {token[:64]!a}")
+        enums = enum_values(value) if self._strict else ()
         try:
-            response = await self._backend.answer(token, encoded, timeout)
+            response = await self._backend.answer(token, encoded, enums, timeout)
         except Refused as error:
             if error.code == "bad-value" and len(token) <= 64:  # of a longer token, the route refuses that
                 problem = str(error).partition("cannot be saved: ")[2] or str(error)
@@ -572,10 +579,10 @@ class Client(UndoMethods):
         return await self._backend.wait_quiet(timeout, timers=timers)
 
 
-def client_with(backend: Backend) -> Client:
+def client_with(backend: Backend, *, strict: bool) -> Client:
     """Create a client for a backend in this process, which needs none of the settings."""
     client = Client.__new__(Client)
-    client._use(backend)  # noqa: SLF001 - an alternative constructor that is not public
+    client._use(backend, strict=strict)  # noqa: SLF001 - an alternative constructor that is not public
     return client
 
 

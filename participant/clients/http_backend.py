@@ -29,6 +29,7 @@ from participant.runtime.api.ingress.input_log import Taken
 from participant.runtime.api.ingress.replies import Outcome
 from participant.runtime.base.trace import input_headers
 from participant.state.encoding.schema import type_name
+from participant.state.strict import Mistakes
 from protocol.calls import CANCELLED, PENDING
 from protocol.control.tasks import BulkResult, TaskAction
 from protocol.errors import Refused
@@ -50,9 +51,10 @@ _GRACE_SECONDS: Final = 1.0
 class HttpBackend:
     """Implements `participant.clients.backend.Backend`."""
 
-    def __init__(self, link: ApiLink) -> None:
+    def __init__(self, link: ApiLink, *, strict: bool = False) -> None:
         self.link = link
         self._registry = MessageRegistry()
+        self._registry.mistakes = Mistakes(strict=strict)
 
     async def ingest(self, agent: str, message: object, options: InputOptions, *, call: bool) -> Taken:
         seconds = options["timeout"]
@@ -160,8 +162,10 @@ class HttpBackend:
         async with self._within(seconds, "questions"):
             return await self.link.ask("GET", "questions", query=query, seconds=seconds)
 
-    async def answer(self, token: str, value: bytes, seconds: float | None) -> dict[str, Any]:
-        body = {"answer": msgspec.Raw(value)}
+    async def answer(self, token: str, value: bytes, enums: tuple[str, ...], seconds: float | None) -> dict[str, Any]:
+        body: dict[str, object] = {"answer": msgspec.Raw(value)}
+        if enums:
+            body["enums"] = enums
         async with self._within(seconds, "answer"):
             return await self.link.ask("POST", f"questions/{quote(token)}/answer", body=body, seconds=seconds)
 

@@ -144,7 +144,7 @@ class InProcessBackend(ABC):
         cursor = page.rows[-1]["cursor"] if page.more and page.rows else None
         return {"questions": page.rows, "before": cursor, "unanswered": unanswered}
 
-    async def answer(self, token: str, value: bytes, seconds: float | None) -> dict[str, Any]:
+    async def answer(self, token: str, value: bytes, enums: tuple[str, ...], seconds: float | None) -> dict[str, Any]:
         chosen = None
         for member in self._members():
             for row in (await _consult(member, ListQuestions(token=token, limit=1), seconds))["questions"]:
@@ -153,7 +153,7 @@ class InProcessBackend(ABC):
                     chosen = member
         if chosen is None:
             raise Refused("no-question", f"there is no question {token[:64]}")
-        return await _consult(chosen, AnswerQuestion(token=token, answer=value, by="program"), seconds)
+        return await _consult(chosen, AnswerQuestion(token=token, answer=value, enums=enums, by="program"), seconds)
 
     async def forget_agents(self, pattern: str, seconds: float | None, *, dry_run: bool) -> list[str]:
         if down := self._unanswered(""):
@@ -242,10 +242,10 @@ class ParticipantBackend(InProcessBackend):
             return await coordinators.list_questions(agent, before, seconds)
         return await super().list_questions(agent, before, seconds)
 
-    async def answer(self, token: str, value: bytes, seconds: float | None) -> dict[str, Any]:
+    async def answer(self, token: str, value: bytes, enums: tuple[str, ...], seconds: float | None) -> dict[str, Any]:
         if (coordinators := self._coordinators()) is not None:
-            return await coordinators.answer(token, value, seconds)
-        return await super().answer(token, value, seconds)
+            return await coordinators.answer(token, value, enums, seconds)
+        return await super().answer(token, value, enums, seconds)
 
     async def list_tasks(self, query: Mapping[str, str], seconds: float | None) -> dict[str, Any]:
         if (coordinators := self._coordinators()) is not None:

@@ -250,7 +250,7 @@ class Participant(Lifecycle, UndoMethods):
         if self._client is None:
             from participant.clients.local_backend import ParticipantBackend
 
-            self._client = client_with(ParticipantBackend(self))
+            self._client = client_with(ParticipantBackend(self), strict=self.config.strict)
         return self._client
 
     @on_own_loop

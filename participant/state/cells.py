@@ -16,9 +16,11 @@ import msgspec
 from participant.state.changes import NOTHING, Change
 from participant.state.encoding.schema import ENCODER, INT_MAX, INT_MIN
 from participant.state.encoding.serializers import PickleAllowed, Serializer
+from participant.state.encoding.untyped_enums import UntypedEnum, refusing_enums
 from participant.state.forms import Form
 from participant.state.history import MISSING, RELEASED, Cell
 from participant.state.in_step import STEP_WATCH
+from participant.state.strict import StrictError
 from protocol.errors import RecoveryError, Unsavable, describe
 from protocol.limits import VALUE_BYTES_MAX
 
@@ -255,7 +257,17 @@ class WholeCell(Cell):
     nothing can enforce that for the user's own objects: `check_unchanged` warns instead.
     """
 
-    __slots__ = ("agent", "baseline", "form", "fresh", "restores_on_load", "stored", "warned")
+    __slots__ = (
+        "agent",
+        "baseline",
+        "enum_error",
+        "enum_error_before_turn",
+        "form",
+        "fresh",
+        "restores_on_load",
+        "stored",
+        "warned",
+    )
 
     shape = "whole"
 
@@ -270,6 +282,10 @@ class WholeCell(Cell):
         self.baseline: int | None = None
         """Hash of the latest capture. It need not match `stored`, which may come from another process."""
         self.warned = False
+        self.enum_error = ""
+        """Under ``strict``: a capture had an enum, so no turn may commit. An epoch saves the state all the same."""
+        self.enum_error_before_turn = ""
+        """What a rollback resets it to. `restore` replaces an enum from ``__init__``, so a retry would not find it."""
         self.restores_on_load = True
         """Whether `load` passes the state to the agent's `restore`, or only validates and stores it."""
 
@@ -286,9 +302,22 @@ class WholeCell(Cell):
             except Exception as error:
                 problem = f"capture() raised {describe(error)}"
                 raise Unsavable(self.state.agent_id, self.name, type(self.agent).__qualname__, problem) from error
-            self.stored = self.form.save(state, self.state.agent_id, self.name)
+            self.stored = self._encode(state)
             self.baseline = hash(self.stored)
         return self.stored
+
+    def _encode(self, captured: object) -> Any:  # noqa: ANN401 - a committed form
+        """Encode what `capture` has returned, and note an enum in it."""
+        if self.state.mistakes.strict:
+            try:
+                with refusing_enums():
+                    return self.form.save(captured, self.state.agent_id, self.name)
+            except UntypedEnum as error:
+                self.enum_error = (
+                    f"agent {error.agent}: restore() would get the {error.type_name} in {error.path} as its plain "
+                    "value. Return its .value from capture(), and convert it back in restore()"
+                )
+        return self.form.save(captured, self.state.agent_id, self.name)
 
     def check_unchanged(self) -> None:
         """Warn once if the state has changed since it was last captured or restored. Does nothing during a turn."""
@@ -315,7 +344,15 @@ class WholeCell(Cell):
         except Unsavable as error:
             self.stored = error
         self.baseline = None
+        self.enum_error_before_turn = self.enum_error
         self.touch()
+
+    def prepare(self) -> None:
+        # With a log, `change` captures the state anyway. A pickle keeps its enums.
+        if self.state.mistakes.strict and not self.state.logged and self.serializer == "msgpack":
+            self._try_capture()
+            if self.enum_error:
+                raise StrictError(self.enum_error)
 
     def change(self) -> Change | None:
         """Capture the new state for the turn log. Raises `Unsavable`, which fails the turn."""
@@ -325,6 +362,9 @@ class WholeCell(Cell):
             self.fresh = self.capture_now()
         finally:
             self.stored = before
+        if self.enum_error:
+            self.fresh = MISSING
+            raise StrictError(self.enum_error)
         if self.fresh == before:
             return None
         return (self.name, self.form.logged(self.fresh, ()), NOTHING)
@@ -367,7 +407,7 @@ class WholeCell(Cell):
     def _try_capture(self) -> Any:  # noqa: ANN401 - a committed form
         """Return what the agent would save now, or `MISSING` if that fails."""
         try:
-            return self.form.save(self.agent.capture(), self.state.agent_id, self.name)
+            return self._encode(self.agent.capture())
         except Exception:  # noqa: BLE001 - an agent that was neither started nor restored may have nothing to capture
             return MISSING
 
@@ -389,6 +429,7 @@ class WholeCell(Cell):
         if isinstance(self.stored, Unsavable):
             raise self.stored
         self.call_restore(self.stored, own=True)
+        self.enum_error = self.enum_error_before_turn
 
     def stored_at(self, generation: int) -> Any:  # noqa: ANN401 - a committed form
         """The committed form at a cut; raises `Unsavable`."""

@@ -21,6 +21,7 @@ from types import FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
 from participant.state.cells import ObjectCell, PlainCell, WholeCell
+from participant.state.encoding.untyped_enums import refusing_enums
 from participant.state.history import DELETED, MISSING
 from participant.state.keyed_state import KeyedState
 from participant.state.long.values import LongCell
@@ -40,7 +41,11 @@ def commit_and_keep(state: AgentState) -> None:
     if state.mistakes.strict:
         _refuse_lost_changes(state)
     for cell in state.touched:
-        cell.prepare()
+        if state.mistakes.strict and cell.spec.checks_enums:
+            with refusing_enums():
+                cell.prepare()
+        else:
+            cell.prepare()
     if state.record_extras is not None:
         state.record_extras.check_commit()
     state.changes = [change for cell in state.touched if state.logged and (change := cell.change()) is not None]

@@ -200,7 +200,7 @@ class Cluster(UndoMethods):
         )
         self.effects = MemoryEffects()
         """The effect ledger. All participants share it, and it survives their crashes."""
-        self.client: Client = client_with(ClusterBackend(self))
+        self.client: Client = client_with(ClusterBackend(self), strict=strict)
         """A `Client`, for the code under test. Its calls move the cluster's clock, as `call` does."""
         self.participants: dict[str, Participant] = {}
         self._crashed: dict[str, tuple[Agent, ...]] = {}

@@ -116,7 +116,7 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
             self._end(ctx, outcome, digest, receiver)
             await Context.commit(ctx)
             raise
-        result_type, encoded = self.definition.encode_result(result, self.id)
+        result_type, encoded = self.definition.encode_result(result, self.id, strict=ctx.strict)
         self._end(ctx, Outcome(DONE, result_type=result_type, result=encoded), digest, receiver)
         return result
 

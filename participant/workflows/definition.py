@@ -85,9 +85,9 @@ class Definition:
             return msgspec.structs.astuple(input_message)
         return (input_message,)
 
-    def encode_result(self, result: object, agent: str) -> tuple[str, bytes]:
+    def encode_result(self, result: object, agent: str, *, strict: bool) -> tuple[str, bytes]:
         """Return the name of a result's type, and its encoding."""
-        return encode_answer(result, self.returns, agent)
+        return encode_answer(result, self.returns, agent, strict=strict)
 
     def result_of(self, outcome: Outcome, agent: str) -> Any:  # noqa: ANN401 - the workflow's own type
         """Return a saved result, or raise the error with which the workflow has ended."""

@@ -76,6 +76,8 @@ class AnswerQuestion(msgspec.Struct, frozen=True, kw_only=True, tag="answer-ques
     token: str
     answer: bytes
     """JSON."""
+    enums: tuple[str, ...] = ()
+    """The values of the enum members in a strict client's answer. It is refused if one would arrive under ``Any``."""
     by: str = ""
     """The name of the caller's token, or else its role."""
 

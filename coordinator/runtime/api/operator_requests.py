@@ -203,6 +203,7 @@ class OperatorRequests:
 
         Body:
             answer: As JSON. Required.
+            enums: The values of its enum members, from a strict Python client. Refused if one would lose its class.
 
         Returns:
             ``participant``, ``duplicate``: whether it was known already, and ``question``:
@@ -214,14 +215,17 @@ class OperatorRequests:
             expired: The question has expired.
         """
         token = _token(request)
-        body = await read_large_object(request, {"answer": object}, DECISION_BYTES_MAX)
+        body = await read_large_object(request, {"answer": object, "enums": list}, DECISION_BYTES_MAX)
         if "answer" not in body:
             raise ApiError(400, "bad-value", "answer is required", "it may be null")
         if not self._service.leads:
             return await self.passed_on(request, body)
         record, row = await self._find_owner(ListQuestions(token=token, limit=1), "questions", token)
         require_agent(request, str(row.get("agent")))
-        command = AnswerQuestion(token=token, answer=exact_json.dumps(body["answer"]), by=caller_of(request))
+        enums = tuple(str(text).encode(errors="replace").decode() for text in body.get("enums") or ())
+        command = AnswerQuestion(
+            token=token, enums=enums, answer=exact_json.dumps(body["answer"]), by=caller_of(request)
+        )
         answer = await self.ask(record, command)
         return json_answer(document_of(record, answer))
 

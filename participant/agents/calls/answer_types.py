@@ -25,6 +25,7 @@ from participant.agents.messaging.type_arguments import with_arguments
 from participant.state.encoding.message_id import PrintedId
 from participant.state.encoding.records import holds_choice
 from participant.state.encoding.schema import PLAIN_TYPES, Schema
+from participant.state.encoding.untyped_enums import refusing_enums
 from protocol.errors import Unsavable
 
 if TYPE_CHECKING:
@@ -51,7 +52,7 @@ def returned_by(function: Callable[..., Any]) -> Any:  # noqa: ANN401 - a type f
         return Any
 
 
-def encode_answer(value: object, declared: Any, agent: str) -> tuple[str, bytes]:  # noqa: ANN401 - a type form
+def encode_answer(value: object, declared: Any, agent: str, *, strict: bool = False) -> tuple[str, bytes]:  # noqa: ANN401 - a type form
     """The name of a value's type, and its encoding.
 
     Raises:
@@ -59,6 +60,9 @@ def encode_answer(value: object, declared: Any, agent: str) -> tuple[str, bytes]
     """
     if type(value) is declared and declared in PLAIN_TYPES:
         return _name_of(declared), schema_of(declared).encode(value, agent, "answer")
+    if strict:
+        with refusing_enums():
+            return encode_answer(value, declared, agent)
     if type(value) is PrintedId:
         value = bytes(value)
     if is_message_type(type(value)):

@@ -51,7 +51,11 @@ def answering(entry: Handler, agent: Agent) -> Handler:
         ctx.check_open()
         request = cast("MailboxHost", ctx.host).mailbox[0][0]
         target, request_type = (ctx.self_id, "") if request.source == OUTSIDE else (request.source, request.type)
-        body = Answer(request.id, request_type, *encode_answer(value, declared, ctx.self_id))
+        body = Answer(
+            request.id,
+            request_type,
+            *encode_answer(value, declared, ctx.self_id, strict=ctx.strict),
+        )
         delivery = signal(ctx.self_id, target, ANSWER_TYPE, body)
         if len(delivery[1]) > MESSAGE_BYTES_MAX:
             raise too_long(f"answer to {request.type}", len(delivery[1]))

@@ -50,6 +50,7 @@ from participant.effects.entries import Kind, State, shown_call
 from participant.state.dropped_fields import check_result
 from participant.state.encoding.lenient import encode_equal, encode_plain
 from participant.state.encoding.schema import Schema, type_name
+from participant.state.encoding.untyped_enums import check_enums_arrive
 from protocol.epochs.course import Course
 from protocol.epochs.journal import FinishedStep
 from protocol.errors import LimitExceeded, LocalProtocolError, SnapshotError, Unsavable, describe
@@ -535,6 +536,12 @@ def encode_given(schema: Schema | None, value: object, label: str) -> bytes:
         if not schema.is_encoding_of(data, constructed):
             data = schema.encode(constructed, "", label)
     return _bounded(data, value, "", label)
+
+
+def check_given_enums(schema: Schema | None, data: bytes, enums: tuple[str, ...], label: str) -> None:
+    """Raise `Unsavable` if `data`, from `encode_given`, has lost one of the given value's `enums` under ``Any``."""
+    if enums and schema is not None and schema.may_hold_any:
+        check_enums_arrive(enums, schema.decode(data), label)
 
 
 def encode_result(schema: Schema, value: object, agent: str, step: str, codec: Codec | None = None) -> bytes:

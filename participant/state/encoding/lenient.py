@@ -9,8 +9,10 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING, Any
 
+from participant.state.encoding.describing import described
 from participant.state.encoding.models import is_pydantic
 from participant.state.encoding.schema import check_size, depth_is_legal, encode
+from participant.state.encoding.untyped_enums import UntypedEnum, check_all_parts
 from participant.state.forms import WholeForm
 from participant.state.warn_once import warn_once
 from protocol.errors import Unsavable
@@ -27,10 +29,13 @@ def encode_equal(schema: Schema, value: Any, agent: str, path: str) -> bytes:  #
     """
     try:
         return schema.encode(value, agent, path)
+    except UntypedEnum:
+        raise
     except Unsavable as refusal:
         data = _equal_encoding(schema, value)
         if data is None:
             raise
+        check_all_parts(value, schema.info, agent, path, described)
         warn_once(str(refusal).replace("cannot be saved: it would come", "is saved, but comes"))
     return check_size(data, len(data), agent, path)
 

@@ -1,29 +1,37 @@
-"""Finds an enum member where ``Any`` is declared, which ``strict`` refuses in a program's own state and messages.
+"""Finds an enum member where ``Any`` is declared, which ``strict`` refuses in state, messages and results.
 
 Such a member comes back as its value. It still compares equal, but ``is`` and ``.name`` stop working after the turn.
 """
 
 from __future__ import annotations
 
+import dataclasses
+from collections import Counter
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
+from msgspec import Struct, structs
 from msgspec import inspect as shape
 
 from protocol.errors import Unsavable
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
     from participant.state.encoding.exact import Difference
 
     Describe: TypeAlias = Callable[[Any], shape.Type]
     """Returns the shape of an annotation."""
 
+_PROBLEM: Final = "under Any it would come back as its plain value. Declare its type, or store its .value"
 _REFUSES: Final = ContextVar("cleancut refuses untyped enums", default=False)
 """Not an attribute of a schema, since strict and other participants share those."""
+
+
+class UntypedEnum(Unsavable):
+    """The value can be encoded, but an enum member in it would lose its class."""
 
 
 @contextmanager
@@ -37,14 +45,44 @@ def refusing_enums() -> Iterator[None]:
 
 
 def check_enums(value: object, info: shape.Type, converted: list[Difference], agent: str, described: Describe) -> None:
-    """Inside `refusing_enums`, raise `Unsavable` if one of a value's `converted` parts is an enum under ``Any``."""
+    """Inside `refusing_enums`, raise `UntypedEnum` if one of a value's `converted` parts is an enum under ``Any``."""
     if not _REFUSES.get():
         return
     untyped = set(map(id, _untyped_enums(value, info, described)))
-    for path, part, copy in converted:
+    for path, part, _ in converted:
         if id(part) in untyped:
-            problem = f"under Any it would come back as {type(copy).__name__}. Declare its type, or store its .value"
-            raise Unsavable(agent, path, type(part).__qualname__, problem)
+            raise UntypedEnum(agent, path, type(part).__qualname__, _PROBLEM)
+
+
+def check_all_parts(value: object, info: shape.Type, agent: str, path: str, described: Describe) -> None:
+    """Like `check_enums`, for a value whose converted parts are not known."""
+    if _REFUSES.get() and (member := next(_untyped_enums(value, info, described), None)) is not None:
+        raise UntypedEnum(agent, f"a part of {path}", type(member).__qualname__, _PROBLEM)
+
+
+def enum_values(value: Any) -> tuple[str, ...]:  # noqa: ANN401 - any value that can be encoded
+    """The values of all enum members in a value, as text. The sender of an answer does not know its declared type."""
+    if isinstance(value, Enum):
+        return (str(value.value),)
+    parts: list[object] = []
+    if isinstance(value, dict):
+        parts = [*value, *value.values()]
+    elif isinstance(value, list | tuple | set | frozenset):
+        parts = [*value]
+    elif isinstance(value, Struct):
+        parts = [*structs.astuple(value)]
+    elif dataclasses.is_dataclass(value):
+        parts = [getattr(value, field.name, None) for field in dataclasses.fields(value)]
+    elif hasattr(value, "__pydantic_fields_set__"):
+        fields = type(value).model_fields
+        parts = [part for name, part in value if not (name in fields and fields[name].exclude)]
+    return tuple(text for part in parts for text in enum_values(part))
+
+
+def check_enums_arrive(sent: Sequence[str], received: object, label: str) -> None:
+    """Raise `UntypedEnum` if a decoded value lacks one of the `enum_values` of its original."""
+    if lost := Counter(sent) - Counter(enum_values(received)):
+        raise UntypedEnum("", f"{next(iter(lost))!r:.60} in the {label}", "Enum", _PROBLEM)
 
 
 def _untyped_enums(value: object, info: shape.Type, described: Describe) -> Iterator[Enum]:

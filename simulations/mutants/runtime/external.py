@@ -39,7 +39,7 @@ def claim_after_call(patcher: Patcher) -> None:
             entry = ledger.new_entry(agent, context, call, token)
             answer = await ledger.ask(lambda: ledger.backend.claim(entry, ledger.fence()))
             assert isinstance(answer, Claimed), "nobody else does it"
-            return await self._record(step, entry.claim_id, value)
+            return await self._record(step, context, entry.claim_id, value)
 
         return eager
 

@@ -317,7 +317,7 @@ class Reads(Part):
                 raise TimeoutError(f"{entry.name} is read-only, and has taken more than {READ_SECONDS} s") from None
             finally:
                 THREAD_HOOKS.reset(before)
-        return _encoded(value, returned_by(entry.function), agent.id)
+        return _encoded(value, returned_by(entry.function), agent.id, strict=self._program.mistakes.strict)
 
     def _open_work(self, agent: str) -> tuple[AgentHost | None, SleepingTurn | None]:
         record = self._record(agent)
@@ -470,8 +470,8 @@ class Reads(Part):
         return {"reads": self._count, "reads_failed": self._failures}
 
 
-def _encoded(value: object, declared: object, agent: str) -> tuple[str, bytes]:
-    named, data = encode_answer(value, declared, agent)
+def _encoded(value: object, declared: object, agent: str, *, strict: bool = False) -> tuple[str, bytes]:
+    named, data = encode_answer(value, declared, agent, strict=strict)
     if len(data) + len(named) + _HEAD_BYTES_MAX > MESSAGE_BYTES_MAX:
         raise LimitExceeded(f"an answer of {len(data)} bytes is too large; the limit is {MESSAGE_BYTES_MAX}")
     return named, data

@@ -413,7 +413,7 @@ class OperatorAnswers:
         question = next((host.questions[token] for host in self._hosts if token in host.questions), None)
         schema = None if question is None else question.answer
         value = _value(schema, command.answer, "answer")
-        before = await steps.questions.answer(token, value, command.by)
+        before = await steps.questions.answer(token, value, command.by, command.enums)
         if before is not None:
             if before.state is State.EXPIRED:
                 raise Refused("expired", f"question {token} has expired; its turn continued without an answer")

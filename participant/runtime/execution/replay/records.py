@@ -148,6 +148,10 @@ class RunRecords:
         """The version of the agent's own code."""
         return self._versions[""]
 
+    def code_version_of(self, call: Call) -> int:
+        """The version of the agent's code together with the module of a step's function."""
+        return self._versions[call.named_function or call.owner]
+
     def is_current(self, traits: Traits) -> bool:
         """Whether the running code version first made a call. A record without a version counts as changed."""
         return traits.code_version == self._versions[traits.named_function or traits.owner]

@@ -70,6 +70,7 @@ from participant.effects.ledger import Claimed, Known
 from participant.hooks import StepInfo
 from participant.runtime.execution.replay.failure_records import last_error, record_error, record_interrupted
 from participant.runtime.execution.replay.run import run_of
+from participant.runtime.execution.steps.enum_results import encode_with_note
 from participant.runtime.execution.steps.gate import StepGate, StepSuspended
 from participant.runtime.execution.steps.inner import InnerSteps, first_undecided_inside
 from participant.runtime.execution.steps.thread_slots import STEP_POOL, Slot
@@ -438,7 +439,9 @@ class StepCaller:
                     notes = f"{notes}\n{call.state_change}".lstrip()
                 if call.files:
                     notes = f"{notes}\n{call.files}" if notes else call.files
-                return await self._record(step, claim_id, value, self._update_course(call, RAN, claim_id, notes))
+                return await self._record(
+                    step, context, claim_id, value, self._update_course(call, RAN, claim_id, notes)
+                )
             finally:
                 step.calling = False
                 if permit is not None:
@@ -618,12 +621,18 @@ class StepCaller:
                 answered.set()
         return entry.claim_id if isinstance(again, Claimed) else None
 
-    async def _record(self, step: RunningStep, claim_id: bytes, value: object, note: str = "") -> Known:
+    async def _record(
+        self, step: RunningStep, context: Context, claim_id: bytes, value: object, note: str = ""
+    ) -> Known:
         agent = step.agent
         call = step.call
         token = step.token
         try:
-            data = encode_result(call.result, value, agent, call.name, call.codec)
+            if context.strict:
+                data, lost_enum = encode_with_note(context, call, value)
+                note = "\n".join(filter(None, (lost_enum, note)))  # the course must stay the last line
+            else:
+                data = encode_result(call.result, value, agent, call.name, call.codec)
         except Unsavable as error:
             # The step has taken effect and must not run again, so this error is its final outcome.
             return await self._record_outcome(token, claim_id, State.FAILED, reason=f"{DONE_BUT}{error}")
@@ -663,7 +672,7 @@ class StepCaller:
                 raise self._undecided(agent, call, token, cause, "another process took it over")
             return again
         if resolved:
-            return await self._record(step, claim_id, value, self._update_course(call, RESOLVED, claim_id))
+            return await self._record(step, context, claim_id, value, self._update_course(call, RESOLVED, claim_id))
         return claim_id
 
     async def _resolve(self, agent: str, context: Context, call: StepCall, token: str, cause: str) -> object:

@@ -58,13 +58,14 @@ from participant.effects.ledger import Claimed, Known
 from participant.runtime.execution.replay.failure_records import course_so_far, ended_late
 from participant.runtime.execution.replay.operation import Operation
 from participant.runtime.execution.replay.run import HandlerRun, run_of
+from participant.runtime.execution.steps.enum_results import refuse_lost_enum
 from participant.runtime.execution.steps.gate import StepGate, StepSuspended
 from participant.runtime.execution.steps.inner import misses_calls
 from participant.runtime.execution.steps.parking_delay import is_settled_meanwhile
 from participant.runtime.execution.steps.running import RunningStep
 from protocol.control.gaps import NO_GAPS
 from protocol.epochs.course import IN_DOUBT, RAN, Course, without_course
-from protocol.epochs.journal import CHANGED_STATE
+from protocol.epochs.journal import CHANGED_STATE, LOST_ENUM
 from protocol.errors import LimitExceeded
 from protocol.limits import TURN_RESULTS_BYTES_MAX
 
@@ -699,6 +700,8 @@ class Dispatcher:
         self._add_to_journal(state, outcome)
         if CHANGED_STATE in outcome.reason and isinstance(call, StepCall):
             refuse_lost_change(state.context, call, outcome.reason)
+        if LOST_ENUM in outcome.reason and isinstance(call, StepCall):
+            refuse_lost_enum(state.context, call, outcome.reason)
         result = outcome_of(outcome, call.result, host.id)
         return call.codec.decode(result) if isinstance(call, StepCall) and call.codec is not None else result
 

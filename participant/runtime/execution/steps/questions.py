@@ -12,12 +12,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from participant.agents.hosting.host import WaitingQuestion
-from participant.agents.steps.rules import PLAIN, encode_given
+from participant.agents.steps.rules import PLAIN, check_given_enums, encode_given
 from participant.effects.entries import WITHDRAWN, Kind, State, intent_digest, reworded_token
 from participant.effects.ledger import Claimed
 from participant.runtime.execution.replay.run import run_of
 from participant.runtime.execution.steps.dormant_entries import DormantEntries
 from participant.runtime.execution.steps.interrupted_questions import REPLAY_SECONDS, InterruptedQuestions
+from participant.state.encoding.untyped_enums import enum_values
 from protocol.epochs.course import ANSWERED, Course
 from protocol.epochs.journal import ANSWERED_BY
 from protocol.errors import Refused
@@ -147,8 +148,10 @@ class Questions:
         awake = {token for token, agent in self.interrupted.agents().items() if self.sleeping.of(agent) is None}
         await self.interrupted.wait_asked(awake)
 
-    async def answer(self, token: str, value: object, by: str = "") -> Entry | None:
+    async def answer(self, token: str, value: object, by: str = "", enums: tuple[str, ...] = ()) -> Entry | None:
         """Answer a question. `by` identifies the answerer in the history.
+
+        `enums` are the `enum_values` of an answer that a strict client has converted to JSON.
 
         Returns:
             None if the answer was accepted, or the existing entry if the question had already ended.
@@ -165,6 +168,9 @@ class Questions:
             question = self._listed(token)
         schema = None if question is None else question.answer
         data = encode_given(schema, value, "answer")
+        if self._runner.strict and not enums:
+            enums = enum_values(value)
+        check_given_enums(schema, data, enums, "answer")
         known = await self._ledger.ask(lambda: self._ledger.backend.entry(token))
         if known is None and question is not None and question.asked_at:
             reason = "its turn has woken, and waits for a decision or another attempt before it asks again"

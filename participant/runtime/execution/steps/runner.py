@@ -22,7 +22,7 @@ from participant.agents.failures.failed_steps import round_of
 from participant.agents.hosting.host import files_of
 from participant.agents.replay.history import decode_page, is_dormant
 from participant.agents.steps.drain import is_portable
-from participant.agents.steps.rules import DoubtfulStep, encode_given, finished_of
+from participant.agents.steps.rules import DoubtfulStep, check_given_enums, encode_given, finished_of
 from participant.effects.entries import Kind, State, declined, effect_token, intent_digest, round_token, step_around
 from participant.effects.recovery_history import RecoveryHistory
 from participant.runtime.base.part import Part
@@ -42,6 +42,7 @@ from participant.runtime.execution.steps.running import RunningSteps
 from participant.runtime.execution.steps.step_slots import StepSlots
 from participant.runtime.execution.steps.token_lookup import TokenLookup
 from participant.runtime.execution.transactions.registry import TABLES, erase_records, expire_records
+from participant.state.encoding.untyped_enums import enum_values
 from protocol.epochs.course import SETTLED, Course
 from protocol.errors import ConfigError, FencedError, Refused, StoreError
 from protocol.limits import ROLLBACK_NOTIFY_SECONDS, STEPS_MAX
@@ -584,6 +585,8 @@ class StepRunner(Part):
                 "under-way", f"step {token[:64]!a} is still running; wait for it to finish, or give it a timeout=..."
             )
         data = encode_given(schema, value, "result") if state is State.DONE else b""
+        if self.strict:
+            check_given_enums(schema, data, enum_values(value), "result")
         noted = self.extras.settled_with(Course(SETTLED, self._fence().incarnation, exact=False, by=by).after())
         settled = await self._ledger.ask(
             lambda: self.backend.settle(token, self._ledger.fence(), state, result=data, **noted)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import cached_property, wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
@@ -16,6 +17,7 @@ from participant.runtime.execution.transactions.records import StepRecords
 from participant.runtime.execution.transactions.registry import TABLES
 from participant.state.encoding.lenient import encode_equal
 from participant.state.encoding.schema import Schema
+from participant.state.encoding.untyped_enums import refusing_enums
 from participant.state.fields import TURN_CONTEXT
 from protocol.errors import LocalProtocolError
 
@@ -49,9 +51,10 @@ class _Runner:
         async def work(handle: object) -> bytes:
             # It is encoded before the commit, so a result that cannot be saved rolls the transaction back.
             result = await resolved(function(handle, *arguments, **keywords))
-            if schema.declared is Any:
-                return encode_unannotated(result, context.self_id, label)
-            return encode_equal(schema, result, context.self_id, label)
+            with refusing_enums() if context.strict else nullcontext():
+                if schema.declared is Any:
+                    return encode_unannotated(result, context.self_id, label)
+                return encode_equal(schema, result, context.self_id, label)
 
         row = {"id": token, "ledger": context.host.steps.ledger_id(), "agent": context.self_id}
         return read_result(schema, await self._table.run_once(row, work))

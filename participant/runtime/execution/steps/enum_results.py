@@ -1,0 +1,54 @@
+"""Under ``strict``, fails the turns that get a step's result in which an enum has lost its class.
+
+The step has taken effect, so its result is recorded all the same, with a note. The note fails each attempt until the
+code or the declared type changes. A retry then decodes the record as the new type, and does not call the step again.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from blake3 import blake3
+
+from participant.agents.steps.rules import encode_result
+from participant.agents.steps.spec import NO_SPEC, spec_of
+from participant.state.encoding.json_schema import json_schema
+from participant.state.encoding.untyped_enums import UntypedEnum, refusing_enums
+from protocol.epochs.journal import LOST_ENUM, note_in
+
+if TYPE_CHECKING:
+    from participant.agents.context import Context
+    from participant.agents.steps.rules import StepCall
+
+_NOTE_CHARS_MAX: Final = 200
+
+
+def encode_with_note(context: Context, call: StepCall, value: object) -> tuple[bytes, str]:
+    """Encode a result as `encode_result` does. Also return the note for its record, or ""."""
+    note = ""
+    # An adapter records a library's values, which the program cannot change.
+    if call.result.may_hold_any and spec_of(call.function) is NO_SPEC:
+        try:
+            with refusing_enums():
+                return encode_result(call.result, value, context.self_id, call.name, call.codec), ""
+        except UntypedEnum as error:
+            part = " ".join(f"{error.type_name} in {error.path}".split())
+            note = _prefix(context, call) + part[:_NOTE_CHARS_MAX]
+    return encode_result(call.result, value, context.self_id, call.name, call.codec), note
+
+
+def refuse_lost_enum(context: Context, call: StepCall, notes: str) -> None:
+    """Fail the turn if the running code has written such a note."""
+    if context.strict and not context.closed and (part := note_in(notes, _prefix(context, call))):
+        raise context.fail_turn(
+            f"agent {context.self_id}: the {part} is under Any, so it would come back as its plain value. Declare its "
+            "type in the function's return annotation, or return its .value. Then retry: the step's result is "
+            "recorded, and it will not run again"
+        )
+
+
+def _prefix(context: Context, call: StepCall) -> str:
+    assert context.run is not None, "a step was started"
+    # A code version does not cover annotations.
+    declared = blake3(f"{call.result.shown} {json_schema(call.result)}".encode()).hexdigest(length=4)
+    return f"{LOST_ENUM}{context.run.records.code_version_of(call)}-{declared}: "
