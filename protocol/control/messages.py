@@ -343,6 +343,8 @@ class Inspected(Control, frozen=True, kw_only=True, tag="inspected"):
     """The participant would refuse the restore, because its log no longer has all input after the epoch."""
     log_of: str | msgspec.UnsetType = msgspec.UNSET
     """Repeats `Inspect.log_of`, because an earlier release ignores that and reads its own log."""
+    strict: bool | msgspec.UnsetType = msgspec.UNSET
+    """Set under ``strict``, in the answer to `Inspect.input_only`."""
 
 
 class Consulted(Control, frozen=True, kw_only=True, tag="consulted"):

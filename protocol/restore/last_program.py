@@ -29,8 +29,8 @@ class LastProgram(msgspec.Struct, frozen=True, kw_only=True):
     history: dict[str, bool] = {}
     """Kind -> whether it has a history. Kinds that redact theirs are missing, since only their code can do that."""
     allow_lost_input: bool = False
+    """Recorded only in folder mode."""
     strict: bool = False
-    """The settings of a program in folder mode."""
 
 
 def read_last_program(folder: Path) -> LastProgram | None:

@@ -24,6 +24,10 @@ UNKNOWN_HINT: Final = "`cleancut task list` has the tokens; an input that the ep
 MISSING_HINT: Final = (
     "choose a newer epoch, or first start the program with allow_lost_input=True to give that input up"
 )
+LATE_HINT: Final = (
+    "choose a newer epoch, leave that input out and send it again with new tokens, "
+    "or accept any order with --allow-reordering (allow_reordering in the API)"
+)
 _OVERTAKEN: Final = (
     "Input at another participant may overtake it. If that matters, leave it out, and send it again with new tokens"
 )
@@ -39,6 +43,8 @@ class InputExclusion(NamedTuple):
 
     tokens: tuple[str, ...] = ()
     everything: bool = False
+    allow_reordering: bool = False
+    """The operator accepts that newer input may overtake what is not excluded."""
 
     def __bool__(self) -> bool:
         return self.everything or bool(self.tokens)
@@ -57,13 +63,21 @@ class InputExclusion(NamedTuple):
                 f"one restore leaves out at most {LEAVE_OUT_TOKENS_MAX} inputs by their tokens, not {len(named)}: "
                 "restore the epoch again with the others, or leave out all later input"
             )
-        return cls(named, everything)
+        return cls(named, everything, bool(body.get("allow_reordering")))
 
     def body(self) -> dict[str, object]:
         """The reverse of `of`."""
-        if self.everything:
-            return {"leave_out_all": True}
-        return {"leave_out": [*self.tokens]} if self.tokens else {}
+        fields = {
+            "leave_out": [*self.tokens],
+            "leave_out_all": self.everything,
+            "allow_reordering": self.allow_reordering,
+        }
+        return {name: value for name, value in fields.items() if value}
+
+    @property
+    def needs_order(self) -> bool:
+        """Whether input may be redelivered, and the operator has not given up its order."""
+        return not (self.everything or self.allow_reordering)
 
     @property
     def named(self) -> tuple[str, ...] | None:
@@ -75,9 +89,20 @@ class InputExclusion(NamedTuple):
         return () if self.named is None else (LeftOut(incarnation, epoch, self.named),)
 
     def preview(
-        self, plan: RestorePlan, logs: Mapping[str, LaterInputs | str], departed: frozenset[str] = frozenset()
+        self,
+        plan: RestorePlan,
+        logs: Mapping[str, LaterInputs | str],
+        departed: frozenset[str] = frozenset(),
+        guarded: frozenset[str] = frozenset(),
     ) -> RestorePlan:
-        """Add all participants' later inputs to the plan. A string in `logs` explains why that log was not read."""
+        """Add all participants' later inputs to the plan.
+
+        Args:
+            plan: The plan so far.
+            logs: Each participant's later input, or the reason why its log was not read.
+            departed: The participants that do not run, so their input comes late.
+            guarded: Those whose late input blocks the restore, under ``strict``. An unread log may have such input.
+        """
         read = [log for log in logs.values() if isinstance(log, LaterInputs)]
         listed = {item.token: item for log in read for item in log.listed}
         absent = tuple(token for token in self.tokens if token not in listed)
@@ -96,4 +121,5 @@ class InputExclusion(NamedTuple):
         if not self.everything and (len(redelivering) > 1 or comes_late or notes):
             shown = ", ".join(redelivering[:3]) + " and others" * (len(redelivering) > 3)
             notes.insert(0, f"the later input of {shown} keeps its order only within each participant. {_OVERTAKEN}")
-        return replace(plan, inputs=inputs, notes=(*plan.notes, *notes))
+        late = tuple(name for name in redelivering if name in guarded and self.needs_order)
+        return replace(plan, inputs=inputs, late_input=late, notes=(*plan.notes, *notes))

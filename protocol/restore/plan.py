@@ -155,6 +155,8 @@ class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
     """The inputs after the epoch; None if they were not queried."""
     missing_input: tuple[str, ...] = ()
     """Participants that would refuse the restore, because their logs no longer have all input after the epoch."""
+    late_input: tuple[str, ...] = ()
+    """Departed participants whose input newer input could overtake, if ``strict`` refuses the restore for that."""
 
     def with_damage(self, damage: Damage) -> RestorePlan:
         """The plan with what a check of the epoch's packs has found."""
@@ -178,6 +180,11 @@ class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
         if self.inputs is not None:
             for token in self.inputs.unknown:
                 problems.append(f"no input with the token {token!r:.300} came after it")
+        if self.late_input:
+            problems.append(
+                f"{self.late_input[0]} no longer runs, so input that it accepted after the epoch "
+                "would be handled after newer input, and could overwrite newer state"
+            )
         return tuple(problems)
 
     def demand(self, *, allow_unclaimed: bool = False) -> None:

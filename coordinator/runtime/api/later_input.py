@@ -54,6 +54,33 @@ def lacking_input(hosts: Sequence[ParticipantRecord], answers: Sequence[object])
 
 async def check_input(service: RunningCoordinator, epoch: int) -> RestorePlan:
     """Return a plan that only says which participants lack input after an epoch. Works only on the leader."""
+    live, answers = await _ask_running(service, epoch)
+    return RestorePlan(epoch=epoch, agents=(), missing_input=lacking_input(live, answers))
+
+
+async def guarded_logs(service: RunningCoordinator, epoch: int, choice: InputExclusion) -> frozenset[str]:
+    """Return the participants that have departed since an epoch, if any running one is strict.
+
+    Their input is redelivered only after the agents have started. Holding new input back would not restore the order,
+    because their successors redeliver newer input too, and the logs have no common order.
+    """
+    base = service.ledger.state.epochs.get(epoch)
+    departed = set()
+    for record in run_since(service, epoch):
+        # The input of a participant that was lost before the epoch is late with or without the restore.
+        ended_before = base is not None and record.ended_at < base.started_at
+        left_with_epoch = record.has_handed_over and 0 < record.last_epoch <= epoch
+        if not (record.live or ended_before or left_with_epoch):
+            departed.add(record.id)
+    if departed and choice.needs_order:
+        _, answers = await _ask_running(service, epoch)
+        if any(isinstance(answer, Inspected) and answer.strict is True for answer in answers):
+            return frozenset(departed)
+    return frozenset()
+
+
+async def _ask_running(service: RunningCoordinator, epoch: int) -> tuple[list[ParticipantRecord], list[object]]:
+    """Return the running participants, and their answers to `Inspect.input_only`."""
     hub = service.driver.hub
 
     async def ask(session: int) -> object:
@@ -68,12 +95,13 @@ async def check_input(service: RunningCoordinator, epoch: int) -> RestorePlan:
             return None  # It still checks its log when it restores.
 
     live = [record for record in service.ledger.participants.all() if record.live]
-    answers = await asyncio.gather(*(ask(record.session) for record in live))
-    return RestorePlan(epoch=epoch, agents=(), missing_input=lacking_input(live, answers))
+    return live, await asyncio.gather(*(ask(record.session) for record in live))
 
 
-async def with_later_input(service: RunningCoordinator, plan: RestorePlan, choice: InputExclusion) -> RestorePlan:
-    """Add the input accepted after the plan's epoch to the plan. Works only on the leader."""
+async def with_later_input(
+    service: RunningCoordinator, plan: RestorePlan, choice: InputExclusion, guarded: frozenset[str] = frozenset()
+) -> RestorePlan:
+    """Add the input accepted after the plan's epoch to the plan, given its `guarded_logs`. Only for the leader."""
     state = service.ledger.state
     hub = service.driver.hub
     rules = (*state.left_out, *choice.rules(plan.epoch, state.next_incarnation))
@@ -109,4 +137,5 @@ async def with_later_input(service: RunningCoordinator, plan: RestorePlan, choic
 
     answers = await asyncio.gather(*map(read, hosts))
     departed = frozenset(record.id for record in hosts if not record.live)
-    return choice.preview(plan, {record.id: answer for record, answer in zip(hosts, answers, strict=True)}, departed)
+    logs = {record.id: answer for record, answer in zip(hosts, answers, strict=True)}
+    return choice.preview(plan, logs, departed, guarded)

@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Any, Final
 from coordinator.policy import PolicySettings
 from coordinator.retention import DEFAULT
 from coordinator.runtime.api import views
-from coordinator.runtime.api.later_input import read_choice, with_later_input
+from coordinator.runtime.api.later_input import guarded_logs, read_choice, with_later_input
 from coordinator.runtime.api.ledger_reader import no_savepoint
 from coordinator.runtime.api.restore_check import RestoreChecks, read_renames
 from coordinator.runtime.http.errors import ApiError, json_answer, read_object
 from coordinator.runtime.participants.outside_edits import save_outside_edits
 from protocol.errors import IllegalName
 from protocol.ids import agent_id, participant_id, savepoint_name
-from protocol.restore.leaving_out import UNKNOWN_HINT
+from protocol.restore.leaving_out import LATE_HINT, UNKNOWN_HINT
 from protocol.restore.plan import RestorePlan
 
 if TYPE_CHECKING:
@@ -245,6 +245,7 @@ class Operations:
             allow_unclaimed: true: drop agents that no participant can host.
             leave_out: Tokens of inputs after the epoch that are not handled again; at most 200.
             leave_out_all: true: no input after the epoch is handled again.
+            allow_reordering: true: under ``strict``, accept that newer input overtakes that of a departed participant.
 
         Returns:
             201 and `views.rollback`.
@@ -256,6 +257,7 @@ class Operations:
             no-later-input: No input after the epoch has one of the tokens.
             incompatible: A participant cannot load an agent's state, or lacks a sink for its outputs.
             input-missing: A participant no longer has all input that came after the epoch.
+            input-reordered: Under ``strict``, newer input could overtake that of a departed participant.
             left-out-full: The ledger cannot remember more tokens as left out.
             corrupt: The epoch is damaged.
             busy: Another requested restore has not started yet.
@@ -271,6 +273,7 @@ class Operations:
                 "allow_unclaimed": bool,
                 "leave_out": list,
                 "leave_out_all": bool,
+                "allow_reordering": bool,
             },
         )
         choice = read_choice(body)
@@ -294,17 +297,17 @@ class Operations:
             await RestoreChecks(self._service, self._reader).require_restorable(
                 epoch, renames, dict(moves), allow_unclaimed=body.get("allow_unclaimed", False)
             )
-            if choice.tokens:
-                ledger = self._service.ledger
-                plan = RestorePlan(epoch=ledger.lineage.recovery_epoch if epoch is None else epoch, agents=())
+            ledger = self._service.ledger
+            plan = RestorePlan(epoch=ledger.lineage.recovery_epoch if epoch is None else epoch, agents=())
+            guarded = await guarded_logs(self._service, plan.epoch, choice)
+            if choice.tokens or guarded:
                 # Fix the epoch now, since one that commits meanwhile would contain the excluded input. Skip this after
                 # renames or drops, which a restore by number would revert.
-                if not any(
+                if choice.tokens and not any(
                     rollback.renames or rollback.dropped for rollback in ledger.lineage.rollbacks_since(plan.epoch)
                 ):
                     epoch = plan.epoch
-                if problems := (await with_later_input(self._service, plan, choice)).problems():
-                    raise ApiError(409, "no-later-input", f"epoch {plan.epoch}: {problems[0]}", UNKNOWN_HINT)
+                _require_replayable(await with_later_input(self._service, plan, choice, guarded))
             result = require_accepted(
                 await self._service.driver.restore(
                     epoch,
@@ -371,6 +374,15 @@ class Operations:
         if body or not keep:
             require_accepted(await self._service.driver.change_policy(policy))
         return json_answer(views.policy(self._service.ledger))
+
+
+def _require_replayable(plan: RestorePlan) -> None:
+    """Refuse a restore whose later input has a problem."""
+    problems = plan.problems()
+    if plan.inputs is not None and plan.inputs.unknown:
+        raise ApiError(409, "no-later-input", f"epoch {plan.epoch}: {problems[0]}", UNKNOWN_HINT)
+    if plan.late_input:
+        raise ApiError(409, "input-reordered", f"the epoch cannot be restored: {problems[0]}", LATE_HINT)
 
 
 def _moves(document: dict[str, Any]) -> tuple[tuple[str, str], ...]:

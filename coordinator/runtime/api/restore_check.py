@@ -18,6 +18,7 @@ from coordinator.ledger.shards import placed_shards
 from coordinator.runtime.api.later_input import (
     INPUT_SECONDS_MAX,
     check_input,
+    guarded_logs,
     lacking_input,
     read_choice,
     run_since,
@@ -80,6 +81,7 @@ class RestoreChecks:
             inputs: true: list the input that came after the epoch. The next two imply it.
             leave_out: Tokens of inputs after the epoch that are not handled again; at most 200.
             leave_out_all: true: no input after the epoch is handled again.
+            allow_reordering: true: under ``strict``, accept that newer input overtakes that of a departed participant.
 
         Returns:
             `protocol.restore.plan.RestorePlan`, ``counts`` by fate, ``problems``: a list of sentences, and ``ok``.
@@ -95,6 +97,7 @@ class RestoreChecks:
                 "inputs": bool,
                 "leave_out": list,
                 "leave_out_all": bool,
+                "allow_reordering": bool,
             },
         )
         choice = read_choice(body)
@@ -104,7 +107,9 @@ class RestoreChecks:
         if not service.leads:
             return await service.forward.pass_on(request, body=body, seconds_max=CHECK_SECONDS_MAX)
         if choice and request.match_info["epoch"] == "start":
-            return json_answer((await with_later_input(service, await check_input(service, 0), choice)).document())
+            guarded = await guarded_logs(service, 0, choice)
+            plan = await with_later_input(service, await check_input(service, 0), choice, guarded)
+            return json_answer(plan.document())
         record = await self._reader.readmission(request) or self._reader.record(request)
         if isinstance(record, EpochRecord) and not record.kept:
             raise ApiError(409, "not-committed", f"epoch {record.epoch} is {record.fate}: it cannot be restored")
@@ -118,8 +123,9 @@ class RestoreChecks:
         )
         # A departed host's input is replayed later by a recovery worker, so always show it in the preview.
         gone = any(host.may_have_shared_log and not host.live for host in run_since(service, record.epoch))
-        if choice or gone or body.get("inputs"):
-            plan = await with_later_input(service, plan, choice)
+        guarded = await guarded_logs(service, record.epoch, choice)
+        if choice or gone or guarded or body.get("inputs"):
+            plan = await with_later_input(service, plan, choice, guarded)
         return json_answer(
             plan.document(allow_unclaimed=body.get("allow_unclaimed", False), brief=body.get("brief", False))
         )

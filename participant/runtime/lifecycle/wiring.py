@@ -783,6 +783,7 @@ class Wiring(ABC):
         )
         requests = Requests(
             core,
+            strict=self.program.mistakes.strict,
             control=control,
             gate=gate,
             inspection=inspection,

@@ -401,6 +401,39 @@ async def test_a_restore_warns_that_the_input_of_one_departed_worker_is_overtake
     assert any("keeps its order only" in note for note in plan.notes) == (has_input == "departed")
 
 
+@pytest.mark.parametrize(
+    ("case", "is_refused"),
+    [
+        ({}, True),
+        ({"log": "it cannot be read"}, True),
+        ({"strict": False}, False),
+        ({"log": LaterInputs()}, False),
+        ({"log": LaterInputs(count=1, left_out=1)}, False),
+        ({"allow_reordering": True}, False),
+        ({"leave_out_all": True, "log": "it cannot be read"}, False),
+        ({"last_epoch": 1, "log": "it cannot be read"}, False),
+        ({"ended_at": 5, "log": "it cannot be read"}, False),
+    ],
+)
+async def test_strict_refuses_a_restore_whose_input_would_come_late(monkeypatch, case, is_refused):
+    async def ask(hub, session, request, seconds):
+        inputs = case.get("log", LaterInputs(count=1))
+        return Inspected(session=1, request=1, log_of=request(1).log_of, inputs=inputs, strict=case.get("strict", True))
+
+    ending = {"ended_at": case.get("ended_at", 20), "last_epoch": case.get("last_epoch", 2)}
+    hosts = [Mock(id=name, live=name == "running", stands_in="", **ending) for name in ("departed", "running")]
+    monkeypatch.setattr(later_input, "run_since", lambda *_: hosts)
+    service = Mock()
+    service.ledger.state = SimpleNamespace(left_out=(), next_incarnation=2, epochs={1: Mock(started_at=10)})
+    service.ledger.participants.all.return_value = hosts
+    service.driver.hub.asks.ask = ask
+    choice = InputExclusion.of(case)
+    guarded = await later_input.guarded_logs(service, 1, choice)
+    plan = await later_input.with_later_input(service, RestorePlan(epoch=1, agents=()), choice, guarded)
+    assert plan.late_input == (("departed",) if is_refused else ())
+    assert bool(plan.problems()) == is_refused
+
+
 class Painter(Agent, kind="painter"):
     failure = Retry(attempts=1)
     color = value(str, default="")

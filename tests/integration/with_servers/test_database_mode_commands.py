@@ -14,6 +14,7 @@ import yaml
 
 from cleancut import BlockingClient, Client
 from coordinator.cli.arguments.settings import NOT_FOR_A_DATABASE
+from coordinator.cli.exits import Exit
 from coordinator.cli.root import run
 from protocol.advice import shell_words
 from protocol.errors import ConfigError, Refused
@@ -203,3 +204,33 @@ def test_the_preview_of_a_restore_across_a_deploy_warns_of_the_order_of_input(wo
     (new,) = workers.start(program=DESK)
     new.call("desk/a", Order("tea"))
     assert "may overtake it" in " ".join(said(f"epoch restore {epoch} --check").split())
+    said(f"epoch restore {epoch} --yes")
+
+
+@pytest.mark.thorough
+def test_a_strict_restore_across_a_deploy_needs_consent_to_reorder_input(workers, said):
+    (old,) = workers.start(program=DESK, strict=True)
+    epoch = said("epoch trigger --json")["epoch"]
+    restore = f"epoch restore {epoch}"
+    with BlockingClient(database=workers.url) as team:
+        order(team, "a", "older")
+    said(f"{restore} --check")
+    assert old.stop() == 0
+    assert "--allow-reordering" in said(f"{restore} --yes", Exit.REFUSED)
+    said(f"{restore} --check --allow-reordering")
+    said("epoch restore latest --check")
+
+    workers.start(program=DESK, strict=True)
+    with BlockingClient(database=workers.url) as team, ExitStack() as cleanup:
+        order(team, "a", "newer")
+        incarnation = workers.ledger.state.next_incarnation
+        for options in (f"{epoch} --check", f"{epoch} --yes", f"{epoch} --yes --leave-out newer", "start --yes"):
+            assert "--allow-reordering" in said(f"epoch restore {options}", Exit.REFUSED)
+        page = Ui(cleanup, None, f"--database={workers.url}", f"--timeout={PATIENCE}")
+        assert "input-reordered" in str(page.ask(f"/v1/epochs/{epoch}/restore", {"wait": True}))
+        assert workers.ledger.state.next_incarnation == incarnation
+
+        for options in (f"{epoch} --leave-out older", f"{epoch} --leave-out-all", "latest"):
+            said(f"epoch restore {options} --check")
+        said(f"{restore} --yes --allow-reordering")
+        block_until(lambda: page.ask("/v1/agents/desk/a/state")[1].get("fields") == {"sold": 2})

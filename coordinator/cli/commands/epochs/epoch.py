@@ -329,6 +329,9 @@ def offline_options(function: Callable[..., None]) -> Callable[..., None]:
     "--leave-out", multiple=True, metavar="TOKEN", help="Do not handle this later input again. May be repeated."
 )
 @click.option("--leave-out-all", is_flag=True, help="Skip all input that arrived after the epoch.")
+@click.option(
+    "--allow-reordering", is_flag=True, help="Under strict, accept that newer input overtakes a departed worker's."
+)
 @click.option("--app", multiple=True, metavar="MODULE:AGENTS", help="Code to import for an offline --check.")
 @offline_options
 @pass_session
@@ -344,6 +347,7 @@ def restore(
     allow_unclaimed: bool,
     leave_out: tuple[str, ...],
     leave_out_all: bool,
+    allow_reordering: bool,
     app: tuple[str, ...],
     store: str | None,
     cluster: str | None,
@@ -368,7 +372,9 @@ def restore(
     from protocol.restore.leaving_out import InputExclusion
 
     try:
-        choice = InputExclusion.of({"leave_out": [*leave_out], "leave_out_all": leave_out_all})
+        choice = InputExclusion.of(
+            {"leave_out": [*leave_out], "leave_out_all": leave_out_all, "allow_reordering": allow_reordering}
+        )
     except LimitExceeded as error:
         raise click.UsageError(str(error)) from None
     if choice and (store or offline):

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from coordinator.cli.arguments.user_code import agents_of, load
 from coordinator.cli.display.output import field, items, plural, print_json, print_table, safe, say
 from coordinator.cli.exits import Exit, Failure
-from protocol.restore.leaving_out import MISSING_HINT, UNKNOWN_HINT, InputExclusion
+from protocol.restore.leaving_out import LATE_HINT, MISSING_HINT, UNKNOWN_HINT, InputExclusion
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -135,6 +135,8 @@ def _remedy(document: Any) -> str:  # noqa: ANN401 - JSON
         return MISSING_HINT
     if field(document, "inputs", "unknown"):
         return UNKNOWN_HINT
+    if field(document, "late_input") and len(items(document, "problems")) == 1:
+        return LATE_HINT
     return "start participants with the right code, or see --allow-unclaimed"
 
 
@@ -209,7 +211,13 @@ def folder_plan(
         plan = replace(plan, missing_input=missing)
     state = session.home.ledger().state
     rules = (*state.left_out, *choice.rules(epoch, state.next_incarnation))
-    return choice.preview(plan, reader().later_input(session.home.logs, epoch, rules))
+    logs = reader().later_input(session.home.logs, epoch, rules)
+    # A folder's program redelivers its own log before it takes new input. A database's next workers have other logs.
+    if session.one_folder or last is None or not last.strict:
+        return choice.preview(plan, logs)
+    running = {record.id for record in state.participants.values() if record.live and session.home.runs}
+    departed = frozenset(logs.keys() - running)
+    return choice.preview(plan, logs, departed, guarded=departed)
 
 
 def offline_plan(

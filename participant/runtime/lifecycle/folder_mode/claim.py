@@ -73,7 +73,7 @@ def set_up(folder: NamedFolder, config: ParticipantConfig, program: Program) -> 
     for name in (STORE_NAME, COORDINATOR_NAME):
         (path / name).mkdir(mode=0o700, exist_ok=True)
     sync(path)
-    write_last_program(path, replace(current, allow_lost_input=config.allow_lost_input, strict=config.strict))
+    write_last_program(path, replace(current, allow_lost_input=config.allow_lost_input))
 
 
 def describe_program(program: Program, participant: str) -> LastProgram:
@@ -86,4 +86,4 @@ def describe_program(program: Program, participant: str) -> LastProgram:
         elif cls.__cleancut_history__ is False:
             history[cls.kind] = False
     here = dict.fromkeys(program.declared, participant)
-    return LastProgram(codes=codes, here=here, hosts=program.hosted, history=history)
+    return LastProgram(codes=codes, here=here, hosts=program.hosted, history=history, strict=program.mistakes.strict)

@@ -112,9 +112,12 @@ export function View({ epoch, query }) {
   const result = useApi(v1(["epochs", epoch]), { every: 0 });
   const record = result.data;
   const allowUnclaimed = query.unclaimed === "1";
+  const allowReordering = query.reorder === "1";
+  // Coordinators of an earlier release refuse a key that they do not know.
+  const allowed = { allow_unclaimed: allowUnclaimed, ...(allowReordering && { allow_reordering: true }) };
   const preview = useApi(record && v1(["epochs", record.epoch, "check"]), {
     every: 0,
-    body: { brief: true, inputs: true, samples: !query.all, allow_unclaimed: allowUnclaimed },
+    body: { brief: true, inputs: true, samples: !query.all, ...allowed },
   });
   const unread = Object.values(preview.data?.unread ?? {}).reduce((sum, agents) => sum + agents, 0);
   const [selection, setExcluded] = useState({});
@@ -125,15 +128,18 @@ export function View({ epoch, query }) {
   } else if (excluded.tokens.length) {
     without = `, without ${plural(excluded.tokens.length, "input")}`;
   }
-  const flags = excluded.all
+  let flags = excluded.all
     ? " --leave-out-all"
     : excluded.tokens.map((token) => ` --leave-out ${shellQuote(token)}`).join("");
+  if (allowReordering) {
+    flags += " --allow-reordering";
+  }
   async function restore({ reason }) {
     const done = await request(v1(["epochs", record.epoch, "restore"]), {
       body: {
         reason: reason || "from the page",
         wait: true,
-        allow_unclaimed: allowUnclaimed,
+        ...allowed,
         leave_out_all: excluded.all,
         leave_out: excluded.all ? [] : excluded.tokens,
       },
@@ -159,8 +165,10 @@ export function View({ epoch, query }) {
         <${Commands} lines=${[`cleancut epoch restore ${record.epoch}${flags} ${source}`]} />
       `;
     }
+    // The preview does not know the selection. The restore itself checks whether it covers all late input.
+    const mayBeResolved = plan.late_input?.length > 0 && plan.problems.length === 1 && without !== "";
     return (
-      plan.ok &&
+      (plan.ok || mayBeResolved) &&
       html`
         <div class="row">
           <${ActionButton}
@@ -247,6 +255,16 @@ export function View({ epoch, query }) {
                   onChange=${() => navigate(routeWith({ unclaimed: allowUnclaimed ? "" : 1 }), { replace: true })}
                 />
                 <span>Give up the ${plural(plan.counts.unclaimed, "agent")} that nobody takes</span>
+              </label>
+            `}
+            ${(allowReordering || plan.late_input?.length > 0) && html`
+              <label class="check">
+                <input
+                  type="checkbox"
+                  checked=${allowReordering}
+                  onChange=${() => navigate(routeWith({ reorder: allowReordering ? "" : 1 }), { replace: true })}
+                />
+                <span>Accept that older input may be handled after newer input</span>
               </label>
             `}
             ${controls(plan)}
