@@ -31,6 +31,7 @@ if TYPE_CHECKING:
         """The members of `AgentHost` that dead letters use."""
 
         dead_letters: DeadLetterQueue
+        forgotten: bool
         stopped: bool
         stop_cause: StopCause | None
 
@@ -126,7 +127,7 @@ def store_dead_letter(host: DeadLetterHost, letter: Letter) -> None:
         host.dead_letters.add(msgspec.structs.replace(earlier, message=message, steps=steps))
     host.dead_letters.add(letter)
     host.touch()
-    if host.dead_letters.full and not host.stopped:
+    if host.dead_letters.full and not (host.stopped or host.forgotten):
         stop(host, FULL)
 
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Forgotten(Agent):
-    """Holds the outputs of a forgotten agent until their sinks have them. It gets no message."""
+    """Holds the outputs of a forgotten agent until their sinks have them, also as dead letters. It gets no message."""
 
     def __init__(self, agent: str) -> None:
         self.id = self._cc_state.agent_id = AgentId(agent)
@@ -38,6 +38,12 @@ def forgotten_host(agent: str, registry: MessageRegistry, clock: CutClock) -> Ag
 def inherited_messages(host: AgentHost) -> list[tuple[Envelope, bytes]]:
     """The messages that pass to a new agent after `ctx.forget`. Signals, timers and messages to itself are dropped."""
     return [delivery for delivery in host.unhandled() if delivery[0].source != host.id and delivery[0].version]
+
+
+def pass_outputs(holder: AgentHost, new: AgentHost) -> None:
+    """Give a new agent the pending and the refused outputs of its forgotten predecessor."""
+    new.outputs = holder.outputs
+    new.dead_letters = holder.dead_letters
 
 
 def pass_journals(old: AgentHost, new: AgentHost) -> None:

@@ -27,7 +27,7 @@ from participant.agents.hosting.host import decode_envelope
 from participant.agents.hosting.placeholder import NO_STATE
 from participant.agents.hosting.turn import count_commit
 from participant.agents.messaging.messages import RESERVED_PREFIX, encode_envelope
-from participant.agents.persistence.forgetting import forgotten_host, inherited_messages, pass_journals
+from participant.agents.persistence.forgetting import forgotten_host, inherited_messages, pass_journals, pass_outputs
 from participant.agents.persistence.shard_notes import RENEWED
 from participant.agents.replay import before_commit
 from participant.agents.scheduling import timers as timing
@@ -460,7 +460,7 @@ class Replay:
         elif (begin or name in shards.backlog) and name in shards.held:
             host = shards.begin(name)
             if agent is not None:
-                host.outputs = agent.host.outputs
+                pass_outputs(agent.host, host)
         else:
             return None
         host.mailbox.extend(message for message in shards.backlog.take(name) if message[0].type != READ_TYPE)
@@ -686,7 +686,8 @@ class Replay:
             dead_letters.store_dead_letter(agent.host, record.letter)
 
     def _outside_turn(self, record: UndeliveredRecord | DecidedRecord | ResumedRecord) -> None:
-        host = self._agent(record.agent, loaded=False).host
+        # The holder of a forgotten agent's outputs counts too, since it keeps those that a sink has refused.
+        host = (self._hosts.get(record.agent) or self._agent(record.agent, loaded=False)).host
         if isinstance(record, ResumedRecord):
             dead_letters.resume(host)
         elif isinstance(record, UndeliveredRecord):

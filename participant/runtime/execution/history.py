@@ -213,7 +213,9 @@ class Recorder(Part):
     def added(self, hosts: Sequence[AgentHost]) -> None:
         for host in hosts:
             cls = type(host.agent)
-            host.history = self if self.on and cls.__cleancut_history__ is not False else None
+            # The holder of a forgotten agent's outputs lacks the class that says what to redact.
+            is_recorded = self.on and cls.__cleancut_history__ is not False and not host.forgotten
+            host.history = self if is_recorded else None
             if host.history is not None and cls not in self._redactors:
                 self._redactors[cls] = redactor_of(cls)
 

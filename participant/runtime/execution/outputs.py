@@ -443,7 +443,7 @@ class OutputDelivery(Part):
                 self._expiring[output.sink].assume_sent(token, output.at / 1e9)
 
     def _check_refusals_can_be_kept(self, outputs: Sequence[Output], receipts: Sequence[Receipt]) -> None:
-        """Have a batch retried while a rollback or a move keeps a forgotten agent from being created."""
+        """Have a batch retried while a rollback or a move could lose a forgotten agent's new dead letter."""
         for output, receipt in zip(outputs, receipts, strict=True):
             if receipt.outcome is not Outcome.REFUSED:
                 continue

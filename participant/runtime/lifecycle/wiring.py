@@ -625,6 +625,7 @@ class Wiring(ABC):
         )
         self.failures: Failures = Failures(
             core,
+            output_delivery=self.output_delivery,
             versions=program.versions,
             scheduler=scheduler,
             on_demand=self.on_demand,

@@ -259,7 +259,17 @@ async def test_unsaved_outside_edits_fail_commands_only_under_strict(tmp_path, m
         assert await asyncio.to_thread(run_command, ["epoch", "trigger", f"--dir={tmp_path / 'data'}"]) == 0
 
 
+WELCOMED = []
+
+
+async def welcome(agent: str) -> None:
+    WELCOMED.append(agent)
+
+
 class Job(Agent, kind="job"):
+    async def on_start(self, ctx) -> None:
+        await ctx.step(welcome, str(self.id))
+
     @handler
     def on_say(self, ctx, say: Say) -> None:
         if "mail" in say.text:
@@ -278,6 +288,7 @@ async def mailing(ctx: WorkflowContext) -> None:
 @pytest.fixture
 async def mails(tmp_path):
     """A service that refuses all outputs until it `is_fixed`, and a program that sends to it."""
+    WELCOMED.clear()
     service = SimpleNamespace(is_fixed=False, error=422, refused=set(), accepted=[])
 
     async def receive(request):
@@ -285,9 +296,9 @@ async def mails(tmp_path):
         record(request.headers["Idempotency-Key"])
         return web.Response(status=200 if service.is_fixed else service.error)
 
-    def program(**settings):
-        sinks = [HttpSink("mails", str(server.make_url("/")))]
-        return Participant(hosts=[Job, mailing], sinks=sinks, folder=tmp_path, strict=True, **settings)
+    def program(sink="mails", **settings):
+        sinks = [HttpSink(sink, str(server.make_url("/")))]
+        return Participant(hosts=[Job, mailing], sinks=sinks, strict=True, **({"folder": tmp_path} | settings))
 
     app = web.Application()
     app.router.add_post("/", receive)
@@ -313,6 +324,56 @@ async def test_refused_outputs_outlive_their_sender(mails, tmp_path, sender, dur
         await team.retry_dead_letters()
         await until(lambda: len(mails.accepted) >= 2)
     assert sorted(mails.accepted) == sorted(mails.refused)
+    assert WELCOMED.count("job/a") == int(sender == "agent")
+
+
+@pytest.mark.parametrize("durability", ["turn", pytest.param("epoch", marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("then", ["retry", "drop", "forget", "new message"])
+async def test_what_becomes_of_a_forgotten_agents_refused_outputs_survives_a_crash(mails, durability, then):
+    async with mails.program(durability=durability) as team:
+        await team.call("job/a", Say("mail and forget"))
+        await until(lambda: len(team.dead_letters) == 2)
+    mails.error = 503
+    async with mails.program(durability=durability) as team:
+        assert len(team.dead_letters) == 2
+        if then == "retry":
+            await team.retry_dead_letters()
+        elif then == "drop":
+            await team.drop_dead_letters()
+        elif then == "forget":
+            await team.forget_agent("job/a")
+        else:
+            await team.call("job/a", Say("hello"))
+        await team.abort()
+    mails.is_fixed = True
+    async with mails.program(durability=durability) as team:
+        assert (await team.retry_dead_letters()).count == (2 if then == "new message" else 0)
+        expected = sorted(mails.refused) if then in {"retry", "new message"} else []
+        await until(lambda: len(mails.accepted) >= len(expected))
+    assert sorted(mails.accepted) == expected
+    assert WELCOMED.count("job/a") == (2 if then == "new message" else 1)
+
+
+async def test_commands_handle_a_forgotten_agents_refused_outputs(mails, tmp_path, capsys):
+    async def said(*words):
+        await asyncio.to_thread(run_command, [*words, f"--dir={tmp_path}"])
+        return " ".join("".join(capsys.readouterr()).split())
+
+    async with mails.program() as team:
+        await team.call("job/a", Say("mail and forget"))
+        await until(lambda: len(team.dead_letters) == 2)
+    assert "job/a" in await said("dead-letters", "list")
+    async with mails.program(sink="other") as team:
+        letter = team.dead_letters[0].id
+        assert "ann" in await said("dead-letters", "show", letter)
+        assert "there is no sink 'mails'" in await said("dead-letters", "retry", letter)
+        assert len(team.dead_letters) == 2
+        async with asyncio.timeout(60):
+            while "dead letter" not in await said("status"):
+                pass
+        assert "agent forget job/a" in await said("agent", "erase", "job/a", "--yes")
+        await said("agent", "forget", "job/a", "--yes")
+        assert not team.dead_letters
 
 
 @pytest.mark.parametrize("durability", ["turn", "epoch"])

@@ -1,6 +1,7 @@
 """Permanently deletes ("forgets") on-demand agents, through `ctx.forget` or at an operator's request.
 
-A deleted agent's undelivered outputs stay with a placeholder until they reach their sinks.
+A deleted agent's undelivered outputs stay with a placeholder until they reach their sinks. So do the dead letters of
+those that a sink refuses: creating the agent again for them would repeat the side effects of its ``on_start``.
 
 A *sleeper* is an agent that was evicted from memory. Waking it loads its state from the store.
 """
@@ -14,8 +15,9 @@ from typing import TYPE_CHECKING
 
 from participant.agents.calls.answers import FORGOTTEN
 from participant.agents.failures.policies import DeadLettered
-from participant.agents.persistence.forgetting import forgotten_host, inherited_messages, pass_journals
+from participant.agents.persistence.forgetting import forgotten_host, inherited_messages, pass_journals, pass_outputs
 from participant.agents.persistence.shard_notes import RENEWED
+from participant.logs.turns.records import DecidedRecord
 from participant.runtime.base.part import Part
 from protocol.shards import Shards
 
@@ -83,6 +85,7 @@ class Forgetting(Part):
         prefix = pattern.prefix
         known: set[str] = {host.id for host in roster.hosts if host.on_demand and not host.forgotten}
         known.update(roster.backlog.by_agent, islice(asleep.after(max(after, prefix)), _PAGE_MAX))
+        known.update(holder.id for holder in self.with_dead_letters())
         if prefix in asleep:
             known.add(prefix)
         page = nsmallest(_PAGE_MAX, (agent for agent in known if agent > after and agent.startswith(prefix)))
@@ -96,7 +99,7 @@ class Forgetting(Part):
         turn = self._sleepers.turn_of(agent)
         host = self._core.roster.get(agent) or (None if turn is None else self._sleepers.wake(agent))
         if host is None and agent not in self._sleepers.asleep:
-            return False
+            return self._drop_dead_letters(agent)
         dropped = [] if host is None else list(host.unhandled())
         if host is not None:
             asleep = [(message, b"") for message in self._sleepers.messages_of(agent)]
@@ -109,6 +112,26 @@ class Forgetting(Part):
             self._replies.forgotten(host, [message.id for message, _ in calls], awaited_only=True)
         self._end(agent, host, dropped=dropped)
         return True
+
+    def _drop_dead_letters(self, agent: str) -> bool:
+        """Drop the refused outputs of an agent that is already forgotten. Returns False if there are none."""
+        holder = self._holders.get(agent)
+        if holder is None or not holder.dead_letters:
+            return False
+        for letter in holder.dead_letters.all():
+            self.drop_dead_letter(holder, letter.message.id)
+        return True
+
+    def drop_dead_letter(self, holder: AgentHost, identity: bytes) -> None:
+        """Drop one refused output of a forgotten agent."""
+        if self._turn_log is not None:
+            self._turn_log.add(DecidedRecord(holder.id, identity, retried=False))
+        holder.dead_letters.pop(identity)
+        holder.touch()
+
+    def with_dead_letters(self) -> list[AgentHost]:
+        """Return the holders that keep refused outputs. The scheduler does not know them."""
+        return [holder for holder in self._holders.values() if holder.dead_letters]
 
     def _end(self, agent: str, host: AgentHost | None, *, dropped: list[Delivery] | None) -> None:
         core = self._core
@@ -134,12 +157,14 @@ class Forgetting(Part):
     def pass_outputs(self, host: AgentHost) -> None:
         """Give a new agent the undelivered outputs of a deleted agent with the same id."""
         if (holder := self._holders.get(host.id)) is not None:
-            host.outputs = holder.outputs
+            pass_outputs(holder, host)
             self._core.roster.remove((holder,))
 
     def cut(self, epoch: int) -> None:
         del epoch
-        self._core.roster.remove([holder for holder in self._holders.values() if not holder.outputs])
+        self._core.roster.remove(
+            [holder for holder in self._holders.values() if not (holder.outputs or holder.dead_letters)]
+        )
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
         self._holders.update((host.id, host) for host in hosts if host.forgotten)

@@ -26,7 +26,7 @@ from protocol.control.alerts import DEAD_LETTERS, STOPPED, Alert, one_line
 from protocol.epochs.course import PROGRAM
 from protocol.epochs.dead_letters import Letter
 from protocol.epochs.manifest import StopCause
-from protocol.errors import Refused, describe
+from protocol.errors import ConfigError, Refused, describe
 from protocol.history.records import COMMITTED, DROPPED, RETRIED
 from protocol.limits import REASON_CHARS_MAX
 from protocol.plain import Plain
@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from participant.machine.events import DeadLetter
     from participant.runtime.cluster.hosting.forgetting import Forgetting
     from participant.runtime.cluster.hosting.on_demand import OnDemand
+    from participant.runtime.execution.outputs import OutputDelivery
     from participant.runtime.execution.sleep.sleepers import Sleepers
     from participant.runtime.execution.turn_log.log import TurnLog
     from participant.runtime.execution.turns.scheduler import TurnScheduler
@@ -73,6 +74,7 @@ class Failures(Part):
         on_demand: OnDemand,
         sleepers: Sleepers,
         forgetting: Forgetting,
+        output_delivery: OutputDelivery,
         turn_log: TurnLog | None,
         events: EventStream,
         versions: MessageVersions,
@@ -83,6 +85,7 @@ class Failures(Part):
         self._on_demand = on_demand
         self._sleepers = sleepers
         self._forgetting = forgetting
+        self._output_delivery = output_delivery
         self._turn_log = turn_log
         self._events = events
         self._versions = versions
@@ -179,11 +182,9 @@ class Failures(Part):
         self._set_aside(host, message, effect.reason)
 
     def output_refused(self, output: Output, reason: str) -> None:
-        """Keep an output as a dead letter of its agent. Like any message, it creates a forgotten agent again."""
+        """Keep an output as a dead letter of its agent, or of the holder of a forgotten agent's outputs."""
         message = refused_outputs.as_message(output)
-        host = self._core.roster.get(output.agent)
-        if host is None and self._core.machine.router.is_here(output.agent):
-            host = self._on_demand.begin(message)
+        host = self._core.roster.by_id.get(output.agent)
         if host is not None:
             reason = one_line(f"sink {output.sink} has refused this output: {reason}", REASON_CHARS_MAX)
             self._set_aside(host, message, reason)
@@ -198,7 +199,8 @@ class Failures(Part):
     def _keep(self, host: AgentHost, letter: Letter) -> None:
         was_stopped = host.stopped
         dead_letters.store_dead_letter(host, letter)
-        self._scheduler.queue.flag(host)
+        if not host.forgotten:
+            self._scheduler.queue.flag(host)
         self.count += 1
         event = dead_lettered(host, letter)
         if self._core.errors.is_new(log, logging.WARNING, host.id, "dead letters", letter.reason):
@@ -238,7 +240,10 @@ class Failures(Part):
 
     def alerts(self) -> Iterator[Alert]:
         scheduler = self._scheduler
-        for host in scheduler.needing_attention() if scheduler.running else self._core.roster.hosts:
+        hosts: Iterable[AgentHost] = self._core.roster.hosts
+        if scheduler.running:
+            hosts = (*scheduler.needing_attention(), *self._forgetting.with_dead_letters())
+        for host in hosts:
             if host.stopped:
                 yield Alert(kind=STOPPED, agent=host.id, detail=stop_reason(host))
             if host.dead_letters:
@@ -286,6 +291,8 @@ class Failures(Part):
         by_host: dict[AgentHost, list[bytes]] = {}
         for host, letter in letters:
             self._require_not_moving(host.id)
+            if retry and host.forgotten:
+                _refused_output(host, letter)  # Raises before anything has changed.
             by_host.setdefault(host, []).append(letter.message.id)
         for host, identities in by_host.items():
             self._apply(host, identities, retry=retry, by=by)
@@ -306,6 +313,9 @@ class Failures(Part):
         self._events.publish(event(agent=host.id, ids=tuple(identity.hex() for identity in identities)))
         log.info("agent %s: %d dead letters are %s", host.id, len(identities), "retried" if retry else "dropped")
         for identity in identities:
+            if host.forgotten:
+                self._decide_without_agent(host, identity, retry=retry)
+                continue
             if retry and self._retry_from_point(host, identity, by):
                 continue
             self._log(DecidedRecord(host.id, identity, retry))
@@ -315,8 +325,21 @@ class Failures(Part):
                 self._retry(host, identity)
             else:
                 dead_letters.drop(host, identity)
+        if retry and host.forgotten and self._turn_log is None:
+            self._want_epoch()  # The outputs wait for one, and no turn reports them.
         if was_stopped and not host.stopped:
             self._announce_resumed(host, "it has room for dead letters again")
+
+    def _decide_without_agent(self, holder: AgentHost, identity: bytes, *, retry: bool) -> None:
+        """Retry or drop a forgotten agent's refused output. There is no agent whose turn could emit it."""
+        letter = holder.dead_letters.get(identity)
+        assert letter is not None, "it was found just now"
+        if retry:
+            output = _refused_output(holder, letter)
+            if self._turn_log is not None:
+                self._turn_log.emitted(holder.id, output)
+            self._output_delivery.emitted(holder, [output])
+        self._forgetting.drop_dead_letter(holder, identity)
 
     def _retry_from_point(self, host: AgentHost, identity: bytes, by: str) -> bool:
         """Retry a dead letter from before its last commit. Returns False if there is no retry point for that."""
@@ -492,6 +515,15 @@ class Failures(Part):
         self.halt()
         if self._reporting is not None:
             self._reporting.cancel()
+
+
+def _refused_output(holder: AgentHost, letter: Letter) -> tuple[bytes, str, bytes]:
+    """Return the id, sink and payload of the output in a dead letter. Raises `Refused` if its sink is gone."""
+    try:
+        refused = refused_outputs.decode(holder.sinks, letter.message.body)
+    except ConfigError as error:
+        raise Refused("bad-value", f"an output of {holder.id} cannot be retried: {error}") from None
+    return refused.id, refused.sink, bytes(refused.payload)
 
 
 def dead_lettered(host: AgentHost, letter: Letter) -> DeadLettered:

@@ -620,6 +620,10 @@ class TurnLog(Part):
         """Log a change to an agent outside a turn."""
         self._logger.writer.add(record)
 
+    def emitted(self, agent: str, output: tuple[bytes, str, bytes]) -> None:
+        """Log an output that is emitted outside a turn."""
+        self._logger.writer.called(agent, None, (), (output,))
+
     def add_encoded(self, record: bytes) -> None:
         """Log an encoded turn history record."""
         self._logger.writer.add_encoded(record)
