@@ -327,7 +327,7 @@ async def test_refused_outputs_outlive_their_sender(mails, tmp_path, sender, dur
     assert WELCOMED.count("job/a") == int(sender == "agent")
 
 
-@pytest.mark.parametrize("durability", ["turn", pytest.param("epoch", marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("durability", ["turn", "epoch"])
 @pytest.mark.parametrize("then", ["retry", "drop", "forget", "new message"])
 async def test_what_becomes_of_a_forgotten_agents_refused_outputs_survives_a_crash(mails, durability, then):
     async with mails.program(durability=durability) as team:
