@@ -132,6 +132,9 @@ class ParticipantConfig:
     """Stop with an error where a program is probably wrong, and might be right. Set it in new programs."""
     strict_await: bool = _setting(read_bool, default=False)
     """Part of `strict`: fail a turn that uses a step, call or question as a condition, and runs another first."""
+    new_kinds: Sequence[str] = _setting(read.kinds, default=())
+    """Kinds whose agents are meant to start empty. `strict` refuses a start with a new kind that looks like a renamed
+    one, unless it is listed here."""
     idle_after: float | None = _setting(read.idle_seconds, default=IDLE_AFTER_SECONDS)
     """Idle time after which on-demand agents are evicted from memory: seconds, or a duration such as ``10m``. None or
     ``never`` disables eviction."""

@@ -65,6 +65,13 @@ def names(name: str, value: object) -> object:
     return value
 
 
+def kinds(name: str, value: object) -> object:
+    """Read the names of agent kinds."""
+    if not isinstance(value, list | tuple | set) or not all(isinstance(kind, str) for kind in value):
+        raise ConfigError(name, f"expected a list of names, such as ['wallet'], got {value!a}")
+    return value
+
+
 def ledgers(name: str, value: object) -> object:
     """Read the names of effect ledgers."""
     if not isinstance(value, tuple | list):

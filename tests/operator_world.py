@@ -20,6 +20,7 @@ from participant.runtime.persistence.disk.log_files import LogFiles
 from participant.state.changes import NOTHING
 from protocol.envelope import Envelope
 from protocol.epochs.journal import FinishedStep
+from protocol.errors import ConfigError
 from protocol.system.files import FolderFiles
 from tests.abrupt import AbruptParticipant
 from tests.integration.coordinators import CLUSTER, cluster
@@ -109,7 +110,11 @@ class Shop:
                 **{"local": str(self.local), **options},
             )
         )
-        await participant.wait_member()
+        try:
+            await participant.wait_member()
+        except ConfigError:
+            await own.aclose()  # A refused participant must release its folder for the next attempt.
+            raise
         self.participants[name] = participant
         return participant
 

@@ -23,6 +23,7 @@ import msgspec
 
 from coordinator.leader.placement import newest_versions
 from coordinator.leader.probing import Prober, has_port
+from coordinator.leader.renamed_kinds import suspected_rename
 from coordinator.ledger import (
     AnnounceCommand,
     DismissCommand,
@@ -269,6 +270,11 @@ class Members:
                 # rollback. The process checks that the log is still its own before it tries again.
                 del self._waiting[connection]
                 self.refuse_for_now(connection, f"{known.stands_in} has started to recover {known.id} meanwhile")
+                continue
+            is_strict_start = message.strict and not message.session and not message.stands_in
+            if is_strict_start and (rename := suspected_rename(context.ledger.state, message)):
+                del self._waiting[connection]
+                self._refuse(connection, "renamed-kind", rename)
                 continue
             if known is not None and self._is_replaced(known, message, now):
                 continue

@@ -164,6 +164,7 @@ class Participant(Lifecycle, UndoMethods):
         input_log_bytes_max: int = ParticipantConfig.input_log_bytes_max,
         max_steps: int = ParticipantConfig.max_steps,
         strict_await: bool = ParticipantConfig.strict_await,
+        new_kinds: Sequence[str] = ParticipantConfig.new_kinds,
         idle_after: float | str | timedelta | None = ParticipantConfig.idle_after,
         own_checkpoints: int | str | bool | None = ParticipantConfig.own_checkpoints,
         allow_lost_input: bool = ParticipantConfig.allow_lost_input,

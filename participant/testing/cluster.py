@@ -291,6 +291,7 @@ class Cluster(UndoMethods):
             idle_after=self._idle_after,
             max_steps=self._max_steps,
             strict=self._strict,
+            new_kinds=list(self._kinds),
             strict_await=self._raise_errors,
             sinks=self._sinks,
             sources=self._sources,

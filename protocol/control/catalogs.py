@@ -1,10 +1,18 @@
 """Message catalogs: which messages each version of an application can read.
 
-A worker registers with the catalog of its code. The coordinators store catalogs without decoding them, and forward them
-to all workers. `participant.agents.versions` builds and interprets them.
+A worker registers with the catalog of its code. The coordinators store catalogs, compare their entries as bytes, and
+forward them to all workers. `participant.agents.versions` builds and interprets them.
 """
 
+import binascii
+import zlib
+from typing import TypeVar
+
 import msgspec
+
+from protocol.limits import CATALOG_DECODED_BYTES_MAX
+
+_Entry = TypeVar("_Entry")
 
 
 class Catalog(msgspec.Struct, frozen=True):
@@ -21,3 +29,21 @@ class CatalogStatus(msgspec.Struct, frozen=True):
 
     catalog: Catalog
     live: bool
+
+
+def decode_entries(data: str, entries: type[list[_Entry]]) -> list[_Entry]:
+    """Decode `Catalog.data`. A malformed catalog is treated as empty, so that it cannot stop other processes."""
+    try:
+        packed = zlib.decompressobj().decompress(binascii.a2b_base64(data), CATALOG_DECODED_BYTES_MAX)
+        return msgspec.msgpack.decode(packed, type=entries)
+    except (ValueError, RecursionError, zlib.error, msgspec.MsgspecError):
+        return []
+
+
+def kind_structures(data: str) -> dict[str, frozenset[object]]:
+    """Return a value for each kind in `Catalog.data`. It is equal for kinds with the same state and message types."""
+    by_kind: dict[str, list[object]] = {}
+    for (kind, name, version), shape in decode_entries(data, list[tuple[tuple[str, str, int], msgspec.Raw]]):
+        # The message that starts a workflow is named after its kind, so a rename changes both.
+        by_kind.setdefault(kind, []).append((name.removeprefix(kind), version, bytes(shape)))
+    return {kind: frozenset(entries) for kind, entries in by_kind.items()}

@@ -102,7 +102,14 @@ class Register(Control, frozen=True, kw_only=True, tag="register"):
     catalog: str = ""
     """The messages that its code can read (`protocol.control.catalogs`)."""
     strict: bool | msgspec.UnsetType = msgspec.UNSET
-    """Set under ``strict``: a command fails if its epoch lacks outside edits of this participant."""
+    """Set under ``strict``: a command fails if its epoch lacks outside edits of this participant, and the
+    registration is refused if it seems to rename a kind."""
+    renamed_from: dict[str, tuple[str, ...]] | msgspec.UnsetType = msgspec.UNSET
+    """The former names of each kind that has any."""
+    new_kinds: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    """Kinds whose agents are meant to start empty."""
+    stateless: bool | msgspec.UnsetType = msgspec.UNSET
+    """Set under ``strict`` if none of its agent classes has state."""
 
 
 class WaitingAgent(msgspec.Struct, frozen=True, kw_only=True):
@@ -586,7 +593,8 @@ class RegisterRefused(Control, frozen=True, kw_only=True, tag="register-refused"
     """Answer to `Register`; the connection is closed.
 
     Codes: ``id-taken``, ``wrong-cluster``, ``wrong-version``, ``bad-name``, ``agent-taken``, ``fenced``,
-    ``not-leader``, ``full`` (for now), ``too-many`` (forever), ``dry-run``, ``durability``, ``left``.
+    ``not-leader``, ``full`` (for now), ``too-many`` (forever), ``dry-run``, ``durability``, ``left``,
+    ``renamed-kind``.
     """
 
     code: str

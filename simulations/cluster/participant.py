@@ -171,6 +171,9 @@ class ParticipantProcess(Process):
         cluster.workload.connect(self, sinks)
         self.observer = ParticipantObserver(self)
         self._wire = SimulatedTransport(cluster, self)
+        hosted = {cls: self._agent_factory(cls.kind) for cls in cluster.workload.hosted_by(self)}
+        # No workload renames a kind, but one that spreads its kinds unevenly could look as if it did.
+        new_kinds = {agent.kind for agent in self.agents} | {cls.kind for cls in (*hosted, *self.takes)}
         self.participant = Participant(
             *self.agents,
             id=name,
@@ -180,8 +183,9 @@ class ParticipantProcess(Process):
             targets=cluster.targets[name],
             messages=cluster.workload.messages,
             strict=cluster.workload.strict,
+            new_kinds=sorted(new_kinds) if cluster.workload.strict else (),
             takes={kind.kind: self._agent_factory(kind.kind) for kind in self.takes},
-            hosts={cls: self._agent_factory(cls.kind) for cls in cluster.workload.hosted_by(self)},
+            hosts=hosted,
             idle_after=cluster.workload.idle_after,
             own_checkpoints=options.checkpoint_bytes,
             max_concurrent_epochs=max(2, options.max_concurrent),

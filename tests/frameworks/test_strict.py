@@ -44,6 +44,7 @@ from cleancut.adapters import identified_by, unrecorded
 from cleancut.adapters.recording import clients
 from cleancut.testing import StandInModel
 from protocol.errors import ConfigError
+from tests.operator_world import shop
 from tests.waiting import until
 
 ANN = "desk/ann"
@@ -554,3 +555,31 @@ async def test_a_cleanup_may_not_follow_an_adapters_commit(tmp_path, cleans_up, 
         await host.client.task("order").wait(timeout=60)
         assert len(PAID) == (cleans_up != "nobody")
         assert ["an agent that calls this one" in letter.reason for letter in host.dead_letters] == [True] * fails
+
+
+def chat_graph():
+    builder = StateGraph(MessagesState).add_node("reply", lambda _: {"messages": [("ai", "done")]})
+    return builder.add_edge(START, "reply").compile()
+
+
+ADAPTER_KINDS = {
+    "langgraph": lambda name: langgraph.kind(name, chat_graph()),
+    "openai-agents": lambda name: openai_agents.kind(name, agents.Agent("clerk")),
+    "pydantic-ai": lambda name: pydantic_adapter.kind(name, pydantic_ai.Agent(CallsEveryTool())),
+}
+
+
+@pytest.mark.parametrize("adapter", ADAPTER_KINDS)
+async def test_a_cluster_refuses_a_renamed_adapter_kind_and_both_remedies_work(adapter, tmp_path):
+    kind = ADAPTER_KINDS[adapter]
+    async with shop(tmp_path) as site:
+        old = await site.join("old", hosts=[kind("desk")], strict=True)
+        await old.call(ANN, Say("go"), timeout=60)
+        history = await old.call(ANN, History(), timeout=60)
+        with pytest.raises(ConfigError, match=r"help seems to replace desk.*adapter's kind\(\)"):
+            await site.join("new", hosts=[kind("help")], strict=True)
+        await old.leave()
+        new = await site.join("new", hosts=[kind("desk")], strict=True)
+        assert await new.call(ANN, History(), timeout=60) == history
+        other = await site.join("other", hosts=[kind("help")], strict=True, new_kinds=["help"])
+        assert await other.call("help/ann", History(), timeout=60) != history

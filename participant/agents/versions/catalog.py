@@ -23,8 +23,9 @@ from participant.state.encoding.models import aliases_of, is_pydantic
 from participant.state.encoding.protobuf import is_protobuf
 from participant.state.encoding.unknown_fields import name_of
 from participant.state.warn_once import warn_once
+from protocol.control.catalogs import decode_entries
 from protocol.errors import ConfigError
-from protocol.limits import CATALOG_CHARS_MAX, CATALOG_DECODED_BYTES_MAX
+from protocol.limits import CATALOG_CHARS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -81,11 +82,7 @@ def encode_catalog(classes: Iterable[type[Agent]]) -> str:
 
 def decode_catalog(data: str) -> Shapes:
     """The shapes in a catalog. A malformed catalog is treated as empty, so that it cannot stop other workers."""
-    try:
-        packed = zlib.decompressobj().decompress(binascii.a2b_base64(data), CATALOG_DECODED_BYTES_MAX)
-        return dict(msgspec.msgpack.decode(packed, type=list[tuple[MessageKey, Shape]]))
-    except (ValueError, RecursionError, zlib.error, msgspec.MsgspecError):
-        return {}
+    return dict(decode_entries(data, list[tuple[MessageKey, Shape]]))
 
 
 def _state_summary(cls: type[Agent]) -> Shape:

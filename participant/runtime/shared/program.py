@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 from importlib import import_module
 from inspect import signature
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from participant.agents.agent import Agent
 from participant.agents.hosting.host import AgentHost
@@ -38,6 +38,12 @@ if TYPE_CHECKING:
 
 
 log = logging.getLogger("cleancut.participant")
+
+RENAMED_KIND_REMEDY: Final = (
+    "A kind is part of its agents' ids, so keep the old name: as kind= of the class or workflow, or as the first "
+    "argument of an adapter's kind(). If the agents are meant to start empty, list their kind in "
+    "Participant(new_kinds=[...])"
+)
 
 
 class Program:

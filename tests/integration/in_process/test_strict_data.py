@@ -170,7 +170,7 @@ async def test_a_renamed_kind_never_starts_empty(program, caplog):
     async with program(hosts=[Account]) as team:
         await team.call("account/ann", Say("one"))
     for renamed in (program(hosts=[Undeclared]), program(Undeclared("ann")), program(Wallet("ann"))):
-        with pytest.raises(ConfigError, match=r"renamed_from=\('account',\)"):
+        with pytest.raises(ConfigError, match=r"had the kind account.*keep the old name"):
             await renamed.__aenter__()
     for crashes in (True, False, False):
         async with program(hosts=[Wallet]) as team:
@@ -180,6 +180,16 @@ async def test_a_renamed_kind_never_starts_empty(program, caplog):
             assert await team.call("wallet/bob", Say("new"), token="bob") == ["new"]
             if crashes:
                 await team.abort()
+
+
+async def test_a_kind_that_is_listed_as_new_may_replace_another(program):
+    class Wallet(Account, kind="wallet"):
+        pass
+
+    async with program(hosts=[Account]) as team:
+        await team.call("account/ann", Say("one"))
+    async with program(hosts=[Wallet], new_kinds=["wallet"]) as team:
+        assert await team.call("wallet/ann", Say("two")) == ["two"]
 
 
 async def test_a_copy_starts_only_after_recover(program, tmp_path):

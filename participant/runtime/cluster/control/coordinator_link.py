@@ -12,6 +12,7 @@ import msgspec
 
 from participant.events import EpochPartFailed, Lost
 from participant.machine.events import ControlArrived
+from participant.runtime.shared.program import RENAMED_KIND_REMEDY
 from protocol.control.messages import (
     AskCallbacks,
     AskRule,
@@ -38,7 +39,7 @@ from protocol.control.messages import (
     TaskAnswered,
     TasksChanged,
 )
-from protocol.errors import RecoveryError, Refused
+from protocol.errors import ConfigError, RecoveryError, Refused
 from protocol.ports import ConnectsOnFirstUse
 from protocol.system.failpoints import fp
 from protocol.version import __version__
@@ -203,6 +204,9 @@ class CoordinatorLink:
             former_id=program.former_id or msgspec.UNSET,
             catalog=program.versions.catalog,
             strict=config.strict or msgspec.UNSET,
+            renamed_from=_former_kinds(program) or msgspec.UNSET,
+            new_kinds=_new_kinds(program, config) or msgspec.UNSET,
+            stateless=(config.strict and not _has_state(program)) or msgspec.UNSET,
             rules={rule.name: rule.otherwise == "hold" for rule in program.rules},
         )
 
@@ -295,10 +299,28 @@ class CoordinatorLink:
             core.feed(ControlArrived(message=Left(term=core.machine.term, session=core.machine.session)))
         elif isinstance(error, Refused) and error.code == "unfit":
             core.end(RecoveryError(str(error)))
+        elif isinstance(error, Refused) and error.code == "renamed-kind":
+            core.end(ConfigError("strict", f"{error}, and its agents would start empty. {RENAMED_KIND_REMEDY}"))
         elif isinstance(error, Refused) and error.code == "durability" and self.other_durability is not None:
             self.other_durability()
         elif not self._departure.over:
             core.end(error)
+
+
+def _has_state(program: Program) -> bool:
+    return any(cls.__cleancut_fields__ or cls.__cleancut_captures__ for cls in program.classes)
+
+
+def _former_kinds(program: Program) -> dict[str, tuple[str, ...]]:
+    return {cls.kind: former for cls in program.classes if (former := cls.__cleancut_kinds__[1:])}
+
+
+def _new_kinds(program: Program, config: ParticipantConfig) -> tuple[str, ...]:
+    """Return the kinds that the leader must not suspect of being renamed."""
+    if program.alone and config.strict:
+        # Folder mode has made its own check. It allows `renamed_from`, because its one host sees all old agents.
+        return tuple(sorted({*program.factories, *(agent.partition("/")[0] for agent in program.declared)}))
+    return tuple(config.new_kinds)
 
 
 def _versions(program: Program) -> dict[str, int]:

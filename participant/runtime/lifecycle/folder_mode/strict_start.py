@@ -8,6 +8,7 @@ from __future__ import annotations
 import shlex
 from typing import TYPE_CHECKING
 
+from participant.runtime.shared.program import RENAMED_KIND_REMEDY
 from protocol.errors import ConfigError
 from protocol.restore.last_program import read_last_program
 from protocol.system.folder import DESCRIPTION_NAME, LOCAL_NAME, ORIGINAL_NAME, UNUSED_NAME, local_root
@@ -24,7 +25,7 @@ def check_folder(folder: Path, config: ParticipantConfig, program: LastProgram) 
     """Raise `ConfigError` with the cause and the remedy. Blocks."""
     _refuse_forgotten_database(folder)
     _refuse_copy(folder, local_root(folder / LOCAL_NAME, config.cluster) / config.id)
-    _refuse_renamed_kind(folder, program)
+    _refuse_renamed_kind(folder, config, program)
 
 
 def _refuse_forgotten_database(folder: Path) -> None:
@@ -48,19 +49,17 @@ def _refuse_copy(folder: Path, local: Path) -> None:
         )
 
 
-def _refuse_renamed_kind(folder: Path, program: LastProgram) -> None:
+def _refuse_renamed_kind(folder: Path, config: ParticipantConfig, program: LastProgram) -> None:
     last = read_last_program(folder)
     if last is None:
         return
     removed = _kinds(last) - _kinds(program)
-    added = _kinds(program) - _kinds(last)
+    added = _kinds(program).difference(_kinds(last), config.new_kinds)
     if removed and added:
         raise ConfigError(
             "folder",
             f"the last program in {folder} had the kind {min(removed)}. This one has {min(added)} instead, whose "
-            f"agents would start empty. If you have renamed it, give its class renamed_from=({min(removed)!r},), and "
-            "keep the old ids. For an adapter's kind(), write a subclass with kind= and renamed_from=. "
-            "If the kinds are unrelated, start once with both, or use a new folder",
+            f"agents would start empty. {RENAMED_KIND_REMEDY}",
         )
 
 

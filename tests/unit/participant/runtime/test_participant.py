@@ -113,6 +113,7 @@ def test_each_setting_reaches_the_configuration() -> None:
         "max_steps": 13,
         "strict": True,
         "strict_await": True,
+        "new_kinds": ["wallet"],
         "log": "postgresql://db:5432/shop",
     }
     assert {*given, "secret", "database"} == set(SETTINGS)
@@ -131,6 +132,8 @@ def test_each_setting_reaches_the_configuration() -> None:
         ({"sink": ()}, "sink: is not a setting of a participant; did you mean sinks"),
         ({"colour": "red"}, "colour: is not a setting of a participant$"),
         ({"coordinators": "c1:7400"}, r"coordinators: expected a list, got the string 'c1:7400'; use \['c1:7400'\]"),
+        ({"new_kinds": "wallet"}, "new_kinds: expected a list of names"),
+        ({"new_kinds": [Agent]}, "new_kinds: expected a list of names"),
         ({"targets": "two"}, "targets: expected a list, got the string 'two'"),
     ],
 )

@@ -1,0 +1,126 @@
+"""A cluster refuses a strict worker that seems to rename a kind, and admits ordinary deploys."""
+
+import pytest
+
+from cleancut import Agent, Say, handler, workflow
+from cleancut.testing import Cluster
+from protocol.errors import ConfigError
+from tests.operator_world import shop
+from tests.worker_program import Add, Counter
+from tests.workers import PATIENCE
+
+REFUSAL = "the new kind tally seems to replace counter, and its agents would start empty"
+
+
+class Tally(Counter, kind="tally"):
+    pass
+
+
+class DeclaredTally(Counter, kind="tally", renamed_from=("counter",)):
+    pass
+
+
+class Echo(Agent, kind="echo"):
+    @handler
+    def on_say(self, ctx, say: Say) -> str:
+        return say.text
+
+
+@pytest.mark.parametrize("renamed", [Tally, DeclaredTally])
+async def test_a_rolling_rename_is_refused_only_under_strict(renamed, tmp_path):
+    async with shop(tmp_path) as site:
+        old = await site.join("old", hosts=[Counter], strict=True)
+        for total in (1, 2):
+            with pytest.raises(ConfigError, match=REFUSAL):
+                await site.join("new", hosts=[renamed], strict=True)
+            assert await old.call("counter/ann", Add()) == total
+        await site.join("new", hosts=[renamed])
+
+
+@pytest.mark.parametrize("renamed", [Tally, DeclaredTally])
+async def test_a_refusal_after_a_crash_keeps_the_logged_turns(renamed, tmp_path):
+    async with shop(tmp_path, durability="turn", recovery="auto") as site:
+        settings = {"strict": True, "durability": "turn"}
+        old = await site.join("p1", Counter("ann"), **settings)
+        await old.call("counter/ann", Add())
+        await site.crash("p1")
+        for _ in range(2):
+            with pytest.raises(ConfigError, match=REFUSAL):
+                await site.join("p1", renamed("ann"), **settings)
+        new = await site.join("p1", DeclaredTally("counter/ann"), **settings)
+        assert await new.call("counter/ann", Add()) == 2
+
+
+async def test_a_declared_agent_does_not_start_before_the_refusal(tmp_path):
+    started = []
+
+    class Eager(Counter, kind="tally"):
+        def on_start(self, ctx):
+            started.append(self.id)
+
+    async with shop(tmp_path) as site:
+        await site.join("old", Counter("ann"), strict=True)
+        with pytest.raises(ConfigError, match=REFUSAL):
+            await site.join("new", Eager("ann"), strict=True)
+        assert not started
+
+
+async def test_a_mixed_fleet_adds_a_kind_and_reverts_that(tmp_path):
+    async with shop(tmp_path) as site:
+        await site.join("echo", hosts=[Echo], strict=True)
+        old = await site.join("v1", hosts=[Counter], strict=True)
+        await old.call("counter/ann", Add())
+        new = await site.join("v2", hosts=[Counter, Tally], strict=True)
+        await old.leave()
+        reverted = await site.join("v1-again", hosts=[Counter], strict=True)
+        await new.leave()
+        assert await reverted.call("counter/ann", Add()) == 2
+
+
+async def test_stateless_workers_may_handle_the_same_message(tmp_path):
+    class Parrot(Echo, kind="parrot"):
+        pass
+
+    async with shop(tmp_path) as site:
+        await site.join("echo", hosts=[Echo], strict=True)
+        parrot = await site.join("parrot", hosts=[Parrot], strict=True)
+        assert await parrot.call("parrot/ann", Say("hello")) == "hello"
+
+
+async def test_workflows_are_told_apart_by_their_arguments(tmp_path):
+    async def refund(ctx, order: str) -> None:
+        pass
+
+    async def report(ctx, year: int) -> None:
+        pass
+
+    async with shop(tmp_path) as site:
+        await site.join("refunds", hosts=[workflow(refund)], strict=True)
+        await site.join("reports", hosts=[workflow(report)], strict=True)
+        with pytest.raises(ConfigError, match="repay seems to replace refund"):
+            await site.join("new", hosts=[workflow(kind="repay")(refund)], strict=True)
+
+
+async def test_a_test_cluster_needs_no_declaration():
+    async with Cluster(Counter("ann"), DeclaredTally("bob"), strict=True) as cluster:
+        assert await cluster.call("tally/bob", Add()) == 1
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("old_worker", ["running", "stopped", "killed"])
+def test_a_worker_with_a_database_exits_with_remedies_that_work(workers, old_worker):
+    def start(names, **settings):
+        return workers.start(program="tests.renamed_worker", names=names, **settings)[0]
+
+    old = start({"kind": "counter"})
+    assert old.call("counter/ann", Add()) == 1
+    if old_worker == "stopped":
+        old.stop()
+    elif old_worker == "killed":
+        old.kill()
+    for former in ([], ["counter"], []):
+        refused = start({"kind": "tally", "renamed_from": former}, wait=False)
+        assert refused.process.wait(PATIENCE) == 1
+        assert REFUSAL in refused.log.read_text()
+    assert start({"kind": "counter"}).call("counter/ann", Add()) == 2
+    assert start({"kind": "tally"}, new_kinds=["tally"]).call("tally/ann", Add()) == 1
