@@ -159,6 +159,9 @@ class ObjectCell(Cell):
     def committed_form(self, key: object) -> object:
         return self.stored
 
+    def note_retained(self) -> None:
+        self._discard_if_retained()
+
     def _discard_if_retained(self, *, items: bool = True) -> None:
         if self.mutable and self.live is not MISSING:
             self.turns += 1

@@ -28,6 +28,7 @@ import msgspec
 
 from participant.state.cells import ObjectCell, PlainCell, WholeCell
 from participant.state.encoding.lenient import CapturedForm
+from participant.state.encoding.records import holds_choice
 from participant.state.encoding.schema import Kind, Schema
 from participant.state.encoding.serializers import Serializer, unpickle_own
 from participant.state.encoding.untyped_enums import refusing_enums
@@ -37,7 +38,7 @@ from participant.state.in_step import STEP_WATCH
 from participant.state.keyed_state import KeyedState
 from participant.state.long.values import LongCell
 from participant.state.retained_references import RetainedReferences
-from participant.state.strict import NOT_STRICT
+from participant.state.strict import NOT_STRICT, Mistakes
 from protocol.errors import LocalProtocolError, Unsavable
 
 if TYPE_CHECKING:
@@ -130,7 +131,7 @@ class AgentState:
         self.would_lose_fields = False
         """The last turn could not commit without losing an unknown field, so it has to wait for other code."""
 
-    def adopt(self, clock: CutClock) -> None:
+    def adopt(self, clock: CutClock, mistakes: Mistakes = NOT_STRICT) -> None:
         """Make what ``__init__`` set the first committed state, on the participant's clock.
 
         Raises:
@@ -139,6 +140,7 @@ class AgentState:
         """
         if self.adopted:
             raise LocalProtocolError(f"agent {self.agent_id} already belongs to a participant")
+        self.mistakes = mistakes
         self.commit()
         self.adopted = True
         self.clock = clock
@@ -162,14 +164,15 @@ class AgentState:
             self.kept.given_late(cell, value)
         return value
 
-    def begin(self) -> None:
-        """Open a turn."""
+    def begin(self, message_id: bytes = b"") -> None:
+        """Open a turn, for the message with this id if there is one."""
         assert not self.open, "one turn at a time per agent"
         self.open = True
         if self.record_extras is not None:
             self.record_extras.clear()
             self.would_lose_fields = False
         if self.kept.references:
+            self.kept.message_id = message_id
             self.kept.begin()
 
     def commit(self) -> None:
@@ -213,10 +216,12 @@ class AgentState:
 
     def rollback(self) -> None:
         """Drop the turn's changes."""
+        self.kept.rolled_back()
         for cell in self.touched:
+            if cell.is_fully_checked:
+                cell.note_retained()
             cell.drop()
         self.touched.clear()
-        self.kept.rolled_back()
         self.open = False
 
     def abandon(self) -> None:
@@ -272,7 +277,7 @@ _decode_raws: Final = msgspec.msgpack.Decoder(list[tuple[msgspec.Raw, msgspec.Ra
 class Field(Generic[T]):
     """Base of the two descriptors."""
 
-    __slots__ = ("checks_enums", "declared", "name", "problem", "redact", "schema")
+    __slots__ = ("checks_enums", "declared", "has_union", "is_builtin", "name", "problem", "redact", "schema")
 
     def __init__(self, declared: Any, redact: Callable[[Any], Any] | None = None) -> None:  # noqa: ANN401 - a type form
         if redact is not None and not callable(redact):
@@ -287,6 +292,9 @@ class Field(Generic[T]):
             self.problem = str(error)
             self.schema = Schema(Any)
         self.name = ""
+        self.has_union = holds_choice(self.schema.info)
+        self.is_builtin = False
+        """Whether an adapter or a workflow declares the field, so that only Cleancut's own code changes it."""
         self.checks_enums = False
         """Whether ``strict`` refuses an enum under ``Any`` here."""
 
@@ -294,6 +302,7 @@ class Field(Generic[T]):
         if name.startswith("_cc_"):
             raise TypeError(f"{owner.__qualname__}.{name}: names that begin with _cc_ are reserved")
         self.name = name
+        self.is_builtin = owner.__module__.startswith(("cleancut.", "participant."))
         # An adapter stores a library's values, which the program cannot change.
         self.checks_enums = self.schema.may_hold_any and not owner.__module__.startswith("cleancut.")
 

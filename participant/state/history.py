@@ -134,8 +134,21 @@ class Cell:
         """Forget the turn's values."""
         raise NotImplementedError
 
+    @property
+    def is_fully_checked(self) -> bool:
+        """Whether the checks for unsaved changes cover whole values, instead of having a constant cost."""
+        return self.state.mistakes.strict and not self.spec.is_builtin
+
+    @property
+    def is_pickled(self) -> bool:
+        """Whether the values are saved with cloudpickle."""
+        return getattr(self, "serializer", "") == "cloudpickle"
+
+    def note_retained(self) -> None:
+        """As a turn ends, find the working copies that user code still holds, and stop caching them."""
+
     def working_copies(self) -> list[Any]:
-        """Return the mutable values that the turn has read or set, or only the newest if there are many."""
+        """Return the mutable values that the turn has read or set. Unless `is_fully_checked`, only the newest."""
         return []
 
     def committed_form(self, key: object) -> object:

@@ -9,7 +9,8 @@ An agent with its own ``capture`` has no working copies, and that method must no
 attributes that it references are checked instead. These and arrays are expensive, and are only sampled.
 
 Under ``strict`` an assignment raises instead. An in-place change is found only afterwards, when the step may have paid.
-So the step finishes, and its turn fails (`participant.agents.hosting.running`).
+So the step finishes, and its turn fails (`participant.agents.hosting.running`). Nothing is sampled then: each check
+compares all that the turn has obtained from the program's own fields (`participant.state.contents`).
 """
 
 from __future__ import annotations
@@ -19,10 +20,11 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from functools import lru_cache, partial
 from types import CodeType
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, cast
 
 import msgspec
 
+from participant.state.contents import ContentWatch, content_watch
 from participant.state.long.watch import NEAR_MAX, Watch, is_sampled, quick_watch
 from participant.state.warn_once import warn_once
 from protocol.errors import LocalProtocolError
@@ -60,13 +62,13 @@ class HandlerActivity(Protocol):
 
 
 class _Watched(msgspec.Struct):
-    """A working copy, or an attribute that ``capture`` reads."""
+    """A working copy, all those of one field, or an attribute that ``capture`` reads."""
 
     name: str
     about: object
     """Identifies the field or class, so that each is warned about only once."""
-    make: Callable[[], Watch]
-    watch: Watch
+    make: Callable[[], Watch | ContentWatch]
+    watch: Watch | ContentWatch
     step: str = ""
     """The last step known to have received this object."""
 
@@ -83,10 +85,24 @@ class ChangeDetector:
         self.seen: dict[object, _Watched] = {}
         self.steps: dict[StepWatch, None] = {}
 
-    def add(self, key: object, name: str, about: object, make: Callable[[], Watch]) -> None:
-        """Start watching an object, up to a limit."""
-        if key not in self.seen and len(self.seen) < NEAR_MAX:
+    def add(
+        self, key: object, name: str, about: object, make: Callable[[], Watch | ContentWatch], *, always: bool = False
+    ) -> None:
+        """Start watching an object, up to a limit unless `always` is set."""
+        if key not in self.seen and (always or len(self.seen) < NEAR_MAX):
             self.seen[key] = _Watched(name, about, make, make())
+
+    def add_entries(self, cell: Cell, values: list[object]) -> None:
+        """Watch these entries of a keyed field. They share one watch, since a turn may have read thousands."""
+        watched = self.seen.get(cell.spec)
+        if watched is None:
+            watch = content_watch(cell)
+            watched = self.seen.setdefault(cell.spec, _Watched(cell.name, cell.spec, watch.renewed, watch))
+        cast("ContentWatch", watched.watch).add(values)
+
+    def distrust_baselines(self) -> None:
+        """Blame no step at the next check, since a baseline may lack a change by the handler."""
+        self._idle_marker = None
 
     def after_handler(self) -> None:
         """Accept the handler's changes as the new baseline."""
@@ -101,6 +117,8 @@ class ChangeDetector:
         for watched in tuple(self.seen.values()):
             if not watched.watch.unchanged():
                 watched.watch = watched.make()
+                if self._handler.idle_marker() != now:
+                    self.distrust_baselines()
                 changed.append(watched)
         self._idle_marker = now
         # The marker is read again because the handler may have resumed while a step's thread was comparing.
@@ -144,7 +162,11 @@ class StepWatch:
         if cell.state is self._state and not self._finished:
             detector = self._detector or self._join_detector()
             detector.after_handler()
+            marker = self._handler.idle_marker()
             self._add(detector, cell, value)
+            if self._handler.idle_marker() != marker:
+                detector.distrust_baselines()  # the handler ran while this step's thread took the baseline
+                detector.after_handler()
             if (seen := detector.seen.get(id(value))) is not None:
                 seen.step = self.name
 
@@ -181,21 +203,36 @@ class StepWatch:
         if self._handler.detector is not None:
             self._handler.detector.after_handler()
         # The step may have any working copy in a closure.
-        for cell in self._state.touched[:NEAR_MAX]:
-            for value in cell.working_copies():
+        strict = self._state.mistakes.strict
+        argument_ids = set(map(id, arguments))
+        for cell in self._state.touched[: None if strict else NEAR_MAX]:
+            values = cell.working_copies()
+            if values and _shares_a_watch(cell):
+                (self._detector or self._join_detector()).add_entries(cell, values)
+                values = [value for value in values if id(value) in argument_ids]
+            for value in values:
                 self._add(self._detector or self._join_detector(), cell, value)
         if (whole := self._state.cells.get("capture")) is not None and whole.shape == "whole":
             detector = self._detector or self._join_detector()
             agent = whole.agent
-            for name in _captured(agent.__class__).intersection(vars(agent)) if self._sampled else ():
-                detector.add(name, name, type(agent), partial(_watch_attribute, agent, name))
+            if strict or self._sampled:
+                for name in _captured(agent.__class__).intersection(vars(agent)):
+                    detector.add(name, name, type(agent), partial(_watch_attribute, agent, name, whole), always=strict)
         if self._detector is not None:
-            for argument in arguments:
-                if (seen := self._detector.seen.get(id(argument))) is not None:
+            for argument_id in argument_ids:
+                if (seen := self._detector.seen.get(argument_id)) is not None:
                     seen.step = self.name
 
     def _add(self, detector: ChangeDetector, cell: Cell, value: object) -> None:
-        if id(value) not in detector.seen:
+        if id(value) in detector.seen:
+            return
+        if _shares_a_watch(cell):
+            detector.add_entries(cell, [value])
+            # A watch of its own shows which step has received the entry.
+            detector.add(id(value), cell.name, cell.spec, partial(content_watch, cell, value))
+        elif cell.is_fully_checked:
+            detector.add(id(value), cell.name, cell.spec, partial(content_watch, cell, value), always=True)
+        else:
             detector.add(id(value), cell.name, cell.spec, partial(quick_watch, value, with_arrays=self._sampled))
 
     def _join_detector(self) -> ChangeDetector:
@@ -212,11 +249,18 @@ def _call_counter(_kind: str, _step: str) -> Iterator[int]:
     return itertools.count(1)
 
 
-def _watch_attribute(agent: object, name: str) -> Watch:
+def _shares_a_watch(cell: Cell) -> bool:
+    return cell.is_fully_checked and getattr(cell, "shape", "") == "keyed"
+
+
+def _watch_attribute(agent: object, name: str, cell: Cell) -> Watch:
     attributes = vars(agent)
     value = attributes.get(name)
     watch = quick_watch(value, with_arrays=True)
     watch.also.append(lambda: attributes.get(name) is value)
+    if cell.is_fully_checked:
+        # Plain objects further down are not entered, since they may be clients that ``capture`` does not save.
+        watch.also.append(ContentWatch([getattr(value, "__dict__", None), value], may_cycle=True).unchanged)
     return watch
 
 

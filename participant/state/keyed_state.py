@@ -121,18 +121,25 @@ class KeyedState(Cell, MutableMapping[K, V]):
         return value
 
     def working_copies(self) -> list[Any]:
-        newest = list(islice(reversed(self.writes.values()), NEAR_MAX if self.mutable else 0))
+        if not self.mutable:
+            return []
+        newest = list(islice(reversed(self.writes.values()), self._entries_checked()))
         return [value for value in newest if value is not DELETED]
 
     def committed_form(self, key: object) -> object:
         return self.data.get(key)
 
-    def _discard_retained(self) -> None:
+    def _entries_checked(self) -> int | None:
+        return None if self.is_fully_checked else NEAR_MAX
+
+    def note_retained(self) -> None:
+        if not self.mutable:
+            return
         self.turns += 1
         writes = self.writes
         live = self.live
         kept = self.state.kept
-        for key in islice(writes, NEAR_MAX):
+        for key in list(islice(writes, self._entries_checked())):
             if writes[key] is not DELETED and kept.note(
                 self, key, [writes[key]], own=1 + (live.get(key) is writes[key])
             ):
@@ -334,8 +341,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
 
     def _drop_outdated_copies(self) -> None:
         """Evict changed values from the cache, since user code may still reference objects inside them."""
-        if self.mutable:
-            self._discard_retained()
+        self.note_retained()
         live = self.live
         for key, new in self.prepared.items():
             old = self.data.get(key, MISSING)

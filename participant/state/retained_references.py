@@ -10,38 +10,80 @@ Theory of operation:
       it. If so, the field discards that copy, so that such writes never work by accident.
     * Most references end with the turn. Any that remain when the next turn starts are watched until released.
     * A turn that changes a watched object but not its field gets the warning. A turn that changes both has probably
-      copied one into the other. Under ``strict``, the check precedes the commit, and fails the turn.
+      copied one into the other.
     * A task that outlives its turn reads copies of fields. If it changes one, the next turn reports that.
 
 Nested objects and array elements cost several microseconds to check, so they are sampled with decreasing frequency.
+
+Under ``strict`` nothing is sampled: all retained parts are found (`participant.state.reachable`) and compared whole
+(`participant.state.contents`). The check precedes the commit, and fails the turn unless the state has the new contents.
 """
 
 from __future__ import annotations
 
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
+from participant.state.contents import ContentWatch, content_watch, encoded_rounds
 from participant.state.long.watch import NEAR_MAX, Watch, inner_holders, is_sampled, quick_watch
+from participant.state.reachable import held_parts, reachable_from
 from participant.state.refcounts import UNSHARED, reference_counts
 from participant.state.strict import StrictError
 from participant.state.warn_once import warn_once
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Collection
 
+    from participant.state.fields import AgentState
     from participant.state.history import Cell
+
+
+class _PendingState:
+    """What a turn is about to commit. Each answer is computed once, since many references may need it."""
+
+    def __init__(self, state: AgentState) -> None:
+        self._cells = state.touched
+        self._changed: dict[str, bool] = {}
+
+    def includes(self, reference: _Reference) -> bool:
+        """Whether the commit saves a retained object, or a copy of it."""
+        if id(reference.objects[0]) in self._ids:
+            return True
+        if not self._has_changed(reference.cell):
+            return False
+        rounds = encoded_rounds(reference.objects, pickled=reference.cell.is_pickled)
+        return not reference.cell.is_fully_checked or all(data in self._encoded for data in rounds)
+
+    @cached_property
+    def _ids(self) -> set[int]:
+        values = [value for cell in self._cells for value in cell.working_copies()]
+        return set(map(id, values + reachable_from(values, pickled=any(cell.is_pickled for cell in self._cells))))
+
+    def _has_changed(self, cell: Cell) -> bool:
+        if cell.touched and cell.name not in self._changed:
+            cell.prepare()
+            self._changed[cell.name] = cell.change() is not None
+        return self._changed.get(cell.name, False)
+
+    @cached_property
+    def _encoded(self) -> bytes:
+        return b"".join(
+            data for cell in self._cells for data in encoded_rounds(cell.working_copies(), pickled=cell.is_pickled)
+        )
 
 
 class _Reference:
     """An object that a field has handed out."""
 
-    __slots__ = ("cell", "key", "late", "objects", "own", "stored", "turns", "watch")
+    __slots__ = ("cell", "changed_by", "key", "late", "objects", "own", "stored", "turns", "watch")
 
     def __init__(self, cell: Cell, key: object, value: object) -> None:
         self.cell = cell
         self.key = key
         self.objects = [value]
-        self.watch: Watch | None = None
+        self.watch: Watch | ContentWatch | None = None
+        self.changed_by: set[bytes] = set()
+        """The messages whose failed turns have changed the object. A retry that sets the same value shows no change."""
         self.late = False
         """Whether a task read the object after its turn had ended."""
         self.turns = 0
@@ -57,20 +99,17 @@ class _Reference:
         if count <= self.own:
             return False
         if self.watch is None:
-            self.watch = quick_watch(self.objects[0], with_arrays=True)
+            self.start_watching(with_arrays=True)
             self.own += reference_counts(self.objects)[0] - count
         self.stored = self.cell.committed_form(self.key)
         return True
 
-    def may_be_saved(self) -> bool:
-        """Whether the open turn has assigned this object to its field, or has changed the field in another way."""
-        cell = self.cell
-        if not cell.touched:
-            return False
-        if any(value is self.objects[0] for value in cell.working_copies()):
-            return True
-        cell.prepare()
-        return cell.change() is not None
+    def start_watching(self, *, with_arrays: bool) -> None:
+        """Take the baseline. `with_arrays` applies to a partial check."""
+        if self.cell.is_fully_checked:
+            self.watch = content_watch(self.cell, self.objects[0])
+        else:
+            self.watch = quick_watch(self.objects[0], with_arrays=with_arrays)
 
     def describe_loss(self) -> str:
         """The cause and the remedy of a change that its field lacks."""
@@ -91,11 +130,13 @@ class _Reference:
 class RetainedReferences:
     """Tracks the references into one agent's state that user code has retained."""
 
-    __slots__ = ("references",)
+    __slots__ = ("message_id", "references")
 
     def __init__(self) -> None:
         self.references: dict[int, _Reference] = {}
         """By the object's id."""
+        self.message_id = b""
+        """The message of the open turn, if there were references when it began."""
 
     def note(self, cell: Cell, key: object, level: list[Any], *, own: int, items: bool = True) -> bool:
         """At a commit, return whether user code has retained any part of a working copy.
@@ -107,6 +148,8 @@ class RetainedReferences:
             own: How many references the field has to it.
             items: Also look at the items of lists and dicts. Those of long ones are shared between turns.
         """
+        if cell.is_fully_checked:
+            return bool(self.note_all(cell, key, level, own=own))
         if reference_counts(level)[0] > UNSHARED + own and self._add(cell, key, level[0]):
             return True
         if cell.turns & (cell.turns - 1):  # check nested objects only when the turn count is a power of two
@@ -125,6 +168,22 @@ class RetainedReferences:
             level = [part for part, is_held in zip(level, held, strict=True) if not is_held]
         return retained
 
+    def note_all(
+        self, cell: Cell, key: object, level: list[Any], *, own: int, skipped: Collection[int] = ()
+    ) -> list[Any]:
+        """Like `note`, but search all parts whose ids are not in `skipped`, and return the retained ones."""
+        held, is_tree = held_parts(level, own=own, skipped=skipped, pickled=cell.is_pickled)
+        held = [part for part in held if not _is_deeply_frozen(part)]
+        for part in held:
+            # The parts of a cycle never look released, so each turn would add another copy of them.
+            if not is_tree and cell.is_pickled and len(self.references) >= NEAR_MAX:
+                break
+            reference = _Reference(cell, key, part)
+            if (earlier := self.references.pop(id(part), None)) is not None:
+                reference.changed_by = earlier.changed_by
+            self.references[id(part)] = reference
+        return held
+
     def _add(self, cell: Cell, key: object, value: object) -> bool:
         if _is_frozen(type(value)) and not inner_holders(value):
             return False
@@ -134,13 +193,16 @@ class RetainedReferences:
 
     def given_late(self, cell: Cell, value: object) -> None:
         """Watch a copy that was read by a task that outlived its turn."""
-        if len(self.references) < NEAR_MAX:
+        if sum(reference.late for reference in [*self.references.values()]) < NEAR_MAX:
             late = self.references[id(value)] = _Reference(cell, None, value)
-            late.late, late.watch = True, quick_watch(value)
+            late.late = True
+            late.start_watching(with_arrays=False)
 
     def begin(self) -> None:
         """At the start of a turn, check late copies and stop watching released objects."""
-        for object_id, reference in [*self.references.items()]:
+        # Outer objects come first, and dropping one may release those inside it.
+        for object_id in [*self.references]:
+            reference = self.references[object_id]
             if reference.late or not reference.begin():
                 self._drop(object_id)
 
@@ -157,17 +219,23 @@ class RetainedReferences:
             state.mistakes.report(state.agent_id, "late task", mistake)
 
     def refuse_lost_changes(self) -> None:
-        """Before a commit, raise `StrictError` if a retained object has changed while its field has not."""
+        """Before a commit, raise `StrictError` if a retained object has changed, and the state lacks that change."""
+        pending = None
         for reference in [*self.references.values()]:
             if reference.watch is None or reference.late:
                 continue
-            if not reference.watch.unchanged() and not reference.may_be_saved():
+            if self.message_id not in reference.changed_by and reference.watch.unchanged():
+                continue
+            pending = pending or _PendingState(reference.cell.state)
+            if not pending.includes(reference):
                 raise StrictError(reference.describe_loss())
+            reference.changed_by.clear()
+            reference.forget_parts()
 
     def committed(self) -> None:
         """After a commit, warn about retained objects that changed while their field did not."""
         for reference in [*self.references.values()]:
-            if reference.watch is None or reference.late:
+            if not isinstance(reference.watch, Watch) or reference.late:
                 continue
             reference.turns += 1
             cell = reference.cell
@@ -185,8 +253,17 @@ class RetainedReferences:
     def rolled_back(self) -> None:
         """Reset the baselines after a failed turn, whose changes were not meant to be saved."""
         for reference in [*self.references.values()]:
-            if not reference.late:
-                reference.forget_parts()
+            if reference.late:
+                continue
+            if isinstance(reference.watch, ContentWatch):
+                if reference.watch.unchanged():
+                    continue
+                reference.changed_by.add(self.message_id)
+            reference.forget_parts()
+
+
+def _is_deeply_frozen(value: object) -> bool:
+    return _is_frozen(type(value)) and all(_is_frozen(type(part)) for part in reachable_from([value], pickled=True))
 
 
 def _cannot_change(cls: Any) -> bool:  # noqa: ANN401 - any class

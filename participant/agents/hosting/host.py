@@ -229,9 +229,8 @@ class AgentHost:
         self.forgotten = False
         """The agent was deleted, and the host only holds its outputs (`participant.agents.persistence.forgetting`)."""
         self.state = agent._cc_state  # noqa: SLF001 - the agent's state is ours
-        self.state.adopt(clock)
+        self.state.adopt(clock, registry.mistakes)
         self.state.known_defaults = registry.state_defaults
-        self.state.mistakes = registry.mistakes
         self.state_is_logged = False
         """Log replay can rebuild this state without this code (`participant.agents.persistence.logged_state`)."""
         self.unmigrated_state: OldState | None = None
@@ -593,7 +592,7 @@ class AgentHost:
             self.fixtures = Fixtures(self.agent)
         self.wait_until = 0
         self.failed_transcript = None
-        self.state.begin()
+        self.state.begin(envelope.id)
         context = self._context_class(
             self, envelope.id, envelope.source, envelope.attempts + 1, envelope.taken_in, envelope
         )

@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from participant.state.long.blocks import BLOCK_BYTES, Blocks, into_blocks, is_full, joined_blocks, size_of, split_items
 from participant.state.long.watch import Watch, same_objects, watch_of
+from participant.state.reachable import containers_among, reachable_from
+from participant.state.refcounts import reference_counts
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
@@ -26,6 +28,23 @@ RUN_BYTES: Final = 128 * 1024
 """A run is full at this many items or bytes. Longer runs compare faster, but make each change more expensive."""
 _TRIED_MAX: Final = 3
 """Maximum candidates with the same first item that are tried at one position."""
+
+
+class _ReferenceBaseline:
+    """The reference counts of newly decoded items and their parts. A higher sum shows that user code holds one."""
+
+    __slots__ = ("_expected", "_parts", "item_ids")
+
+    def __init__(self, items: Sequence[Any]) -> None:
+        self.item_ids = list(map(id, containers_among(items)))
+        # The whole process shares the empty tuple.
+        self._parts = [part for part in reachable_from(items) if type(part) is not tuple or part]
+        # A working copy adds one reference to each item.
+        self._expected = sum(reference_counts(self._parts)) + len(self.item_ids)
+
+    def is_unchanged(self) -> bool:
+        """Whether only the cache and one working copy refer to the items."""
+        return sum(reference_counts(self._parts)) == self._expected
 
 
 class DecodedBlocks(NamedTuple):
@@ -43,6 +62,12 @@ class DecodedBlocks(NamedTuple):
     """None: the items cannot change."""
     borrowed: bool = False
     """Whether a handler still holds the items after ``ctx.commit()``, so that later turns must not share them."""
+    references: _ReferenceBaseline | None = None
+    """Only under ``strict``."""
+
+    def evicted(self) -> DecodedBlocks:
+        """This run without its decoded items."""
+        return DecodedBlocks(self.blocks, self.length, self.size)
 
     def intact(self) -> bool:
         """Whether `part` is what the blocks hold."""
@@ -62,9 +87,12 @@ class Runs:
         self._whole: list[tuple[dict[Any, Any], list[DecodedBlocks]]] = []
         """The last dict that was built, with its runs. Copying a dict is much faster than rebuilding it."""
 
-    def fill(self, empty: Any) -> None:  # noqa: ANN401 - a list or dict
-        """Put the items into a turn's working copy."""
-        runs = self._runs = [run if not run.borrowed and run.intact() else self._decoded(run) for run in self._runs]
+    def fill(self, empty: Any, *, counts_references: bool = False) -> None:  # noqa: ANN401 - a list or dict
+        """Put the items into a turn's working copy. `counts_references` prepares for `evict_held`."""
+        runs = self._runs = [
+            run if not run.borrowed and run.intact() else self._decoded(run, counts_references=counts_references)
+            for run in self._runs
+        ]
         if type(empty) is list:
             for run in runs:
                 empty.extend(run.part)
@@ -78,11 +106,29 @@ class Runs:
         empty.update(whole)
         self._whole[:] = [(whole, runs)]
 
-    def _decoded(self, run: DecodedBlocks) -> DecodedBlocks:
+    def evict_held(self) -> set[int]:
+        """Stop caching the runs that user code may hold a part of. Return the ids of the items that stay cached."""
+        cached: set[int] = set()
+        for index, run in enumerate(self._runs):
+            if run.watch is not None:
+                self._whole.clear()  # its references are not in the baseline
+            if run.references is not None and (run.watch is None or run.references.is_unchanged()):
+                cached.update(run.references.item_ids)
+            elif run.part is not None:
+                self._runs[index] = run.evicted()
+        return cached
+
+    def evict_mutable(self) -> None:
+        """Stop caching all items that can change."""
+        self._runs = [run if run.watch is None else run.evicted() for run in self._runs]
+
+    def _decoded(self, run: DecodedBlocks, *, counts_references: bool) -> DecodedBlocks:
         is_map = self._schema.container is dict
         part = self._schema.decode(b"".join(joined_blocks(run.blocks, is_map=is_map)))
         items, values = (list(part), list(part.values())) if is_map else (part, [])
-        return run._replace(part=part, items=items, values=values, watch=watch_of([*items, *values]), borrowed=False)
+        watch = watch_of([*items, *values])
+        references = _ReferenceBaseline(values or items) if counts_references else None
+        return run._replace(part=part, items=items, values=values, watch=watch, borrowed=False, references=references)
 
     def borrow(self, value: Any) -> None:  # noqa: ANN401 - a list or dict
         """Adopt the items of the just-committed working copy, so that the next commit need not encode them."""

@@ -23,6 +23,7 @@ from participant.state.long import split
 from participant.state.long.blocks import NO_BLOCKS, Blocks
 from participant.state.long.layout import SHORT, Layout, is_short, unsplit
 from participant.state.long.split import Split, joined
+from participant.state.reachable import reachable_from
 
 if TYPE_CHECKING:
     import msgspec
@@ -64,7 +65,7 @@ class LongCell(ObjectCell):
             else:
                 value = []
             for route, runs in parts.values():
-                runs.fill(route.follow(value))
+                runs.fill(route.follow(value), counts_references=self.is_fully_checked)
             if not self.touched:  # a blocking handler's thread may have created its own copy meanwhile
                 self.live = value
                 self.touch()
@@ -111,12 +112,29 @@ class LongCell(ObjectCell):
         return self.name, self.form.logged(prepared, reusable_blocks), payload_kind
 
     def apply(self) -> None:
-        if self._layout.parts or self._prepared_layout.parts:
+        has_parts = bool(self._layout.parts or self._prepared_layout.parts)
+        self._layout = self._prepared_layout  # first, so that the old layout's references to items are gone
+        self._prepared_layout = SHORT
+        if has_parts:
             # The parts cache the items, so the next turn builds a new working copy from them.
-            self._discard_if_retained(items=False)
+            self.note_retained()
             self.live = MISSING
         super().apply()
-        self._layout = self._prepared_layout
+
+    def note_retained(self) -> None:
+        if not self.is_fully_checked or self.live is MISSING:
+            self._discard_if_retained(items=False)
+            return
+        parts = [runs for _, runs in self._layout.parts.values()]
+        cached = set[int]().union(*(runs.evict_held() for runs in parts))
+        held = self.state.kept.note_all(self, None, [self.live], own=1, skipped=cached)
+        if cached and not cached.isdisjoint(map(id, reachable_from(held))):
+            # User code holds the list or dict itself, and later turns must not share its items.
+            for runs in parts:
+                runs.evict_mutable()
+
+    def drop(self) -> None:
+        super().drop()
         self._prepared_layout = SHORT
 
     def continue_with(self, value: Any) -> None:  # noqa: ANN401 - of the declared type
