@@ -212,6 +212,8 @@ class AgentState:
             self.changes = []
         if references:
             self.kept.committed()
+            if strict and self.adopted:
+                self.kept.turn_ended()
         self.open = False
 
     def rollback(self) -> None:

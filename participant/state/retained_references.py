@@ -75,13 +75,15 @@ class _PendingState:
 class _Reference:
     """An object that a field has handed out."""
 
-    __slots__ = ("cell", "changed_by", "key", "late", "objects", "own", "stored", "turns", "watch")
+    __slots__ = ("cell", "changed_by", "final_contents", "key", "late", "objects", "own", "stored", "turns", "watch")
 
     def __init__(self, cell: Cell, key: object, value: object) -> None:
         self.cell = cell
         self.key = key
         self.objects = [value]
         self.watch: Watch | ContentWatch | None = None
+        self.final_contents: ContentWatch | None = None
+        """Under ``strict``, from the end of a turn until `watch` takes over: what that turn left in the object."""
         self.changed_by: set[bytes] = set()
         """The messages whose failed turns have changed the object. A retry that sets the same value shows no change."""
         self.late = False
@@ -95,6 +97,10 @@ class _Reference:
 
     def begin(self) -> bool:
         """A turn begins. Returns whether the program still has the object."""
+        if self.final_contents is not None:
+            if not self.final_contents.unchanged():
+                self.report_late_change()
+            self.final_contents = None  # it refers to the object
         (count,) = reference_counts(self.objects)
         if count <= self.own:
             return False
@@ -120,6 +126,18 @@ class _Reference:
             f"turn. That is not saved, since each turn has its own copy. Read {field} in each turn, or assign the "
             "changed value to it; if the change should not be saved, keep a copy instead"
         )
+
+    def report_late_change(self) -> None:
+        """Warn and raise an alert, since there is no turn that could fail."""
+        state = self.cell.state
+        mistake = (
+            f"a task of an agent {state.agent_id.partition('/')[0]} has changed "
+            f"self.{self.cell.name} after the end of the turn that started it. That is not saved. "
+            "Await the task in the handler, or let it send the agent a message with participant.ingest. "
+            "If other code shares the object, store a copy"
+        )
+        warn_once(mistake, self.cell.spec)
+        state.mistakes.report(state.agent_id, "late task", mistake)
 
     def forget_parts(self) -> None:
         """Take a new baseline when the next turn starts."""
@@ -209,14 +227,13 @@ class RetainedReferences:
     def _drop(self, object_id: int) -> None:
         reference = self.references.pop(object_id)
         if reference.late and reference.watch is not None and not reference.watch.unchanged():
-            state = reference.cell.state
-            mistake = (
-                f"a task of an agent {state.agent_id.partition('/')[0]} has changed "
-                f"self.{reference.cell.name} after the end of the turn that started it. That is not saved. "
-                "Await the task in the handler, or let it send the agent a message with participant.ingest"
-            )
-            warn_once(mistake, reference.cell.spec)
-            state.mistakes.report(state.agent_id, "late task", mistake)
+            reference.report_late_change()
+
+    def turn_ended(self) -> None:
+        """Note the contents of newly retained objects, since a task may change and release one before the next turn."""
+        for reference in [*self.references.values()]:
+            if reference.watch is None and reference.cell.is_fully_checked:
+                reference.final_contents = content_watch(reference.cell, reference.objects[0])
 
     def refuse_lost_changes(self) -> None:
         """Before a commit, raise `StrictError` if a retained object has changed, and the state lacks that change."""

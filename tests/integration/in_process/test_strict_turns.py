@@ -202,6 +202,25 @@ async def test_a_change_by_a_late_task_raises_an_alert(run):
         assert "Await the task in the handler" in mistakes_of(cluster)
 
 
+@pytest.mark.parametrize("added", [["late"], []])
+async def test_a_late_task_that_holds_state_raises_an_alert_only_if_it_changes_it(run, added):
+    may_change = asyncio.Event()
+
+    async def extend(notes):
+        await may_change.wait()
+        notes.extend(added)
+
+    async def script(desk, ctx):
+        if not may_change.is_set():
+            desk.task = asyncio.create_task(extend(desk.notes))
+
+    async with run(script) as cluster:
+        may_change.set()
+        await cluster["desk/main"].task
+        await cluster.call("desk/main", Say("next"))
+        assert ("Await the task in the handler" in mistakes_of(cluster)) == bool(added)
+
+
 async def test_an_inherited_plain_attribute_is_refused_at_the_start():
     with pytest.warns(NotSaved):
 
