@@ -35,7 +35,7 @@ def _in_an_open_folder(monkeypatch):
 
 @pytest.mark.thorough(but=["call-http"])
 @pytest.mark.parametrize("name", NAMES)
-async def test_each_benchmark_runs_tiny_and_gives_rows_with_their_samples(name, request):
+async def test_each_benchmark_runs_at_tiny_size_and_returns_rows_with_samples(name, request):
     if name in {"batch", "batch-chat", "call-postgres", "one-url", "workflow"}:
         program("initdb")
         request.getfixturevalue("_in_an_open_folder")

@@ -114,7 +114,7 @@ def test_the_readme_has_the_first_case_of_a_call_benchmark():
     assert [case for case in figures if f"| {case} |" in table.README.read_text()] == ["first"]
 
 
-def test_a_figure_with_both_a_bar_and_a_peer_is_shown_once():
+def test_a_figure_with_both_a_target_and_a_peer_is_shown_once():
     alone = row_alone("load", "CPU", "cores", [3], bar=4)
     compared = row_of("load", "CPU", "cores", [(3, 2)], against="It 1", peer=True)
     assert table.table([alone, compared], MACHINE) == table.table([compared], MACHINE)
@@ -197,7 +197,7 @@ async def test_a_system_that_does_not_count_or_does_not_sync_gets_no_figure():
 
 @pytest.mark.timeout(600)
 @pytest.mark.skipif("PEERS_PYTHON" not in os.environ, reason="set PEERS_PYTHON to a Python that has the peers")
-def test_all_peers_do_their_work(monkeypatch):
+def test_the_benchmark_runs_against_every_peer_system(monkeypatch):
     with tempfile.TemporaryDirectory() as folder:
         Path(folder).chmod(0o711)  # root runs PostgreSQL as nobody
         monkeypatch.chdir(folder)

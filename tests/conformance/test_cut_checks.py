@@ -88,7 +88,7 @@ CASES = [*OURS, *others_cases("vectors/cut-checks/cases.json")]
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case["name"])
-def test_plain_facts_give_exactly_the_reasons_of_the_case(case: dict[str, Any]) -> None:
+def test_check_recorded_reports_exactly_the_expected_violations(case: dict[str, Any]) -> None:
     kinds = set()
     for source, target in case["channels"]:
         name = f"{source}->{target}"
@@ -166,7 +166,7 @@ def document(case: dict[str, Any], name: str) -> LocalSnapshot:
     )
 
 
-def test_inconsistent_cases_that_add_up_are_refused_anyway() -> None:
+def test_inconsistent_cuts_are_refused_even_if_their_totals_match() -> None:
     sums_right = [case for case in CASES if case["total_matches"] and case["verdict"] == "inconsistent"]
     assert "one-missing-one-twice-as-much" in {case["name"] for case in sums_right}
     test = test_documents_with_the_same_facts_get_the_same_verdict

@@ -204,7 +204,7 @@ async def test_the_next_process_knows_who_has_settled_a_step(
     assert at_end(None, await successor.entry(token), 1, own=True).by == "Zoë"
 
 
-async def test_another_intent_is_accepted_for_a_result_only(effects: EffectBackend):
+async def test_a_changed_intent_can_be_accepted_only_for_a_finished_step(effects: EffectBackend):
     token = entry().token
     await effects.claim(entry(), FENCE)
     with pytest.raises(Refused):
@@ -351,7 +351,7 @@ async def test_step_positions_survive_later_updates(reopen: Reopen):
     assert (found.places, found.accepted, found.result) == ((*first.assignments, place), b"other", b"receipt")
 
 
-async def test_a_claim_that_is_taken_over_keeps_its_place(effects: EffectBackend):
+async def test_a_claim_that_is_taken_over_keeps_its_position(effects: EffectBackend):
     first = entry(0)
     first.after = 2
     await effects.claim(first, FENCE)

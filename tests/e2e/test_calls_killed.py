@@ -41,7 +41,7 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("durability", ["turn", "epoch"])
-def test_each_call_counts_once_and_replies_stay(tmp_path, durability):
+def test_calls_run_once_and_keep_their_replies_across_a_kill(tmp_path, durability):
     def run(dies_at):
         command = [sys.executable, "-c", PROGRAM, durability, str(dies_at)]
         done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=100, check=False)

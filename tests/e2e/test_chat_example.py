@@ -160,7 +160,7 @@ def open_tab(browser, site):
 
 
 @pytest.mark.thorough
-def test_an_answer_streams_through_a_reload_and_a_stop_keeps_its_words(site, open_tab):
+def test_an_answer_streams_across_a_reload_and_a_stop_keeps_the_partial_text(site, open_tab):
     tab = open_tab()
     tab.say("slowly")
     tab.has_draft("You")
@@ -181,7 +181,7 @@ def test_an_answer_streams_through_a_reload_and_a_stop_keeps_its_words(site, ope
 
 
 @pytest.mark.thorough
-def test_text_stays_text_and_a_refused_prompt_does_not_lock_the_user_out(site, open_tab):
+def test_markup_is_escaped_and_a_refused_prompt_does_not_lock_the_user_out(site, open_tab):
     tab, text = open_tab(), "<img src=x onerror=alert(1)> </p><b>Zoë</b> 🎂 \"'\\\nline"
     tab.say("please refuse")
     refused = ("please refuse", "This message could not be answered.")
@@ -251,7 +251,7 @@ def test_a_declined_or_stopped_approval_sends_nothing_and_another_chat_cannot_gi
 
 
 @pytest.mark.thorough
-def test_a_killed_web_worker_costs_the_turn_nothing(site, open_tab):
+def test_killing_a_web_worker_does_not_interrupt_the_turn(site, open_tab):
     tab = open_tab()
     tab.say("slowly")
     tab.has_draft("You")

@@ -173,7 +173,7 @@ def test_the_page_undoes_only_what_its_preview_has_shown_and_redoes_it(program, 
 
 
 @pytest.mark.thorough
-def test_the_page_undoes_a_task_that_is_tied_to_another_agent_only_alone(program, shop, tab):
+def test_the_page_limits_the_undo_of_a_tied_task_to_one_agent(program, shop, tab):
     shop.give("coder/cy", "Delegate", "c1", wait=True, to="coder/di")
     shop.give("coder/di", "Task", "d1", wait=True, changes=[])
     tab.open("tasks/c1/undo")

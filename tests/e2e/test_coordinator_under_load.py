@@ -94,7 +94,7 @@ async def _nothing_open(cluster):
 
 
 @pytest.mark.thorough
-async def test_leader_that_pauses_longer_than_all_leases_costs_nobody_its_session(tmp_path):
+async def test_leader_pause_longer_than_all_leases_ends_no_session(tmp_path):
     """Participants go over to the next leader within their leases; the sleeper wakes up with old clocks and fences
     nobody.
     """
@@ -122,7 +122,7 @@ async def test_leader_that_pauses_longer_than_all_leases_costs_nobody_its_sessio
         await cluster.check_invariants()
 
 
-async def test_only_coordinator_that_sleeps_longer_than_all_leases_costs_nobody_its_session(tmp_path):
+async def test_single_coordinator_pause_longer_than_all_leases_ends_no_session(tmp_path):
     """Nobody takes over: on waking, its timers are due before it has read what lies in its sockets."""
     async with real_cluster(tmp_path, participants=2) as cluster:
         await cluster.commit_one()

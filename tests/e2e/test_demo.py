@@ -145,7 +145,7 @@ def test_a_killed_demo_leaves_no_process_behind(tmp_path):
 
 @pytest.mark.thorough(but=["2nodes-simple"])
 @pytest.mark.parametrize("case", ["ring", *OTHERS])
-def test_a_script_runs_on_real_processes_and_every_cut_holds_the_files_tokens(case, tmp_path):
+def test_a_script_runs_on_real_processes_and_every_cut_conserves_its_tokens(case, tmp_path):
     top = script_file(OTHERS[case][0] if case in OTHERS else f"{case}.top")
     events = script_file(f"{case}.events")
     snapshots = sum(line.startswith("snapshot ") for line in events.read_text().splitlines())

@@ -122,7 +122,7 @@ def test_one_of_three_coordinators_rejoins_and_two_that_lost_their_data_refuse(s
     assert lines("charges") == ["a", "b"]
 
 
-def test_without_the_stores_copy_of_the_ledger_the_epochs_are_enough_and_all_are_kept(start, cleancut, monkeypatch):
+def test_recovery_without_a_ledger_copy_uses_the_stored_epochs_and_keeps_them_all(start, cleancut, monkeypatch):
     monkeypatch.setenv("CLEANCUT_POLICY_KEEP_LAST", "2")
     coordinators = cluster(start, cleancut, 1)
     [coordinator] = coordinators(0)

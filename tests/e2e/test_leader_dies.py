@@ -105,7 +105,7 @@ async def _trigger(cluster):
         return
 
 
-async def test_every_participant_saw_the_same_end_of_each_epoch_and_none_was_restarted(cluster):
+async def test_all_participants_saw_the_same_epoch_outcomes_without_restarting(cluster):
     """Leaders came and went, participants stayed: their sessions are those of the beginning."""
     rows = (await cluster.call("GET", "/v1/participants?fresh=1"))["participants"]
     assert [(row["id"], row["state"]) for row in rows] == [(name, "member") for name in sorted(cluster.specs)]

@@ -164,7 +164,7 @@ def test_a_cluster_leaves_out_the_input_of_a_host_that_is_down(home, start, edit
 
 
 @pytest.mark.thorough
-def test_a_turn_of_the_epoch_asks_its_later_question_again(editors, cleancut):
+def test_restored_turn_repeats_a_question_that_it_asked_after_the_epoch(editors, cleancut):
     def asked(text):
         rows = cleancut("questions list")["questions"]
         return len(rows) == 1 and rows[0]["question"] == text and rows[0]["token"]
@@ -182,7 +182,7 @@ def test_a_turn_of_the_epoch_asks_its_later_question_again(editors, cleancut):
 
 
 @pytest.mark.thorough
-def test_declared_agents_of_a_stopped_program_go_back_and_forth_and_repeat_no_step(start, cleancut):
+def test_repeated_restores_of_a_stopped_programs_declared_agents_repeat_no_step(start, cleancut):
     def orders_after(restore):
         cleancut(f"epoch restore {restore} --yes")
         program = start("shop")

@@ -409,7 +409,7 @@ def test_large_state_and_many_agents_come_in_pages(shop, tab):
 
 
 @pytest.mark.thorough
-def test_an_epoch_is_drawn_with_its_messages_in_flight_which_open(shop, tab):
+def test_the_epoch_diagram_shows_in_flight_messages_that_can_be_opened(shop, tab):
     shop.give("assistant/kiosk", "Rush", "rush", items=["desk"] * 24 + ["piano"])
     (shop.folder / "block").touch()
     block_until((shop.folder / "rushing").exists)

@@ -62,7 +62,7 @@ def test_an_approval_names_its_call_and_a_refusal_carries_its_reason(desk, tab, 
 
 
 @pytest.mark.thorough
-def test_a_payment_in_doubt_is_not_shown_as_failed_nor_as_a_second_one_after_going_back(desk, tab):
+def test_a_payment_in_doubt_is_not_shown_as_failed_or_as_a_duplicate_after_a_restore(desk, tab):
     before = desk.epoch()
     desk.file("doubt", 640, "It's a <b>pipe</b>.")
     tab.follow("task claim-doubt", tab.card("Steps in doubt"))
@@ -92,7 +92,7 @@ def test_a_payment_in_doubt_is_not_shown_as_failed_nor_as_a_second_one_after_goi
 
 
 @pytest.mark.thorough
-def test_what_failed_today_leads_to_its_own_dead_letter_and_traceback(desk, tab):
+def test_a_recent_failure_links_to_its_dead_letter_and_traceback(desk, tab):
     for name, amount, customer in (("f1", 13, "Jörg & Co"), ("f2", 14, "Bo"), ("f3", 50, "Bo")):
         desk.file(name, amount, customer=customer)
         desk.reply(name)

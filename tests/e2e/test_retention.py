@@ -29,7 +29,7 @@ def work(program, cleancut, names, folder="shop"):
         cleancut("epoch trigger", folder)
 
 
-def test_a_dry_run_lists_what_goes_and_the_oldest_kept_epoch_restores(start, cleancut):
+def test_a_dry_run_lists_the_epochs_to_delete_and_the_oldest_kept_epoch_restores(start, cleancut):
     program = start("shop")
     work(program, cleancut, "ab")
     saved = cleancut("epoch pin latest early")["epoch"]

@@ -17,7 +17,7 @@ from tests.waiting import block_until
 pytestmark = pytest.mark.timeout(300)
 
 
-def test_outputs_wait_for_a_rule_on_another_host_until_an_operator_lets_them_go(tmp_path, browser):  # noqa: F811
+def test_outputs_wait_for_a_rule_on_another_host_until_an_operator_releases_them(tmp_path, browser):  # noqa: F811
     with ExitStack() as cleanup:
         cluster = cleanup.enter_context(closing(CliCluster(tmp_path / "shop", 1, "--durability", "epoch")))
         cluster.start("c1")

@@ -69,7 +69,7 @@ def flip(path):
     path.write_bytes(bytes([data[0] ^ 1]) + data[1:])
 
 
-async def test_an_epoch_whose_part_is_corrupt_is_reported_given_up_and_followed_by_the_next(cluster):
+async def test_an_epoch_with_a_corrupt_part_is_reported_and_abandoned_and_the_next_follows(cluster):
     number, victim = await orphaned(cluster, flip)
 
     leader = await cluster.leader()
@@ -110,7 +110,7 @@ async def test_operator_can_abort_a_stuck_sealed_epoch_immediately(cluster):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("point", sorted(failpoint for failpoint in POINTS if not failpoint.startswith("seal.")))
-async def test_a_leader_that_dies_while_it_gives_up_an_epoch_leaves_that_to_the_next(cluster, point):
+async def test_next_leader_finishes_abandoning_an_epoch_after_a_leader_crash(cluster, point):
     number, victim = await orphaned(cluster, flip)
     second = await cluster.leader()
     # The restart may take longer than the new leader waits.

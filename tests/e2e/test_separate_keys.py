@@ -80,7 +80,7 @@ def epoch(cleancut):
     return cleancut("status")["epochs"]["committed"]
 
 
-def test_after_the_move_old_epochs_restore_and_the_shared_secret_opens_and_signs_nothing(
+def test_after_migration_old_epochs_restore_and_the_shared_secret_is_no_longer_valid(
     start, cleancut, capsys, monkeypatch
 ):
     monkeypatch.setenv("SERIALIZER", "cloudpickle")  # so participants check the old signatures, too

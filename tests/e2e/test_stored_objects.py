@@ -103,7 +103,7 @@ DAMAGE = {"missing": Path.unlink, "torn": tear, "flipped": flip, "empty": empty,
 
 
 @pytest.mark.thorough
-async def test_undamaged_epochs_are_good_in_a_copy_too(stored, copy):
+async def test_undamaged_epochs_also_verify_in_a_copy(stored, copy):
     """Manifests are complete in themselves: a copied folder is as good, without any coordinator."""
     for epoch in stored.epochs:
         code, document, errors = await verify(copy, stored, epoch)

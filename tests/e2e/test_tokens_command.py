@@ -6,7 +6,7 @@ from tests.e2e.test_folder_mode import cleancut, start  # noqa: F401
 from tests.waiting import block_until
 
 
-def test_tokens_are_made_renewed_and_revoked_and_that_outlives_the_program(start, cleancut):  # noqa: F811
+def test_token_creation_renewal_and_revocation_survive_a_restart(start, cleancut):  # noqa: F811
     def states():
         return {key["name"]: key["state"] for key in cleancut("keys list")["keys"]}
 

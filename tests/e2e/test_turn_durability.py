@@ -65,7 +65,7 @@ async def test_participant_that_is_killed_continues_and_nobody_else_notices(clus
 
 @pytest.mark.thorough(but=["log.after_sync", "log.before_sync", "turns.base_written"])
 @pytest.mark.parametrize("point", sorted(POINTS))
-async def test_death_at_this_step_loses_and_repeats_nothing(cluster, point):
+async def test_crash_at_each_failpoint_loses_and_repeats_nothing(cluster, point):
     before = await sessions(cluster)
     cluster.ticket(point, of=VICTIM)
     if not point.startswith("log."):

@@ -59,7 +59,7 @@ def recovered(folder: Path) -> tuple[int, int]:
 
 
 @pytest.mark.thorough
-def test_what_was_acknowledged_is_there_after_kill_9_again_and_again(tmp_path: Path):
+def test_acknowledged_records_survive_repeated_sigkill(tmp_path: Path):
     before = 0
     for session in range(1, 4):
         process = started(tmp_path, session)

@@ -185,7 +185,7 @@ async def test_non_http_bytes_and_stalled_connections_are_harmless(cluster, wire
 
 
 @pytest.mark.thorough
-async def test_a_captured_connection_that_is_played_again_is_refused(cluster, wire, unharmed):
+async def test_a_replayed_connection_is_refused(cluster, wire, unharmed):
     """The bytes of a real peer are sent again, with its handshake.
 
     They are refused because the challenge is a new one.
@@ -202,7 +202,7 @@ async def test_a_captured_connection_that_is_played_again_is_refused(cluster, wi
     await rises(cluster, unharmed, "transport_refused", 3)
 
 
-async def test_frames_that_are_forged_or_stale_or_played_again_are_dropped_and_counted(cluster, wire, unharmed):
+async def test_forged_stale_or_replayed_frames_are_dropped_and_counted(cluster, wire, unharmed):
     """Through the handshake by a stolen secret even: frames stand for themselves, each by its own key, sessions and
     number.
     """

@@ -31,7 +31,7 @@ def processes():
 @pytest.mark.timeout(200)
 @pytest.mark.thorough(but=["turn"])
 @pytest.mark.parametrize("durability", ["turn", "epoch"])
-async def test_two_processes_go_back_together_though_each_is_killed(tmp_path, processes, durability):
+async def test_undo_across_two_processes_completes_although_each_is_killed(tmp_path, processes, durability):
     def start(name):
         processes[name] = subprocess.Popen([sys.executable, undo_program.__file__, name, settings], cwd=tmp_path)
 

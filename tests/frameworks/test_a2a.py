@@ -294,7 +294,7 @@ async def test_a_rollback_keeps_the_answer_and_the_task(tmp_path):
         assert not cluster.questions()
 
 
-async def test_the_oldest_ended_tasks_make_room_and_open_ones_stay(monkeypatch):
+async def test_the_oldest_finished_tasks_are_evicted_and_open_ones_are_kept(monkeypatch):
     monkeypatch.setattr(tasks, "KEPT", 10)
     async with Cluster(tasks.Tasks("ann")) as cluster:
         for task in map("{:02}".format, range(30)):

@@ -223,7 +223,7 @@ def test_a_graph_that_a_deploy_has_reworded_and_put_into_a_task_does_not_pay_aga
     assert (rig.tool_calls(), DECIDED in process.output) == ({"buy ann": 1}, True)
 
 
-def test_graphs_that_follow_a_killed_task_are_known_by_their_input(rig):
+def test_graphs_after_a_killed_task_are_matched_by_their_input(rig):
     task, ann, bob = ["graph_in_task", "cid", False], ["graph", "ann", False], ["graph", "bob", False]
     rig.kill_at("cid #0", PARTS, [task, ann, bob])
     rig.kill_at("bob #0", PARTS, [task, ann, bob])
@@ -357,7 +357,7 @@ async def test_a_reworded_run_in_a_retried_step_keeps_its_name_once_something_de
 @pytest.mark.thorough(but=["graph-system", "pydantic_ai-library"])
 @pytest.mark.parametrize("where", ["system", "closure", "library"])
 @pytest.mark.parametrize("how", FRAMEWORKS)
-def test_other_settings_are_another_input(rig, how, where):
+def test_changed_settings_count_as_different_input(rig, how, where):
     program = TALK.replace(":talk", ":open_invoices"), how, where
     rig.kill_at("tell", *program, ["ann"])
     decisions, answers = rig.run(*program, ["bob", "ann"])

@@ -101,9 +101,7 @@ async def test_a_tool_does_not_begin_to_take_steps_while_its_turn_cleans_up(tmp_
 
 
 @pytest.mark.parametrize("shielded", [False, True])
-async def test_a_step_deep_in_tools_does_not_outrun_the_cancellation_unless_the_cleanup_waits_for_it(
-    tmp_path, shielded
-):
+async def test_a_nested_step_starts_after_cancellation_only_if_the_cleanup_awaits_it(tmp_path, shielded):
     begun, tasks, paid = asyncio.Event(), [], []
 
     async def note(what):

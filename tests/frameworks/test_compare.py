@@ -22,7 +22,7 @@ def test_the_comparison_detects_exactly_the_injected_differences(rig, name):
     assert rig.kills == (0 if name == "all_without_a_kill" else 2)
 
 
-def test_one_kill_in_the_last_request_sees_a_tool_that_is_no_step(rig):
+def test_a_kill_in_the_last_request_detects_a_tool_that_is_not_a_step(rig):
     found = Comparison(rig, "tests.frameworks.compared_planted", "tool_that_is_no_step").differences("last")
     assert (found[0], rig.kills) == ('with kills: tool calls: 1 repeated, such as "buy tea"', 1)
 

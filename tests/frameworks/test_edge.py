@@ -182,7 +182,7 @@ async def test_a_recorded_refusal_comes_to_a_run_as_the_clients_error(tmp_path, 
 
 
 @pytest.mark.parametrize("retry", [None, Retry(backoff=Backoff(first=0))])
-async def test_no_request_comes_before_the_time_that_the_server_has_named(tmp_path, server, retry):
+async def test_retry_waits_for_the_delay_that_the_server_requests(tmp_path, server, retry):
     server.answers = [error(429, "no", {"retry-after-ms": "300"}), FINE]
     async with desk(tmp_path, lambda ctx: model_step(server.openai, retry=retry)) as host:
         assert await host.call("desk/ann", "go") == "answer"

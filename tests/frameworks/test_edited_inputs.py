@@ -20,7 +20,7 @@ def test_an_edit_and_its_rollback_need_no_operator(rig, how, edit):
 
 @pytest.mark.thorough(but=["request"])
 @pytest.mark.parametrize("how", WAYS)
-def test_another_due_date_or_other_tools_make_another_call(rig, how):
+def test_a_changed_due_date_or_tool_list_counts_as_a_different_call(rig, how):
     program = PROGRAMS + "paying", how
     rig.kill_at("tell", *program, "")
     for edit, is_deploy in (("due", False), ("renamed", False), ("other", True)):

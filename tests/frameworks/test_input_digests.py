@@ -97,7 +97,7 @@ def ring(number):
         lambda number: re.RegexFlag(1024 << number),
     ],
 )
-def test_values_count_and_addresses_do_not(make):
+def test_digest_depends_on_values_and_not_on_memory_addresses(make):
     first, again, other = (Input("pay", deps=make(number)).digest({}) for number in (0, 0, 1))
     assert first == again
     assert compare(identity(first), identity(other)) is Match.DIFFERENT
@@ -126,7 +126,7 @@ def test_the_digests_of_release_0_4_0_are_unchanged():
     assert Digester(Scope(), {}).data(value[1:]).literal == "80f5b9555cb6147e6b69ffc41aeaf8d9"
 
 
-def test_a_table_needs_one_watch_which_hides_the_rows_that_steps_add():
+def test_a_table_uses_one_watch_and_rows_added_by_steps_do_not_change_its_digest():
     scope = Scope()
     watches = {}
     rows = table(1)

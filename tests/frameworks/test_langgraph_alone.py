@@ -247,7 +247,7 @@ async def test_a_payment_in_a_subgraph_is_remembered_after_a_refusal(lg, llm, ri
 
 
 @pytest.mark.parametrize("nested", [False, True])
-async def test_a_stop_keeps_what_the_finished_calls_beside_an_approval_have_written(lg, llm, rig, tmp_path, nested):
+async def test_a_stop_keeps_the_state_written_by_finished_calls_parallel_to_an_approval(lg, llm, rig, tmp_path, nested):
     from langchain.agents import AgentState
     from langchain.agents.middleware import TodoListMiddleware, wrap_tool_call
     from langgraph.channels import DeltaChannel
@@ -283,7 +283,7 @@ async def test_a_stop_keeps_what_the_finished_calls_beside_an_approval_have_writ
     ]
 
 
-async def test_a_stop_in_a_subgraph_keeps_the_words_that_were_shown_and_whose_they_are(lg, llm, rig, tmp_path):
+async def test_a_stop_in_a_subgraph_keeps_the_streamed_text_and_its_speaker(lg, llm, rig, tmp_path):
     rig.hold("a story #0")
     async with Participant(hosts=[lg.kind("desk", around(lg, lg.create_agent(llm, [])))], folder=tmp_path) as host:
         shown = []
@@ -326,7 +326,7 @@ async def test_transcript_includes_private_subgraph_messages_but_no_summary(lg, 
     assert [line.role for line in lines] == ["user", "call", "result", "assistant"]
 
 
-async def test_an_answer_that_a_node_cannot_use_is_asked_again_until_it_is_repeated(lg, llm, rig, tmp_path):
+async def test_an_unusable_answer_repeats_the_question_and_fails_if_given_twice(lg, llm, rig, tmp_path):
     from langchain.agents.middleware import HumanInTheLoopMiddleware
 
     graph = lg.create_agent(llm, [lg.buy], middleware=[HumanInTheLoopMiddleware({"buy": True})])
@@ -344,7 +344,7 @@ async def test_an_answer_that_a_node_cannot_use_is_asked_again_until_it_is_repea
 
 
 @pytest.mark.parametrize("way", ["edge", "send", "subgraph"])
-async def test_an_open_approval_whose_node_is_gone_is_told(lg, tmp_path, way):
+async def test_an_open_approval_whose_node_was_removed_fails_with_the_node_name(lg, tmp_path, way):
     def hosts(name):
         graph = lg.StateGraph(lg.MessagesState).add_node("draft", lambda _: {"messages": [("ai", "I will.")]})
         graph.add_node(name, lambda _: {"messages": [("ai", str(lg.interrupt("Refund?")))]}).add_edge(lg.START, "draft")
@@ -530,7 +530,7 @@ async def test_async_node_that_waits_for_threads_finishes(lg, llm):
         assert len((await cluster.call("desk/ann", lg.Run({"messages": []})))["messages"]) == 6
 
 
-async def test_a_model_does_not_stream_several_answers_or_one_that_is_not_shown(lg, llm, rig):
+async def test_requests_with_several_choices_or_the_nostream_tag_are_not_streamed(lg, llm, rig):
     async def node(state):
         await llm.ainvoke("two", n=2), await llm.ainvoke("quiet", {"tags": ["nostream"]}), await llm.ainvoke("one")
 

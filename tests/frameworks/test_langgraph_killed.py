@@ -19,7 +19,7 @@ IN_FULL = {
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", cases(COMPARED, {}))
-def test_a_program_behaves_as_it_does_alone(request, name):
+def test_a_program_behaves_the_same_as_without_cleancut(request, name):
     check(request, COMPARED, name, PROGRAMS, in_full=IN_FULL)
 
 

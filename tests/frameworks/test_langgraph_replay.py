@@ -304,7 +304,7 @@ def like(llm, cls, **settings):
 
 
 @pytest.mark.parametrize("method", ["_generate", "_agenerate", "_stream", "_astream"])
-async def test_a_models_overridden_methods_run_as_they_do_alone(lg, llm, rig, method):
+async def test_a_models_overridden_methods_run_the_same_as_without_cleancut(lg, llm, rig, method):
     from langchain_core.messages import HumanMessage
 
     def masked(self, messages, **settings):

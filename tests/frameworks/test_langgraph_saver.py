@@ -90,7 +90,7 @@ async def test_interrupts_time_travel_and_values_larger_than_a_batch_survive_a_r
         assert texts(await app.ainvoke(None, fork)) == [*said, "milk", "re milk"]
 
 
-async def test_pruning_keeps_what_a_delta_channel_is_made_of(lg, host):
+async def test_pruning_keeps_the_data_that_a_delta_channel_needs(lg, host):
     from langgraph.channels import DeltaChannel
     from langgraph.graph.message import _messages_delta_reducer
 

@@ -12,7 +12,7 @@ COMPARED = "tests.frameworks.compared_openai_agents"
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", cases(COMPARED, {}))
-def test_a_program_behaves_as_it_does_alone(request, name):
+def test_a_program_behaves_the_same_as_without_cleancut(request, name):
     check(request, COMPARED, name, CHAT.partition(":")[0], in_full={"mcp_server", "agent_as_a_tool_with_an_approval"})
 
 

@@ -85,7 +85,7 @@ async def test_a_turn_streams_words_and_tool_calls_and_its_history_has_them(sdk,
 
 
 @BOTH
-async def test_a_stream_that_breaks_begins_again(sdk, rig, hosting, api):
+async def test_an_interrupted_stream_restarts(sdk, rig, hosting, api):
     rig.hold(lambda _: not rig.model_calls("cut"))
     async with hosting(sdk.desk(api)) as host:
         shown, stream = [], host.stream(ANN, Say("hello"))
@@ -109,7 +109,7 @@ async def test_a_400_is_an_answer_to_the_caller_and_a_429_is_retried(sdk, rig, h
     assert rig.model_calls("failed") == {"FAIL 400 #0": 1, "hello #0": 1}
 
 
-async def test_approvals_in_parallel_are_open_together_and_a_no_reaches_the_model(sdk, rig, hosting):
+async def test_parallel_approvals_are_open_together_and_a_denial_reaches_the_model(sdk, rig, hosting):
     async with hosting(sdk.desk()) as host:
         reply = asyncio.create_task(host.call(ANN, Say("DO refund(tea) refund(milk)")))
         await until(lambda: len(host.questions()) == 2)
@@ -151,7 +151,7 @@ async def test_the_stop_button_ends_a_request_or_a_question_and_keeps_what_was_s
     assert (sent[1], *sent[-2:]) == (("user", text), last, ("user", "again"))
 
 
-async def test_guardrails_reject_also_after_a_handoff_and_no_checked_word_gets_out(sdk, hosting):
+async def test_guardrails_reject_after_a_handoff_and_stream_no_rejected_text(sdk, hosting):
     desk = sdk.desk(guarded=True)
     billing = desk.handoffs[0]._agent_ref()
 
@@ -610,7 +610,7 @@ async def test_a_step_in_doubt_is_not_an_error_of_a_tool(sdk, rig, tmp_path, tex
 
 
 @pytest.mark.parametrize("begins", [False, True])
-async def test_only_a_model_that_cannot_begin_a_stream_is_asked_without_one(sdk, rig, hosting, begins):
+async def test_non_streaming_request_is_used_only_if_the_model_cannot_start_a_stream(sdk, rig, hosting, begins):
     class Model(sdk.agents.OpenAIResponsesModel):
         async def stream_response(self, **given):
             if begins:

@@ -14,7 +14,7 @@ COMPARED = "tests.frameworks.compared_pydantic_ai"
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", cases(COMPARED, {}))
-def test_a_program_behaves_as_it_does_alone(request, name):
+def test_a_program_behaves_the_same_as_without_cleancut(request, name):
     check(
         request,
         COMPARED,
@@ -215,7 +215,7 @@ def test_after_a_refusal_the_model_knows_what_an_inner_agent_has_paid_and_a_larg
 
 
 @pytest.mark.parametrize(("how", "fault"), [("model", "break"), ("model", "poor"), ("capability", "poor")])
-def test_a_fallback_acts_as_without_a_stream_and_its_words_replace_the_first_ones(rig, how, fault):
+def test_fallback_works_with_streaming_and_its_text_replaces_the_first_models(rig, how, fault):
     rig.model.script = lambda call: "The spare answers." if call.body["model"] == "spare" else f"A {fault} answer"
     rig.model.hold = lambda call: fault == "break" and call.body["model"] == "first"
     process = rig.start(P + "falling_back", how)
@@ -276,7 +276,7 @@ def test_invalid_arguments_are_refused_by_name(rig):
 
 
 @pytest.mark.parametrize(("begins", "end"), [(False, "whole"), (True, "NotImplementedError")])
-def test_only_a_model_that_cannot_begin_a_stream_is_asked_without_one(rig, begins, end):
+def test_non_streaming_request_is_used_only_if_the_model_cannot_start_a_stream(rig, begins, end):
     assert rig.run(P + "stream_that_is_not_implemented", begins) == end
 
 

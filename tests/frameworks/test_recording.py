@@ -16,7 +16,7 @@ def stored(rig):
     return b"".join(file.read_bytes() for file in (rig.folder / "data").rglob("*") if file.is_file())
 
 
-def test_killed_in_each_request_of_any_client_a_turn_pays_for_each_once_and_stores_no_key(rig):
+def test_a_kill_in_each_request_of_any_client_pays_once_per_request_and_stores_no_api_key(rig):
     asked = ["chat", "messages", "aiohttp", "responses", "blocking messages", "own loop"]
     texts = rig.run_with_kills(AT + "all_clients")
     assert [text.partition(" [")[0] for text in texts] == [f"You said: {prompt}" for prompt in asked]

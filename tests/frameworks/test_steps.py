@@ -99,7 +99,7 @@ async def test_only_an_outage_of_a_model_is_retried(tmp_path, in_thread, errors,
     assert (len(made), found) == (calls, end)
 
 
-async def test_a_new_lane_does_not_get_the_answer_of_one_that_is_gone(tmp_path):
+async def test_a_new_lane_does_not_reuse_the_result_of_a_removed_lane(tmp_path):
     async def turn(ctx):
         with ctx.lane(f"node {ctx.attempt}"):
             answer = await model_step(lambda: asyncio.sleep(0, f"for node {current().attempt}"))

@@ -102,7 +102,9 @@ async def test_a_run_inside_a_tool_continues_after_a_restart(tmp_path, blocking)
 
 
 @pytest.mark.parametrize(("decision", "mails", "end"), [(Happened("done"), "x", "done"), (DidNotHappen(), "xx", True)])
-async def test_a_tool_that_acts_beside_its_run_is_in_doubt_before_it_acts_again(tmp_path, caplog, decision, mails, end):
+async def test_a_tool_with_side_effects_outside_its_nested_run_is_in_doubt_after_an_interruption(
+    tmp_path, caplog, decision, mails, end
+):
     tool = Research(mails_first=True)
     token = await tool.cut(tmp_path / "team")
     async with desk(tmp_path / "team", tool.turn) as (host, reply):
@@ -131,7 +133,7 @@ async def test_side_effect_added_by_a_deploy_happens_once(tmp_path, caplog):
     assert tool.mails == ["x"]
 
 
-async def test_a_rule_that_is_given_holds_for_a_tool_with_a_run(tmp_path, caplog):
+async def test_an_explicit_rule_applies_to_a_tool_with_a_nested_run(tmp_path, caplog):
     told, doubted = Research(cut_off="tell"), Research(cut_off={"research": "doubt"})
     await told.cut(tmp_path / "told")
     async with desk(tmp_path / "told", told.turn) as (_, reply):

@@ -86,5 +86,5 @@ def demo(folder, *options):
 
 @pytest.mark.thorough
 @pytest.mark.timeout(600)
-def test_kills_leave_the_folders_of_a_run_without_them_and_an_undo_takes_both_back(tmp_path):
+def test_the_workspace_demo_gives_the_same_result_with_and_without_kills(tmp_path):
     assert demo(tmp_path / "killed") == demo(tmp_path / "calm", "--no-kills")

@@ -78,7 +78,7 @@ def test_files_left_by_a_refused_release_are_removed(own):
     assert not (own / "effects").exists()
 
 
-def test_a_coordinators_folder_keeps_its_number_until_it_is_raised_and_refuses_a_later_one(tmp_path):
+def test_coordinator_folder_keeps_its_format_until_upgraded_and_a_newer_format_is_refused(tmp_path):
     mark, mine = tmp_path / "identity.json", {"cluster": "shop", "id": "c1"}
     mark.write_text(json.dumps(mine))
     with DataDir(tmp_path, cluster="shop", coordinator="c1") as folder:
@@ -99,7 +99,7 @@ def test_an_archive_of_a_later_format_is_refused(tmp_path):
         Archive(file, "later").verify(None)
 
 
-async def test_a_folder_of_format_4_opens_and_is_raised(own):
+async def test_a_folder_of_format_4_opens_and_is_upgraded(own):
     folder = own.parents[1]
     await run(folder)
     for name in MARKS:

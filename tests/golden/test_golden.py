@@ -78,7 +78,7 @@ def test_json_times_arrays_and_protobuf_come_back():
 
 
 @pytest.mark.parametrize("name", ["format-1", "format-2"])
-def test_an_archive_stays_genuine_and_is_made_with_the_same_bytes(name):
+def test_an_archive_still_verifies_and_is_reproduced_byte_for_byte(name):
     assert public_pem(KEYS) == (HERE / "test.pub").read_text()
     write_archive(opened(name), 2, KEYS, again := io.BytesIO())
     with (HERE / f"{name}.cleancut").open("rb") as file:

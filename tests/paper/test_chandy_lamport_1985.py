@@ -59,7 +59,7 @@ def drain(world: World) -> None:
 # --- marker-sending rule --------------------------------------------------------------------------------------------
 
 
-def test_one_marker_goes_along_each_channel_that_leads_away():
+def test_one_marker_is_sent_on_each_outgoing_channel():
     """Reference: marker-sending rule, "for each channel c, incident on, and directed away from p"."""
     machine = make()
     effects = order(machine)
@@ -68,7 +68,7 @@ def test_one_marker_goes_along_each_channel_that_leads_away():
     ]
 
 
-def test_no_marker_goes_along_a_channel_that_leads_to_the_participant():
+def test_no_marker_is_sent_on_an_incoming_channel():
     """Reference: marker-sending rule, "directed away from p"."""
     machine = make(outgoing=(OUTGOING[0],))
     effects = marker(machine, INCOMING[1], 1)
@@ -122,7 +122,7 @@ def test_marker_to_a_participant_that_has_recorded_makes_it_record_nothing_again
     assert [type(effect) for effect in effects] == [ChannelClosed]
 
 
-def test_channel_state_is_what_came_after_the_own_record():
+def test_channel_state_has_only_messages_received_after_the_local_recording():
     """Reference: marker-receiving rule, "messages received along c after q's state was recorded"."""
     machine = make()
     message(machine, INCOMING[0], 1, M1)
@@ -171,7 +171,7 @@ def test_marker_along_one_channel_ends_the_recording_of_that_channel_only():
 # --- termination ----------------------------------------------------------------------------------------------------
 
 
-def test_any_participant_may_begin_by_itself():
+def test_any_participant_may_initiate_a_snapshot():
     """Reference: section 3.2, the algorithm can be initiated by one or more processes, without a marker."""
     for starter in "pqr":
         world = World(dict.fromkeys("pqr", 1), RING)
@@ -180,7 +180,7 @@ def test_any_participant_may_begin_by_itself():
         assert world.complete(1)
 
 
-def test_several_participants_may_begin_at_once():
+def test_several_participants_may_initiate_at_once():
     """Reference: section 3.2, "initiated by one or more processes, each of which records its state spontaneously"."""
     world = World(dict.fromkeys("pqr", 1), RING)
     for starter in "pqr":
@@ -198,7 +198,7 @@ def test_every_participant_records_when_there_is_a_path_of_markers_from_one_that
     assert all(E1 in process.cuts for process in world.processes.values())
 
 
-def test_algorithm_does_not_end_where_no_path_leads():
+def test_algorithm_does_not_terminate_if_a_participant_is_unreachable():
     """Reference: section 3.3, termination needs a path from a process that records spontaneously to each other one."""
     world = World(dict.fromkeys("pqrs", 1), [*RING, channel("s", "p")])
     world.start("p", 1)

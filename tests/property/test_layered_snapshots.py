@@ -94,7 +94,7 @@ def disturb(world, resting, chance):
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_each_snapshot_holds_its_cut_and_names_only_what_its_base_names_or_it_wrote(seed):
+def test_each_snapshot_matches_its_cut_and_references_only_base_or_new_objects(seed):
     chance, world = random.Random(seed), World(6)
     resting, cuts, named = {}, [], set()
     walked, yielded = Seen(), set()
@@ -144,7 +144,7 @@ def test_layers_stay_few_and_small_and_yield_the_same_records():
     assert written / 600 < 1000 < whole / 10
 
 
-def test_an_epoch_takes_no_step_for_agents_that_were_not_touched():
+def test_an_epoch_does_no_work_for_unchanged_agents():
     world = World(4000, books=1)
     assert len(world.commit().new) == 2, "the leader need not read so large a layer"
     world.handle(Put(0, "new"), "shelf/s7")

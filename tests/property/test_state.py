@@ -198,7 +198,7 @@ def test_plain_data_is_saved_as_it_is(plain):
 
 
 @given(st.recursive(ODD, lambda inner: st.lists(inner | PLAIN, min_size=1, max_size=3), max_leaves=5))
-def test_data_with_an_odd_part_is_refused_or_equal_to_its_copy(odd):
+def test_unusual_data_is_refused_or_round_trips(odd):
     schema = Schema(object)
     try:
         copied = schema.decode(schema.encode(odd, "a/b", "x"))

@@ -41,7 +41,7 @@ def play(world: World, steps) -> None:
 
 @settings(max_examples=60, deadline=None)
 @given(STEPS)
-def test_the_log_from_the_start_is_the_state_at_the_end(steps):
+def test_replaying_the_whole_log_gives_the_final_state(steps):
     world = World()
     play(world, steps)
     world.flush()
@@ -71,7 +71,7 @@ def normalised(live, replayed_content):
 
 @settings(max_examples=60, deadline=None)
 @given(STEPS, STEPS)
-def test_the_log_over_an_epoch_is_the_state_at_the_end(before, behind):
+def test_replaying_the_log_onto_an_epoch_gives_the_final_state(before, behind):
     """I17: f(epoch, records behind its position), whatever the log holds of before."""
     world = World()
     play(world, before)

@@ -166,7 +166,7 @@ FITTING = st.one_of([values.map(lambda value, at=at: (SCHEMAS[at], value)) for a
 
 @settings(max_examples=300, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(FITTING)
-def test_a_value_of_its_declared_type_comes_back(given):
+def test_a_value_of_its_declared_type_round_trips(given):
     schema, value = given
     assert seen(schema.decode(schema.encode(value, "a/b", "x"))) == seen(value)
 
@@ -192,7 +192,7 @@ ODD = st.one_of(
 @given(
     st.sampled_from(SCHEMAS), ODD | st.lists(ODD, max_size=2) | st.dictionaries(st.text(max_size=2), ODD, max_size=2)
 )
-def test_a_value_of_another_type_comes_back_as_it_was_or_is_refused(schema, odd):
+def test_a_value_of_another_type_round_trips_or_is_refused(schema, odd):
     refused_or_the_same(schema, odd)
 
 

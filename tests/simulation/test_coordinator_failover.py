@@ -49,7 +49,7 @@ def world_at(step: str, action) -> World:
 
 
 @pytest.mark.parametrize("step", list(STEPS))
-def test_leader_killed_at_this_step_and_the_next_one_finishes(step):
+def test_next_leader_finishes_after_a_leader_kill_at_each_step(step):
     world = world_at(step, lambda w, leader: w.kill(leader))
     killed = world.coordinators[0]
     world.later(300 * MS, lambda: world.elect(world.coordinators[1]))
@@ -71,7 +71,7 @@ def test_leader_killed_at_this_step_and_the_next_one_finishes(step):
 
 
 @pytest.mark.parametrize("step", list(STEPS))
-def test_leader_asleep_at_this_step_wakes_after_the_next_one_continued(step):
+def test_leader_paused_at_each_step_wakes_after_its_successor_continued(step):
     world = world_at(step, lambda w, leader: w.sleep(leader))
     sleeper = world.coordinators[0]
     world.later(300 * MS, lambda: world.elect(world.coordinators[2]))

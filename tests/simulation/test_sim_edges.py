@@ -19,7 +19,7 @@ def test_ordinary_seeds_generate_each_edge():
 
 
 @pytest.mark.parametrize("broker", [False, True])
-def test_a_sealed_world_with_both_acts_passes_and_can_be_played_again(broker):
+def test_a_sealed_world_with_reader_and_transport_checks_passes_deterministically(broker):
     what = generate_run(0, "any-key-opens")
     what.options.mutant, what.options.broker = "", broker
     what.options.reader = what.options.transports = True

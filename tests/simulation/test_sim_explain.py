@@ -128,7 +128,7 @@ def test_a_recorder_changes_nothing_of_the_run():
     assert outcome.digest == run(what).digest
 
 
-def test_a_message_is_put_before_it_is_delivered_and_a_marker_before_it_is_taken():
+def test_messages_and_markers_are_sent_before_they_arrive():
     recorder, _ = recorded(small_run(broker=True))
     assert recorder.times
     for times in recorder.times.values():
@@ -268,7 +268,7 @@ def test_what_cannot_be_shown_is_reported(tmp_path, arguments, words):
     assert words in result.output
 
 
-def test_an_epoch_that_never_was_is_reported_with_those_that_were():
+def test_an_unknown_epoch_is_reported_with_the_existing_epochs():
     recorder, outcome = recorded(small_run(faults_ns=SECOND))
     with pytest.raises(NothingToShow, match="it has 1 to"):
         scene_of(recorder, outcome, epoch=4711)

@@ -40,7 +40,7 @@ def test_nothing_is_lost_or_undone_in_any_kind_of_world():
     } <= reached.keys()
 
 
-def test_a_run_fails_if_the_end_of_a_step_that_nobody_has_settled_ends_a_host(monkeypatch):
+def test_a_run_fails_if_finishing_an_unsettled_step_stops_a_host(monkeypatch):
     class NeverCleared(dict):
         def clear(self):
             pass

@@ -32,7 +32,7 @@ def test_a_seed_with_real_threads_gives_the_same_run_under_other_hash_seeds():
     assert first == second
 
 
-def test_seeds_generate_each_feature_and_change_and_the_code_can_be_left_as_it_is():
+def test_seeds_generate_each_feature_and_code_change_and_changes_can_be_disabled():
     worlds = [generate_run(seed, workload="mixed").options for seed in range(60)]
     assert {feature for world in worlds for feature in world.features} == set(FEATURES)
     assert {world.change for world in worlds} == {"", *CHANGES}

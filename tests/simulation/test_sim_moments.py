@@ -79,7 +79,7 @@ def test_what_is_lacking_is_reported(moment):
     assert not WORLD
 
 
-async def test_a_cluster_continues_at_the_moment_and_writes_to_no_real_sink(moment, tmp_path):
+async def test_a_cluster_resumes_from_a_moment_and_writes_to_no_real_sink(moment, tmp_path):
     sinks = [FileSink("receipts", tmp_path / "receipts.jsonl")]
     async with Cluster.at(moment, *shop.agents, stand_ins={shop.charge: "pretended 500"}, sinks=sinks) as cluster:
         assert abs(cluster.clock.wall() / 1e9 - moment.time.timestamp()) < 60

@@ -147,7 +147,7 @@ def test_a_machine_that_stops_keeps_what_was_synced():
     assert files.read("a").startswith(b"headersynced")
 
 
-def test_a_machine_that_stops_takes_the_frozen_process_on_it_too():
+def test_a_machine_crash_also_kills_its_frozen_process():
     """It would write on behind what the power took, and what it had been told is durable would be gone:
     charged twice.
     """

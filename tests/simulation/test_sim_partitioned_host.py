@@ -29,7 +29,7 @@ def test_clients_that_go_straight_to_a_replaced_host_are_sent_elsewhere():
     pytest.fail("in no run did a client reach a replaced host")
 
 
-def test_sweeps_have_such_worlds_and_leases_wherever_there_are_rollbacks():
+def test_sweeps_include_per_host_ledgers_and_enable_leases_with_recovery():
     worlds = [generate_run(seed).options for seed in range(400)]
     assert any(world.own_ledgers for world in worlds)
     assert any(world.api and world.listens and world.own_ledgers for world in worlds)

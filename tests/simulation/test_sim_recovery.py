@@ -47,7 +47,7 @@ def test_a_crash_before_the_first_epoch_rolls_the_cluster_back_to_the_start():
     assert outcome.probes["restore.loaded_start"] >= 2
 
 
-def test_what_was_in_flight_comes_back():
+def test_in_flight_messages_are_restored():
     busy = {"workload": "bank", "nodes": 3, "tick_ns": 100 * MS, "latency_ns": 50 * MS, "interval_ns": 400 * MS}
     outcome = run(world(4, crash(3.0, back_s=0.1), crash(6.0, back_s=0.1), **busy))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"

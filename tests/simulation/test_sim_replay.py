@@ -80,7 +80,7 @@ class ObservedJob:
         return turn
 
 
-def test_another_order_counts_only_if_something_outside_depends_on_the_first():
+def test_a_changed_order_is_a_violation_only_if_an_external_effect_depends_on_it():
     observed = ObservedJob()
     observed.run("a", "b")
     observed.oracle.reached_outside(observed.run("b", "a").so_far())

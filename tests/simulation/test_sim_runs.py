@@ -92,7 +92,7 @@ def forced_of(seed):
 
 
 @pytest.mark.thorough
-def test_a_replay_file_is_the_same_run_whatever_it_says_of_runtimes():
+def test_the_runtimes_option_in_a_replay_file_does_not_change_the_run():
     what = generate_swarm_run(13)
     what.options.runtimes = True
     assert run(decode_run(encode_run(what))).digest == run(generate_swarm_run(13)).digest

@@ -99,7 +99,7 @@ def test_a_process_that_ends_by_itself_is_reported_with_its_exit_code():
 
 
 @pytest.mark.thorough
-def test_processes_that_end_before_they_begin_end_the_sweep():
+def test_processes_that_exit_during_startup_end_the_sweep():
     with pytest.raises(Failure, match="ended with exit code 9 before it began"):
         outcomes(range(4), jobs=2, run_one=Unready())
 

@@ -57,12 +57,12 @@ def carried_out(what: Run):
 
 @pytest.mark.thorough(but=["0", "1"])
 @pytest.mark.parametrize("seed", range(5))
-def test_a_seed_in_which_agents_go_elsewhere_finds_no_violation(seed):
+def test_a_seed_with_takeovers_finds_no_violation(seed):
     assert carried_out(generate_swarm_run(seed, recovery=True, elsewhere=True))
 
 
 @pytest.mark.thorough
-def test_orders_that_customers_give_again_anywhere_are_charged_once_wherever_their_desks_go():
+def test_orders_resent_to_any_host_are_charged_once_wherever_their_agents_move():
     seen = Counter()
     for seed in (3_000_014, 3_000_021, 3_000_028, 3_000_030, 3_000_031, 3_000_033):
         what = generate_swarm_run(seed, recovery=True, workload="orders", elsewhere=True)
@@ -72,7 +72,7 @@ def test_orders_that_customers_give_again_anywhere_are_charged_once_wherever_the
     assert [name for name in wanted if not seen[name]] == []
 
 
-def test_agents_of_those_that_never_come_back_are_taken_by_the_others():
+def test_agents_of_permanently_lost_hosts_are_taken_over():
     probes = carried_out(world(3, fault("gone", 3.0, "p2")))
     assert probes["restore.elsewhere"]
 
@@ -123,7 +123,7 @@ def test_a_damaged_newest_epoch_is_skipped_only_when_an_operator_names_an_older_
 
 
 @pytest.mark.thorough
-def test_a_fork_runs_beside_and_reaches_nothing_outside():
+def test_a_fork_runs_in_parallel_without_external_effects():
     what = generate_swarm_run(9, recovery=True, workload="orders", elsewhere=False)
     what.options.interval_ns, what.options.faults_ns = 400 * MS, 4 * SECOND
     what.faults = [fault("fork", 3.5)]
@@ -144,7 +144,7 @@ def test_takeover_faults_are_not_generated_when_disabled():
     assert {*ELSEWHERE_ONLY} <= KINDS.keys()
 
 
-def test_names_follow_the_incarnations():
+def test_renames_are_tracked_across_incarnations():
     names = Names()
     names.began(2, 1, {"a/x": "a/y", "a/y": "a/x"})
     assert (names.now("a/x"), names.now("a/y")) == ("a/y", "a/x")

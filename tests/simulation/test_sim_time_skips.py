@@ -50,7 +50,7 @@ def test_a_person_is_slower_than_a_timer_and_the_turns_are_shown(futures):
 @pytest.mark.parametrize(
     ("rule", "message"), [("never_filed", None), ("never_filed", app.Archive()), ("never_given_up", app.Pay(600.0))]
 )
-def test_futures_come_to_later_timers_sleeps_and_timeouts(futures, rule, message):
+def test_simulated_futures_reach_later_timers_sleeps_and_timeouts(futures, rule, message):
     assert f"breaks {rule}" in futures("--seeds 1..9 --faults none", rule, message)[1]
 
 

@@ -62,7 +62,7 @@ def test_a_swarm_seed_that_logs_turns_finds_no_violation(seed):
 
 @pytest.mark.thorough(but=["102", "103"])
 @pytest.mark.parametrize("seed", range(101, 104))
-def test_a_swarm_seed_whose_agents_go_elsewhere_finds_no_violation(seed):
+def test_a_swarm_seed_with_takeovers_finds_no_violation(seed):
     outcome = run(generate_swarm_run(seed, turns=True, elsewhere=True))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
 
@@ -95,7 +95,7 @@ def test_a_log_that_grows_between_rare_epochs_asks_for_more_of_them(workload):
     assert "rollback.applied" not in outcome.probes
 
 
-def test_all_crash_in_one_instant_and_continue_from_where_all_were():
+def test_all_participants_crash_at_once_and_resume_where_they_were():
     outcome = run(world(4, *(crash(3.0, name) for name in ("p1", "p2", "p3"))))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
     assert outcome.probes["turns.resumed"] == 3

@@ -284,7 +284,7 @@ def nobody_was_lost(cut):
 
 
 @pytest.mark.thorough
-def test_messages_from_outside_go_unless_the_invariant_depends_on_them(monkeypatch, tmp_path):
+def test_shrinking_removes_start_messages_that_the_violation_does_not_need(monkeypatch, tmp_path):
     def b_was_called_and_nobody_was_lost(cut):
         called = cut.seconds < 3 or cut.state("counter/b").get("calls", 0) > 0
         return called and cut.losses == 0

@@ -255,7 +255,7 @@ def test_an_exception_of_an_invariant_is_its_violation():
         run_one(work, invariant=nothing_is_known)
 
 
-def test_a_handler_that_spins_is_stuck_and_said_to_be():
+def test_a_spinning_handler_is_reported_as_stuck():
     async def work(ctx):
         while True:  # noqa: ASYNC110 - the bug
             await asyncio.sleep(0)

@@ -105,7 +105,7 @@ def test_only_alignment_lets_a_message_wait_for_the_marker_of_a_slow_channel(nam
     assert world.run().overhead.pause == pytest.approx(pause, abs=1e-6)
 
 
-def test_dense_traffic_in_a_cycle_takes_only_uncoordinated_checkpoints_to_the_start():
+def test_dense_cyclic_traffic_rolls_only_uncoordinated_checkpoints_back_to_the_start():
     measures = compared(Setup(workload("ring", 3), interval=100, mtbf=20)).measures
     assert [name for name, measure in measures.items() if measure.losses.to_start] == ["uncoordinated"]
 
@@ -137,7 +137,7 @@ def test_batches_keep_a_run_short_and_its_bytes_right():
     assert overhead.written_bytes / overhead.seconds == pytest.approx(50_000 * (3 * 200 + 4 * 10), rel=0.1)
 
 
-def test_the_exact_interval_is_the_best_and_dalys_is_as_published():
+def test_the_exact_interval_is_optimal_and_dalys_formula_matches_the_paper():
     for row in literature.intervals():
         times = [literature.run_time(row.exact * factor, row.cost, row.mtbf) for factor in (0.999, 1, 1.001)]
         assert min(times) == times[1]

@@ -58,7 +58,7 @@ def azure(request, tmp_path, monkeypatch):
 
 # Azurite cannot delete in batches with a SAS token, and obstore deletes no other way.
 @pytest.mark.parametrize("azure", ["AZURE_STORAGE_ACCOUNT_KEY"], indirect=True)
-def test_it_keeps_all_promises(azure, cli):
+def test_the_azure_store_meets_its_contract(azure, cli):
     ended = cli("store", "test", URL)
     assert ended.code == 0, ended.out + ended.err
 

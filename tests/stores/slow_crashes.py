@@ -7,7 +7,7 @@ from tests.stores.test_crashes import crashes
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("job", "calls"), [("publish", {"write", "fsync", "link"}), ("collect", {"unlink", "rename"})])
-def test_nothing_that_was_acknowledged_is_lost_and_the_program_goes_on(tmp_path, job, calls):
+def test_nothing_acknowledged_is_lost_and_the_program_continues(tmp_path, job, calls):
     ended = crashes(tmp_path, job, "1")
     assert ended.returncode == 0, ended.stderr
     assert {*ended.stdout.split()} >= calls

@@ -6,7 +6,7 @@ from simulations.processes.demo.ports import free_ports
 from tests.stores.shelves import Book, Shelf
 
 
-async def test_an_emptied_bucket_gets_its_epochs_back_and_a_ledger_for_the_coordinators(url, cli, tmp_path):
+async def test_recover_restores_an_emptied_buckets_epochs_and_the_coordinators_ledger(url, cli, tmp_path):
     async with Participant(Shelf("a"), folder=tmp_path / "shop") as participant:
         await participant.call("shelf/a", Book(1))
     folder, listed = tmp_path / "grown", "c1=127.0.0.1:{}:{}".format(*free_ports(2))

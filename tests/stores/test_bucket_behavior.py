@@ -131,7 +131,7 @@ def test_an_object_with_a_name_that_obstore_cannot_read_is_skipped(url, proxy, n
     assert "shop" not in clusters_in("s3://epochs")
 
 
-def test_a_listing_by_hand_has_all_pages(url, proxy):
+def test_the_fallback_listing_reads_all_pages(url, proxy):
     def pages(method, path, body, headers):
         key, more = ("b", "") if "continuation-token=a%2B%26" in path else ("a", "a+&amp;")
         row = (

@@ -69,7 +69,7 @@ def test_file_system_without_a_required_system_call_is_refused_at_startup(tmp_pa
     assert not list((tmp_path / "shop").iterdir())
 
 
-def test_on_nfs_commands_tell_of_old_listings_and_doctor_names_the_option(cli, filled, mount):
+def test_on_nfs_commands_warn_of_stale_listings_and_doctor_names_the_option(cli, filled, mount):
     commands = [("epoch", "verify", "latest"), ("epoch", "verify", "9"), ("store", "check"), ("store", "usage")]
     for kind in ("ext4", "nfs4"):
         mount(kind, "rw,hard")

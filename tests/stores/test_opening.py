@@ -97,7 +97,7 @@ def test_a_store_of_another_package_takes_a_copy(cli, example, filled):
     assert "no_such_module:open cannot open" in cli("store", "test", "postgres://127.0.0.1:0/x").err
 
 
-def test_fsspec_breaks_no_other_promises_than_those_of_atomic_writes(cli, example, tmp_path):
+def test_fsspec_meets_the_store_contract_except_for_atomic_writes(cli, example, tmp_path):
     ended = cli("store", "test", example, "--json")
     broken = {check["promise"] for check in ended.document["checks"] if not check["ok"]}
     assert broken <= {"a reader never sees half of a put", "replace is one step", "of racing puts one creates"}

@@ -90,7 +90,7 @@ def test_a_delete_that_may_still_arrive_is_not_reported_as_done(store, proxy):
 
 
 @pytest.mark.parametrize("gone", ["bucket", "route"])
-def test_a_404_for_something_else_is_no_missing_object(store, proxy, gone):
+def test_an_unrelated_404_is_not_treated_as_a_missing_object(store, proxy, gone):
     if gone == "bucket":
         store = connect("s3://no-such-bucket", "shop", writable=False)
     else:

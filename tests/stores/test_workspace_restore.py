@@ -111,7 +111,7 @@ def test_a_restore_interrupted_at_any_system_call_is_completed(scene):
 
 @pytest.mark.thorough
 @pytest.mark.timeout(900)
-def test_a_real_kill_at_each_system_call(scene):
+def test_a_restore_survives_sigkill_at_each_system_call(scene):
     (scene.root / "blobs").write_bytes(msgspec.msgpack.encode(dict(scene.blobs)))
 
     def run(*options):

@@ -7,7 +7,7 @@ ROOT = Path(__file__).parents[2]
 PACKAGES = ("cleancut", "protocol", "participant", "coordinator", "simulations")
 
 
-def test_a_method_without_a_docstring_has_a_namesake_with_one_or_a_base_class():
+def test_a_method_without_a_docstring_has_a_documented_counterpart_or_a_base_class():
     described, bare = set(), []
     for path in (path for package in PACKAGES for path in (ROOT / package).rglob("*.py")):
         for top in ast.parse(path.read_bytes()).body:

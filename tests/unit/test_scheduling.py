@@ -31,7 +31,7 @@ class Worker:
         self.shutting_down = True
 
 
-def test_one_worker_computes_and_the_other_begins_with_the_long_files():
+def test_one_worker_starts_with_cpu_bound_files_and_the_other_with_long_files():
     config = SimpleNamespace(getvalue=lambda _: ["2*popen"], option=SimpleNamespace(loadscopereorder=True))
     scheduler = ByKindOfWork(config)
     computing, waiting = workers = Worker("gw0"), Worker("gw1")

@@ -81,7 +81,7 @@ async def history(cluster, agent="desk/ann"):
 
 
 @pytest.mark.parametrize("agent", ["desk/ann", "keyed/ann"])
-async def test_a_rejection_keeps_a_payment_and_leaves_out_a_message_that_has_led_to_nothing(agent):
+async def test_a_rejected_message_stays_in_the_transcript_only_if_it_had_side_effects(agent):
     async with Cluster(hosts=[Desk, Keyed]) as cluster:
         for text in ("reject", "commit reject", "pay reject"):
             with pytest.raises(Rejected) as error:
@@ -92,7 +92,7 @@ async def test_a_rejection_keeps_a_payment_and_leaves_out_a_message_that_has_led
         assert cluster[agent].memory == ["", "paid", NOT_MADE]
 
 
-async def test_a_stop_keeps_the_words_that_were_shown_but_not_those_that_were_taken_back():
+async def test_a_stop_keeps_streamed_text_but_not_retracted_text():
     async with Cluster(hosts=[Desk]) as cluster:
         items = []
 
@@ -125,7 +125,7 @@ async def test_the_next_message_closes_what_a_dead_letter_has_left_open():
         assert cluster["desk/ann"].memory == ["", "paid", NOT_MADE]
 
 
-async def test_no_message_comes_to_the_model_without_a_payment_whose_turn_fails():
+async def test_a_failed_turns_payment_enters_the_transcript_before_the_next_message():
     async with Cluster(hosts=[Desk]) as cluster:
         failing = asyncio.create_task(cluster.call("desk/ann", "pay fail", timeout=None))
         await cluster.advance("1s")

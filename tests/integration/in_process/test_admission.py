@@ -97,7 +97,7 @@ async def test_code_that_loads_no_agent_is_not_ready_and_the_old_host_keeps_serv
 
 
 @pytest.mark.parametrize("odd", [0, 11])
-async def test_one_agent_whose_migration_raises_holds_nobody_else_up(fleet, odd):
+async def test_an_agent_whose_migration_raises_blocks_no_other_agent(fleet, odd):
     await fleet.old.leave()
     new = await host(fleet, "new", hosts=[second_version(lambda state: state["euros"] == odd)])
     await new.wait_member()

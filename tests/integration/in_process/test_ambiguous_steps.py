@@ -185,7 +185,7 @@ async def fail_then_deploy(cluster, old, new):
     ],
     ids=["function", "function and name", "tool", "name", "first name"],
 )
-async def test_a_step_that_is_renamed_after_a_failed_attempt_is_left_over(old, new, deployed, monkeypatch):
+async def test_a_step_renamed_after_a_failed_attempt_is_unmatched(old, new, deployed, monkeypatch):
     async def old_then_deploy(ctx, owner):
         await old(ctx, owner)
         if deployed:
@@ -273,7 +273,7 @@ async def test_a_caught_error_stays_if_a_finished_step_depends_on_it():
 
 
 @pytest.mark.parametrize(("then", "requests"), [("raises", 1), ("tidies up first", 2)])
-async def test_a_repeatable_step_under_a_limit_that_fails_the_attempt_gets_to_its_end(then, requests):
+async def test_a_repeatable_step_finishes_although_its_timeout_fails_the_attempt(then, requests):
     async def model() -> str:
         World.done.append("request")
         await free.wait()

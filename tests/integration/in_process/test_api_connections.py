@@ -217,7 +217,7 @@ async def test_a_flood_closes_only_the_connection_that_makes_it(monkeypatch):
         assert hub.connected(quiet.session)
 
 
-async def test_answers_for_clients_that_have_gone_are_no_flood_but_answers_without_a_question_are(monkeypatch):
+async def test_only_unsolicited_replies_count_toward_the_flood_limit(monkeypatch):
     monkeypatch.setattr(connections, "MESSAGES_BURST", 20)
     monkeypatch.setattr(connections, "MESSAGES_PER_SECOND", 0)
     async with a_hub() as (hub, _sink, url), a_socket(url) as socket:

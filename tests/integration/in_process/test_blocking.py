@@ -177,7 +177,7 @@ async def test_a_step_ends_by_its_timeout():
         assert "TimeoutError" in cluster.dead_letters[0].reason
 
 
-async def test_more_agents_than_threads_wait_their_turn_and_questions_take_no_room(monkeypatch):
+async def test_agents_queue_for_threads_and_open_questions_use_no_thread_slot(monkeypatch):
     monkeypatch.setattr("participant.runtime.execution.turns.blocking.BLOCKING_TURNS_MAX", 4)
     together, inside, counts = threading.Barrier(4), [], []
 

@@ -126,7 +126,7 @@ async def test_reordered_payments_get_their_own_receipts(tmp_path, how):
     ("how", "durability"),
     [*((how, "turn") for how in SPELLINGS), ("method", "epoch"), ("secret", "epoch"), ("argument", "epoch")],
 )
-async def test_another_payment_stops_and_one_decision_makes_it(tmp_path, how, durability):
+async def test_a_changed_payment_is_parked_and_runs_after_one_operator_decision(tmp_path, how, durability):
     versions = paying(SPELLINGS[how], "ann"), paying(SPELLINGS[how], "bob", "ann")
     async with redeployed(tmp_path, *versions, durability=durability) as turn:
         assert BOOK == ["ann"]
@@ -190,7 +190,7 @@ async def test_fresh_bound_values_keep_their_records(tmp_path, fresh):
 
 
 @pytest.mark.parametrize("strict", [False, True])
-async def test_a_payment_that_differs_only_in_a_uuid_stops(tmp_path, strict):
+async def test_a_payment_that_differs_only_in_a_uuid_is_parked(tmp_path, strict):
     first, second = str(uuid.uuid4()), str(uuid.uuid4())
     versions = paying(SPELLINGS["partial"], first), paying(SPELLINGS["partial"], second, first)
     async with redeployed(tmp_path, *versions, strict=strict) as turn:
@@ -338,7 +338,7 @@ async def test_harmless_steps_may_be_added_removed_and_moved(tmp_path, option, e
 
 
 @pytest.mark.parametrize("is_bound", [False, True])
-async def test_an_idempotent_step_that_draws_a_new_key_does_not_run_again(tmp_path, is_bound):
+async def test_an_idempotent_step_that_generates_a_new_key_does_not_run_again(tmp_path, is_bound):
     async def body(ctx, agent):
         call = pay, "ann", secrets.token_urlsafe()
         return await ctx.step(*([partial(*call)] if is_bound else call), idempotent=True)
@@ -374,7 +374,7 @@ async def test_an_added_harmless_step_does_not_change_the_winner_of_a_recorded_r
 
 
 @pytest.mark.parametrize("wraps", [True, False])
-async def test_moving_a_payment_into_or_out_of_an_idempotent_step_stops(tmp_path, wraps):
+async def test_moving_a_payment_into_or_out_of_an_idempotent_step_parks_the_turn(tmp_path, wraps):
     async def bare(ctx, agent):
         return await ctx.step(pay, "ann")
 

@@ -241,7 +241,9 @@ async def test_a_dead_letter_fails_the_call_and_retries_fix_both_sides(shop: Clu
 
 
 @pytest.mark.parametrize(("script", "wanted"), [("gather slow", Quote("slow", 1)), ("falls_back", Quote("other", 2))])
-async def test_a_timeout_stays_only_if_the_handler_has_dealt_with_it(shop: Cluster, script: str, wanted: Quote) -> None:
+async def test_a_call_timeout_is_replayed_only_if_the_handler_caught_it(
+    shop: Cluster, script: str, wanted: Quote
+) -> None:
     async with shop:
         await begin_slow(shop, script)
         await shop.advance(110)

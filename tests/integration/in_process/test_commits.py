@@ -291,7 +291,7 @@ async def test_a_loop_over_keys_may_change_them_and_commit(tmp_path):
     assert sorted((await run(body, tmp_path))["by_name"]) == ["aa", "aaa", "bb", "bbb"]
 
 
-async def test_a_handler_that_holds_too_many_values_is_told(tmp_path, caplog):
+async def test_holding_too_many_values_across_a_commit_logs_a_warning(tmp_path, caplog):
     async def body(agent, ctx):
         held = {str(number): Line() for number in range(300)}
         agent.by_name.update(held)

@@ -220,7 +220,7 @@ async def test_a_retry_that_a_rollback_has_undone_does_not_do_its_steps_twice():
 
 
 @pytest.mark.parametrize("how", ["fallback", "unsavable", "lost"])
-async def test_a_retry_does_not_repeat_what_was_dealt_with_or_may_have_happened(how):
+async def test_a_retry_does_not_repeat_a_step_that_was_handled_or_may_have_happened(how):
     async with Cluster(Till("a")) as cluster:
         await pay(cluster, 1, how=how)
         calls, world.broken = list(world.calls), False

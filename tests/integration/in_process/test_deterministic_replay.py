@@ -246,7 +246,7 @@ async def test_an_already_expired_timeout_replays_like_any_other(tmp_path, stall
     assert World.seen == ["gave up" if stalls[0] else "done"] * 2
 
 
-async def test_a_step_that_has_ended_while_another_lane_paused_comes_first_again(tmp_path):
+async def test_replay_keeps_step_completion_order_when_lane_delays_change(tmp_path):
     async def lane(ctx, name, seconds):
         await asyncio.sleep(seconds)  # for 0, asyncio sets no timer
         World.seen.append(await ctx.step(pay, name))
@@ -307,7 +307,7 @@ async def test_a_step_reached_earlier_in_replay_takes_no_other_steps_position(tm
 
 @pytest.mark.parametrize("how", HOW)
 @pytest.mark.parametrize("why", ["a longer limit", "a pause before the fallback", "a reworded rival"])
-async def test_a_step_that_is_reached_sooner_and_given_up_leaves_the_fallback_its_record(tmp_path, how, why):
+async def test_a_step_reached_earlier_and_abandoned_does_not_take_the_fallbacks_record(tmp_path, how, why):
     """Each reason lets the step look for a place while the only record of its name in its lane is the fallback's."""
 
     async def think(prompt):
@@ -520,7 +520,7 @@ async def test_anyio_timeout_fires_again_in_replay(tmp_path):
         assert cluster["clerk/main"].results == ["('receipt for fallback', True)"]
 
 
-async def test_a_turn_that_takes_its_time_between_two_steps_keeps_the_order_of_what_follows(tmp_path):
+async def test_a_delay_between_two_steps_does_not_change_the_replay_order(tmp_path):
     gate, waits = asyncio.Event(), asyncio.Event()
 
     async def slowly(what):
@@ -844,7 +844,7 @@ async def decline(what: str) -> str:
 
 
 @pytest.mark.parametrize("first", [lambda ctx: ctx.step(decline, "o1"), lambda ctx: ctx.step(pay, "o1")])
-async def test_no_time_limit_runs_out_while_a_slow_ledger_is_asked_for_a_recorded_end(tmp_path, monkeypatch, first):
+async def test_no_timeout_fires_while_a_recorded_outcome_is_read_from_a_slow_ledger(tmp_path, monkeypatch, first):
     limits = []
 
     async def body(_agent, ctx, _go):
@@ -923,7 +923,7 @@ async def test_a_later_attempt_may_take_another_path_and_the_log_says_what_is_le
     assert "executed 1 steps that the last run did not reach, such as pay" in caplog.text
 
 
-async def test_a_handler_that_swallows_its_parking_in_a_loop_does_nothing_more(tmp_path):
+async def test_a_handler_that_catches_the_parking_exception_in_a_loop_has_no_further_effect(tmp_path):
     function = [pay]
 
     async def body(_agent, ctx, _go):
@@ -1143,7 +1143,7 @@ async def test_a_sleep_that_has_ended_does_not_wait_for_a_clock_that_is_behind(t
         assert len(cluster.questions()) == 1
 
 
-async def test_a_turn_continues_that_has_given_up_its_calls_while_the_ledger_was_being_read(tmp_path):
+async def test_a_turn_continues_after_cancelling_its_steps_during_a_ledger_read(tmp_path):
     given_up = asyncio.Event()
 
     async def body(_agent, ctx, _go):
@@ -1213,7 +1213,7 @@ async def test_history_pages_need_no_sync_and_are_deleted_with_their_turns(tmp_p
 # --- an argument that is called like an option ------------------------------------------------------------------------
 
 
-async def test_a_function_gets_an_argument_that_it_needs_and_the_log_names_one_that_it_does_not_get(tmp_path, caplog):
+async def test_option_name_goes_to_a_required_parameter_and_warns_for_an_optional_one(tmp_path, caplog):
     async def greet(name, intent):
         return f"{intent} {name}"
 

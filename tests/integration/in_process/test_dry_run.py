@@ -100,7 +100,7 @@ def coordinator_that_knows_of_no_fork(monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
-async def test_steps_are_refused_and_outputs_are_noted_down_once(tmp_path: Path) -> None:
+async def test_steps_are_refused_and_outputs_are_recorded_once(tmp_path: Path) -> None:
     teller = Teller("main")
     async with Fleet("memory", tmp_path, store=fork_store()) as fleet:
         one = await fleet.join("p1", teller, sinks=[UntouchedSink("receipts")], local=str(tmp_path / "local"))

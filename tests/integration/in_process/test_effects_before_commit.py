@@ -177,7 +177,7 @@ async def test_a_loop_continues_with_its_next_step(tmp_path, strict, step):
     assert BOOK == ["ann"] * 3
 
 
-async def test_strict_stops_where_no_record_tells_a_loop_from_a_repetition(tmp_path):
+async def test_strict_stops_if_records_cannot_distinguish_a_loop_from_a_repetition(tmp_path):
     async def body(ctx, agent):
         await ctx.step(pay, "ann")
         await ctx.commit()

@@ -353,7 +353,7 @@ class Helper(Agent, kind="helper"):
 
 
 @pytest.mark.parametrize("boss", ["boss", "strict"])
-async def test_an_on_start_that_calls_its_caller_names_the_cycle_and_both_work_on(boss, tmp_path, caplog):
+async def test_on_start_calling_its_caller_reports_the_cycle_and_both_agents_continue(boss, tmp_path, caplog):
     async with Participant(hosts=[Boss, StrictBoss, Helper], folder=tmp_path / "team") as team:
         job = asyncio.create_task(team.call(f"{boss}/main", Awaits(f"helper/{boss}"), timeout=30))
         (outcome,) = await asyncio.gather(job, return_exceptions=True)

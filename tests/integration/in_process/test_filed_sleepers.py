@@ -121,7 +121,7 @@ def held_by(*roots):
     return size
 
 
-async def test_a_leaving_host_files_its_idle_agents_and_their_timers_count_on_in_the_next_process(
+async def test_a_leaving_host_files_its_idle_agents_and_their_timers_continue_in_the_next_process(
     tmp_path, monkeypatch
 ):
     def ten_hours_old(self):
@@ -149,7 +149,7 @@ async def test_a_leaving_host_files_its_idle_agents_and_their_timers_count_on_in
         assert await host.call(BOB, Do("b")) == ["a", "b"]
 
 
-async def test_a_host_at_rest_asks_for_the_epoch_that_frees_the_filed_records(inn):  # noqa: F811
+async def test_an_idle_host_requests_the_epoch_that_frees_the_filed_records(inn):  # noqa: F811
     await inn.do(ANN, "a")
     await inn.night()
     await inn.advance(20)

@@ -88,7 +88,7 @@ async def test_repeated_crashes_do_not_stop_folder_mode(tmp_path):
     assert await add_one(tmp_path) == 13
 
 
-async def test_incompatible_code_is_refused_and_costs_nothing(tmp_path):
+async def test_incompatible_code_is_refused_without_data_loss(tmp_path):
     await add_one(tmp_path)
     with pytest.raises(RecoveryError, match="total"):
         await Participant(Unfit("a"), folder=tmp_path).__aenter__()
@@ -124,7 +124,7 @@ async def test_a_torn_journal_is_fixed_and_a_damaged_or_missing_one_is_reported(
         await add_one(tmp_path)
 
 
-async def test_a_journal_that_is_gone_ends_the_program_by_name(tmp_path, monkeypatch):
+async def test_a_missing_journal_stops_the_program_with_an_error_that_names_it(tmp_path, monkeypatch):
     def gone(*_):
         raise OSError(errno.ESTALE, "Stale file handle")
 

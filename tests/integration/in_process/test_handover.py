@@ -144,7 +144,7 @@ async def test_new_code_migrates_the_state_and_nothing_is_logged_as_wrong(world,
     assert [record.message for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
-async def test_incompatible_code_costs_nothing(world, caplog):
+async def test_incompatible_code_causes_no_data_loss(world, caplog):
     await world.leave("a")
     await world.start("a", WithoutMigration("a"), wait=False)
     await until(lambda: "cannot load the agents handed over by a" in caplog.text)
@@ -212,7 +212,7 @@ async def test_without_its_effect_ledger_only_an_agent_that_may_need_it_has_step
     assert [agent.charged for agent in new.agents] == [[6], []]
 
 
-async def test_a_step_at_a_host_in_between_is_not_repeated_after_a_rollback_to_before_it(world):
+async def test_a_step_run_on_an_intermediate_host_is_not_repeated_after_a_rollback(world):
     early = await world.coordinator.epoch()
     await world.leave("a")
     await world.start("pod-2", Book("a"))
@@ -272,7 +272,7 @@ async def test_agents_of_one_participant_may_go_to_several_with_the_messages_tha
     await world.has("a", 1, 2, 3, 4)
 
 
-async def test_input_that_a_participant_without_agents_holds_continues_once(world):
+async def test_input_held_by_a_leaving_agentless_participant_is_delivered_once(world):
     gate = await world.start("gate")
     await gate.ingest("book/a", Note(2))
     await world.leave("a")
@@ -303,7 +303,7 @@ async def test_the_whole_cluster_leaves_at_once_and_comes_back(world):
 
 
 @pytest.mark.parametrize("disk", ["disk", "new disk"])
-async def test_a_rollback_to_the_last_epoch_brings_the_input_of_the_next_process_again(world, disk):
+async def test_a_rollback_to_the_last_epoch_replays_the_input_of_the_next_process(world, disk):
     for number in (2, 3, 4):
         await world.a.ingest("book/a", Note(number))
     await world.leave("a")

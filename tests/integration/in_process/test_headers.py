@@ -97,7 +97,7 @@ async def test_an_input_without_a_token_is_known_by_its_id_and_a_dead_letter_kee
         assert seen(cluster) == [("fails", taken.id.hex(), GIVEN)]
 
 
-async def test_each_time_of_a_schedule_is_an_origin_outside_of_the_trace():
+async def test_each_schedule_tick_has_its_own_origin_and_no_trace_header():
     async with Cluster(Relay("a"), Relay("b")) as cluster:
         await cluster.call("relay/a", Note("schedule"), headers=GIVEN)
         await cluster.advance(25)

@@ -224,7 +224,7 @@ class Sleepy(Agent, kind="sleepy", sleeps_while_waiting=True):
         await ctx.step(approve, repeatable=True)
 
 
-async def test_a_turn_that_has_slept_counts_the_step_that_it_was_in_twice(folder, cleancut, ends):
+async def test_a_step_reentered_after_its_turn_slept_is_counted_as_two_runs(folder, cleancut, ends):
     async with Participant(hosts=[Sleepy], folder=folder, idle_after=0.05) as desk:
         await desk.ingest("sleepy/a", Pay("plain"), token="t")
         await until(lambda: desk.statistics()["turns_put_away"])

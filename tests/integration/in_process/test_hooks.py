@@ -260,7 +260,7 @@ async def test_a_method_that_returns_no_context_manager_is_reported(caplog):
     assert "it returned None, which is not a context manager" in caplog.text
 
 
-async def test_a_turn_that_a_rollback_or_the_end_cuts_short_leaves_its_hooks():
+async def test_a_turn_interrupted_by_a_rollback_or_shutdown_exits_its_hooks():
     tracer = Tracer()
     async with Cluster(Desk(work=lambda ctx: ctx.ask("go on?", answer=bool)), hooks=[tracer]) as cluster:
         await handled(cluster, Awaits("a"))
@@ -271,7 +271,7 @@ async def test_a_turn_that_a_rollback_or_the_end_cuts_short_leaves_its_hooks():
     assert (tracer.open, tracer.ended) == ([], [("/a", "CancelledError")] * 2)
 
 
-async def test_a_turn_that_is_abandoned_before_its_task_runs_leaves_its_hooks():
+async def test_a_turn_abandoned_before_its_task_runs_exits_its_hooks():
     tracer, desk = Tracer(), Desk()
     async with Cluster(desk, hooks=[tracer]) as cluster:
         participant = cluster.participants["p1"]
@@ -324,7 +324,7 @@ async def test_an_invalid_hook_is_refused_with_the_remedy(hooks, sentence, tmp_p
         await Cluster(Desk(), hooks=hooks).__aenter__()
 
 
-async def test_in_thread_goes_around_blocking_code_in_its_own_thread():
+async def test_the_in_thread_hook_wraps_blocking_code_in_its_own_thread():
     local, seen = threading.local(), []
 
     class Session:

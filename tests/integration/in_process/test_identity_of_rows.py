@@ -72,7 +72,7 @@ async def test_reordered_payments_get_their_own_receipts(tmp_path, value):
 
 @pytest.mark.parametrize("cents", [6, None])
 @pytest.mark.parametrize("make", [ActiveRecord, select])
-async def test_another_amount_stops_without_strict(tmp_path, make, cents):
+async def test_a_changed_amount_parks_the_turn_without_strict(tmp_path, make, cents):
     async with redeployed(tmp_path, paying(make, 5), paying(make, cents)) as turn:
         await turn.settle(DidNotHappen())
         assert await turn.result() == {str(cents): 2}

@@ -169,7 +169,7 @@ async def test_an_inner_step_in_doubt_parks_the_turn_even_if_the_function_catche
 
 
 @pytest.mark.parametrize("begun", [False, True])
-async def test_a_step_whose_turn_has_failed_beside_it_runs_again_and_its_false_result_does_not_count(tmp_path, begun):
+async def test_a_step_that_swallows_its_turns_failure_runs_again_and_its_result_is_discarded(tmp_path, begun):
     async def tool():
         World.seen.append("runs")
         try:

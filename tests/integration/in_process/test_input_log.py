@@ -130,7 +130,7 @@ async def test_a_crash_at_every_byte_of_the_log_loses_nothing_that_was_acknowled
             assert again.entered == [0, 1, 2]
 
 
-async def test_a_token_is_taken_once_also_by_two_at_the_same_time(tmp_path):
+async def test_a_token_is_accepted_once_even_from_concurrent_callers(tmp_path):
     desk = await joined(tmp_path)
     first, second = await asyncio.gather(desk.add(1, token="t"), desk.add(1, token="t"))
     third = await desk.add(1, token="t")
@@ -182,7 +182,7 @@ async def test_tokens_are_known_after_a_restart_and_after_a_rollback(tmp_path):
         assert again.entered == [1]
 
 
-async def test_a_rollback_in_the_same_process_brings_back_what_came_after_the_cut(tmp_path):
+async def test_a_rollback_in_the_same_process_replays_the_input_after_the_cut(tmp_path):
     desk = await joined(tmp_path)
     await desk.add("before")
     desk.input_log.cut(1)
@@ -297,7 +297,7 @@ async def test_fresh_member_replays_no_input_of_earlier_memberships(
     await closed(second)
 
 
-async def test_a_member_that_came_in_with_a_rollback_gets_its_input_back_by_the_next_one(tmp_path):
+async def test_a_member_that_joined_in_a_rollback_replays_its_input_in_the_next_one(tmp_path):
     """It was never a joiner: no cut of the epoch names it, and its own log has to tell where it began."""
     async with Desk(tmp_path) as first:
         assert await first.restore(WriterId(2, 1), epoch=0, position=None) == 0
@@ -355,7 +355,7 @@ async def test_a_process_that_was_replaced_acknowledges_nothing_any_more(tmp_pat
     await closed(successor)
 
 
-async def test_a_failed_sync_is_told_to_the_client_and_ends_the_log(tmp_path, monkeypatch):
+async def test_a_failed_sync_is_reported_to_the_client_and_stops_the_log(tmp_path, monkeypatch):
     desk = await joined(tmp_path)
     real = os.fdatasync
 
@@ -608,7 +608,7 @@ async def test_a_cut_is_written_once_beside_the_upload_unless_epochs_fail(tmp_pa
         assert log._log.durable == before + 1
 
 
-async def test_the_cut_of_an_epoch_is_noted_only_as_long_as_it_is_open(tmp_path):
+async def test_an_epochs_cut_is_recorded_only_while_the_epoch_is_open(tmp_path):
     async with await joined(tmp_path) as desk:
         await desk.add("a")
         desk.input_log.cut(1)
@@ -631,7 +631,7 @@ async def test_the_cut_of_an_epoch_is_noted_only_as_long_as_it_is_open(tmp_path)
         await again.input_log.wait_cut_durable(3)
 
 
-async def test_a_participant_that_missed_one_rollback_and_comes_in_with_the_next_brings_its_input_back(tmp_path):
+async def test_a_participant_that_missed_a_rollback_replays_its_input_in_the_next_one(tmp_path):
     """The next one goes to an epoch that is newer than its membership, and in which it never was."""
     async with await joined(tmp_path, newest_epoch=3) as desk:
         await desk.add("a")

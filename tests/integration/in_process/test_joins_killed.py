@@ -101,7 +101,7 @@ PLACES = [
 """J where it was, at a's host, at b's."""
 
 
-async def test_idle_names_the_agent_for_which_it_waits_long(monkeypatch, caplog) -> None:
+async def test_a_long_idle_wait_names_the_agent_that_it_waits_for(monkeypatch, caplog) -> None:
     monkeypatch.setattr("participant.testing.cluster._SLOW_NS", 50 * MS)
     Join.gate = asyncio.Event()
     async with Cluster(Join("j")) as cluster:
@@ -189,7 +189,7 @@ async def test_a_half_filled_join_fires_once_with_both_parts(where: str, place: 
 
 @pytest.mark.parametrize("where", ["in its state", "in its mailbox", "on the wire"])
 @pytest.mark.parametrize("released", [False, True])
-async def test_a_join_that_had_fired_before_the_kill_fires_again_and_the_world_sees_it_once(
+async def test_a_join_that_fired_before_the_kill_fires_again_with_one_external_effect(
     where: str, released: bool, tmp_path: Path
 ) -> None:
     """A6, and back beyond what was released: b's part comes again by itself, out of the log of outside input."""

@@ -85,7 +85,7 @@ async def test_a_program_with_other_agents_and_kinds_keeps_the_logged_turns(tmp_
     assert await deposit(Participant(Cents("ann"), Cents("eve"), folder=tmp_path / "bank"), 0) == 700
 
 
-async def test_a_renamed_kind_keeps_its_agents_over_a_crash_and_a_twin_causes_a_warning(tmp_path, caplog):
+async def test_a_renamed_kind_keeps_its_agents_across_a_crash_and_a_duplicate_name_warns(tmp_path, caplog):
     await deposit(Participant(hosts=[Euros], folder=tmp_path / "bank"), 7, crash=True)
     async with Participant(hosts=[Wallet], folder=tmp_path / "bank") as bank:
         assert await bank.call("account/ann", Deposit(0)) == 7

@@ -84,7 +84,7 @@ async def test_a_copy_newer_than_the_last_epoch_is_detected_by_the_leaders_recor
     assert "an older copy" in shop.alerts()[0]
 
 
-async def test_a_process_that_only_shows_its_steps_and_dies_does_not_hide_the_copy(shop):
+async def test_a_process_that_only_lists_its_steps_and_crashes_does_not_prevent_copy_detection(shop):
     shop.copy()
     await shop.give(2, "charge")
     await shop.heard()

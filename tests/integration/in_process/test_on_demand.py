@@ -248,7 +248,7 @@ async def test_adopter_starts_undeclared_agents_and_a_late_participant_runs_with
     await world.have({LOW: [1, 2], "customer/other": []})
 
 
-async def test_agents_that_have_ended_with_their_host_begin_as_new_ones(world):
+async def test_agents_discarded_when_their_host_left_start_as_new_agents(world):
     class Paying(Customer, kind="customer"):
         async def on_start(self, ctx: Context) -> None:
             await ctx.step(charge, self.id, 0)

@@ -325,7 +325,7 @@ async def test_two_sinks_of_one_name_are_refused() -> None:
 # --- real files, real sockets -----------------------------------------------------------------------------------------
 
 
-async def test_participants_of_a_real_fleet_write_each_order_once_and_a_leaving_one_takes_its_outputs_out(
+async def test_a_real_fleet_writes_each_order_once_and_a_leaving_participant_flushes_its_outputs(
     tmp_path,
 ) -> None:
     async with Fleet("websocket", tmp_path) as fleet:

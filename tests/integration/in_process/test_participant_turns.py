@@ -167,7 +167,7 @@ async def test_a_timeout_in_a_handler_works() -> None:
         assert cluster["worker/main"].seen == ["time out clean", "timed out", "after clean"]
 
 
-async def test_context_variables_of_one_turn_are_not_the_next_ones() -> None:
+async def test_context_variables_do_not_leak_into_the_next_turn() -> None:
     async with Cluster(Worker("main")) as cluster:
         await cluster.send("worker/main", Do("tag"))
         await cluster.send("worker/main", Do("after"))
@@ -325,7 +325,7 @@ async def test_an_exit_raised_where_nothing_is_awaited_ends_the_participant() ->
             await cluster.idle()
 
 
-async def test_a_far_timer_costs_one_entry_however_many_near_ones_come_first() -> None:
+async def test_a_distant_timer_uses_one_entry_however_many_earlier_timers_fire() -> None:
     async with Cluster(Timed("main")) as cluster:
         await cluster.send("timed/main", Do("far"))
         for _ in range(20):

@@ -116,7 +116,7 @@ async def test_an_answer_of_another_type_is_refused_and_the_question_stays_open(
     await cluster.__aexit__(None, None, None)
 
 
-async def test_a_question_that_nobody_answers_expires_and_a_late_answer_is_told_so():
+async def test_an_unanswered_question_expires_and_a_late_answer_is_refused():
     cluster = await asking()
     (question,) = cluster.questions()
     await cluster.advance(59)
@@ -215,7 +215,7 @@ async def test_the_epoch_preserves_steps_and_questions_if_the_ledger_disk_is_los
     await cluster.__aexit__(None, None, None)
 
 
-async def test_an_answer_that_was_given_stays_given_whatever_is_rolled_back():
+async def test_an_answer_survives_any_rollback():
     cluster = await asking()
     epoch = await cluster.epoch()
     (question,) = cluster.questions()
@@ -296,7 +296,7 @@ async def test_an_answer_that_another_participant_is_given_is_noticed():
     await cluster.__aexit__(None, None, None)
 
 
-async def test_questions_and_steps_in_parallel_keep_their_places():
+async def test_parallel_questions_and_steps_keep_their_positions():
     class Both(Agent, kind="both"):
         found = value(list[str])
 

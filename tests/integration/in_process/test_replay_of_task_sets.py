@@ -81,7 +81,7 @@ async def test_a_second_run_sees_the_same_results(body, tmp_path):
     assert seen[0] == seen[1]
 
 
-async def test_wait_still_refuses_coroutines_and_a_step_in_a_thread_may_run_out_of_items():
+async def test_wait_refuses_coroutines_and_stop_iteration_in_a_step_is_reported():
     class Clerk(Agent, kind="clerk"):
         failure = DeadLetter()
 

@@ -244,7 +244,7 @@ async def test_without_an_epoch_agents_are_fresh() -> None:
         assert cluster["account/a"].told == []
 
 
-async def test_restore_of_a_restore_is_the_same() -> None:
+async def test_restoring_the_same_epoch_twice_gives_the_same_result() -> None:
     async with Cluster(Account("a"), Account("b"), messages=[Got]) as cluster:
         await cluster.send("account/a", Pay("account/b", 30))
         epoch = await cluster.epoch()

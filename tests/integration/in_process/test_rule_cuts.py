@@ -174,7 +174,7 @@ async def test_a_merge_of_sleeper_files_touches_no_agent_and_is_read_once(monkey
     assert len(files) == len({tuple(file) for file in files})
 
 
-async def test_a_sum_is_not_kept_if_its_function_sees_something_else():
+async def test_a_cached_sum_is_recomputed_if_its_functions_captured_values_change():
     async with Cluster(Account("a")) as cluster:
         await cluster.send("account/a", Pay(1))
         epoch, followed = await cluster.epoch(), series_of(cluster)

@@ -48,7 +48,7 @@ def team(*rules, **more):
     return Cluster(Buyer("a"), Buyer("b"), sinks=[sink], rules=rules, **more), sink
 
 
-async def test_a_breach_names_its_epoch_and_keeps_the_one_before():
+async def test_a_rule_violation_names_its_epoch_and_retains_the_previous_one():
     cluster, sink = team(alerts)
     async with cluster:
         good = await spend(cluster, 150)
@@ -63,7 +63,7 @@ async def test_a_breach_names_its_epoch_and_keeps_the_one_before():
             await cluster.release_outputs("budget")
 
 
-async def test_outputs_wait_until_the_rule_holds_again_or_an_operator_lets_them_go():
+async def test_outputs_wait_until_the_rule_holds_again_or_an_operator_releases_them():
     cluster, sink = team(holds)
     async with cluster:
         await spend(cluster, 150)
@@ -77,7 +77,7 @@ async def test_outputs_wait_until_the_rule_holds_again_or_an_operator_lets_them_
         assert sink.values == [150, 100, -50, 7]
 
 
-async def test_a_rollback_lets_no_output_go_that_a_rule_holds():
+async def test_a_rollback_releases_no_output_that_a_rule_holds():
     cluster, sink = team(holds)
     async with cluster:
         good, bad = await spend(cluster, 150), await spend(cluster, 100)
@@ -185,7 +185,7 @@ async def test_a_team_is_quiet_without_turns_messages_and_questions():
         assert cluster["player/a"].hits == 7
 
 
-async def test_messages_in_a_channel_are_work():
+async def test_messages_in_a_channel_count_as_pending_work():
     async with Cluster(Player("a"), Player("b")) as cluster:
         epoch = await cluster.epoch()
     stored = StoredEpoch(cluster.store, epoch.manifest)

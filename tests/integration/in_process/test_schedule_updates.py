@@ -155,7 +155,9 @@ async def listed(capsys, folder, *words):
 
 @pytest.mark.thorough(but=["2-turn"])
 @pytest.mark.parametrize(("filed_at", "durability"), [(2, "turn"), (2, "epoch"), (512, "turn"), (512, "epoch")])
-async def test_sleeping_agents_follow_and_their_timers_are_listed(tmp_path, monkeypatch, capsys, filed_at, durability):
+async def test_sleeping_agents_get_schedule_changes_and_their_timers_are_listed(
+    tmp_path, monkeypatch, capsys, filed_at, durability
+):
     monkeypatch.setattr(writer, "EncodingLimits", partial(writer.EncodingLimits, filed_at=filed_at, page_bytes=600))
     names = [f"bell/{number}" for number in range(7)]
 

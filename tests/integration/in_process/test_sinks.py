@@ -138,7 +138,7 @@ KINDS = ["file", "sql", "http", "memory"]
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_batch_that_comes_again_is_taken_once(kind, tmp_path):
+async def test_a_repeated_batch_is_written_once(kind, tmp_path):
     async with made(kind, tmp_path) as (sink, other, taken):
         assert isinstance(sink, Sink)
         await sink.open(WRITER)
@@ -164,7 +164,7 @@ async def test_conflicting_payload_for_a_token_is_reported_and_the_first_is_kept
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_zombie_of_an_older_incarnation_is_refused_from_the_moment_the_fence_stands(kind, tmp_path):
+async def test_a_zombie_of_an_older_incarnation_is_refused_once_the_fence_is_raised(kind, tmp_path):
     async with made(kind, tmp_path) as (zombie, successor, taken):
         await zombie.open(WRITER)
         await zombie.deliver(WRITER, [output(1)])
@@ -566,7 +566,7 @@ def test_a_driver_with_another_parameter_style_is_refused_and_so_is_a_strange_pr
 # --- HTTP -------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_lost_answer_comes_again_under_the_same_key_and_is_done_once():
+async def test_a_request_whose_response_was_lost_is_retried_with_the_same_key_and_applied_once():
     service = Service()
     service.lose_answers = 1
     async with serving(service) as url:
@@ -579,7 +579,7 @@ async def test_a_lost_answer_comes_again_under_the_same_key_and_is_done_once():
 
 
 @pytest.mark.parametrize("status", [401, 403, 404, 409, 429, 500, 503, 302])
-async def test_an_answer_that_somebody_can_fix_is_an_error_that_is_retried(status):
+async def test_a_fixable_error_response_is_retried(status):
     service = Service()
     service.statuses = [status]
     async with serving(service) as url:

@@ -120,7 +120,7 @@ async def test_an_idle_agent_asks_for_an_epoch_leaves_memory_and_comes_back_as_i
     assert (inn[ANN].did, dict(inn[ANN].counts), inn[ANN].opened) == (["a", "b", "a"], {"a": 2, "b": 1}, "sleep")
 
 
-async def test_heartbeats_ask_only_agents_in_trouble_and_miss_none_after_a_restart(inn):
+async def test_heartbeats_inspect_only_agents_needing_attention_even_after_a_restart(inn):
     await asyncio.gather(*(inn.send(f"guest/{number}", Do("a")) for number in range(30)))
     await inn.do(ANN, "fail")
     await inn.do(BOB, "ask")
@@ -176,7 +176,7 @@ async def test_a_token_gets_its_reply_from_a_sleeping_agent(inn):
 
 
 @pytest.mark.parametrize("restart", [False, True])
-async def test_a_forgotten_agent_answers_and_emits_and_nothing_of_its_own_brings_it_back(inn, restart):
+async def test_a_forgotten_agent_replies_and_emits_but_its_own_messages_do_not_recreate_it(inn, restart):
     await inn.do(ANN, "remind", "forget fail")
     await inn.epoch()
     old = inn[ANN]

@@ -158,7 +158,7 @@ async def desk(request, tmp_path):
 
 
 @pytest.mark.parametrize("what", ["ask", "node"])
-async def test_a_restart_runs_no_sleeping_turn_and_the_answer_does_after_its_entries_have_gone(desk, what):
+async def test_a_sleeping_turn_stays_asleep_on_restart_and_wakes_on_its_answer_after_pruning(desk, what):
     await desk.asleep(what)
     (before,) = (await desk.consult(ListQuestions()))["questions"]
     assert not (await desk.consult(ListEffects(in_doubt=True)))["effects"]
@@ -317,7 +317,7 @@ async def test_files_that_it_wrote_before_the_wait_are_there_afterwards(tmp_path
         assert await desk.call("coder/ann", test_workspaces.Do("cat a")) == "a\n"
 
 
-async def test_a_turn_that_new_code_has_parked_is_settled_after_its_entries_have_gone(desk, monkeypatch):
+async def test_a_turn_parked_by_new_code_can_be_settled_after_its_entries_are_pruned(desk, monkeypatch):
     """The decision lasts through the next sleep."""
 
     async def other(ctx):
@@ -340,6 +340,6 @@ async def test_a_turn_that_new_code_has_parked_is_settled_after_its_entries_have
     assert (desk[ANN].did, PAID["new"]) == (["ask", "3"], 0)
 
 
-def test_a_time_in_place_of_true_is_refused():
+def test_a_duration_for_sleeps_while_waiting_is_refused():
     with pytest.raises(TypeError, match="idle_after"):
         type("Wrong", (Agent,), {}, sleeps_while_waiting="10m")

@@ -113,7 +113,7 @@ async def test_hosts_of_shards_write_two_objects_each_and_none_when_idle(hosts):
         assert (await cluster.epoch()).total(lambda _, fields: fields["count"]) == 80
 
 
-async def test_one_percent_of_changes_costs_its_bytes_and_a_tenth():
+async def test_a_one_percent_change_is_written_with_at_most_ten_percent_overhead():
     async with library(4, 3, pages=800) as cluster:
         await written(cluster)
         for turn in range(14):

@@ -306,7 +306,7 @@ async def test_a_definite_failure_is_recorded_and_raised_again_without_a_call():
         assert len(bank.calls) == 1
 
 
-async def test_a_handler_cannot_swallow_a_doubt():
+async def test_a_handler_cannot_suppress_a_step_in_doubt():
     bank = Bank()
     bank.trouble = ["lost", "lost"]
 
@@ -470,7 +470,7 @@ async def test_a_step_that_nobody_awaits_is_noticed():
     assert "while 1 of its steps were running" in await reason_of(forgetful)
 
 
-async def test_a_retry_that_could_do_it_twice_is_refused_before_anything_happens():
+async def test_a_retry_that_could_duplicate_the_effect_is_refused_up_front():
     async def careless(ctx: Context) -> None:
         await ctx.step(nothing, retry=Retry(attempts=2))
 

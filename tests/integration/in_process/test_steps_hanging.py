@@ -65,7 +65,7 @@ def result(cluster: Cluster) -> str:
 
 @pytest.mark.parametrize("how", [{"idempotent": True}, {"resolve": Tool.find}])
 @pytest.mark.parametrize("retry", [None, Retry(attempts=2, backoff=Backoff(first=0, maximum=0))])
-async def test_a_call_that_takes_too_long_is_given_up_and_made_again(how: dict[str, Any], retry: Retry | None) -> None:
+async def test_a_timed_out_call_is_abandoned_and_retried(how: dict[str, Any], retry: Retry | None) -> None:
     Caller.how = {**how, "timeout": 0.05, "retry": retry}
     async with Cluster(Caller("main")) as cluster:
         await cluster.send("caller/main", Go())
@@ -87,7 +87,7 @@ async def test_a_timed_out_step_is_in_doubt_by_default_and_can_be_settled() -> N
         assert (result(cluster), len(Tool.calls)) == ("by hand", 1)
 
 
-async def test_an_attempt_does_not_wait_for_a_call_that_the_one_before_gave_up() -> None:
+async def test_an_attempt_does_not_wait_for_a_call_that_the_previous_attempt_abandoned() -> None:
     """The handler's own limit, and an error that it made of it."""
     Caller.how, Caller.patience = {"idempotent": True}, 0.05
     async with Cluster(Caller("main")) as cluster:
@@ -102,7 +102,7 @@ async def test_an_attempt_does_not_wait_for_a_call_that_the_one_before_gave_up()
         assert len(Tool.calls) == 2
 
 
-async def test_a_slow_call_counts_if_it_ends_before_the_one_that_was_made_beside_it() -> None:
+async def test_a_timed_out_calls_result_is_used_if_it_finishes_before_its_retry() -> None:
     Caller.how, Caller.patience = {"idempotent": True}, 0.2
 
     class Slow(Tool):

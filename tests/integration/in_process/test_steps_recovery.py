@@ -284,7 +284,7 @@ class Curious(Shop, kind="shop"):
         Curious.found.append(await ctx.in_doubt())
 
 
-async def test_an_agent_that_comes_back_is_told_what_is_in_doubt():
+async def test_a_restored_agent_is_given_its_steps_in_doubt():
     Curious.found, Curious.how = [], {}
     Bank.gate, Bank.hang = asyncio.Event(), "after"
     async with Cluster(Curious("main")) as cluster:

@@ -202,7 +202,7 @@ async def test_equal_order_after_a_rollback_is_a_new_step() -> None:
         assert World.done == ["five"] * 4
 
 
-async def test_an_equal_order_that_was_on_its_way_is_done_too() -> None:
+async def test_an_identical_order_pending_at_the_crash_gets_its_own_step() -> None:
     """It had not been handled before the crash, and comes first afterwards: as many are done as there are orders."""
     async with Cluster(*senders(), Equal("main")) as cluster:
         epoch = await cluster.epoch()

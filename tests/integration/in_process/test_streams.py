@@ -178,7 +178,7 @@ async def test_items_come_in_order_while_the_turn_runs(tmp_path, durability):
     assert not [path for path in tmp_path.rglob("*") if path.is_file() and b"thread2" in path.read_bytes()]
 
 
-async def test_a_listener_leaves_comes_late_and_continues(tmp_path):
+async def test_a_listener_can_disconnect_join_late_and_resume(tmp_path):
     HELD.add("model")
     async with Cluster(Teller("a"), local=str(tmp_path)) as cluster:
         first = cluster.stream("teller/a", Tell("model"), token="m1")

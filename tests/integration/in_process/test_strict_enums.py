@@ -194,7 +194,7 @@ async def test_a_workflows_result_is_refused():
         assert calls == ["order"]
 
 
-async def test_a_commit_on_the_way_is_refused():
+async def test_an_enum_is_refused_at_an_intermediate_commit():
     async def script(desk, ctx):
         if not ctx.committed:
             desk.settings["color"] = Color.RED

@@ -140,7 +140,7 @@ async def test_a_retry_that_omits_a_call_needs_an_operator(run):
         assert cluster["stock/main"].notes == ["reserve"]
 
 
-async def test_a_retry_may_call_anew_and_omit_the_notice_of_a_failure(run):
+async def test_a_retry_may_make_a_new_call_and_omit_a_failure_notification(run):
     async def reserve(attempt):
         if attempt == 1:
             raise NotDone("the warehouse is down")

@@ -380,7 +380,7 @@ async def test_an_agent_waits_for_its_own_new_task_across_a_crash(cluster):
         ("hasty", "LocalProtocolError"),
     ],
 )
-async def test_how_the_wait_of_an_agent_ends(cluster, way, outcome):
+async def test_an_agent_waiting_for_a_task_gets_each_kind_of_outcome(cluster, way, outcome):
     await cluster.send("boss/1", Job(way))
     await cluster.advance(1100)
     assert cluster["boss/1"].outcome == outcome

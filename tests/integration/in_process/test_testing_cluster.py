@@ -496,7 +496,7 @@ async def test_nothing_is_left_running_afterwards() -> None:
     assert len(asyncio.all_tasks()) == before
 
 
-async def test_manual_time_calls_in_order_and_forgets_what_was_cancelled() -> None:
+async def test_manual_clock_runs_callbacks_in_order_and_skips_cancelled_ones() -> None:
     clock = ManualClock()
     start = clock.now()
     called: list[int] = []

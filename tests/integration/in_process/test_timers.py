@@ -112,7 +112,7 @@ async def test_a_timer_that_waits_for_its_retry_is_cancelled():
         assert (cluster.statistics()["turns_failed"], cluster.statistics()["mailbox_bytes"]) == (1, 0)
 
 
-async def test_the_log_replaces_timers_of_the_epoch_and_its_own(tmp_path):
+async def test_log_replay_replaces_and_cancels_timers_from_the_epoch_and_the_log(tmp_path):
     async with Cluster(Alarm("a"), local=str(tmp_path), durability="turn") as cluster:
         await do(cluster, ("after", "a", "1h"), ("after", "b", "1h"), ("every", "e", "1h"), label="epoch")
         await cluster.epoch()
@@ -146,7 +146,7 @@ async def test_keys_move_with_their_agent():
         assert labels(cluster) == ["new"]
 
 
-async def test_a_moment_does_not_shift_with_the_length_of_the_turn_and_a_past_one_comes_at_once():
+async def test_an_absolute_timer_ignores_turn_duration_and_a_past_one_fires_immediately():
     async with Cluster(Alarm("a"), now=FRIDAY) as cluster:
         await do(cluster, ("at", "", "2027-03-26T15:00+01:00"), ("at", "", "1960-01-01T00:00Z"), ("sleep", "", "30m"))
         await cluster.advance("3h")

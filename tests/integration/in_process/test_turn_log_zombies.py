@@ -278,7 +278,7 @@ def size_of(folder: Path) -> int:
     return sum(path.stat().st_size for path in folder.iterdir())
 
 
-async def test_process_that_found_no_log_does_not_register_once_a_zombie_has_begun_one(tmp_path: Path) -> None:
+async def test_process_that_found_no_log_does_not_register_once_a_zombie_has_created_one(tmp_path: Path) -> None:
     """As a new life it would go back to an epoch, and the log, whose end others have seen, would be taken
     for nothing.
     """
@@ -304,7 +304,7 @@ async def test_process_that_found_no_log_does_not_register_once_a_zombie_has_beg
 
 @pytest.mark.parametrize("epoch", [False, True])
 @pytest.mark.parametrize("restored", [False, True])
-async def test_agents_that_began_do_not_begin_again_when_their_log_is_replayed(
+async def test_started_agents_do_not_start_again_when_their_log_is_replayed(
     tmp_path: Path, restored: bool, epoch: bool
 ) -> None:
     """Their first messages are named after what the coordinators said: where they joined, and where a rollback had them

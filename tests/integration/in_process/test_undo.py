@@ -124,7 +124,7 @@ async def test_undo_and_redo_include_all_agents_that_worked_on_the_input(durabil
 
 
 @pytest.mark.parametrize("why", ["has since handled", "has no undo=", "would be lost"])
-async def test_a_tied_agent_is_reported_and_nothing_rolls_back_unless_alone(why):
+async def test_a_tied_agent_blocks_the_undo_unless_alone_is_set(why):
     other = "plain/bob" if "undo" in why else BOB
     async with Cluster(hosts=[Desk, Plain]) as team:
         await team.call(ANN, Note("a", [CY] if "lost" in why else [CY, other]), token="m1")
@@ -140,7 +140,7 @@ async def test_a_tied_agent_is_reported_and_nothing_rolls_back_unless_alone(why)
 
 @both
 @pytest.mark.parametrize("then", ["ask", "commit ask", "reject", "fail", "commit fail"])
-async def test_an_input_that_has_not_ended_well_is_undone_with_its_calls(then, durability):
+async def test_an_unsuccessful_input_is_undone_with_its_calls(then, durability):
     async with Cluster(hosts=[Desk], durability=durability) as team:
         await team.call(ANN, Note("a"))
         if "ask" in then:
@@ -194,7 +194,7 @@ async def test_a_turn_that_sleeps_at_a_question_is_cancelled_and_undone():
         assert (notes(team, ANN, BOB), team.questions()) == (["", ""], ())
 
 
-async def test_timers_come_back_and_go():
+async def test_undo_and_redo_restore_and_remove_timers():
     async with Cluster(Desk("ann"), Desk("bob")) as team:
         await team.call(ANN, Note("a", then="every"))
         await team.call(ANN, Note("b", then="stop later"))
@@ -270,7 +270,7 @@ def state_of(one):
 @pytest.mark.thorough(but=["msgpack-turn"])
 @both
 @pytest.mark.parametrize("serializer", ["msgpack", "json", "cloudpickle"])
-async def test_each_shape_of_state_comes_back_through_crashes(serializer, durability):
+async def test_each_shape_of_state_is_restored_across_crashes(serializer, durability):
     drawn = random.Random(serializer + durability)
     async with Cluster(hosts=[shapes(serializer)], durability=durability) as team:
         await refused(team.redo(ANN, token="begins it"))
@@ -320,7 +320,7 @@ class Coder(Agent, kind="coder", undo=5):
 
 
 @both
-async def test_files_go_back_and_are_copied_also_of_sleepers(tmp_path, durability):
+async def test_undo_and_copy_include_files_even_for_sleeping_agents(tmp_path, durability):
     ann, bob, second = (tmp_path / "projects" / name for name in ("ann", "bob", "second"))
     async with Cluster(hosts=[Coder], durability=durability) as team:
         await team.call("coder/ann", Note("one\n"))

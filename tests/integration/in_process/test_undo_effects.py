@@ -99,7 +99,7 @@ class Discreet(Payer, kind="discreet", undo=3, history=False):
     ("agent", "words"),
     [(ANN, "pay pay"), (ANN, "pay commit pay"), (ANN, "nested"), (ANN, "delegate pay"), ("discreet/ann", "pay")],
 )
-async def test_the_replacing_input_takes_each_result_once_and_a_later_one_pays(agent, words):
+async def test_the_replacement_input_reuses_each_result_once_and_a_later_input_pays_again(agent, words):
     async with Cluster(hosts=[Payer, Discreet], durability="turn") as team:
         receipts = await team.call(agent, Do(words))
         for _ in range(2):

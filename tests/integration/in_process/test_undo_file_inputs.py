@@ -174,7 +174,7 @@ def start(kind=Builder):
 
 
 @pytest.mark.parametrize("spelling", [*GIVEN, *PAYMENTS])
-async def test_other_files_make_a_new_call_only_of_a_step_that_was_given_them(spelling):
+async def test_changed_files_rerun_only_a_step_that_takes_them_as_input(spelling):
     async with start() as team:
         results = []
         for code in ("good", "good", "broken", "broken"):

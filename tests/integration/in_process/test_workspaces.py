@@ -277,7 +277,7 @@ async def test_folder_marker_is_a_file_without_extended_attributes(ann, monkeypa
     assert (ann.parent / ".ann.cleancut").exists()
 
 
-async def test_a_moment_has_the_files_in_a_folder_of_its_own_and_a_migration_keeps_them(ann):
+async def test_a_moment_restores_files_into_a_separate_folder_and_a_migration_keeps_them(ann):
     class Later(Coder, kind="coder", state_version=2):
         count = value(int, default=0)
 

@@ -57,7 +57,7 @@ async def test_events_come_as_they_happen_and_from_where_a_reader_left_off():
     assert log.readers == 0
 
 
-async def test_a_reader_with_a_number_of_the_process_before_misses_nothing_from_now_on():
+async def test_a_reader_with_an_event_id_from_a_previous_process_gets_all_new_events():
     log = EventLog("boot")
     app = web.Application()
     app.router.add_get("/v1/events", log.serve)

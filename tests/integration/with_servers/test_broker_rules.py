@@ -78,7 +78,7 @@ async def test_acl_file_refuses_no_subscription_but_the_log_lists_them(network, 
 
 
 @pytest.mark.parametrize("limit", ["max_qos 0", "max_inflight_messages 1"])
-async def test_greetings_keep_to_the_limits_that_the_broker_names(network, tmp_path, limit):
+async def test_peer_greetings_respect_the_limits_that_the_broker_announces(network, tmp_path, limit):
     network.broker = Broker(tmp_path, limit=limit)
     await network.broker.start()
     b, b_sink = await network.join("b")

@@ -32,7 +32,7 @@ async def test_no_call_of_64_eager_clients_is_refused(tmp_path):
         assert sorted(found["reply"]["number"] for _, found in answers) == list(range(1, 769))
 
 
-async def test_overload_says_what_is_full_and_when_to_come_again_and_is_logged_once_a_minute(tmp_path):
+async def test_overload_reports_the_full_resource_and_retry_time_and_is_logged_once_a_minute(tmp_path):
     async with shop(tmp_path, kind="manual") as world:
         await world.join("one", Pricer("main"), input_log_bytes_max=200_000)
         body = {"type": "Price", "body": {"item": "a" * 40_000}}

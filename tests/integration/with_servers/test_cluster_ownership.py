@@ -80,7 +80,7 @@ async def test_a_coordinator_raises_the_format_of_its_folder_and_store(tmp_path)
         await made.c1.end()
 
 
-def test_the_steps_are_shared_so_another_cluster_is_refused_under_any_id(log_url, process):
+def test_another_cluster_of_the_same_name_is_refused_under_any_participant_id(log_url, process):
     process("live").take_over(WriterId(1, 1))
     with pytest.raises(ConfigError, match="identity live"):
         process("staging", "b")
@@ -96,7 +96,7 @@ def test_of_two_clusters_that_begin_at_once_the_second_fences_nobody(process):
     first.check()
 
 
-def test_a_start_that_is_not_admitted_leaves_the_rows_to_any_cluster_and_version(log_url, process):
+def test_a_rejected_start_neither_claims_nor_upgrades_the_rows(log_url, process):
     process("wrong", admitted=False).take_over(WriterId(1, 1))
     assert sql(log_url, "SELECT format FROM cleancut_logs") == [(1,)]
     process("live", "b").take_over(WriterId(1, 2))
@@ -124,7 +124,7 @@ def test_rows_of_a_later_version_are_refused_under_any_id(log_url, process):
         running.check()
 
 
-def test_a_cluster_has_tables_in_its_first_schema_unless_its_rows_are_further_down(log_url, process):
+def test_a_cluster_uses_the_first_schema_unless_a_later_one_has_its_rows(log_url, process):
     shared = log_url.rpartition("%3D")[2]
     sql(log_url, f"CREATE SCHEMA own_{shared}")
     both = log_url.replace(shared, f"own_{shared},{shared}")

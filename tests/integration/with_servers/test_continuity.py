@@ -202,7 +202,7 @@ def test_nothing_starts_on_a_partly_restored_database(server):
 
 
 @pytest.mark.parametrize("until", ["", *thorough("noon")])
-def test_a_base_backup_waits_for_a_witness(server, until):
+def test_a_restored_base_backup_is_detected_by_the_roll_call(server, until):
     old = Coordinator(url := url_of(backups.new_database(server), server))
     old.write()
     with backups.base_backup(server) as backup:
@@ -231,7 +231,7 @@ def test_restored_older_server_is_detected_behind_a_pooler(server):
 
 
 @pytest.mark.thorough
-def test_a_late_witness_notices_files_that_were_taken_for_a_restart(server):
+def test_a_returning_coordinator_detects_a_file_restore_mistaken_for_a_restart(server):
     old = Coordinator(url := url_of(backups.new_database(server), server))
     with backups.base_backup(server) as backup:
         old.write()

@@ -120,6 +120,6 @@ def test_each_worker_answers_with_what_was_just_done_at_another(workers):
 
 @pytest.mark.thorough
 @pytest.mark.timeout(300)
-def test_workers_on_separate_hosts_find_each_other_and_a_leader_that_none_reaches_gives_way(tmp_path):
+def test_workers_on_separate_hosts_find_each_other_and_an_unreachable_leader_steps_down(tmp_path):
     need_namespaces()
     subprocess.run([sys.executable, "-m", "tests.separate_hosts", tmp_path], check=True)

@@ -120,7 +120,7 @@ def test_a_token_is_enough_at_any_worker_and_outlasts_the_leader(workers, said, 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("end", ["kill", "stop"])
-def test_a_restore_that_is_ordered_while_no_worker_runs_is_done_by_the_next(workers, said, end):
+def test_a_restore_requested_while_no_worker_runs_is_done_by_the_next_worker(workers, said, end):
     (first,) = workers.start(program=DESK)
     with BlockingClient(database=workers.url) as team:
         order(team, "a", "1")

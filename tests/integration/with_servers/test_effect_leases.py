@@ -178,7 +178,7 @@ async def test_a_host_that_was_replaced_charges_and_delivers_nothing_more(tmp_pa
         assert min(new.outside.found_at) - began > LEASE_NS / 2e9
 
 
-async def test_a_host_that_is_replaced_under_its_own_name_stops_where_nobody_takes_over(tmp_path):
+async def test_a_host_replaced_under_its_own_id_stops_even_with_takeover_disabled(tmp_path):
     async with hosts(tmp_path, takeover_after_ms=0) as (made, book, start):
         old = await start("p", "a")
         await cut_off_in_a_turn(made, old, ("a", Order("1")))
@@ -190,7 +190,7 @@ async def test_a_host_that_is_replaced_under_its_own_name_stops_where_nobody_tak
 
 
 @pytest.mark.parametrize("takeover_after_ms", [30_000, 0])
-async def test_steps_continue_without_the_coordinator_and_without_the_store_only_where_nobody_takes_over(
+async def test_steps_need_no_coordinator_and_need_the_store_only_with_takeover_enabled(
     tmp_path, caplog, takeover_after_ms
 ):
     caplog.set_level(logging.WARNING)

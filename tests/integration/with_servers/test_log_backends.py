@@ -120,7 +120,7 @@ def test_a_part_restarts_at_any_number(process, first):
         assert (records(log, INPUTS, first - 1), records(log, TURNS)) == ([5, 6], [7, 8])
 
 
-def test_dropped_records_go_and_the_numbers_continue(process):
+def test_dropped_records_are_deleted_and_numbering_continues(process):
     _, home = process(WriterId(1, 1))
     for number in range(1, 11):
         home.write({INPUTS: run(number, number), TURNS: run(number, number)}, sync=True)
@@ -367,7 +367,7 @@ async def test_a_host_without_any_disk_of_the_first_continues(log_url, tmp_path,
         assert "turn log is unusable" not in caplog.text
 
 
-async def test_with_epoch_the_next_host_repeats_the_input_and_not_the_steps(log_url, tmp_path):
+async def test_with_epoch_durability_the_next_host_replays_input_but_not_steps(log_url, tmp_path):
     charges = []
     async with Fleet("memory", tmp_path) as fleet:
         first = await fleet.make("a", Till(charges), log=log_url).__aenter__()

@@ -166,7 +166,7 @@ def folder_with(root, name="p1", cluster="shop"):
     return folder, home
 
 
-def test_a_participant_that_still_runs_acknowledges_nothing_more_and_numbers_continue(log_url, tmp_path, in_database):
+def test_a_move_fences_a_running_participant_and_preserves_record_numbers(log_url, tmp_path, in_database):
     folder, home = folder_with(tmp_path)
     with closing(folder), closing(home):
         home.drop(PartName.TURNS, 2)
@@ -209,7 +209,7 @@ def test_no_move_replaces_a_log_or_makes_a_second_one(log_url, tmp_path, in_data
         DatabaseFolder(log_url, tmp_path, cluster="shop", participant="p1")
 
 
-def test_the_three_logs_of_an_earlier_version_move_once_they_are_of_a_cluster(log_url, tmp_path):
+def test_legacy_three_log_folder_can_be_moved_only_as_part_of_a_cluster(log_url, tmp_path):
     shutil.copytree(GOLDEN, tmp_path / "alone")
     with pytest.raises(ConfigError, match="keys init"):
         move("--to", log_url, "--dir", tmp_path / "alone")

@@ -133,7 +133,7 @@ async def test_a_bound_client_reaches_only_its_agents_on_every_route(tmp_path):
         await until(servers_that_refused)
 
 
-async def test_each_role_has_its_routes_and_no_token_is_good_beyond_its_cluster_and_its_end(tmp_path):
+async def test_each_role_has_its_routes_and_tokens_are_valid_only_in_their_cluster_until_expiry(tmp_path):
     async with shop(tmp_path) as world:
         made, url = world.made, (await world.made.leader()).url
         calling = r"/v1/(hosts|tasks$|tasks/({token}/|cancel$|retry$)|task-status/|inputs/|streams/|questions"

@@ -35,7 +35,7 @@ def make(made, name, agents, local):
     return AbruptParticipant(*agents, id=name, coordinators=places, local=str(local), **shared)
 
 
-async def test_each_name_is_an_agent_of_its_own_wherever_it_is_written(tmp_path, capsys):
+async def test_unusual_agent_names_stay_distinct_in_every_interface(tmp_path, capsys):
     customers, total = [Customer(name) for name in NAMES], Customer("合計")
     async with (
         cluster(tmp_path, 3) as made,

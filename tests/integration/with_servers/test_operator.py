@@ -195,7 +195,7 @@ async def test_a_step_in_doubt_is_seen_settled_once_and_its_agent_continues(tmp_
         ]
 
 
-async def test_a_step_that_did_not_happen_is_done(tmp_path) -> None:
+async def test_a_step_settled_as_not_happened_is_run(tmp_path) -> None:
     async with shop(tmp_path) as world:
         buyer = Buyer("a")
         one = await world.join("p1", buyer)
@@ -268,7 +268,7 @@ async def test_a_decision_made_just_before_its_turn_parks_resumes_that_turn(tmp_
         assert buyer.calls == ["o1"]
 
 
-async def test_a_step_that_is_being_done_is_listed_as_that_and_cannot_be_settled(tmp_path) -> None:
+async def test_a_running_step_is_listed_as_running_and_cannot_be_settled(tmp_path) -> None:
     async with shop(tmp_path) as world:
         buyer = Buyer("a")
         one = await world.join("p1", buyer)
@@ -285,7 +285,7 @@ async def test_a_step_that_is_being_done_is_listed_as_that_and_cannot_be_settled
         await until(lambda: buyer.receipts == [1], "it was done")
 
 
-async def test_a_step_that_has_diverged_is_in_the_list_with_both_and_its_recorded_result_can_be_taken(tmp_path) -> None:
+async def test_a_diverged_step_lists_both_argument_sets_and_its_recorded_result_can_be_accepted(tmp_path) -> None:
     async with shop(tmp_path) as world:
         buyer = Buyer("a")
         one = await world.join("p1", buyer)

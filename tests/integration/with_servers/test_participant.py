@@ -273,7 +273,7 @@ async def test_a_participant_with_another_secret_never_gets_a_frame_through(sock
 # --- control ---------------------------------------------------------------------------------------------------------
 
 
-async def test_a_lost_control_connection_is_resumed_and_the_report_said_again(memory: Fleet) -> None:
+async def test_a_lost_control_connection_is_resumed_and_the_report_is_resent(memory: Fleet) -> None:
     await memory.mesh("ab")
     events = memory.participants["a"].events()
     first = asyncio.ensure_future(anext(events))
@@ -358,7 +358,7 @@ async def test_an_aborted_epoch_is_an_event_with_its_reason(memory: Fleet) -> No
     await events.aclose()
 
 
-async def test_a_joiner_takes_part_in_the_next_epoch_and_a_leaver_in_no_more(memory: Fleet) -> None:
+async def test_epochs_include_a_joined_participant_and_exclude_one_that_left(memory: Fleet) -> None:
     await memory.mesh("ab")
     number = memory.coordinator.start_epoch()
     await memory.join("c", Holder("c", "a"))
@@ -375,7 +375,7 @@ async def test_a_joiner_takes_part_in_the_next_epoch_and_a_leaver_in_no_more(mem
         await memory.participants["c"].ingest("holder/a", Token(1, 0))
 
 
-async def test_a_leaver_does_not_go_in_the_middle_of_an_epoch(memory: Fleet) -> None:
+async def test_a_participant_does_not_leave_in_the_middle_of_an_epoch(memory: Fleet) -> None:
     await memory.mesh("ab")
     number = memory.coordinator.start_epoch()
     leaving = asyncio.ensure_future(memory.participants["b"].leave())

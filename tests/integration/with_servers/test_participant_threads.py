@@ -51,7 +51,7 @@ def test_work_runs_in_several_threads_and_its_outcome_is_reported():
     assert threads.submit(lambda: threading.current_thread().daemon).result(10)
 
 
-def test_work_that_hangs_leaves_the_other_threads_and_waiting_work_can_be_taken_back():
+def test_hanging_work_blocks_no_other_thread_and_queued_work_can_be_cancelled():
     threads = DaemonThreads(2, "test")
     go_on = threading.Event()
     hung = threads.submit(go_on.wait)

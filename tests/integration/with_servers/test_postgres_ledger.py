@@ -87,7 +87,7 @@ async def test_a_participant_that_has_missed_a_rollback_changes_nothing(reopen):
     assert await stranger.entries() == [], "another cluster of that name has its own steps and fence"
 
 
-async def test_a_call_that_a_rollback_here_overtakes_is_repeated(effects):
+async def test_a_ledger_call_interrupted_by_a_local_rollback_fails_as_retryable(effects):
     await effects.claim(entry(), FENCE)
     await effects.open(FENCE)
     settling = asyncio.ensure_future(effects.settle(entry().token, FENCE, State.DONE))
@@ -98,7 +98,7 @@ async def test_a_call_that_a_rollback_here_overtakes_is_repeated(effects):
         await settling
 
 
-async def test_what_waits_in_the_log_while_its_host_enters_a_rollback_ends_no_process(reopen):
+async def test_writes_queued_in_the_log_during_a_rollback_do_not_stop_the_process(reopen):
     effects, token = await reopen(FENCE, turns=True), entry().token
     await effects.claim(entry(), FENCE)
     effects._log.hold()
@@ -124,7 +124,7 @@ async def claim_beside(effects, other_work):
 
 @pytest.mark.parametrize("claimed", ["before the order", "beside the order", "before the incarnation has begun"])
 @pytest.mark.parametrize("new_host", ["takes", "places", "releases"])
-async def test_a_step_that_ends_after_a_rollback_has_moved_its_agent_ends_no_process(reopen, claimed, new_host):
+async def test_a_step_finishing_after_a_rollback_moved_its_agent_does_not_stop_the_process(reopen, claimed, new_host):
     old, token, entered = await reopen(FENCE, turns=True), entry().token, FencingToken("p1", 2, 3)
     old.follow(lambda: False)
     if claimed == "before the incarnation has begun":
@@ -152,7 +152,7 @@ async def test_a_step_that_ends_after_a_rollback_has_moved_its_agent_ends_no_pro
 
 
 @pytest.mark.parametrize("closed", ["beside its claim", "before it is taken"])
-async def test_a_step_that_outlives_its_turn_and_is_forgotten_ends_no_process(reopen, closed):
+async def test_a_forgotten_step_that_outlives_its_turn_does_not_stop_the_process(reopen, closed):
     one, other, token = await reopen(FENCE, turns=True), await reopen(BESIDE), entry().token
     if closed == "beside its claim":
         await claim_beside(one, one.close_turn([token], 1, FENCE))
@@ -167,7 +167,7 @@ async def test_a_step_that_outlives_its_turn_and_is_forgotten_ends_no_process(re
 
 
 @pytest.mark.parametrize("short", [True, False])
-async def test_nothing_depends_on_a_result_that_somebody_else_has_settled_otherwise(reopen, monkeypatch, short):
+async def test_a_result_that_conflicts_with_another_participants_settlement_is_never_used(reopen, monkeypatch, short):
     one, other = await reopen(FENCE, turns=True), await reopen(BESIDE)
     log, token = one._log.log, entry().token
     await one.claim(entry(), FENCE)
@@ -217,7 +217,7 @@ async def test_after_lost_commits_unknown_steps_are_in_doubt_everywhere_until_th
     assert isinstance(await other.claim(entry(3), BESIDE), Claimed)
 
 
-async def test_a_start_finds_how_many_changes_the_coordinators_were_told_of(effects, reopen):
+async def test_a_reopened_log_has_the_reported_number_of_durable_changes(effects, reopen):
     await effects.claim(entry(), FENCE)
     log = (await reopen())._log.log
     await log.open()

@@ -43,7 +43,7 @@ asyncio.run(main())
 """
 
 
-def test_lack_of_files_is_one_line_and_idle_connections_make_room_for_peers():
+def test_descriptor_exhaustion_logs_one_line_and_idle_connections_are_closed_for_peers():
     ended = subprocess.run(
         [sys.executable, "-c", FEW_FILES], cwd=ROOT, capture_output=True, text=True, check=False, timeout=50
     )

@@ -240,7 +240,7 @@ async def test_coordinator_handles_proxy_health_checks_and_missing_headers(tmp_p
 
 
 @pytest.mark.parametrize(("status", "hint"), [(401, "Authorization"), (403, "a proxy")])
-async def test_a_proxy_that_refuses_is_reported_and_is_no_wrong_secret(stack, status, hint):
+async def test_a_proxy_refusal_is_not_reported_as_a_wrong_secret(stack, status, hint):
     async def refuse(_):
         return web.Response(status=status)
 

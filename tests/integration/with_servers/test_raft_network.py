@@ -162,7 +162,7 @@ async def test_a_group_of_one_opens_no_port_at_all(tmp_path):
         assert listening_addresses() == before
 
 
-async def test_a_strangers_payload_is_not_executed(alone, tmp_path):
+async def test_an_unauthenticated_peers_payload_is_not_executed(alone, tmp_path):
     """One frame from a stranger ran code in the stock library, without TLS and without password."""
     mark = tmp_path / "executed"
 
@@ -286,7 +286,7 @@ async def test_a_coordinator_of_another_version_is_refused_and_learns_why(alone,
     await alone.wait_refused(f"c3 speaks protocol version {version} and c2 speaks {PROTOCOL_VERSION}: {REMEDY}")
 
 
-async def test_a_server_that_shows_another_members_certificate_is_not_believed(tmp_path):
+async def test_a_server_with_another_members_certificate_is_rejected(tmp_path):
     """c2 dials c1's address and finds c3 there."""
     configs = group_configs(tmp_path)
     swapped = {**configs["c2"].peers, "c1": configs["c3"].listen}
@@ -327,7 +327,7 @@ async def test_an_announced_huge_frame_is_refused_before_it_is_buffered(alone):
         assert await member.dropped()
 
 
-async def test_a_stranger_may_send_a_hello_and_nothing_larger(alone):
+async def test_an_unauthenticated_peer_may_send_nothing_larger_than_a_hello(alone):
     async with Intruder(alone, client_context(tls_folder(alone), "c3")) as member:
         member.send(struct.pack(">I", 2000))
         assert await member.dropped()
@@ -350,7 +350,7 @@ async def test_an_admin_request_of_the_library_is_refused_from_a_member_too(alon
     assert alone.group.config.members == ("c1", "c2", "c3")
 
 
-async def test_strangers_that_say_nothing_are_bounded_in_number_and_in_time(tmp_path):
+async def test_silent_unauthenticated_connections_are_bounded_in_number_and_time(tmp_path):
     config = group_configs(tmp_path)["c2"]
     async with Running(replace(config, timing=replace(config.timing, handshake=2))) as running:
         strangers = [Intruder(running, None) for _ in range(RAFT_UNKNOWN_CONNECTIONS_MAX + 3)]
@@ -564,7 +564,7 @@ async def test_a_journal_that_cannot_be_written_ends_the_group(tmp_path, monkeyp
         assert not running.group.is_leader
 
 
-async def test_stopping_answers_everything_and_can_be_done_twice(tmp_path):
+async def test_stopping_answers_all_pending_requests_and_is_idempotent(tmp_path):
     running = Running(group_configs(tmp_path)["c2"])
     await running.group.start()
     waiting = asyncio.create_task(running.group.wait_leader(timeout=30))

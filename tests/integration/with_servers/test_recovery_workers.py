@@ -196,7 +196,7 @@ async def test_a_host_that_crashes_and_returns_with_other_agents_undoes_nothing(
         assert (await shop.made.get("/v1/status"))["incarnation"] == 1
 
 
-async def test_with_epoch_a_new_id_that_declares_the_agent_gets_its_input_and_repeats_no_step(tmp_path, log_url):
+async def test_with_epoch_durability_a_new_host_of_the_agent_gets_its_input_and_repeats_no_step(tmp_path, log_url):
     async with open_shop(tmp_path, log_url, "epoch") as shop:
         old = await shop.start("billing-1", "main", takes=False)
         await order(old, "desk/main", "saved")
@@ -260,7 +260,9 @@ async def test_a_host_that_is_partitioned_is_fenced_and_its_lease_ends(tmp_path,
         assert (await shop.made.get("/v1/status"))["takeover"] is None
 
 
-async def test_no_key_recovers_a_log_unasked_and_a_missing_log_costs_a_rollback(tmp_path, log_url, postgres, caplog):
+async def test_unrequested_log_recovery_is_refused_and_a_missing_log_causes_a_rollback(
+    tmp_path, log_url, postgres, caplog
+):
     with postgres.connect() as connection:
         connection.execute(f"CREATE SCHEMA {log_url.rpartition('%3D')[2]}_own")
     async with open_shop(tmp_path, log_url, takeover_after_ms=0) as shop:
@@ -319,7 +321,7 @@ async def test_a_host_that_loads_pickles_recovers_no_log_of_another_key(tmp_path
         assert "its log may have pickles, and it has another key" in caplog.text
 
 
-async def test_no_key_recovers_a_log_on_another_hosts_command(tmp_path, log_url, monkeypatch):
+async def test_log_recovery_is_refused_if_another_host_was_asked_to_do_it(tmp_path, log_url, monkeypatch):
     ordered = asyncio.Event()
 
     async def note(*_):

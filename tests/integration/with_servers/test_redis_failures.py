@@ -171,7 +171,7 @@ async def test_a_step_that_a_failover_lost_is_in_doubt_until_the_gap_is_settled(
     assert isinstance(await claim(effects, 2, fence), Claimed)
 
 
-async def test_a_failover_in_which_nobody_misses_anything_leaves_no_doubt(start, connect):
+async def test_a_lossless_failover_leaves_no_step_in_doubt(start, connect):
     primary = start()
     replica = await replica_of(primary, start)
     one, other = await connect(primary.url), await connect(primary.url, OTHER)

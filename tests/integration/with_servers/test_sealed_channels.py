@@ -173,7 +173,7 @@ def test_public_keys_alone_cannot_decrypt_a_frame():
     assert (b.opened.frames, onlooker.opened.frames) == ([frame("a", "b")], [])
 
 
-def test_a_peer_that_has_left_the_topology_is_neither_heard_nor_sent_to():
+def test_no_frames_are_exchanged_with_a_peer_that_left_the_topology():
     a, b = pair()
     b.end.set_peers({})
     a.end.send("b", frame("a", "b"))

@@ -166,7 +166,7 @@ async def _follows(running, one):
     return document if document and document["leader"] else None
 
 
-async def test_a_leader_that_is_partitioned_from_the_others_lets_go_and_the_epoch_continues(tmp_path):
+async def test_a_partitioned_leader_steps_down_and_the_epoch_continues(tmp_path):
     """Participants and clients still reach it: it must not keep them."""
     async with cluster(tmp_path, 3, deadline_ms=20_000) as running:
         leader = await running.leader()
@@ -197,7 +197,7 @@ async def test_a_leader_that_is_partitioned_from_the_others_lets_go_and_the_epoc
 
 
 @pytest.mark.thorough
-async def test_followers_answer_reads_and_pass_writes_on(tmp_path):
+async def test_followers_answer_reads_and_forward_writes(tmp_path):
     async with cluster(tmp_path, 3) as running:
         leader = await running.leader()
         follower = next(coordinator for coordinator in running.coordinators if coordinator is not leader)
@@ -219,7 +219,7 @@ async def test_followers_answer_reads_and_pass_writes_on(tmp_path):
 
 
 @pytest.mark.thorough
-async def test_a_request_is_passed_on_once_and_never_again(tmp_path):
+async def test_a_request_is_forwarded_at_most_once(tmp_path):
     async with cluster(tmp_path, 3) as running:
         leader = await running.leader()
         follower = next(coordinator for coordinator in running.coordinators if coordinator is not leader)

@@ -143,7 +143,7 @@ async def test_log_lines_can_be_json(tmp_path):
         assert {line["coordinator"] for line in lines} == {"c1"}
 
 
-async def test_a_damaged_journal_is_not_started_from(tmp_path):
+async def test_a_damaged_journal_prevents_startup(tmp_path):
     async with cluster(tmp_path) as running:
         await running.leader()
         await running.c1.end()

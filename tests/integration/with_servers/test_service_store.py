@@ -96,7 +96,7 @@ async def test_a_snapshot_that_the_store_does_not_have_aborts_the_epoch_with_its
         assert (await running.call("POST", "/v1/epochs", {"wait": True}))[1]["state"] == "committed"
 
 
-async def test_a_folder_that_takes_no_manifest_holds_a_sealed_epoch_up_until_it_is_fixed(tmp_path):
+async def test_an_unwritable_manifest_folder_delays_a_sealed_epoch_until_it_is_fixed(tmp_path):
     """ENOTDIR, which even root cannot ignore: the folder of the manifests is a file."""
     async with cluster(tmp_path, deadline_ms=1_000) as running, ScriptedParticipant(running, "p1") as one:
         one.answers = False

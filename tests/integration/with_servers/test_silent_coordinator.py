@@ -23,7 +23,7 @@ def connections(participant):
     return participant.statistics()["control_connections"]
 
 
-async def test_a_stalled_connection_is_kept_until_a_new_one_to_the_leader_stands(tmp_path, monkeypatch):
+async def test_a_stalled_connection_is_kept_until_a_new_one_to_the_leader_is_established(tmp_path, monkeypatch):
     monkeypatch.setattr(silence, "EXTRA_PONG_TIMEOUTS", 1_000)
     async with cluster(tmp_path, extra="lease_ms = 30000") as made:
         port = int((await made.leader()).http.rpartition(":")[2])

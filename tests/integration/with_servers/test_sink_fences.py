@@ -33,7 +33,7 @@ async def test_a_file_sink_refuses_a_zombie_once_its_coordinator_has_raised_the_
 
 
 @pytest.mark.parametrize("kind", ["file", "sqlite"])
-async def test_a_fence_can_stand_before_its_sink_was_ever_opened(kind, tmp_path):
+async def test_a_fence_can_be_raised_before_its_sink_is_first_opened(kind, tmp_path):
     path = tmp_path / "out"
     fence = open_fence("some-name", f"{kind}:{path}#receipts")
     await asyncio.to_thread(fence.raise_to, 3, 7)

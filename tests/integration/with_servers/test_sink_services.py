@@ -63,7 +63,7 @@ async def sinks(database):
         await resource.close()
 
 
-async def test_old_tokens_go_and_those_of_another_cluster_stay(database, sinks):
+async def test_old_tokens_are_deleted_and_those_of_another_cluster_are_kept(database, sinks):
     await outcomes(sinks[0], 1, 2, 3)
     for cluster, epoch, number, horizon in (
         ("other", 1, 1, 0),
@@ -174,7 +174,7 @@ async def test_an_index_leaves_wal_mode_once_no_older_process_has_it_open_and_a_
     assert sql(lambda: sqlite3.connect(f"{path}.cleancut"), "PRAGMA journal_mode") == ["delete"]
 
 
-def test_a_reader_who_may_not_write_learns_the_end():
+def test_a_read_only_user_can_read_the_committed_length():
     async def write(sink):
         await outcomes(sink, 123)
         await sink.close()
@@ -253,7 +253,7 @@ async def test_an_output_that_never_reached_the_service_is_never_in_doubt(servic
             await outcomes(sink, 200)
 
 
-async def test_key_and_statuses_follow_the_service(service):
+async def test_key_format_and_status_mapping_are_configurable(service):
     sink = service.sink(key_format='"{token}"', outcomes={422: "diverged", 409: "duplicate", 412: "refused"})
     assert await outcomes(sink, 422, 409, 412) == [Outcome.DIVERGED, Outcome.DUPLICATE, Outcome.REFUSED]
     assert service.keys[0] == f'"{422:032x}"'

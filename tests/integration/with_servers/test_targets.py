@@ -90,7 +90,7 @@ async def test_a_turn_that_sends_to_a_kind_that_never_comes_ends_as_a_dead_lette
         assert clerk.done == 0
 
 
-async def test_listed_types_and_those_of_on_start_wait_for_any_kind_and_a_test_can_read_them():
+async def test_listed_message_types_and_on_start_sends_wait_for_an_unhosted_kind():
     class Starter(Agent, kind="starter"):
         async def on_start(self, ctx: Context) -> None:
             ctx.send("archive/main", Page([1]))

@@ -510,7 +510,7 @@ async def test_a_connection_that_carries_nothing_any_more_is_replaced(sockets: N
     await b_sink.wait(lambda: b_sink.frames == [b"again"])
 
 
-async def test_a_broker_that_answers_pings_is_kept_and_a_frozen_one_is_left(
+async def test_a_broker_that_answers_pings_is_kept_and_a_frozen_one_is_disconnected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("participant.runtime.network.transports.mqtt.PING_SECONDS", 1.0)

@@ -47,7 +47,7 @@ async def test_an_idle_connection_that_falls_silent_is_an_alert_with_both_addres
         await listed(world, 0)
 
 
-async def test_an_address_where_nobody_listens_is_an_alert_and_a_peer_that_has_ended_is_none(tmp_path):
+async def test_an_unreachable_address_raises_an_alert_but_an_exited_peer_does_not(tmp_path):
     (closed,) = free_ports(1)
     async with shop(tmp_path) as world:
         await world.join("one", Archive("a"))
@@ -59,7 +59,7 @@ async def test_an_address_where_nobody_listens_is_an_alert_and_a_peer_that_has_e
         await listed(world, 0)
 
 
-async def test_participants_without_their_broker_name_it(tmp_path):
+async def test_participants_report_their_unreachable_broker(tmp_path):
     (tmp_path / "broker").mkdir()
     broker = Broker(tmp_path / "broker")
     await broker.start()

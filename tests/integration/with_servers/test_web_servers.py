@@ -75,7 +75,7 @@ async def run_program(name, argument):
     assert (ended.returncode, "Traceback" in ended.stderr) == (0, False), ended.stderr
 
 
-async def test_under_gevent_a_blocking_client_blocks_no_greenlet_and_shows_none_its_loop(tmp_path):
+async def test_under_gevent_a_blocking_client_blocks_no_greenlet_and_hides_its_event_loop(tmp_path):
     async with Participant(hosts=[Talker], folder=tmp_path):
         await run_program("gevent_program", tmp_path)
 
@@ -111,7 +111,7 @@ def test_a_program_may_use_its_participant_while_the_loop_stands_still(tmp_path)
     asyncio.run(host.wait_member())
 
 
-async def test_a_participant_works_on_another_loop_or_names_the_client(tmp_path, caplog):
+async def test_participant_calls_from_another_loop_work_or_suggest_the_client(tmp_path, caplog):
     def in_a_thread():
         assert asyncio.run(host.call("talker/a", Say("hi"))) == Utterance(1, "hi")
         asyncio.run(host.ingest("talker/c", Say("c"), token="t"))
@@ -169,7 +169,7 @@ async def test_a_program_with_one_folder_offers_the_api_on_a_port(tmp_path):
 
 
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
-async def test_the_end_of_async_with_rolls_nobody_back(tmp_path, durability):
+async def test_exiting_async_with_causes_no_rollback(tmp_path, durability):
     async with cluster(tmp_path, 1, durability=durability, recovery="auto") as made:
         place = {"cluster": CLUSTER, "coordinators": [made.c1.http], "store": made.store_url, "durability": durability}
         place |= {"secret_file": str(made.secret_file), "local": str(tmp_path / "local")}

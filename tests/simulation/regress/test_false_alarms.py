@@ -66,7 +66,7 @@ def test_a_simulation_with_a_pending_leave_is_not_quiescent():
         assert process.alive, "it waits for a coordinator"
 
 
-def test_a_map_to_a_name_in_use_counts_as_wrong_only_if_the_epoch_holds_that_name():
+def test_a_rename_to_a_used_name_is_invalid_only_if_the_epoch_has_that_name():
     with running(recovery=True, elsewhere=True) as cluster:
         require_commits(cluster, 1)
         operator, ledger = cluster.operator, cluster.log.leader.ledger

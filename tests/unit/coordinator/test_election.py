@@ -48,7 +48,7 @@ def test_a_lease_that_is_given_up_is_free_at_once_and_only_its_holder_gives_it_u
     assert follower(first.release(0).after).is_free
 
 
-def test_a_late_answer_neither_begins_a_term_nor_brings_one_back():
+def test_a_late_response_neither_starts_nor_revives_a_term():
     late = follower(ClusterRow())
     late.confirmed(late.take(0, above=0), LEAD_NS)
     first = leader()

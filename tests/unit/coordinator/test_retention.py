@@ -46,7 +46,7 @@ def test_each_rule_keeps_its_epochs_beside_the_newest_two(rules, older):
     assert sorted(wanted(NONE.changed(rules), times)) == [*older, 8, 9]
 
 
-def test_at_the_limit_hourly_epochs_come_before_those_within_a_time():
+def test_at_the_limit_hourly_epochs_take_priority_over_keep_within():
     kept = wanted(DEFAULT.changed({"keep_within_ms": 10**9}), {n: n * 10**9 for n in range(30_000)})
     assert len(kept) == KEPT_EPOCHS_MAX
     assert min(kept) == 3_599
@@ -136,7 +136,7 @@ def test_at_rest_the_store_gets_no_request_until_something_changes(world, change
     assert rounds < world.counts["rounds"] <= rounds + 4
 
 
-def test_an_object_whose_put_was_late_goes_before_the_collector_rests(world):
+def test_an_object_written_late_is_deleted_before_the_collector_becomes_idle(world):
     world.run(3)
     assert not ask(world)["objects"]
     world.bucket.objects[late := snapshot_key("b3:" + "a" * 64)] = b"late"
@@ -159,7 +159,7 @@ def test_coordinators_that_have_lost_their_data_delete_nothing(world):
     assert not world.counts["deletes"]
 
 
-def test_old_fences_go_and_the_newest_epoch_cannot_be_given_up(world):
+def test_old_fences_are_deleted_and_the_newest_epoch_cannot_be_given_up(world):
     world.run(3)
     world.bucket.objects |= {fence_key(number): b"{}" for number in range(2, 103)}
     assert list(ask(world)["objects"]) == [fence_key(2)]
@@ -176,7 +176,7 @@ def test_a_thorough_round_leaves_no_dead_chunk(world):
     assert sum(len(pack.entries) for pack in packs) == len(live)
 
 
-def test_the_horizon_stays_before_a_rollback_while_an_epoch_is_kept_that_it_gave_up(world):
+def test_the_horizon_stays_before_a_rollback_while_an_undone_epoch_is_retained(world):
     world.oracle._promised = set
     world.run(6)
     world._some_epoch = lambda: 3

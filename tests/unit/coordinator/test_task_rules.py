@@ -20,7 +20,7 @@ def epoch(number, incarnation=1, topology=1):
     return SimpleNamespace(epoch=number, incarnation=incarnation, topology=topology)
 
 
-def test_only_entries_that_control_nothing_make_room_or_expire(monkeypatch):
+def test_only_inactive_task_controls_are_evicted_or_expire(monkeypatch):
     monkeypatch.setattr(tasks, "TASK_CONTROLS_MAX", 2)
     state = Ledger("shop").state
     control(state, "a", "paused")
@@ -62,7 +62,7 @@ def test_an_epoch_decides_only_if_it_follows_a_complete_probe_of_the_same_proces
     assert not any(map(watch.can_decide, (epoch(4), epoch(5, incarnation=2), epoch(5, topology=2))))
 
 
-def test_epochs_are_requested_less_often_while_only_they_see_work():
+def test_epoch_requests_back_off_while_only_epochs_find_work():
     watch = TaskWatch("job")
     watch.probed(Barrier(1, 1, 0), complete=True, has_work=False)
     for number in range(1, 10):

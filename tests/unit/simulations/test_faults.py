@@ -43,13 +43,13 @@ def split(kind: str, **more: str) -> dict[str, set[str]]:
         return found
 
 
-def test_in_a_ring_each_reaches_two_neighbours():
+def test_a_ring_partition_leaves_each_participant_two_neighbours():
     found = split("partition-ring")
     assert {len(others) for others in found.values()} == {2}
     assert all(one in found[other] for one, others in found.items() for other in others)
 
 
-def test_over_a_bridge_two_halves_have_one_participant_in_common():
+def test_a_bridge_partition_leaves_one_participant_connected_to_both_halves():
     found = split("partition-bridge")
     bridges = [one for one, others in found.items() if len(others) == 5]
     assert len(bridges) == 1
@@ -57,15 +57,15 @@ def test_over_a_bridge_two_halves_have_one_participant_in_common():
     assert all(len(others) < 5 for one, others in found.items() if one != bridges[0])
 
 
-def test_halves_hear_nothing_of_each_other():
+def test_partitioned_halves_cannot_reach_each_other():
     assert {len(others) for others in split("partition-halves").values()} == {2}
 
 
-def test_a_lopsided_partition_takes_one_direction_only():
+def test_an_asymmetric_partition_blocks_only_one_direction():
     assert sorted(len(others) for others in split("partition-halves", other="out").values()) == [2, 2, 2, 5, 5, 5]
 
 
-def test_a_swizzle_clogs_and_unclogs_in_its_own_order_and_leaves_nothing():
+def test_a_swizzle_fault_blocks_links_and_then_restores_them_all():
     with cluster_with(Fault(kind="swizzle", at_ns=SECOND, for_ns=2 * SECOND)) as (cluster, injector):
         cluster.world.run(2 * SECOND)
         assert any(len(others) < 5 for others in reachable(cluster).values())
@@ -74,7 +74,7 @@ def test_a_swizzle_clogs_and_unclogs_in_its_own_order_and_leaves_nothing():
         assert injector.fired["swizzle"] == 1
 
 
-def test_an_operators_abort_at_a_point_ends_the_epoch_by_that_name():
+def test_an_operator_abort_fault_aborts_exactly_one_epoch():
     with cluster_with(Fault(kind="abort", at_ns=SECOND, point="order.sent"), nodes=3) as (cluster, injector):
         cluster.world.run(5 * SECOND)
         assert injector.fired["abort"] == 1

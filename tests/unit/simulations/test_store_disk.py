@@ -93,7 +93,7 @@ def test_a_folder_whose_name_was_lost_in_a_failed_fsync_is_made_durable_by_the_n
     assert store_on(disk.image()).get("packs/aa/one", size_max=100) == b"some bytes"
 
 
-def test_a_name_that_another_process_lost_in_a_failed_fsync_is_durable_once_it_is_already_there():
+def test_repeating_a_put_makes_it_durable_after_another_process_failed_to_sync_it():
     """A leader's manifest whose folder could not be synced, and the next leader that finds the same bytes there."""
     disk, store = new_store()
     store.put("epochs/1", b"first")

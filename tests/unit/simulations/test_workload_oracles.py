@@ -24,7 +24,7 @@ def talk(left, right, *said, turns=True):
     check_conversation(7, "one.1-two.1", left, right, [Utterance(*fields) for fields in said], turns=turns)
 
 
-def test_transcripts_are_consistent_with_the_floor_in_flight_or_at_one_side():
+def test_consistent_transcripts_pass_with_or_without_messages_in_flight():
     talk(Side("one", 3, TEXTS[:3]), Side("two", 2, TEXTS[:2]), ("two", 2, "c"))
     talk(Side("one", 3, TEXTS[:3]), Side("two", 3, TEXTS[1:3], floor=True))
     talk(Side("one", 4, TEXTS), Side("two", 2, TEXTS[:2]), ("two", 2, "c"), ("two", 3, "d"), turns=False)
@@ -112,7 +112,7 @@ def step(before, segments, *, written, touched, keys=100):
 BASE = (("one", 500), ("two", 500))
 
 
-def test_an_epoch_may_write_what_changed_and_what_replaces_something():
+def test_an_epoch_may_write_changed_and_replacement_segments():
     first, what = step(None, BASE, written=1000, touched=100)
     assert what == ""
     part, what = step(first, (*BASE, ("new", 300)), written=1300, touched=110)

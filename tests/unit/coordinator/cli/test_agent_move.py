@@ -57,7 +57,7 @@ def test_what_cannot_be_moved_is_reported_before_an_epoch_is_taken(
     assert changes(world) == []
 
 
-def test_an_agent_that_is_there_already_costs_nothing(ask: Cli, world: FakeApi) -> None:
+def test_moving_an_agent_to_its_current_host_does_nothing(ask: Cli, world: FakeApi) -> None:
     ended = ask("agent", "move", "worker/a", "p1")
     assert ended.code == 0
     assert "already" in ended.out

@@ -141,7 +141,7 @@ def test_effects_are_a_table_and_whoever_is_missing_is_reported(ask: Cli, api: F
     assert ask("effects", "list").out == "no effects\n"
 
 
-def test_an_answer_of_another_build_is_shown_as_far_as_it_goes(ask: Cli, api: FakeApi) -> None:
+def test_a_response_from_another_build_is_shown_as_far_as_it_is_understood(ask: Cli, api: FakeApi) -> None:
     for path, arguments in [
         ("/v1/effects", ("effects", "list")),
         ("/v1/questions", ("questions", "list")),

@@ -101,7 +101,7 @@ def test_a_fork_needs_a_name_a_store_and_a_secret_of_its_own(made: Made, cli: Cl
     assert not (made.folder / "store" / "try").exists()
 
 
-def test_a_store_that_holds_something_else_is_no_place_for_a_fork(made: Made, cli: Cli, tmp_path: Path) -> None:
+def test_a_fork_refuses_a_store_with_other_content(made: Made, cli: Cli, tmp_path: Path) -> None:
     assert cli("epoch", "fork", "3", *options(made)).code == Exit.DONE
     other = tmp_path / "other"
     other.mkdir()

@@ -74,7 +74,7 @@ def test_a_plan_that_would_be_refused_ends_it_before_anything_is_touched(ask: Cl
     ("status", "code", "exit_code"),
     [(404, "unknown", 3), (409, "not-committed", 6), (422, "corrupt", 4), (409, "bad-map", 6)],
 )
-def test_an_epoch_that_cannot_be_gone_back_to_ends_with_its_own_code(
+def test_an_unrestorable_epoch_has_its_own_exit_code(
     ask: Cli, world: FakeApi, status: int, code: str, exit_code: int
 ) -> None:
     world.refuse("POST", "/v1/epochs/3/check", status, code, "epoch 3 is no good")
@@ -95,7 +95,7 @@ def test_latest_continues_where_the_newest_is_damaged_and_says_so(ask: Cli, worl
     assert "2 epochs and 20 s further back" in ended.out
 
 
-def test_renames_and_losses_go_along_with_check_and_restore(ask: Cli, world: FakeApi) -> None:
+def test_map_and_allow_unclaimed_are_sent_with_check_and_restore(ask: Cli, world: FakeApi) -> None:
     ended = ask(*RESTORE, "--yes", "--map", "buyer/a=buyer/b", "--map", "buyer/c=buyer/d", "--allow-unclaimed")
     assert ended.code == 0, ended.err
     wanted = {"buyer/a": "buyer/b", "buyer/c": "buyer/d"}

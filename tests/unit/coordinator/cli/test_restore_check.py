@@ -127,7 +127,7 @@ def test_an_invalid_app_exits_with_2(cli: Cli, made: Made, app: str, suffix: str
     assert problem in ended.err
 
 
-def test_a_running_cluster_is_asked_and_its_answer_told(ask: Cli, api: FakeApi) -> None:
+def test_a_running_cluster_is_queried_and_its_answer_is_printed(ask: Cli, api: FakeApi) -> None:
     document = {
         "epoch": 3,
         "ok": True,

@@ -50,7 +50,7 @@ def test_an_unknown_name_exits_with_3_and_suggests_the_nearest(ask: Cli, api: Fa
     assert not [request for request in asked(api) if request[0] == "POST"]
 
 
-def test_a_lost_answer_to_unpin_is_not_asked_for_again(ask: Cli, api: FakeApi) -> None:
+def test_unpin_is_not_retried_after_a_lost_response(ask: Cli, api: FakeApi) -> None:
     """The second answer would be that there is no such savepoint."""
     api.on("DELETE", "/v1/savepoints/x", Answer(cut=True))
     ended = ask("epoch", "unpin", "x")
@@ -205,9 +205,7 @@ def fork(cli: Cli, made: Made, *options: object) -> object:
     )
 
 
-def test_a_fork_asks_the_coordinators_what_a_name_is_and_pins_nothing_where_all_is_kept(
-    cli: Cli, made: Made, api: FakeApi
-) -> None:
+def test_fork_resolves_a_savepoint_name_and_pins_nothing_under_keep_all(cli: Cli, made: Made, api: FakeApi) -> None:
     api.on("GET", "/v1/policy", {"keep_all": True})
     api.on("GET", "/v1/epochs/x", {**COMMITTED, "epoch": 3})
     api.on("GET", "/v1/status", {"cluster": "shop"})

@@ -100,7 +100,7 @@ def test_many_missing_participants_are_counted_and_some_named():
     assert "last heard" not in verdict.cause
 
 
-def test_aborted_epoch_tells_participant_phase_cause_and_open_channels():
+def test_aborted_epoch_reports_participant_phase_cause_and_open_channels():
     world = cluster("a", "b", "c", policy=MANUAL)
     c = world.participants["c"]
     c._take_part = lambda order: None
@@ -146,7 +146,7 @@ def test_committed_epoch_names_the_slowest_of_each_phase_and_the_leaders_part():
     assert answer["phases"][1] == {"participant": "b", "phase": "upload", "took_ms": 30.0, "ms": 30.0}
 
 
-def test_open_epoch_tells_who_is_waited_for_here_and_on_a_follower():
+def test_open_epoch_reports_awaited_participants_on_leader_and_follower():
     world = cluster("a", "b", policy=replace_struct(MANUAL, deadline_ns=60 * SECOND))
     world.participants["b"].reports = False
     world.trigger()

@@ -32,7 +32,7 @@ def call_steadily(world, seconds):
     return world.ledger.state.epoch - before
 
 
-def test_a_caller_does_not_wait_for_the_pause_and_the_next_epoch_of_an_agent_does():
+def test_a_callers_epoch_skips_the_minimum_pause_but_an_agents_does_not():
     world = after_one_epoch()
     ask(world)
     ask(world, "a later wish does not hide the caller", by="b")

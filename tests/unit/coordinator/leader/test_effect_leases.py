@@ -36,13 +36,13 @@ def renewals(world, participant):
         ({"recovery": "off"}, "none"),
     ],
 )
-def test_the_rule_comes_with_the_registration_and_is_not_repeated(settings, rule):
+def test_the_lease_rule_is_sent_once_at_registration(settings, rule):
     world = cluster("a", "b", policy=policy(**settings))
     world.run(2)
     assert rules(world.participants["a"]) == [rule]
 
 
-def test_members_hear_when_a_taker_or_a_new_policy_changes_the_rule():
+def test_members_are_notified_when_an_adopter_or_a_new_policy_changes_the_lease_rule():
     world = cluster("a", policy=policy(takeover_after_ns=0))
     taker = world.add("b", kinds=("worker",))
     world.run(1)
@@ -67,7 +67,7 @@ def test_a_session_that_has_ended_gets_no_renewal():
     ]
 
 
-def test_a_leader_that_has_slept_renews_nothing_until_it_would_have_heard_of_a_successor():
+def test_a_paused_leader_renews_no_lease_until_it_could_have_detected_a_successor():
     world = cluster("a", policy=policy())
     a = world.participants["a"]
     world.now += 20_000_000_000

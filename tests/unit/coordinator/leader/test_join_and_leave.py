@@ -121,7 +121,7 @@ def test_losing_a_host_of_only_adopted_agents_causes_a_rollback():
 
 
 @pytest.mark.parametrize(("met", "incarnation"), [(True, 1), (False, 2)])
-def test_without_an_identity_a_visitor_from_before_an_upgrade_gets_the_rollback_that_its_input_needs(met, incarnation):
+def test_without_a_cluster_identity_a_lost_legacy_agentless_participant_causes_a_rollback(met, incarnation):
     world = with_epoch("a")
     visit(world)
     world.run(1)
@@ -153,7 +153,7 @@ def test_agents_of_a_lost_participant_stay_its_own(then, epoch):
     assert world.replicas_agree()
 
 
-def test_each_crash_of_a_series_undoes_less():
+def test_repeated_crashes_shorten_the_epoch_interval_so_each_undoes_less():
     world = cluster("a", "b", policy=replace_struct(RECOVERING, kind="periodic", interval_ns=10 * SECOND))
 
     def gap():
@@ -216,7 +216,12 @@ def stays_its_own():
         (Members, "epoch_first", lambda *_: None, comes_and_goes),
         (Rollbacks, "continue_without", lambda *_: True, test_rollback_continues_without_an_agentless_participant),
         (Participants, "of_lost_members", lambda *_, but: set(), stays_its_own),
-        (series, "epoch_due", lambda _, last_started, by_policy: by_policy, test_each_crash_of_a_series_undoes_less),
+        (
+            series,
+            "epoch_due",
+            lambda _, last_started, by_policy: by_policy,
+            test_repeated_crashes_shorten_the_epoch_interval_so_each_undoes_less,
+        ),
     ],
 )
 def test_a_mutant_is_caught(monkeypatch, owner, name, bug, oracle):

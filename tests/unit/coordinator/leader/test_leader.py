@@ -125,7 +125,7 @@ def test_connected_participant_that_says_nothing_loses_its_lease_and_is_fenced()
     assert world.participants["b"].connection is None, "hung up on"
 
 
-def test_short_loss_of_connection_costs_nothing():
+def test_brief_disconnection_has_no_effect():
     world = cluster("a", "b")
     world.participants["b"].reports = False
     world.trigger()
@@ -152,7 +152,7 @@ def test_late_report_is_refused_and_its_epoch_stays_aborted():
     assert world.state_of(1) == "aborted"
 
 
-def test_report_of_an_epoch_that_never_was_is_refused():
+def test_report_for_an_unknown_epoch_is_refused():
     world = cluster("a", "b")
     b = world.participants["b"]
     b.send(LocalReport(session=b.session, incarnation=1, epoch=77, snapshot=digest(b"x")))
@@ -555,7 +555,7 @@ def test_participant_with_thousands_of_agents_registers_in_parts_that_each_fit()
     world.run(until=lambda: world.state_of(1) == "committed")
 
 
-def test_leader_that_dies_between_two_parts_leaves_an_announcement_that_the_next_one_restarts():
+def test_multipart_registration_restarts_after_a_leader_crash_between_parts():
     world = cluster("a")
     agents = tuple(f"worker/{'y' * 50}-{i:04}" for i in range(3000))
     world.add("b", agents=agents)
@@ -597,7 +597,7 @@ def test_a_follower_refuses_requests_and_points_to_the_leader():
         assert answer.result["code"] == "not-leader"
 
 
-def test_nothing_is_acted_on_before_the_own_entry_is_applied():
+def test_leader_does_not_act_before_its_own_entry_is_applied():
     ledger = Ledger("shop")
     machine = Leader(ledger, coordinator="c1", client="c1.1")
     now = Instant(5)
@@ -615,7 +615,7 @@ def test_nothing_is_acted_on_before_the_own_entry_is_applied():
         assert proposed.command.kind == kind, "the registration waited"
 
 
-def test_request_on_its_way_when_leadership_is_lost_is_answered_as_unknown():
+def test_request_in_flight_when_leadership_is_lost_gets_an_unknown_outcome():
     world = cluster("a", "b")
     world.proposal_faults["start"] = "lose"
     request = world.trigger()
@@ -743,7 +743,7 @@ def test_reports_that_arrive_together_go_into_few_entries_that_each_fit():
     assert all(len(t) <= COMMAND_BYTES_MAX for t in entries)
 
 
-def test_each_member_hears_of_seal_and_commit_and_a_repeated_report_is_answered_again():
+def test_members_are_notified_of_seal_and_commit_and_a_repeated_report_is_answered_again():
     world = cluster("a", "b")
     world.trigger()
     world.run(1)
@@ -755,7 +755,7 @@ def test_each_member_hears_of_seal_and_commit_and_a_repeated_report_is_answered_
     assert [type(m) for m in a.received[heard:]] == [EpochCommitted]
 
 
-def test_participant_that_missed_the_end_is_told_when_it_comes_back_and_by_its_heartbeat():
+def test_participant_learns_a_missed_epoch_outcome_on_reconnect_and_by_heartbeat():
     world = cluster("a", "b")
     b = world.participants["b"]
     world.trigger()
@@ -929,7 +929,7 @@ def test_corrupt_object_of_a_sealed_epoch_is_reported_without_aborting():
         MessageArrived(connection=999, message=Heartbeat(session=1)),
     ],
 )
-def test_answer_that_nobody_waits_for_any_more_changes_nothing(event):
+def test_stale_completion_event_is_ignored(event):
     world = cluster("a", "b")
     before = world.leader.machine.statistics()
     effects = world.leader.machine.step(event, Instant(world.now))
@@ -953,7 +953,7 @@ def test_repeated_report_of_a_sealed_epoch_is_answered_with_the_seal():
     assert a.sealed == [1, 1]
 
 
-def test_stranger_that_speaks_for_a_dead_session_is_fenced():
+def test_new_connection_that_uses_an_ended_session_is_fenced():
     world = cluster("a", "b")
     world.kill_participant("b")
     world.run(LEASE_NS / SECOND + 1)
@@ -965,7 +965,7 @@ def test_stranger_that_speaks_for_a_dead_session_is_fenced():
     assert [e.reason for e in effects if isinstance(e, CloseConnection)] == ["fenced"]
 
 
-def test_failure_told_of_an_epoch_that_has_ended_or_is_sealed_changes_nothing():
+def test_failure_report_for_a_sealed_or_unknown_epoch_changes_nothing():
     world = sealed_world()
     a = world.participants["a"]
     for epoch in (1, 8):

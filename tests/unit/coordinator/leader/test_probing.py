@@ -165,7 +165,7 @@ def test_a_late_refusal_does_not_harm_a_reconnected_participant():
     assert world.ledger.state.participants["b"].state == "member"
 
 
-def test_participant_that_continues_from_its_log_is_waited_for_by_nobody_else():
+def test_participant_resuming_from_its_log_skips_the_topology_settle_delay():
     """Nobody else can be about to join the same topology, so it does not wait for further changes."""
     world = listening("a", "b", policy=replace_struct(RECOVERING, durability="turn"), durability="turn")
     session = world.participants["b"].session

@@ -44,7 +44,7 @@ def test_one_host_with_the_code_is_asked_after_takeover_after_and_nothing_rolls_
     assert (orders(world), world.ledger.state.incarnation) == ({"b": 1}, 1)
 
 
-def test_a_passing_failure_is_retried_and_a_rollback_comes_when_all_have_refused(world):
+def test_a_transient_failure_is_retried_and_a_rollback_follows_when_all_hosts_refuse(world):
     world.run(6)
     fail(world, "b", final=False)
     fail(world, "c", final=True)

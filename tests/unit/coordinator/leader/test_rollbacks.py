@@ -33,7 +33,7 @@ def recovered(world, incarnation):
     return lambda: world.running(incarnation)
 
 
-def test_participant_that_comes_back_takes_the_cluster_to_the_newest_epoch():
+def test_returning_participant_rolls_the_cluster_back_to_the_newest_epoch():
     world = with_epoch("a", "b", "c")
     world.kill_participant("b")
     world.revive("b")
@@ -64,7 +64,7 @@ def test_silent_participant_is_lost_when_its_lease_is_over():
     world.run(until=lambda: world.ledger.state.participants["b"].state == "lost")
 
 
-def test_connection_that_comes_back_at_once_costs_nothing():
+def test_immediate_reconnect_causes_no_rollback():
     world = with_epoch("a", "b")
     world.participants["b"].disconnect("cable")
     world.later(100 * MS, world.participants["b"].connect)
@@ -92,7 +92,7 @@ def test_others_continue_until_the_lost_one_is_back():
     world.run(until=recovered(world, 2))
 
 
-def test_agents_of_one_that_stays_down_go_to_those_that_can_take_them():
+def test_agents_of_a_host_that_stays_down_move_to_eligible_hosts():
     world = World(policy=RECOVERING)
     world.elect(world.coordinators[0])
     world.add("a", "b", kinds=("worker",))
@@ -243,7 +243,7 @@ def test_failed_fence_is_retried_before_any_restore_command_is_sent():
 
 
 @pytest.mark.parametrize("kind", ["fence", "restored", "rollback-failed"])
-def test_entry_of_an_older_incarnation_that_is_on_its_way_blocks_nothing(kind):
+def test_pending_entry_of_an_older_incarnation_does_not_block_the_new_one(kind):
     """It occupies the slot that the same command needs for the newer incarnation."""
     world = with_epoch("a", "b", "c")
     held = []
@@ -551,7 +551,7 @@ def test_operator_moves_an_agent_with_a_rollback_to_the_newest_epoch():
 
 
 @pytest.mark.parametrize(("epoch", "code"), [(7, "unknown"), (2, "not-committed")])
-def test_operator_is_refused_what_cannot_be_restored(epoch, code):
+def test_operator_request_for_an_impossible_restore_is_refused(epoch, code):
     world = with_epoch("a", "b")
     for participant in world.participants.values():
         participant.reports = False
@@ -635,7 +635,7 @@ def test_any_mixture_of_failures_ends_in_one_incarnation(seed):
     assert world.replicas_agree()
 
 
-def test_epoch_follows_a_leave_so_that_a_rollback_does_not_need_who_has_left():
+def test_epoch_follows_a_leave_so_that_rollbacks_do_not_need_the_departed_participant():
     world = with_epoch("a", "b", "c")
     c = world.participants["c"]
     c.send(Leave(session=c.session))
@@ -762,7 +762,7 @@ def test_repeated_restore_request_joins_the_running_rollback():
     assert world.ledger.state.incarnation == 2
 
 
-def test_with_a_manual_policy_the_same_command_is_another_rollback_when_a_member_was_lost_on_the_way():
+def test_manual_restore_repeated_after_losing_a_member_starts_a_new_rollback():
     world = cluster("a", "b", policy=replace_struct(RECOVERING, recovery="manual"))
     world.run(until=world.ready)
     commit(world, 1)
@@ -794,7 +794,7 @@ def test_fallback_from_a_damaged_epoch_never_undoes_an_operators_restore():
     assert world.ledger.state.rollback.epoch == 1, "epoch 2 was given up"
 
 
-def test_policy_may_refuse_to_go_further_back_by_itself():
+def test_policy_can_forbid_automatic_fallback_to_an_older_epoch():
     world = cluster("a", "b", policy=replace_struct(RECOVERING, fallback="refuse"))
     for number in (1, 2):
         world.run(until=world.ready)
@@ -851,7 +851,7 @@ def test_repeated_rename_restore_to_the_start_joins_the_running_rollback():
     assert world.ledger.state.incarnation == 3
 
 
-def test_before_the_first_epoch_a_name_that_was_given_is_kept_too():
+def test_rename_before_the_first_epoch_is_preserved():
     world = renamed_at_the_start("worker/z")
     world.kill_participant("a")
     world.revive("a")
@@ -892,7 +892,7 @@ def test_operator_renames_at_the_start_compose_with_earlier_renames():
     assert order.ancestry.current_name("worker/y", 2) == "worker/z"
 
 
-def test_going_further_back_than_a_rename_keeps_the_name_and_what_was_given_up():
+def test_rollback_to_before_a_rename_keeps_renames_and_dropped_agents():
     world = with_epoch("a", "b", "c")
     world.kill_participant("b")
     world.kill_participant("c")
@@ -910,7 +910,7 @@ def test_going_further_back_than_a_rename_keeps_the_name_and_what_was_given_up()
     assert (record.epoch, record.renames, record.dropped) == (1, (("worker/b", "worker/z"),), ("worker/c",))
 
 
-def test_agent_that_was_given_up_and_is_hosted_again_is_not_given_up_once_more():
+def test_dropped_agent_that_is_hosted_again_is_not_dropped_again():
     """It begins anew. A rollback to the epoch that holds the earlier agent restores that one."""
     world = with_epoch("a", "b")
     world.kill_participant("b")
@@ -984,7 +984,7 @@ def lose(world, *names):
     world.run(until=lambda: all(world.ledger.state.participants[name].state == "lost" for name in names))
 
 
-def test_a_participant_that_may_have_a_turn_log_is_waited_for_forever_where_nobody_takes_its_agents_over():
+def test_a_participant_that_may_have_a_turn_log_is_awaited_forever_if_takeover_is_off():
     world = with_newcomers("b")
     lose(world, "b")
     world.run(100)

@@ -71,7 +71,7 @@ def test_a_ledger_refusal_is_returned_to_the_caller():
     assert world.answers[request]["code"] == "unknown"
 
 
-def test_request_on_its_way_when_leadership_is_lost_is_answered_as_unknown_and_may_be_asked_again():
+def test_request_in_flight_when_leadership_is_lost_gets_an_unknown_outcome_and_can_be_retried():
     world = committed()
     world.proposal_faults["pin"] = "lose"
     request = pin(world, 1, "x")
@@ -85,7 +85,7 @@ def test_request_on_its_way_when_leadership_is_lost_is_answered_as_unknown_and_m
     assert world.answers[request]["outcome"] in {"pinned", "already"}
 
 
-def test_participants_hear_with_each_commit_which_epochs_are_kept():
+def test_each_commit_notifies_participants_of_the_retained_epochs():
     """So that they keep what a way back to one of them needs."""
     world = committed()
     pin(world, 1, "x")
@@ -106,7 +106,7 @@ def test_participants_hear_with_each_commit_which_epochs_are_kept():
         assert [(record.epoch, record.kept) for record in heard] == [(1, ()), (2, (1,)), (3, (2,))]
 
 
-def test_names_outlive_leaders_that_die_and_restart_and_rollbacks():
+def test_savepoints_survive_leader_crashes_restarts_and_rollbacks():
     world = committed(policy=RECOVERING)
     pin(world, 1, "x")
     world.run(0.1)

@@ -105,7 +105,7 @@ def test_put_of_the_previous_leader_that_comes_first_wins_and_the_epoch_commits(
     assert world.participants["a"].ends == {1: "committed"}
 
 
-def test_leader_that_finds_the_key_taken_abandons_although_it_could_make_the_manifest():
+def test_leader_that_finds_a_tombstone_abandons_the_epoch_even_after_repair():
     """An earlier leader found damage that is repaired now. But the key is taken for good."""
     world, _ = orphaned()
     good = world.store.get(spoil_key := snapshot_key(world.epoch(1).members["a"].snapshot), size_max=1 << 20)
@@ -170,7 +170,7 @@ def test_store_that_cannot_be_read_is_no_reason_to_abandon():
     world.run(until=lambda: world.state_of(1) == "committed", limit=5)
 
 
-def test_damage_that_is_fixed_in_time_costs_nothing():
+def test_damage_repaired_in_time_does_not_abandon_the_epoch():
     world, _ = orphaned()
     key = snapshot_key(world.epoch(1).members["a"].snapshot)
     good = world.store.get(key, size_max=1 << 20)
@@ -394,7 +394,7 @@ def test_later_epoch_that_is_sealed_already_commits_behind_one_that_is_abandoned
 # ----------------------------------------------------------------------------------
 
 
-def test_answer_about_another_manifest_abandons_nothing():
+def test_store_result_for_another_manifest_abandons_nothing():
     world, _ = orphaned()
     spoil(world)
     next_leader(world)
@@ -406,7 +406,7 @@ def test_answer_about_another_manifest_abandons_nothing():
 
 
 @pytest.mark.parametrize("asked_again", [False, True])
-def test_answer_that_comes_after_its_leader_has_restarted_counts(asked_again):
+def test_tombstone_result_from_an_earlier_leadership_still_aborts_the_epoch(asked_again):
     """The key is taken for good, whichever leadership asked for it and why."""
     world, _ = orphaned()
     spoil(world)

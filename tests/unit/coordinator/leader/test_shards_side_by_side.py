@@ -14,7 +14,7 @@ from protocol.shards import SHARDS, Shards
 
 
 @pytest.mark.parametrize("in_database", [True, False])
-def test_the_first_member_loads_alone_and_no_shard_is_ordered_twice(in_database):
+def test_the_first_member_loads_alone_and_no_shard_is_assigned_twice(in_database):
     ledger = Ledger("shop")
     context, state = LeaderContext(ledger, client="c1.1", lease_ns=LEASE_NS, in_database=in_database), ledger.state
     for n in range(1, 5):

@@ -34,7 +34,7 @@ def resume(log, **fields):
     )
 
 
-def test_the_commit_lets_the_member_go_and_a_snapshot_of_the_ledger_keeps_its_agents():
+def test_the_commit_releases_the_member_and_a_ledger_snapshot_keeps_its_agents():
     log = last_epoch_sealed()
     assert log.commit(1)["left"] == [1]
     replica = Ledger("shop")
@@ -57,7 +57,7 @@ def test_a_member_that_dies_before_the_commit_is_lost():
     assert [member.id for member in log.ledger.participants.lost_members()] == ["a"]
 
 
-def test_to_declare_suspended_agents_does_not_begin_them_again():
+def test_declaring_suspended_agents_does_not_restart_them():
     log = back()
     assert log.ledger.participants.host_of("w/a") is None
     assert resume(log)["ok"]

@@ -198,7 +198,7 @@ def test_names_and_reasons_are_printable_and_bounded():
 # --- ids ------------------------------------------------------------------------------------------------------------
 
 
-def test_command_that_comes_again_is_applied_once_and_answered_with_its_first_result():
+def test_repeated_command_is_applied_once_and_returns_its_first_result():
     log = cluster("a")
     first = log.start()
     text = log.texts[-1]
@@ -357,7 +357,7 @@ def test_participant_of_a_later_incarnation_is_not_of_this_cluster():
     assert Log().register("a", incarnation=2)["code"] == "fenced"
 
 
-def test_announcement_is_used_by_its_own_process_only_and_must_be_whole():
+def test_announcement_must_be_complete_and_is_usable_only_by_its_own_process():
     log = Log()
     parts = {"participant": "a", "boot_id": "boot-1"}
     log.do(AnnounceCommand, **parts, offset=0, agents=("w/1", "w/2"))
@@ -439,7 +439,7 @@ def test_topology_change_proposed_twice_is_one_change():
     assert log.topology()["code"] == "topology-unchanged"
 
 
-def test_leaver_is_out_and_joiner_is_in_with_the_next_topology():
+def test_next_topology_removes_leaving_members_and_adds_joining_ones():
     log = cluster("b", "a")
     log.do(LeaveCommand, session=1)
     log.register("c")
@@ -507,7 +507,7 @@ def test_members_and_sessions_are_fixed_at_the_start():
         ({"participant": "c"}, "foreign"),
     ],
 )
-def test_report_that_is_not_of_this_epoch_is_an_outcome_and_counts_nothing(fields, outcome):
+def test_mismatched_report_returns_its_outcome_and_is_not_counted(fields, outcome):
     log = cluster("a", "b")
     log.start()
     assert log.report(1, "a", **fields) == outcome
@@ -605,7 +605,7 @@ def test_aborted_epoch_is_neither_sealed_nor_committed_nor_aborted_again():
     assert log.ledger.state.aborted_count == 1
 
 
-def test_epoch_that_never_was_is_unknown():
+def test_nonexistent_epoch_is_unknown():
     log = cluster("a")
     assert [log.abort(4)["code"], log.seal(4)["code"], log.commit(4)["code"]] == ["unknown"] * 3
 
@@ -877,7 +877,7 @@ def test_a_fork_begins_from_an_epoch_that_it_did_not_take_and_continues_from_its
     assert log.ledger.state.rollbacks[4].manifest == MANIFEST
 
 
-def test_a_fork_is_founded_once_and_never_where_something_has_happened():
+def test_a_fork_is_initialized_once_and_only_in_an_unused_ledger():
     log = Log()
     found(log)
     before = log.ledger.digest()

@@ -35,7 +35,7 @@ def test_members_resume_from_their_logs_and_only_a_later_rollback_skips_numbers(
 
 
 @pytest.mark.parametrize("why", ["a later fence", "a store that was put back", "a join", "a leave"])
-def test_everybody_goes_back_if_the_ledger_may_be_behind_the_logs(why):
+def test_all_participants_roll_back_if_the_ledger_may_be_behind_the_logs(why):
     log = turned("a", "b")
     if why == "a join":
         log.register("c", durability="turn")
@@ -82,7 +82,7 @@ def test_a_gap_is_opened_unless_all_logs_are_seen_to_be_whole(found, said, holds
     assert gap is None if said is None else (said in gap.why, gap.holds) == (True, holds)
 
 
-def test_a_folder_says_nothing_of_a_database_and_closing_an_earlier_gap_leaves_the_later_one_open():
+def test_an_intact_folder_does_not_prevent_a_database_gap_and_gaps_close_separately():
     log, names = turned("a"), []
     log.ledger.state.participants["a"].shared_log = True
     for at in (NOW, NOW + 10**9):

@@ -89,7 +89,7 @@ def test_what_an_operator_has_given_up_stays_given_up(world):
     assert [record.epoch for record in ledger.retirement.kept()] == [1, 2, 3]
 
 
-def test_epochs_and_savepoints_that_the_store_lacks_go_and_the_backups_epoch_is_kept_again(world):
+def test_recovery_drops_missing_epochs_and_savepoints_and_readmits_the_backups_epoch(world):
     ledger = world.ledger
     ledger.savepoints.pin(PinCommand(epoch=3, name="lost"))
     ledger.retirement.retire(
@@ -112,7 +112,7 @@ def test_old_ledger_does_not_keep_a_resumed_agent_suspended(world):
     assert recovered(state, in_store(world, 1, 3)).state.suspended == ()
 
 
-def test_a_running_ledger_keeps_a_backups_epoch_again_only_if_it_is_the_one_that_it_had(world):
+def test_a_running_ledger_readmits_a_backups_epoch_only_if_it_matches(world):
     ledger = world.ledger
     ledger.retirement.retire(
         RetireCommand(epochs=((1, 1),), through=3, incarnation=1, rules=ledger.state.retention_in_force)

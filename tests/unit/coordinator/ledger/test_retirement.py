@@ -23,7 +23,7 @@ def retire(ledger, **other):
     return result.get("code"), [record.epoch for record in ledger.retirement.kept()]
 
 
-def test_old_epochs_go(ledger):
+def test_old_epochs_are_retired(ledger):
     assert retire(ledger) == (None, [3, 4])
 
 

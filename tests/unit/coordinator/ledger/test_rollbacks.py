@@ -181,7 +181,7 @@ def test_second_failure_during_a_restore_supersedes_it():
     assert restored(log, "a", "b")["state"] == "done"
 
 
-def test_restored_of_another_session_does_not_count():
+def test_restore_acknowledgement_from_another_session_is_ignored():
     log = recovering("a")
     roll_back(log)
     fence(log)
@@ -247,7 +247,7 @@ def test_lost_member_regains_its_adopted_agents(kinds, recovery, again):
 
 
 @pytest.mark.parametrize("undone", [False, True])
-def test_an_agent_that_left_gracefully_with_its_new_host_is_a_new_one_where_it_begins_again(undone):
+def test_an_agent_that_left_with_its_adopter_restarts_as_a_new_agent(undone):
     """With the same number its messages would get ids that others know already, unless the rollback undoes them all."""
     log = recovering("a", "b", "c")
     lose(log, "a")
@@ -278,7 +278,7 @@ def left_elsewhere():
 
 @pytest.mark.parametrize("alive", [True, False])
 @pytest.mark.parametrize("undone", [False, True])
-def test_what_a_rollback_undoes_decides_whether_an_agent_that_left_elsewhere_is_a_new_one(alive, undone):
+def test_an_agent_that_left_with_its_adopter_is_new_unless_a_rollback_undoes_the_leave(alive, undone):
     """A rollback to before the agent left repeats its work with the same ids, whether its first host is live
     or lost.
     """
@@ -319,7 +319,7 @@ def test_renamed_agent_cannot_be_adopted_under_its_old_name():
     assert log.ledger.state.adoptions == {}
 
 
-def test_member_that_comes_back_is_a_new_one_where_the_policy_is_off_by_then():
+def test_returning_member_starts_fresh_if_recovery_was_turned_off():
     """No rollback undoes what it sent before. With the same ids others would take the new messages for the old ones."""
     log = recovering("a", "b")
     lose(log, "b")
@@ -515,7 +515,7 @@ def test_new_leader_is_noted_in_a_running_rollback():
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_any_order_of_repeated_and_late_commands_ends_alike(seed):
+def test_any_order_of_repeated_and_late_commands_gives_the_same_state(seed):
     """Notes of two incarnations come shuffled and repeated.
 
     The record is done exactly when all its own members have restored.
@@ -558,7 +558,7 @@ def test_a_rollback_that_comes_late_does_not_give_up_what_was_committed_since():
     assert roll_back(log, epoch=newest)["ok"], "an operator named it"
 
 
-def test_names_and_losses_follow_all_rollbacks_since_an_epoch():
+def test_renames_and_dropped_agents_are_tracked_across_all_rollbacks_since_an_epoch():
     """An agent is renamed twice, by rollbacks to different epochs.
 
     One that was given up in between has its new name, too.

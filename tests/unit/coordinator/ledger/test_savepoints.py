@@ -140,7 +140,7 @@ def test_a_pinned_epoch_is_kept_until_its_last_name_is_removed():
     assert pin(log, 1, "x")["code"] == "ended"
 
 
-def test_members_of_savepoints_count_as_rows_like_all_others(monkeypatch):
+def test_member_rows_of_savepoints_are_trimmed_like_all_others(monkeypatch):
     monkeypatch.setattr("coordinator.ledger.epochs.EPOCH_MEMBER_ROWS_MAX", 2)
     log = committed()
     commit(log, 2, OTHER, MANIFEST)
@@ -215,7 +215,7 @@ def test_a_fork_begins_without_names_and_has_its_own():
 # --- dumps, and other builds ----------------------------------------------------------------------------------------
 
 
-def test_savepoints_are_in_the_dump_in_the_digest_and_the_same_whatever_came_first():
+def test_savepoints_are_in_the_dump_and_digest_regardless_of_creation_order():
     one, other = committed(), committed()
     for log, names in ((one, ("a", "b", "c")), (other, ("c", "a", "b"))):
         for name in names:

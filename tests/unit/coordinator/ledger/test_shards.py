@@ -66,7 +66,7 @@ def test_a_late_or_impossible_release_is_refused(wrong):
     assert not release(hosts("a"), **wrong)["ok"]
 
 
-def test_a_rollback_spreads_a_lost_hosts_shards_and_remembers_it_even_after_one_that_never_began():
+def test_a_rollback_spreads_a_lost_hosts_shards_and_records_the_former_host():
     log = hosts("a", "b", "c")
     assert counts(log) == {"a": 342, "b": 342, "c": 340}
     roll_back(log)

@@ -28,7 +28,7 @@ def with_copy(session, keys=KEYS):
     return store
 
 
-def test_a_copy_that_was_changed_or_is_of_another_secret_counts_as_none():
+def test_a_modified_ledger_copy_or_one_with_another_secret_is_ignored():
     store = with_copy(1)
     assert read_copy(store, KEYS).ledger == "dump"
     assert read_copy(store, ClusterKeys.from_secret(bytes(range(1, 33)))) is None
@@ -121,7 +121,7 @@ def test_only_changes_are_copied_and_an_unfinished_backup_leaves_the_last_one_wh
         assert database.execute("SELECT * FROM steps").fetchall() == [(1,), (2,)]
 
 
-def test_a_backup_that_has_lost_a_file_brings_nothing_back(tmp_path, log):
+def test_a_backup_with_a_missing_file_restores_nothing(tmp_path, log):
     back_up(tmp_path)
     next((tmp_path / "backup").rglob("1.log")).unlink()
     with pytest.raises(StoreError, match="missing from the backup"):

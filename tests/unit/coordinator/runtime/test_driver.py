@@ -328,7 +328,7 @@ async def test_a_history_that_hangs_does_not_keep_the_collector_from_old_epochs(
     release.set()
 
 
-async def test_reads_that_keep_every_thread_do_not_keep_the_leader_from_the_store(made):
+async def test_reads_that_occupy_every_thread_do_not_block_the_leaders_store_access(made):
     release = threading.Event()
     reads = [
         asyncio.create_task(made.driver.in_thread(lambda: release.wait(10))) for _ in range(driver_module.STORE_THREADS)

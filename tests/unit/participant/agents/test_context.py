@@ -84,7 +84,7 @@ def test_message_ids_derive_from_their_parent():
     assert all(len(identity) == 16 for identity in ids)
 
 
-def test_other_arguments_give_the_same_id_and_other_positions_another():
+def test_message_id_depends_on_position_and_not_on_arguments():
     ids = {
         child_id(parent, agent, n) for parent in (b"a" * 16, b"b" * 16) for agent in (b"x/y", b"x/z") for n in (0, 1)
     }

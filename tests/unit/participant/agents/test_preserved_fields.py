@@ -100,7 +100,7 @@ def test_losing_one_field_and_gaining_another_needs_a_migration():
         deploy(AgentWorld(NewCart("a")), OtherCart)
 
 
-def test_what_an_undone_release_left_blocks_neither_a_new_field_nor_a_migration():
+def test_fields_left_by_a_reverted_release_block_neither_a_new_field_nor_a_migration():
     class Migrated(OtherCart, kind="cart", state_version=2):
         @staticmethod
         @migration(1)
@@ -120,7 +120,7 @@ def test_what_an_undone_release_left_blocks_neither_a_new_field_nor_a_migration(
         (SavedField("value", "msgpack", [msgspec.msgpack.encode("b3:" + "0" * 64)]), "workspace"),
     ],
 )
-def test_a_field_that_is_more_than_its_bytes_is_refused(field, reason):
+def test_an_unknown_field_that_cannot_be_preserved_as_bytes_is_refused(field, reason):
     with pytest.raises(RecoveryError, match=reason):
         AgentWorld(OldCart("a")).host.load({"items": SavedField("value", "msgpack", [b"\x01"]), "other": field})
 

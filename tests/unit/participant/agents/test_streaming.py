@@ -11,7 +11,7 @@ def read(buffer, after=""):
     return [event.data[1] if event.name == "item" else event.data for event in buffer.after(after)]
 
 
-def test_a_lost_record_is_told_and_a_repeated_one_is_dropped():
+def test_a_lost_record_is_reported_and_a_repeated_one_is_dropped():
     buffer = Buffer("chat/a", "b1")
     for number in (1, 1, 4, 2, 4, 5):
         buffer.take(item("a", number))

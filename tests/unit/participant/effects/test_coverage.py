@@ -51,7 +51,7 @@ def test_shared_ledger_covers_all_steps_outside_local_folders():
     assert not any(map(covered_by_shared, (OURS, MANY)))
 
 
-def test_a_participant_that_makes_no_steps_remembers_the_ledgers_of_those_who_did():
+def test_a_participant_without_steps_remembers_the_ledgers_of_other_participants():
     assert all(map(covered_by_none, (NONE, unnamed("p1", 3))))
     assert not any(map(covered_by_none, (OURS, SHARED, MANY)))
 
@@ -105,7 +105,7 @@ def test_concurrent_processes_agree_on_the_ledger_name(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("what", ["folder", "segments"])
-async def test_a_ledger_that_an_older_build_left_knows_all_that_its_participant_has_done(tmp_path, what):
+async def test_a_ledger_from_an_older_build_covers_all_steps_of_its_participant(tmp_path, what):
     older = LocalEffects(LocalFolder(tmp_path, "p1"), cluster="shop", participant="p1")
     await older.open(FencingToken("p1", 1, 4))
     await older.aclose()

@@ -59,7 +59,7 @@ def test_keyed_step_is_found_from_any_turn():
     assert [keyed, next_token(keyed)] == ["7dbf748fc7f12d234489a949829f6e6f", "cc27ce833b050366c90c119dc2e31f7f"]
 
 
-def test_an_older_build_continues_with_a_log_that_names_places():
+def test_an_older_build_can_decode_a_position_record():
     class Accepted(msgspec.Struct, array_like=True, frozen=True, tag=4):
         token: str
         intent: bytes

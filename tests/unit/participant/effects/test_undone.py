@@ -110,7 +110,7 @@ def test_step_that_gained_a_key_finds_its_unkeyed_result():
     assert undone(done("t1", "m1")).find(wanted("new", key=b"k"), known=False).token == "t1"
 
 
-def test_an_older_build_does_not_say_when_a_step_was_claimed():
+def test_a_legacy_entry_without_a_claim_epoch_is_reused_only_if_it_was_reopened():
     """What the rollback has opened again was undone; of a claim whose turn was never closed nobody can tell."""
     reopened = done("t1", "m1", after=-1, closed_in=1)
     assert undone(reopened).find(wanted("new"), known=False).token == "t1"
@@ -118,7 +118,7 @@ def test_an_older_build_does_not_say_when_a_step_was_claimed():
     assert unclosed.find(wanted("new"), known=False) == Assignment("new")
 
 
-def test_a_turn_that_was_waiting_continues_with_what_it_did_when_new_code_gives_a_key_or_takes_it_away():
+def test_a_waiting_turn_keeps_its_steps_when_new_code_adds_or_removes_a_key():
     """Each once, and only what the turn has not come to."""
     for before, after in ((b"", b"k"), (b"k", b"")):
         for claimed in (2, 3):  # before the cut in which the turn was running, and after it

@@ -68,7 +68,7 @@ def test_token_maps_to_its_position_only_for_the_same_content():
     assert error.value.code == "token-conflict"
 
 
-def test_digests_and_ids_depend_on_all_that_was_asked_for():
+def test_digests_and_ids_depend_on_the_whole_request():
     digests = {
         input_digest(target, name, version, body)
         for target in ("a/b", "a/c")

@@ -151,7 +151,7 @@ def test_an_agent_with_custom_state_is_captured_once_a_turn():
     assert again.hosts["whole/w"].agent.seen == ["a", "b", "c"]  # type: ignore[index, attr-defined]
 
 
-def test_positions_markers_acknowledgements_and_outputs_come_back():
+def test_positions_markers_acknowledgements_and_outputs_are_recovered():
     world = World()
     writer = world.writer
     writer.process_started(3, 7, {"worker/a": 1}, "0.1")
@@ -198,7 +198,7 @@ def test_what_was_emitted_and_not_delivered_is_released_again():
     assert found.outputs == [("worker/a", (b"two", "bank", b"\x01"))]
 
 
-def test_a_dead_letter_and_a_stopped_agent_come_back():
+def test_a_dead_letter_and_a_stopped_agent_are_recovered():
     world = World()
     world.arrive("worker/a", (("fail", "no", 0),))
     world.arrive("whole/w", (("fail", "no", 0),))
@@ -280,7 +280,7 @@ async def logged_world(files: Any, turns: int, **settings: Any) -> tuple[World, 
     return world, logger
 
 
-async def test_turns_on_disk_come_back_and_what_an_epoch_covers_goes(tmp_path: Any):
+async def test_logged_turns_are_recovered_and_those_covered_by_an_epoch_are_deleted(tmp_path: Any):
     files = FolderFiles.made(tmp_path / "turns")
     world, logger = await logged_world(files, 12, segment_bytes=200)
     segments = len(files.names())
@@ -300,7 +300,7 @@ async def test_turns_on_disk_come_back_and_what_an_epoch_covers_goes(tmp_path: A
     assert world.hosts["worker/a"].turns == 12  # type: ignore[index]
 
 
-async def test_a_log_cut_at_any_byte_gives_the_turns_before_it_and_nothing_half(tmp_path: Any):
+async def test_a_log_truncated_at_any_byte_yields_only_complete_turns(tmp_path: Any):
     """I17 for turns: f(prefix)."""
     files = FolderFiles.made(tmp_path / "turns")
     _, logger = await logged_world(files, 6)

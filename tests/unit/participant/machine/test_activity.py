@@ -34,7 +34,7 @@ def test_the_oldest_output_sets_the_time(meter):
     assert meter.next_poll_at is None
 
 
-def test_what_a_failed_epoch_held_counts_again(meter):
+def test_activity_from_a_failed_epoch_counts_toward_the_next_one(meter):
     now = AT_CUT._replace(turns=200)
     meter.cut(2, now)
     assert not meter.poll(1, now, 0).changed

@@ -74,7 +74,7 @@ def test_an_idle_channel_keeps_what_came_between_the_two_cuts() -> None:
     assert world.check(1, total=200) == 5
 
 
-def test_a_marker_is_still_owed_when_its_sender_has_reported_and_given_up() -> None:
+def test_a_deferred_marker_is_still_sent_after_its_sender_fails_the_epoch() -> None:
     world = World("ab")
     start(world, 1)
     answer(world, 1, "a")

@@ -228,7 +228,7 @@ def test_early_frames_of_a_new_incarnation_are_buffered_and_delivered_once() -> 
     assert world["a"].received == [("agent/b", 5)]
 
 
-def test_frames_of_an_incarnation_that_was_not_ordered_yet_are_parked_too() -> None:
+def test_frames_of_an_incarnation_before_its_restore_command_are_parked_too() -> None:
     world = World("ab")
     order(world, "b")
     restored(world["b"])
@@ -287,7 +287,7 @@ def test_restore_command_for_a_process_that_is_about_to_join_wins() -> None:
     assert kinds(list(machine.step(IncarnationPersisted(incarnation=2), 4))) == ["RestoreLocal"]
 
 
-def test_a_participant_that_wanted_to_leave_says_so_again_in_the_new_incarnation() -> None:
+def test_a_leave_request_is_resent_in_the_new_incarnation() -> None:
     world = World("ab")
     world["a"].step(LeaveRequested())
     for name in "ab":

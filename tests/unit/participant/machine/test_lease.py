@@ -65,7 +65,7 @@ def test_a_new_host_waits_longer_than_the_last_lease_of_an_old_one():
     assert new.others_left_ns(end + 1, moved=True) == 0
 
 
-def test_nobody_is_waited_for_in_the_first_incarnation_or_after_a_crash_where_nobody_takes_over():
+def test_there_is_no_lease_wait_in_the_first_incarnation_or_without_takeover():
     first, lenient = under("strict"), under("lenient")
     first.began(T, 1)
     lenient.began(T, 2)

@@ -214,7 +214,7 @@ def test_a_message_to_an_agent_that_nobody_hosts_waits_for_a_topology_that_has_i
     assert world["a"].machine.outgoing_bytes > 0
 
 
-def test_accepted_messages_to_nobody_all_wait_and_more_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_accepted_unrouted_messages_all_wait_and_further_ones_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("participant.machine.router.UNROUTED_MESSAGES_MAX", 2)
     world = World("ab")
     for _ in range(3):
@@ -227,7 +227,7 @@ def test_accepted_messages_to_nobody_all_wait_and_more_are_refused(monkeypatch: 
     assert machine.refusal("agent/c", 1) is None
 
 
-def test_messages_to_nobody_are_bounded_in_bytes_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unrouted_messages_are_also_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World("ab")
     world["a"].pay("c", 1)
     held = world["a"].machine.unrouted_bytes
@@ -242,7 +242,7 @@ def test_messages_to_nobody_are_bounded_in_bytes_too(monkeypatch: pytest.MonkeyP
     assert not world["a"].machine.router.backlogs
 
 
-def test_messages_that_are_no_envelopes_count_as_received_and_go_nowhere() -> None:
+def test_malformed_envelopes_count_as_received_and_are_dropped() -> None:
     world = World("ab")
     body = encode_message_item(b"\xc1garbage") + encode_message_item(message("a", "b", 4)[1])
     world["b"].step(FrameArrived(FrameHeader(KIND_DATA, 1, 1, 2, 0, 1, 0, 2, "a", "b"), body))
@@ -471,7 +471,7 @@ def test_an_epoch_under_traffic_is_a_consistent_cut_that_keeps_the_total() -> No
     assert world["a"].machine.open_epochs == ()
 
 
-def test_in_a_ring_nobody_waits_for_anybody() -> None:
+def test_an_epoch_in_a_ring_completes_without_deadlock() -> None:
     world = World("abcd", links={"a": "b", "b": "c", "c": "d", "d": "a"})
     for name, target in zip("abcd", "bcda", strict=True):
         world[name].pay(target, 7)
@@ -575,7 +575,7 @@ def test_a_part_that_becomes_durable_after_its_epoch_was_aborted_is_not_reported
     assert world["a"].machine.statistics()["parts_late"] == 1
 
 
-def test_a_participant_that_hears_nothing_gives_the_epoch_up_by_itself() -> None:
+def test_a_participant_abandons_an_epoch_that_makes_no_progress() -> None:
     world = World("ab")
     world.start(1, "a", deadline_ms=2_000)
     world.network.clear()
@@ -643,7 +643,7 @@ def test_a_refused_report_drops_the_part() -> None:
     assert world["a"].machine.statistics()["reports_refused"] == 1
 
 
-def test_a_low_water_mark_ends_parts_whose_end_was_not_heard() -> None:
+def test_a_low_water_mark_drops_parts_whose_epoch_outcome_was_missed() -> None:
     world = World("ab")
     world.start(1)
     world.run()
@@ -697,7 +697,7 @@ def test_a_part_that_is_encoded_before_its_markers_are_in_still_waits_for_them()
     assert [told.phase for told in world["a"].sent_controls(EpochProgress)][1:] == ["upload"]
 
 
-def test_a_marker_behind_an_end_is_counted_and_starts_nothing() -> None:
+def test_a_marker_after_end_of_stream_is_counted_and_starts_nothing() -> None:
     world = World("ab")
     world["a"].control(Left)
     world["a"].flush()
@@ -708,7 +708,7 @@ def test_a_marker_behind_an_end_is_counted_and_starts_nothing() -> None:
     assert not world["b"].recorded
 
 
-def test_an_end_closes_its_channel_for_an_open_epoch() -> None:
+def test_end_of_stream_closes_its_channel_for_an_open_epoch() -> None:
     world = World("ab")
     world["a"].pay("b", 5)
     world.start(1, "b")

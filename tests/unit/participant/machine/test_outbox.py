@@ -181,7 +181,7 @@ def test_a_failing_sink_is_retried_with_doubling_pauses_and_reported_once():
     assert box.waiting == 0
 
 
-def test_after_a_success_the_pauses_begin_small_again():
+def test_a_success_resets_the_backoff():
     box = Outbox(["receipts"])
     batch = released(box, *range(1, BATCH_OUTPUTS_MAX + 2))
     for _ in range(3):
@@ -227,7 +227,7 @@ def test_a_restore_drops_what_was_emitted_and_releases_what_the_epoch_held():
     assert box.step(EpochCommitted(epoch=Epoch(3)), 0) == [], "a cut that the rollback undid"
 
 
-def test_what_a_sink_says_of_a_batch_from_before_the_restore_is_ignored():
+def test_a_sink_result_for_a_batch_from_before_the_restore_is_ignored():
     box = Outbox(["receipts"])
     old = released(box, 1)
     box.step(OutboxReset(), 0)

@@ -15,5 +15,5 @@ def test_shards_that_always_come_back_are_offered_rarely():
     assert 24 < attempts_in_a_day(released=True) < 40
 
 
-def test_shards_that_are_busy_are_looked_at_each_minute():
+def test_busy_shards_are_polled_each_minute():
     assert attempts_in_a_day(released=False) > 24 * 60

@@ -102,7 +102,7 @@ def fill(agent, ctx, orders=300):
     agent.spent = -5
 
 
-def test_state_comes_back_from_an_epoch_as_it_was():
+def test_state_round_trips_through_an_epoch():
     world, agent = store(fill)
     snapshot = world.epoch(1)["store/main"]
     assert content(world.restored(Store("main"), snapshot).agent) == content(agent)
@@ -148,7 +148,7 @@ def test_an_epoch_holds_the_value_at_the_cut_whatever_turns_do_while_it_is_encod
     assert content(world.restored(Store("main"), world.epoch(2)["store/main"]).agent) == content(agent)
 
 
-def test_a_running_turn_has_not_happened_and_its_message_is_the_next_to_handle():
+def test_a_cut_excludes_a_running_turn_and_keeps_its_message_first_in_the_mailbox():
     world, agent = store(fill)
     before = content(agent)
     world.put(Slow())
@@ -214,7 +214,7 @@ def test_nothing_is_written_again_when_nothing_has_changed():
     assert first == second
 
 
-def test_one_changed_key_writes_about_itself():
+def test_changing_one_key_writes_about_the_size_of_that_entry():
     world, agent = store(fill)
     world.epoch(1)
     full = world.written_bytes

@@ -169,7 +169,7 @@ def test_runs_stay_few_and_every_key_is_found_on_every_page():
     assert [number for number in range(3500) if table.digest(key(number))] == [*range(3000)]
 
 
-def test_a_cut_has_the_replies_but_not_the_keys_that_come_before_the_agents_are_frozen():
+def test_a_cut_includes_replies_but_not_keys_added_between_cut_and_freeze():
     host = Host()
     host.table.add(key(1), ANN, DIGEST)
     cut = host.table.cut()
@@ -339,7 +339,7 @@ def test_a_malformed_table_is_reported_as_corrupt(header):
         host.loader(host.snapshot(tuple(chunk.ref() for chunk in chunks))).load()
 
 
-def test_a_direct_key_keeps_its_followers_when_it_moves_and_a_forwarded_one_has_none():
+def test_a_direct_key_keeps_its_count_of_later_keys_when_moved_and_a_forwarded_key_has_none():
     old = Host()
     old.call(0)
     old.table.add(key(1), ANN, DIGEST, forwarded=True)

@@ -76,7 +76,7 @@ def test_segments_hold_every_entry_once_and_end_with_the_one_that_reaches_the_ta
 
 
 @pytest.mark.parametrize("target", [1, 200, 64 * 1024])
-def test_keys_that_came_or_went_after_the_cut_make_no_difference_to_it(target):
+def test_keys_added_or_removed_after_the_cut_do_not_affect_it(target):
     notes = {f"k{number}": Note("x" * number) for number in range(300)}
     clock = CutClock()
     host = host_of(notes, {}, clock)

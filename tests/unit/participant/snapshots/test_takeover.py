@@ -25,7 +25,7 @@ def held(*senders: str):
         ("p3", False, []),
     ],
 )
-def test_a_message_that_waits_for_an_agent_continues_from_where_its_sender_is(me, heir, expected):
+def test_an_unrouted_message_is_forwarded_by_its_senders_new_host(me, heir, expected):
     messages = held("w/a", "w/gone", "outside/ingest", "w/a")
     found = messages_to_forward(messages, me, {"w/a": "p2", "w/gone": ""}, is_successor=heir)
     assert [envelope.source for envelope, _ in found] == expected

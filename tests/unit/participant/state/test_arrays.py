@@ -30,7 +30,7 @@ class Passage:
 
 
 @pytest.mark.parametrize("array", ARRAYS)
-def test_an_array_comes_back_with_dtype_shape_and_elements(array):
+def test_an_array_round_trips_with_dtype_shape_and_elements(array):
     def back(declared, value):
         schema = Schema(declared)
         return schema.load(schema.encode(value, "a/b", "x"))
@@ -87,7 +87,7 @@ def test_saving_allocates_only_the_result_and_comparing_nothing():
 
 
 @pytest.mark.timeout(300)
-def test_tensors_come_back_and_are_safetensors():
+def test_tensors_round_trip_as_safetensors():
     torch = pytest.importorskip("torch", reason="torch is too large for the lock file: pip install torch")
     from safetensors.torch import load
 

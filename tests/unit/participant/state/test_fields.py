@@ -286,7 +286,7 @@ def test_a_frozen_value_holds_nothing_that_can_still_change():
 
 
 @pytest.mark.parametrize("key", [True, 1.0], ids=repr)
-def test_a_key_of_another_type_that_is_equal_is_saved_as_the_key_that_is_there(key):
+def test_an_equal_key_of_another_type_is_saved_as_the_existing_key(key):
     """To a dict True is 1; in an epoch it would be an entry that no restore can read."""
 
     class Tables(Agent, kind="tables"):

@@ -145,7 +145,7 @@ def test_stale_acknowledgements_are_counted_and_change_nothing():
 
 
 @pytest.mark.parametrize("bogus", [4, 1 << 62])
-def test_acknowledgement_of_what_never_left_is_refused_and_changes_nothing(bogus: int):
+def test_acknowledgement_of_an_unsent_item_is_refused_and_changes_nothing(bogus: int):
     size = len(items(1, 1)[0])
     end = SendingEnd(C, frame_bytes=size, window_bytes=3 * size)
     end.put(items(1, 5))
@@ -178,7 +178,7 @@ def test_reconnect_sends_everything_unacknowledged_again_with_the_same_bytes():
     assert end.statistics()["frames_resent"] == 3
 
 
-def test_acknowledgement_while_frames_wait_to_leave_again_takes_them_out():
+def test_acknowledgement_removes_frames_queued_for_retransmission():
     end = SendingEnd(C, frame_bytes=1)
     end.put(items(1, 3))
     end.frames(NOW)
@@ -187,7 +187,7 @@ def test_acknowledgement_while_frames_wait_to_leave_again_takes_them_out():
     assert numbers(end.frames(NOW)) == [(3, 1)]
 
 
-def test_marker_lost_on_reconnect():
+def test_lost_marker_is_resent_on_reconnect():
     """A marker is an item: numbered, kept and sent again like any other."""
     end = SendingEnd(C)
     end.put(items(1, 1))
@@ -247,7 +247,7 @@ def test_lost_window_is_recovered_in_logarithmic_round_trips():
     assert end.statistics()["timeouts"] == 1
 
 
-def test_one_lost_frame_costs_one_frame():
+def test_one_lost_frame_causes_one_retransmission():
     end = SendingEnd(C, frame_bytes=1, resend_ns=100)
     end.put(items(1, 8))
     receiver = ReceivingEnd(C)
@@ -262,7 +262,7 @@ def test_one_lost_frame_costs_one_frame():
     assert end.statistics()["frames_resent"] == 1
 
 
-def test_reconnect_replaces_a_recovery():
+def test_reconnect_supersedes_timeout_retransmission():
     end = SendingEnd(C, frame_bytes=1, resend_ns=100)
     end.put(items(1, 4))
     end.frames(NOW)
@@ -304,7 +304,7 @@ def test_items_in_order_pass_through():
     assert end.accept(4, []) == []
 
 
-def test_frame_that_comes_again_is_dropped_and_acknowledged_again():
+def test_duplicate_frame_is_dropped_and_acknowledged_again():
     end = ReceivingEnd(C)
     hand_on(end, 1, items(1, 3))
     assert end.ack_due
@@ -315,14 +315,14 @@ def test_frame_that_comes_again_is_dropped_and_acknowledged_again():
     assert end.statistics()["items_repeated"] == 3
 
 
-def test_frame_that_comes_again_before_the_first_was_handed_on_is_dropped():
+def test_duplicate_of_an_undelivered_frame_is_dropped():
     end = ReceivingEnd(C)
     end.accept(1, items(1, 3))
     assert end.accept(1, items(1, 3)) == []
     assert end.ack() == 0, "what was not handed on is not acknowledged"
 
 
-def test_batch_that_overlaps_what_was_received_is_cut_to_the_item():
+def test_batch_that_overlaps_received_items_is_trimmed():
     end = ReceivingEnd(C)
     hand_on(end, 1, items(1, 3))
     assert end.accept(2, items(2, 4)) == [(4, items(4, 2))]
@@ -337,7 +337,7 @@ def test_items_after_a_gap_are_buffered_in_order():
     assert end.statistics()["ahead_bytes"] == 0
 
 
-def test_overlapping_runs_ahead_are_cut_to_the_item():
+def test_overlapping_out_of_order_runs_are_trimmed():
     end = ReceivingEnd(C)
     end.accept(3, items(3, 3))
     end.accept(4, items(4, 4))
@@ -358,7 +358,7 @@ def test_longer_run_replaces_a_shorter_one_of_the_same_number():
     assert end.accept(1, items(1, 1)) == [(1, items(1, 1)), (2, items(2, 3))]
 
 
-def test_gap_between_runs_ahead_is_respected():
+def test_delivery_stops_at_a_gap_between_out_of_order_runs():
     end = ReceivingEnd(C)
     end.accept(2, items(2, 1))
     end.accept(5, items(5, 1))
@@ -409,7 +409,7 @@ def test_impossible_numbers_are_refused(first: int):
     assert end.accept(1, items(1, 1)) == [(1, items(1, 1))]
 
 
-def test_end_has_a_number_and_no_part_in_the_cut():
+def test_end_of_stream_is_numbered_but_excluded_from_the_cut():
     end = ReceivingEnd(C)
     hand_on(end, 1, [*items(1, 2), END_ITEM])
     assert end.ended
@@ -429,7 +429,7 @@ def test_nothing_follows_the_end():
     assert end.accept(1, [END_ITEM]) == [], "the end itself may come again"
 
 
-def test_nothing_follows_an_end_that_is_accepted_and_not_yet_handed_on():
+def test_no_item_is_accepted_after_an_undelivered_end_of_stream():
     end = ReceivingEnd(C)
     end.accept(3, items(3, 1))
     end.accept(5, items(5, 1))

@@ -191,7 +191,7 @@ def test_codec_accepts_a_replayed_frame(codec):
     assert codec.verify_and_open(frame) == codec.verify_and_open(frame)
 
 
-def test_strangers_frames_leave_nothing_behind():
+def test_frames_from_unknown_senders_leave_no_state():
     codec, stranger = FrameCodec("demo", KEYS), FrameCodec("demo", ClusterKeys.from_secret(bytes(range(1, 33))))
     for number in range(50):
         with pytest.raises(ForgedFrame):

@@ -64,7 +64,7 @@ def test_an_invalid_item_cannot_be_created():
             encode_marker_item(Epoch(epoch))
 
 
-def test_largest_message_comes_back():
+def test_largest_message_round_trips():
     item = encode_message_item(bytes(MESSAGE_BYTES_MAX))
     assert split_items(item, 1) == [item]
 

@@ -44,7 +44,7 @@ def test_an_invalid_cursor_parses_as_none(text: Any):
     assert cursor_of(text) is None
 
 
-def test_a_cursor_comes_back_from_its_text():
+def test_a_cursor_round_trips_as_text():
     cursor = Cursor(1_796_000_000_000_000_000, "0f" * 16)
     assert cursor_of(str(cursor)) == cursor
 
@@ -85,7 +85,7 @@ def test_the_more_informative_row_wins():
     assert found == ended
 
 
-def test_rows_without_a_place_are_skipped():
+def test_rows_without_a_valid_cursor_are_skipped():
     page = merged([Page([{"token": "x"}, {"cursor": "nonsense"}, row(1, "t")], more=True)], 10)
     assert [entry["token"] for entry in page.rows] == ["t"]
 
@@ -124,7 +124,7 @@ def test_requests_cross_the_connection_and_others_are_refused():
         decode_from_coordinator(strange)
 
 
-def test_builds_without_waiting_agents_understand_heartbeats_of_those_that_have_them():
+def test_older_builds_decode_heartbeats_that_list_waiting_agents():
     """And the other way round."""
     beat = Heartbeat(
         session=1, waiting=(WaitingAgent(agent="a/b", step="s", token="t", cause="in-doubt"),), waiting_count=1

@@ -199,7 +199,7 @@ def test_effect_ledgers_are_in_the_document_where_there_are_any():
             decode_local_snapshot(respelled(data, ledger=wrong))
 
 
-def test_the_same_content_has_the_same_bytes_whatever_the_order_of_making():
+def test_equal_content_has_equal_bytes_regardless_of_construction_order():
     backwards = Manifest(**dict(reversed([(name, getattr(a_manifest(), name)) for name in Manifest.__struct_fields__])))
     assert encode_manifest(backwards) == encode_manifest(a_manifest())
 
@@ -338,7 +338,7 @@ def test_malformed_local_snapshot_is_refused_on_encode_and_decode(change, says):
         encode_local_snapshot(a_snapshot(**change))
 
 
-def test_a_field_of_a_later_build_is_read_past_and_counts_for_digest_and_signature():
+def test_an_unknown_field_is_skipped_but_covered_by_digest_and_signature():
     signed = sign_manifest(a_manifest(), KEYS)
     later = respelled(signed, zebra={"stripes": 7})
     manifest = decode_manifest(later, expected=digest(later))
@@ -349,7 +349,7 @@ def test_a_field_of_a_later_build_is_read_past_and_counts_for_digest_and_signatu
     assert verify_signature(resigned, decode_manifest(resigned), KEYS)
 
 
-def test_a_manifest_in_another_spelling_is_refused():
+def test_a_manifest_with_non_canonical_encoding_is_refused():
     spaced = json.dumps(json.loads(encode_manifest(a_manifest())), sort_keys=True).encode()
     with pytest.raises(ObjectCorrupt, match="not canonical"):
         decode_manifest(spaced)

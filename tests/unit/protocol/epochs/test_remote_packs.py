@@ -70,7 +70,7 @@ def test_only_the_newest_indexes_are_remembered(monkeypatch):
         read(store, old[1][:1])
 
 
-def test_a_remembered_index_outlives_neither_a_repack_nor_the_return_of_the_original():
+def test_a_cached_index_is_refreshed_after_a_repack_or_its_reversal():
     store = DistantStore()
     data, refs, chunks = stored(store, 100)
     name = refs[0].pack

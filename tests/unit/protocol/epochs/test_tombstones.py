@@ -99,7 +99,7 @@ def test_valid_foreign_manifest_is_kept_and_counts_as_a_tombstone(store):
     assert there(store) == others
 
 
-def test_a_tombstone_of_this_epoch_stays_whatever_was_sealed(store):
+def test_an_existing_tombstone_is_kept_even_for_another_manifest_digest(store):
     """Even where two leaders took it for different manifests: neither will ever be there."""
     first = tombstone("c", 7, digest(b"another manifest"))
     store.put(KEY, first)

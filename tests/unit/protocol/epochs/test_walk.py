@@ -9,7 +9,7 @@ from protocol.storage import MemoryStore
 from tests.epochs import made_epoch
 
 
-def test_a_walk_names_every_object_of_the_epoch_and_whose_it_is():
+def test_a_walk_lists_every_object_of_the_epoch_with_its_owner():
     store = made_epoch(MemoryStore("demo")).write().store
     found = list(walk_epoch(store, 7))
     assert {stored_object.key for stored_object in found} == set(store.list("")) - {FORMAT_KEY}

@@ -146,7 +146,7 @@ def test_a_forgetting_that_can_be_undone_purges_nothing(store):
     assert (numbers(store), list(store.list(TOMBSTONES))) == ([1], [])
 
 
-def test_old_records_go_also_from_a_segment_that_has_new_ones(store):
+def test_old_records_are_also_deleted_from_a_segment_that_has_new_ones(store):
     write(store, [turn(DAY)])
     write(store, [turn(2 * DAY), turn(4 * DAY)])
     list(a_pass(store, now_us=4 * DAY))
@@ -250,7 +250,7 @@ def test_a_page_of_tasks_reads_the_records_of_its_own_rows_only(store, monkeypat
     assert len(read) == 1
 
 
-def test_a_token_that_is_used_again_waits_and_a_renamed_agent_ends_its_wait(store):
+def test_a_task_with_a_reused_token_is_waiting_and_one_finished_by_a_renamed_agent_is_done(store):
     write(store, [of_case(1, 1, COMMITTED), of_case(2, 2, "waiting")])
     renamed = msgspec.structs.replace(of_case(4, 2, COMMITTED, "sale"), first_name="order/2")
     write(store, [of_case(3, 1, "waiting"), renamed])

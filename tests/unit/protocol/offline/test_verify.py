@@ -199,7 +199,7 @@ def test_a_missing_format_document_is_reported(made):
     assert only(verified(made)).kind == "missing"
 
 
-def test_the_chain_to_the_manifest_before_is_noted_when_it_does_not_hold(made):
+def test_a_broken_link_to_the_previous_manifest_is_noted(made):
     made.write()
     linked = made_epoch(made.store, epoch=8, previous=digest(made.data)).write()
     assert verified(linked).notes == ()
@@ -306,7 +306,7 @@ def test_a_row_that_is_missing_is_reported(made):
     assert any(finding.found == "no row" for finding in report.findings)
 
 
-def test_a_row_of_a_stranger_is_reported(made):
+def test_a_channel_row_of_a_non_member_is_reported(made):
     rows = documents.channel_table(made.snapshots)
     rows = (*rows, msgspec.structs.replace(rows[0], source="x", target="y"))
     finding = only(verified(made.write(changes={"channels": rows})))

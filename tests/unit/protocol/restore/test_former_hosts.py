@@ -28,7 +28,7 @@ def test_returned_agent_has_former_hosts_since_an_earlier_epoch():
     assert elsewhere(stays, ("w/b",), "b", 0) == {}
 
 
-def test_a_participant_that_has_moved_once_is_followed_also_where_it_stays():
+def test_an_agent_that_moved_once_is_tracked_in_all_later_incarnations():
     at_a, at_b = {"w/a": "a"}, {"w/a": "b"}
     stays = through(at_a, at_b, at_b, at_b, at_a, at_a)
     assert stays == {"w/a": {"a": 5, "b": 4}}

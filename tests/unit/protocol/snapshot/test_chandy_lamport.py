@@ -123,7 +123,7 @@ def test_start_command_records_and_sends_markers_and_leaves_all_channels_open():
     assert not q.machine.records(OUT1)
 
 
-def test_marker_overtakes_a_message():
+def test_marker_cannot_overtake_an_earlier_message():
     """A marker that would arrive ahead of an earlier message is held back with it: both have numbers of one stream."""
     world = World({"p": 10, "q": 0}, [channel("p", "q"), channel("q", "p")])
     c = channel("p", "q")
@@ -140,7 +140,7 @@ def test_marker_overtakes_a_message():
     assert [items[0][0] for _first, items in runs] == [1, 2], "the message, then the marker"
 
 
-def test_message_after_the_marker_handled_before_the_record():
+def test_state_is_recorded_before_the_message_after_the_marker_is_handled():
     """Marker and next message back to back: the record is an effect of the marker's step, so it precedes
     the message.
     """
@@ -151,7 +151,7 @@ def test_message_after_the_marker_handled_before_the_record():
     assert closed(effects).items == ()
 
 
-def test_send_slips_in_between_record_and_marker():
+def test_nothing_is_sent_between_recording_state_and_sending_markers():
     """Both are effects of one step, next to each other: nothing can be sent between them."""
     for effects in (Q().marker(C1, 1), Q().start(1)):
         assert kinds(effects)[:2] == ["RecordState", "SendMarkers"]
@@ -226,7 +226,7 @@ def test_duplicate_marker_is_idempotent(again: int):
     assert q.count("markers_repeated") == 2
 
 
-def test_marker_that_comes_again_by_its_number_is_not_recorded_for_another_epoch():
+def test_marker_with_a_repeated_sequence_number_is_not_recorded_for_another_epoch():
     q = Q(incoming=(C1, C2))
     q.start(2)
     q.message(C1, M)
@@ -372,7 +372,7 @@ def test_one_message_in_two_open_epochs_is_in_both():
     assert four.items[0] is five.items[0], "recorded without copying"
 
 
-def test_newer_marker_first_with_overlap_allowed():
+def test_overlapping_epochs_complete_when_the_newer_marker_arrives_first():
     q = Q(incoming=(C1, C2))
     q.marker(C1, 5)
     q.message(C2)
@@ -386,7 +386,7 @@ def test_newer_marker_first_with_overlap_allowed():
     assert isinstance(four[-1], LocalPartComplete)
 
 
-def test_newer_marker_first_one_at_a_time():
+def test_without_overlap_a_late_marker_of_an_older_epoch_is_dropped():
     """The late marker of the older epoch is dropped and does not reset the newer one."""
     q = Q(incoming=(C1, C2), max_concurrent_epochs=1)
     q.marker(C1, 5)
@@ -399,7 +399,7 @@ def test_newer_marker_first_one_at_a_time():
     assert q.count("epochs_refused") == 1
 
 
-def test_at_the_bound_an_older_open_epoch_gives_way_to_a_newer_one():
+def test_at_the_limit_a_newer_epoch_evicts_an_older_open_one():
     q = Q(incoming=(C1, C2), max_concurrent_epochs=2)
     q.start(3)
     q.start(4)
@@ -446,7 +446,7 @@ def test_abort_of_one_epoch_leaves_the_overlapping_one_alone():
     assert closed(q.marker(C1, 7)).items == (M, M)
 
 
-def test_final_snapshot_while_one_runs_leaves_one_whole_epoch():
+def test_without_overlap_a_new_start_command_replaces_the_open_epoch():
     q = Q(incoming=(C1, C2), max_concurrent_epochs=1)
     q.marker(C1, 7)
     effects = q.start(8)
@@ -495,7 +495,7 @@ def test_nothing_follows_an_end():
         q.end(C1)
 
 
-def test_end_of_a_strangers_channel_is_refused():
+def test_end_of_an_unknown_channel_is_refused():
     with pytest.raises(LocalProtocolError):
         Q().step(ChannelEnded(channel=channel("a", "b"), number=1))
 
@@ -553,7 +553,7 @@ def test_markers_of_other_epochs_count_against_the_limit():
     assert kinds(effects)[2:] == ["RecordState", "SendMarkers", "ChannelClosed"]
 
 
-def test_low_water_mark_ends_what_lies_below_it():
+def test_low_water_mark_ends_the_epochs_below_it():
     q = Q()
     q.start(1)
     q.start(3)
@@ -677,7 +677,7 @@ def test_items_are_ignored_where_nothing_records():
     assert q.count("items_recorded") == 0
 
 
-def test_newest_epoch_is_the_highest_that_was_heard_of():
+def test_newest_epoch_is_the_highest_one_seen():
     q = Q()
     assert q.machine.newest_epoch == 0
     q.start(3)

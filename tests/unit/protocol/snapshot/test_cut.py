@@ -192,7 +192,7 @@ def test_plain_facts_are_classified(numbers, received, sent, expected):
 
 
 @given(st.lists(st.integers(-2, 9), max_size=8), st.integers(0, 6), st.integers(0, 6))
-def test_exactly_the_range_in_order_passes(numbers: list[int], received: int, sent: int):
+def test_only_the_exact_in_flight_range_in_order_passes(numbers: list[int], received: int, sent: int):
     """Against the definition, said in one line."""
     consistent = received <= sent and numbers == list(range(received + 1, sent + 1))
     assert (check_recorded(numbers, received, sent) == ()) == consistent

@@ -91,7 +91,7 @@ def test_ring_needs_one_starter():
     assert t.unreachable_from(["b"]) == ()
 
 
-def test_pipeline_needs_its_source_and_the_isolated_needs_itself():
+def test_starters_are_the_pipeline_source_and_the_isolated_member():
     t = topology(member("sink"), member("mid", "sink"), member("src", "mid"), member("alone"))
     assert t.source_components() == (("alone",), ("src",))
     assert t.starters("minimal") == ("alone", "src")
@@ -105,7 +105,7 @@ def test_source_component_may_be_a_ring_of_its_own():
     assert t.source_components() == (("a", "b"),)
 
 
-def test_full_mesh_and_nothing_at_all_need_no_graph():
+def test_full_mesh_and_empty_topology_have_trivial_starters():
     assert everyone("a", "b", "c").starters("minimal") == ("a",)
     assert topology().starters("minimal") == ()
     assert topology().components() == ()

@@ -170,7 +170,7 @@ def crash_points():
 
 
 @pytest.mark.parametrize(("number", "after"), crash_points())
-def test_after_a_crash_at_any_call_the_object_is_wholly_there_or_wholly_not(tmp_path, number, after):
+def test_a_put_is_atomic_under_a_crash_at_any_call(tmp_path, number, after):
     """I13 for one put: then a second process puts the same object, and a third other bytes."""
     open_store(str(tmp_path), "demo")
     system = Scripted(crash, at=number, after=after)
@@ -282,7 +282,7 @@ def test_a_failed_fsync_of_the_folder_is_indefinite_and_the_next_put_writes_agai
     assert "write" not in [call[0] for call in system.calls]
 
 
-def test_a_doubtful_object_is_not_replaced_by_other_bytes(tmp_path, store):
+def test_an_object_of_uncertain_durability_is_not_replaced_by_other_bytes(tmp_path, store):
     store.put("epochs/1", DATA)
     store._doubtful.add("epochs/1")
     with pytest.raises(ObjectConflict):
@@ -328,7 +328,7 @@ def test_short_writes_are_continued_and_a_write_of_nothing_is_an_error(tmp_path,
 
 
 @pytest.mark.parametrize("code", [errno.EPERM, errno.EOPNOTSUPP])
-def test_where_there_are_no_hard_links_a_rename_under_a_lock_creates(tmp_path, store, code):
+def test_without_hard_links_objects_are_created_by_a_rename_under_a_lock(tmp_path, store, code):
     system = Scripted(failing(code), at="link")
     linkless = FilesystemStore(tmp_path, "demo", system=system)
     assert linkless.put("epochs/1", DATA) is PutResult.CREATED

@@ -36,7 +36,7 @@ def calls(monkeypatch):
     return seen
 
 
-def test_a_replaced_file_is_whole_before_it_has_its_name_and_the_name_is_durable(tmp_path, calls):
+def test_a_replacement_is_complete_before_its_rename_and_the_rename_is_durable(tmp_path, calls):
     """The folder is synced before as well: what was named earlier (a snapshot) never comes later than this (the trimmed
     journal).
     """

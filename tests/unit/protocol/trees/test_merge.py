@@ -54,7 +54,7 @@ def test_overlay_has_all_paths_but_never_mixes_two_repositories(tmp_path):
     assert overlay(blobs, lower, upper) == both
 
 
-def test_an_edit_between_two_change_sets_comes_back(tmp_path):
+def test_revert_preserves_an_edit_made_between_two_change_sets(tmp_path):
     blobs = Blobs()
     start, first, edited, second = trees(tmp_path, blobs, {}, {"x": A}, {"x": B}, {"x": C})
     assert revert(blobs, [(start, first), (edited, second)], second) == (edited, [b"x"])

@@ -132,7 +132,7 @@ def test_other_text_is_refused_with_examples(text):
         read_time("--at", text, NOW)
 
 
-def test_the_newest_committed_epoch_before_the_time_is_taken_and_said(ask, api):
+def test_the_newest_committed_epoch_before_the_time_is_selected_and_printed(ask, api):
     def row(base, epoch, minute, **more):
         began = datetime(2026, 3, 1, 13, minute, tzinfo=UTC)
         return {**base, "epoch": epoch, "started_at_ms": int(began.timestamp() * 1000), **more}

@@ -139,7 +139,7 @@ def test_non_http_response_is_reported() -> None:
     assert raised.value.exit is Exit.UNREACHABLE
 
 
-def test_an_answer_that_is_not_json_is_not_a_coordinators(api: FakeApi) -> None:
+def test_a_non_json_response_is_reported_as_not_from_a_coordinator(api: FakeApi) -> None:
     api.on("GET", "/v1/status", Answer(raw=b"<html>hello"))
     with pytest.raises(Failure, match="not a Cleancut coordinator") as raised:
         client(api.address).get("status")
@@ -159,7 +159,7 @@ def test_an_answer_nested_too_deeply_is_not_a_crash(api: FakeApi) -> None:
         client(api.address).get("status")
 
 
-def test_an_answer_without_end_is_refused(api: FakeApi, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_endless_response_is_refused(api: FakeApi, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_module, "MANIFEST_BYTES_MAX", 1000)
     api.on("GET", "/v1/status", Answer(raw=b"[" + b" " * 2000 + b"]"))
     with pytest.raises(Failure, match="exceeds the size limit") as raised:

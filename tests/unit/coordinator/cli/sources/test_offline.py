@@ -123,7 +123,7 @@ def test_an_agent_that_is_not_in_the_epoch_exits_with_3_with_where_to_look(cli: 
     assert "buyer/nobody" in ended.err
 
 
-def test_agents_of_an_epoch_with_their_places(cli: Cli, made: Made) -> None:
+def test_agents_of_an_epoch_are_listed_with_their_hosts(cli: Cli, made: Made) -> None:
     lines = cli("epoch", "state", "3", "--store", made.folder / "store").out.splitlines()
     assert [line.split()[:2] for line in lines[1:]] == [["buyer/main", "p1"], ["ledger/main", "p2"]]
 

@@ -20,7 +20,7 @@ def test_a_heartbeat_stays_small_whatever_the_texts():
     assert bounded(found) == found
 
 
-def test_a_flood_of_one_kind_hides_no_other_and_is_counted_whole():
+def test_a_flood_of_one_alert_kind_hides_no_other_and_is_fully_counted():
     flood = letters(range(500), count=2)
     known = {f"p{number}": flood for number in range(10)}
     document = alerts({**known, "last": flood.plus([Alert(kind=STOPPED, agent="a/s")])}, {})

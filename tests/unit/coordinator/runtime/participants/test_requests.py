@@ -43,7 +43,7 @@ def question(number: int) -> Ingest:
     return Ingest(session=3, request=number, agent="a/b", name="order", body=b"{}")
 
 
-async def test_each_question_gets_its_own_answer_and_strangers_answers_are_dropped():
+async def test_each_request_gets_its_own_reply_and_unmatched_replies_are_dropped():
     asks = ParticipantRequests()
     hub = Hub(asks, answers=False)
     waiting = [asyncio.ensure_future(asks.ask(hub, 3, question, 5)) for _ in range(2)]
@@ -58,7 +58,7 @@ async def test_each_question_gets_its_own_answer_and_strangers_answers_are_dropp
     assert asks.waiting == 0
 
 
-async def test_a_session_without_a_connection_was_not_asked_and_one_that_loses_it_may_have_acted():
+async def test_an_unsent_request_is_distinguished_from_an_unanswered_one():
     asks = ParticipantRequests()
     with pytest.raises(NotAsked):
         await asks.ask(Hub(asks, connected=False), 3, question, 5)
@@ -108,7 +108,7 @@ async def test_inputs_that_wait_are_bounded_in_bytes(monkeypatch):
     assert not (await inputs.submit(hub, 3, question, 30)).code
 
 
-async def test_a_refusal_is_counted_apart():
+async def test_refused_inputs_are_counted_separately():
     asks = ParticipantRequests()
     inputs = Inputs(asks)
     answer = await inputs.submit(Hub(asks, code="overloaded"), 3, question, 1)

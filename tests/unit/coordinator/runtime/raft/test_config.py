@@ -27,7 +27,7 @@ def config(**changes) -> RaftConfig:
     return RaftConfig(**settings)
 
 
-def test_presets_hold_their_own_rules_and_slow_is_slower():
+def test_presets_are_valid_and_the_slow_preset_is_slower():
     assert timing_preset("slow").election_min > timing_preset("normal").election_min
     with pytest.raises(ConfigError, match="normal, slow"):
         timing_preset("fast")

@@ -209,7 +209,7 @@ def test_another_coordinators_folder_is_refused():
         DurableJournal(files, {**IDENTITY, "coordinator": "c2"})
 
 
-def test_a_journal_keeps_its_founders_whatever_the_settings_say():
+def test_a_journal_keeps_its_initial_members_regardless_of_the_settings():
     files = disk()
     filled(files, 3)
     journal = DurableJournal(files, {**IDENTITY, "members": ["c1", "c2", "c3", "c4", "c5"]})
@@ -278,7 +278,7 @@ def test_the_real_folder_keeps_what_was_synced(tmp_path):
     assert sorted(path.name for path in tmp_path.iterdir()) == [JOURNAL_NAME]
 
 
-def test_a_folder_that_cannot_be_written_poisons_with_the_systems_reason(tmp_path):
+def test_an_unwritable_folder_poisons_the_journal_with_the_os_error(tmp_path):
     journal = DurableJournal(FolderFiles(tmp_path / "gone"), IDENTITY)
     journal.add(b"command", 1, 0)
     with pytest.raises(JournalPoisoned, match="ENOENT"):

@@ -33,7 +33,7 @@ def terms(world):
     return {member.raft.raftCurrentTerm for member in world.members.values()}
 
 
-def test_a_follower_that_hears_nothing_names_no_leader_and_begins_no_term(world):
+def test_an_isolated_follower_reports_no_leader_and_starts_no_term(world):
     leader, deaf, other = roles(world)
     before = terms(world)
     world.stalled = {(leader.name, deaf.name), (other.name, deaf.name)}
@@ -53,7 +53,7 @@ def test_a_leader_that_is_gone_is_replaced_in_one_term_within_the_election_timeo
     assert terms(world) == {term + 1}
 
 
-def test_a_leader_that_hears_nothing_is_replaced_and_leaves_the_new_one_alone(world):
+def test_a_leader_that_receives_nothing_is_replaced_and_does_not_disrupt_its_successor(world):
     leader, first, second = roles(world)
     (term,) = terms(world)
     world.stalled = {(first.name, leader.name), (second.name, leader.name)}

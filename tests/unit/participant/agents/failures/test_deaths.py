@@ -22,7 +22,7 @@ def test_a_message_is_marked_poison_after_the_third_crash():
     assert blamed_after(*deaths) == blamed_after(*deaths, {}, {"other": OPEN}) == ["bad"]
 
 
-def test_a_turn_that_waits_beside_it_is_not_blamed():
+def test_a_concurrently_waiting_turn_is_not_blamed():
     later = {"slow": WAITS, "bad": RUNS}
     assert blamed_after({"slow": OPEN, "bad": OPEN}, later, later) == ["bad"]
 

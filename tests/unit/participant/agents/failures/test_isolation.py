@@ -50,7 +50,7 @@ def test_only_the_poison_message_is_blamed(cause):
     assert [seed for seed in range(100) if blamed(seed, cause) != [POISON]] == []
 
 
-def test_without_isolation_it_is_not_found(monkeypatch):
+def test_without_isolation_the_poison_message_is_not_found(monkeypatch):
     monkeypatch.setattr(Isolation, "try_start", lambda *_: True)
     assert not all(blamed(seed, CRASHED) for seed in range(10))
 

@@ -232,7 +232,7 @@ def test_an_agent_belongs_to_one_host():
         AgentHost(worker, world.registry, world.clock)
 
 
-def test_an_agent_whose_init_forgot_its_base_is_refused():
+def test_an_agent_whose_init_skips_the_base_init_is_refused():
     class Forgetful(Agent):
         def __init__(self) -> None:
             pass
@@ -242,7 +242,7 @@ def test_an_agent_whose_init_forgot_its_base_is_refused():
         AgentHost(Forgetful(), world.registry, world.clock)
 
 
-def test_an_agent_that_comes_later_brings_the_types_that_it_handles():
+def test_an_agent_added_later_registers_its_message_types():
     world = AgentWorld(Worker())
 
     class Late(Agent):

@@ -69,7 +69,7 @@ def saved(agent: Agent):
 
 
 @pytest.mark.parametrize("name", sorted(ORDERS))
-def test_a_field_that_was_renamed_inside_of_a_value_counts_as_one_of_the_agent(name):
+def test_a_renamed_nested_field_requires_a_migration(name):
     fields = saved(Buyer())
     kept = {"orders": keyed(str, Order), "last": value(Order | None), "lines": value(list[Line])}
     changed = type("Changed", (Agent,), {**kept, name: ORDERS[name]})
@@ -80,7 +80,7 @@ def test_a_field_that_was_renamed_inside_of_a_value_counts_as_one_of_the_agent(n
     check_fields(Buyer, "buyer/main", fields, 1, None)
 
 
-def test_what_a_migration_leaves_over_inside_of_a_value_is_dropped():
+def test_nested_fields_left_over_by_a_migration_are_dropped():
     class Migrated(Agent, kind="buyer", state_version=2):
         orders = keyed(str, CheapOrder)
         last = value(CheapOrder | None)
@@ -128,7 +128,7 @@ def test_incomplete_restore_is_reported_with_the_missing_state(caplog):
     assert "keeper/main: its restore() does not restore 'notes' and 'count'" in caplog.text
 
 
-def test_an_agent_that_counts_what_failed_continues_after_a_failure(caplog):
+def test_an_agent_whose_restore_omits_a_counter_continues_with_a_warning(caplog):
     class Counts(Keeper, kind="keeper"):
         forgets = ("count",)
         failure = DeadLetter()

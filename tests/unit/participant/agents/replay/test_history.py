@@ -73,7 +73,7 @@ def test_when_the_first_of_a_batch_is_skipped_the_rest_does_not_join_the_batch_b
 
 
 @pytest.mark.parametrize("seed", range(50))
-def test_journal_and_ledger_give_the_replay_history_back_whatever_runs_do_and_whichever_pages_are_lost(seed):
+def test_replay_history_is_rebuilt_from_journal_and_ledger_despite_lost_pages(seed):
     chance = random.Random(seed)
     journal, ledger = {}, []
     history = fresh()

@@ -82,7 +82,7 @@ def test_incomparable_arguments_are_reported():
     assert told(charge, client, declared=True) == UNKNOWN_ARGUMENTS
 
 
-def test_with_a_declared_intent_all_arguments_are_kept_apart():
+def test_with_a_declared_intent_different_arguments_are_still_distinguished():
     one, same, other = (told(charge, Client(), order, declared=True) for order in ("o1", "o1", "o2"))
     assert one == same != other
 

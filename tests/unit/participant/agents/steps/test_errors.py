@@ -53,7 +53,7 @@ OverloadOverHttp = type("Overload", (Overload, OSError), {"__module__": __name__
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_class_text_arguments_and_attributes_come_back(error):
+def test_error_class_text_arguments_and_attributes_round_trip(error):
     again = decode_error(encode_error(error))
     assert (type(again), str(again), again.args, vars(again)) == (type(error), str(error), error.args, vars(error))
     assert getattr(again, "errno", None) == getattr(error, "errno", None)
@@ -66,7 +66,7 @@ def test_what_cannot_be_saved_is_left_out_and_the_text_stays():
     assert str(decode_error(encode_error(again))) == "429 from object"
 
 
-def test_a_class_that_is_gone_comes_back_as_its_nearest_base_and_nothing_is_imported():
+def test_a_missing_class_is_restored_as_its_nearest_base_without_imports():
     gone = type("Gone", (LookupError,), {"__module__": "this"})
     data = encode_error(gone("no such order"))
     del gone

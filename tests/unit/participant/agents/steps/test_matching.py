@@ -49,7 +49,7 @@ def test_call_matches_its_position_across_lanes_before_a_new_call_takes_it():
     assert ordinals(found, call(pay, 900, lane=".1"), call(pay, 5, lane=".2")) == [1, 0]
 
 
-def test_a_call_with_other_arguments_takes_the_place_in_its_own_lane_and_no_other():
+def test_a_call_with_other_arguments_takes_a_position_only_in_its_own_lane():
     found = matcher({0: call(pay, 5, lane=".1"), 1: call(pay, 7, lane=".2")})
     assert ordinals(found, call(pay, 8, lane=".2"), call(pay, 9, lane=".3")) == [1, 2]
     assert list(found.unmatched) == [("step", "pay", 0, b"")]

@@ -296,7 +296,7 @@ DATA = {
 
 
 @pytest.mark.parametrize("data", DATA.values(), ids=DATA)
-def test_data_of_a_class_in_c_is_not_equal_for_being_a_fixture_or_in_one(data):
+def test_c_extension_data_in_a_fixture_compares_as_unknown(data):
     assert same_objects(of_a_fixture(data(b"ann")), of_a_fixture(data(b"bob"))) is None
     ann, bob = (
         of_a_fixture(till(), lambda till, name=name: setattr(till, "owner", data(name))) for name in (b"ann", b"bob")

@@ -123,7 +123,7 @@ def test_results_are_of_the_type_that_the_function_declares():
         called(opaque)
 
 
-def test_intents_are_equal_when_what_counts_is_equal():
+def test_intents_are_equal_when_their_relevant_arguments_are_equal():
     base = called(charge, "o1", 500, keywords={"a": {"x": 1, "y": 2}}).intent
     assert called(charge, "o1", 500, keywords={"a": {"y": 2, "x": 1}}).intent == base
     assert called(charge, "o1", 501, keywords={"a": {"x": 1, "y": 2}}).intent != base

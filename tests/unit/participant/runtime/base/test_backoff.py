@@ -147,7 +147,7 @@ def in_skipped_time(play: Callable[[control.ControlClient, Dialer], Coroutine[An
         return runner.run(whole())
 
 
-def test_coordinators_that_are_gone_for_minutes_are_dialed_seldom_and_at_first_often() -> None:
+def test_reconnects_to_unavailable_coordinators_start_fast_and_slow_down() -> None:
     async def play(client: control.ControlClient, dialer: Dialer) -> None:
         await asyncio.sleep(300)
 

@@ -50,7 +50,7 @@ def no_descriptor_is_left(*_):
 
 
 @pytest.mark.parametrize("system", ["as it is", "without eventfd", "without a free descriptor"])
-async def test_each_outcome_of_a_prompt_thread_comes_to_the_loop_in_order(system, monkeypatch):
+async def test_low_latency_thread_results_reach_the_loop_in_order(system, monkeypatch):
     if system == "without eventfd":
         monkeypatch.delattr(os, "eventfd", raising=False)
     elif system == "without a free descriptor":
@@ -72,7 +72,7 @@ async def test_each_outcome_of_a_prompt_thread_comes_to_the_loop_in_order(system
 
 @pytest.mark.skipif(not hasattr(os, "eventfd"), reason="only Linux has eventfd")
 @pytest.mark.parametrize("end", ["shutdown", "forgotten"])
-async def test_a_prompt_thread_does_without_the_loops_socket_and_leaves_no_descriptor(end, monkeypatch):
+async def test_low_latency_thread_bypasses_the_loops_socket_and_leaks_no_descriptor(end, monkeypatch):
     made, closed, eventfd, close = [], [], os.eventfd, os.close
     monkeypatch.setattr(os, "eventfd", lambda *arguments: made.append(eventfd(*arguments)) or made[-1])
     monkeypatch.setattr(os, "close", lambda descriptor: close(descriptor) or closed.append(descriptor))

@@ -198,7 +198,9 @@ def test_log_is_read_whole_during_concurrent_appends_and_truncation(tmp_path: Pa
         log.close()
 
 
-def test_drops_that_change_no_name_are_not_mistaken_for_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_concurrent_drops_that_keep_file_names_are_not_mistaken_for_damage(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     log = LogFiles(
         FolderFiles.made(tmp_path / "p1" / "log"), LogIdentity("shop", "p1"), segment_bytes=1, input_bytes=16
     )

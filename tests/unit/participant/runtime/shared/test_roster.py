@@ -58,7 +58,7 @@ def test_components_are_notified_after_each_roster_change():
     assert roster.notes is notes
 
 
-def test_declared_agents_that_come_back_take_their_places_in_the_program():
+def test_returning_declared_agents_keep_their_declaration_order():
     b, a, x, y = hosts_of("baxy")
     roster = Roster([b, a])
     roster.replace([y], ShardNotes())

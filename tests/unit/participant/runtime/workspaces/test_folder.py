@@ -54,7 +54,7 @@ def put_back(folder, tree):
     return displaced
 
 
-def test_everything_comes_back_in_another_folder_and_has_the_same_digest(folder, blobs, tmp_path):
+def test_a_tree_restores_into_another_folder_with_the_same_digest(folder, blobs, tmp_path):
     tree = saved(folder, EVERYTHING)
     other = Folder(tmp_path / "other", blobs)
     assert put_back(other, tree) == [EMPTY]
@@ -166,7 +166,7 @@ def without_root():
         os.seteuid(user)
 
 
-def test_what_cannot_be_read_is_reported_and_stays_and_a_read_only_folder_goes(without_root, blobs):
+def test_unreadable_paths_are_reported_and_kept_and_a_read_only_folder_is_removed(without_root, blobs):
     folder = Folder(without_root, blobs)
     write(folder.path, {"secret": b"1", "closed/a": b"2", "cache/b": b"3"})
     for name, mode in {"secret": 0, "closed": 0, "cache": 0o555}.items():
@@ -195,7 +195,7 @@ def test_the_largest_paths_are_skipped_and_never_deleted(tmp_path, blobs, large,
     assert read(tmp_path) == {path: data for path, data in large.items() if path.startswith(tuple(skipped))}
 
 
-def test_the_deepest_folder_comes_back_and_a_deeper_one_is_skipped(folder):
+def test_a_folder_at_the_depth_limit_is_restored_and_a_deeper_one_is_skipped(folder):
     files = {"d/" * WORKSPACE_DEPTH_MAX + "a": b"1"}
     tree = saved(folder, files)
     put_back(folder, EMPTY)
@@ -244,7 +244,7 @@ def test_no_file_is_touched_that_is_ignored(folder, before, since, stay, named):
     assert read(folder.path) == before | {name: since[name] for name in stay}
 
 
-def test_only_lines_that_name_git_apply_inside_it_and_its_locks_are_not_written(folder, blobs, tmp_path):
+def test_only_explicit_git_patterns_apply_inside_git_and_lock_files_are_not_restored(folder, blobs, tmp_path):
     files = {".git/logs/x": b"1", ".git/a.pack": b"2", ".gitignore": b"logs\n.git"}
     source = Folder(tmp_path / "source", blobs, ignore=["*.pack", ".git/lfs/"])
     put_back(folder, saved(source, files | {"a.pack": b"", ".git/lfs/a": b"", ".git/index.lock": b""}))

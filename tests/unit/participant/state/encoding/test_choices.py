@@ -133,7 +133,7 @@ def saved(declared, value):
         (Transcript, Transcript(messages=[Robot(text="a", calls=["buy"])])),
     ],
 )
-def test_a_value_comes_back_with_its_types(declared, value):
+def test_a_value_round_trips_with_its_types(declared, value):
     assert difference(value, Schema(declared).load(saved(declared, value)), "") is None
 
 

@@ -36,7 +36,7 @@ def test_step_results_and_outputs_fall_back_to_plain_data_with_a_warning(value, 
     assert "agent a/c: output" in caplog.text
 
 
-def test_a_receipt_with_a_part_that_changes_is_kept_since_the_step_was_done(caplog):
+def test_a_step_result_with_a_lossy_field_is_saved_with_a_warning(caplog):
     receipt = Receipt(answer={"ids": (1, 2)})
     schema = Schema(Receipt)
     assert schema.decode(encode_result(schema, receipt, "a/b", "pay")).answer == {"ids": [1, 2]}

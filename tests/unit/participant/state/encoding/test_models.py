@@ -116,7 +116,7 @@ class Place(pydantic.BaseModel):
     ],
     ids=lambda model: type(model).__name__,
 )
-def test_a_model_comes_back_and_so_does_what_a_released_version_saved(model):
+def test_a_model_round_trips_and_data_from_a_released_version_loads(model):
     copy = again(model)
     assert copy == model
     assert copy.model_fields_set == model.model_fields_set
@@ -147,7 +147,7 @@ def test_a_released_participant_reads_choices_and_enums_as_before():
     assert Painted.model_validate(msgspec.msgpack.decode(Schema(Painted).encode(painted, "", "x"))).inside == "red"
 
 
-def test_a_field_that_went_from_one_of_several_models_is_reported():
+def test_a_field_removed_from_one_of_several_models_is_reported():
     class Fish(pydantic.BaseModel):
         kind: Literal["fish"] = "fish"
         depth: int = 1

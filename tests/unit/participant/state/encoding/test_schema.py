@@ -38,7 +38,7 @@ class Basket:
         self.sizes = [len(item) for item in self.items]
 
 
-def test_fields_come_back_and_attributes_that_are_none_are_made_again():
+def test_fields_round_trip_and_other_attributes_are_rebuilt():
     basket = Basket(["tea"])
     basket.total = 7
     copy = again({"b": (basket, 1)}, dict[str, tuple[Basket, int]])["b"][0]
@@ -134,7 +134,7 @@ def test_a_model_gets_the_default_of_a_field_that_came_with_newer_code():
     assert (copy.name, copy.tags, copy.model_fields_set) == ("a", "new", {"name"})
 
 
-def test_a_model_that_makes_its_private_attributes_itself():
+def test_a_model_rebuilds_its_private_attributes_on_load():
     class Client(pydantic.BaseModel):
         name: str
         _connection: Any = None
@@ -256,7 +256,7 @@ def test_union_beside_a_class_with_custom_code_preserves_ints_and_floats():
     assert list(map(type, again(values, declared))) == list(map(type, values))
 
 
-def test_values_that_are_certain_to_come_back_are_not_decoded_to_compare_them():
+def test_values_known_to_round_trip_are_not_decoded_for_comparison():
     """A state is checked in each turn that touches it."""
 
     class Line(pydantic.BaseModel):

@@ -128,7 +128,7 @@ def drawn_change(it, seed, make, grow):
 
 @pytest.mark.parametrize("container", [list, dict])
 @pytest.mark.parametrize("kind", ITEMS)
-def test_after_generated_changes_turns_log_and_epochs_have_what_a_plain_value_has(kind, container):
+def test_after_random_changes_turns_log_and_epochs_match_a_plain_value(kind, container):
     item, make, grow = ITEMS[kind]
     declared = list[item] if container is list else dict[str, item]
     schema, draw = Schema(declared), random.Random(f"{kind}{container}")
@@ -218,7 +218,7 @@ def test_changes_that_look_like_no_ops_are_saved(change):
     assert json.dumps(held.cell.current) == json.dumps(plain)
 
 
-def test_what_cannot_be_saved_is_reported_by_its_place_in_the_whole():
+def test_an_unsavable_item_is_reported_with_its_full_path():
     held = Held(list[int], [1] * 1000)
     with pytest.raises(Unsavable, match=r"it\[700\]"):
         held.turn(lambda it: it.__setitem__(700, True))
@@ -233,7 +233,7 @@ def test_blocks_that_an_older_build_has_logged_are_replayed():
     assert held.cell.current == [*range(32), 7]
 
 
-def test_an_attribute_that_hot_code_sets_is_kept():
+def test_an_attribute_set_in_a_hot_loop_is_saved():
     held = Held(list[Line], [Line([]) for _ in range(1000)])
 
     def change(it):
@@ -293,7 +293,7 @@ def drawn_inside(it, seed):
 
 @pytest.mark.parametrize("as_json", [False, True])
 @pytest.mark.parametrize("cls", HOLDERS)
-def test_long_lists_inside_a_value_come_and_go_as_in_a_plain_one(cls, as_json):
+def test_nested_long_lists_are_added_and_removed_like_plain_lists(cls, as_json):
     schema, draw, plain = Schema(cls), random.Random(f"{cls.__name__}{as_json}"), chat(cls, 150)
     held, replayed = Held(cls, plain), Held(cls, plain)
     held.state.as_json = as_json

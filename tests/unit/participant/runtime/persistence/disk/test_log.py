@@ -29,7 +29,7 @@ async def log(files):
     await log.close()
 
 
-async def test_the_parts_share_one_sync_and_have_numbers_of_their_own(log, files):
+async def test_log_parts_share_one_sync_and_are_numbered_separately(log, files):
     reached = []
     log.turns.on_durable = reached.append
     numbers = [part.append(record(7)) for part in (log.inputs, log.effects, log.turns, log.inputs)]
@@ -48,7 +48,7 @@ async def test_work_that_is_ready_joins_the_sync(log):
 
 
 @pytest.mark.parametrize(("has_turns", "syncs"), [(True, 1), (False, 2)])
-async def test_many_inputs_wait_only_if_their_turns_are_about_to_join_them(log, has_turns, syncs):
+async def test_a_large_input_batch_delays_its_sync_only_if_turns_are_logged(log, has_turns, syncs):
     log.has_turns = has_turns
     log.inputs.append(*map(record, range(64)))
     for _ in range(5):
@@ -105,7 +105,7 @@ async def test_a_written_record_becomes_durable_although_nothing_follows(log, fi
     assert found_in(files, part=EFFECTS) == [5]
 
 
-async def test_a_part_that_is_held_keeps_no_other_waiting(log, files):
+async def test_holding_one_log_part_does_not_block_the_others(log, files):
     log.turns.hold()
     beginning = log.turns.reset_with([record(2)])
     last = log.turns.append(record(3))

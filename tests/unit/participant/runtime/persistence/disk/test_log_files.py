@@ -179,7 +179,7 @@ def test_records_are_dropped_segment_by_segment_but_not_the_newest():
     assert found_in(files, after=7) == [8]
 
 
-def test_input_that_stays_keeps_neither_the_turns_beside_it_nor_their_files():
+def test_retained_input_does_not_retain_turn_records_or_their_files():
     files = disk()
     log, _ = opened(files, segment_bytes=10_000)
     for number in range(1, 201):
@@ -214,7 +214,7 @@ def test_a_crash_at_each_call_of_a_drop_loses_nothing_else():
     assert die > 6
 
 
-def test_a_process_that_sleeps_just_before_it_replaces_a_segment_replaces_none(monkeypatch):
+def test_a_process_paused_just_before_replacing_a_segment_replaces_none(monkeypatch):
     files = disk()
     zombie, _ = opened(files, segment_bytes=1)
     for number in (1, 2, 3):
@@ -241,7 +241,7 @@ def test_a_reader_continues_while_another_part_drops_its_records():
 
 
 @pytest.mark.parametrize("kept", [0, 2])
-def test_a_reader_that_the_writer_overtakes_after_any_of_its_calls_reads_all_that_stays(kept):
+def test_a_reader_overtaken_by_the_writer_at_any_call_reads_all_retained_records(kept):
     class Overtaken:
         """The writer begins three segments and drops turns just after the reader's call number `at`."""
 
@@ -275,7 +275,7 @@ def test_a_reader_that_the_writer_overtakes_after_any_of_its_calls_reads_all_tha
 
 @pytest.mark.parametrize("hit", list(PartName))
 @pytest.mark.parametrize("where", [1, 2, 3])
-def test_damage_in_one_part_leaves_the_others_and_ends_when_it_restarts(hit, where):
+def test_damage_affects_only_one_log_part_and_is_cleared_when_it_restarts(hit, where):
     files = disk()
     for session, numbers in ((1, (1,)), (2, (2, 3))):
         log, _ = opened(files, session=session)
@@ -449,7 +449,7 @@ def test_a_flipped_bit_in_any_byte_of_any_segment_is_noticed():
                 found_in(twin)
 
 
-def test_a_real_folder_is_made_durably_and_its_files_are_nobody_elses(tmp_path):
+def test_a_real_folder_is_created_durably_with_private_files(tmp_path):
     folder = LocalFolder(tmp_path / "deep" / "local", "p1")
     files = folder.files("log")
     log, _ = opened(files)
