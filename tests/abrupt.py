@@ -1,5 +1,6 @@
-"""For tests in which the end of ``async with`` stands for a crash, or in which the cluster could not let
-anybody leave.
+"""A participant that aborts at the end of ``async with`` instead of shutting down gracefully.
+
+Use it to simulate a crash, or when the cluster is in no state to let a member leave.
 """
 
 from participant import Participant

@@ -1,4 +1,14 @@
-"""Helpers for tests of agents: a host that runs turns, a driver of encoding steps, and a reader of packs."""
+"""Runs agents' turns and snapshots synchronously, without a participant, an event loop or a store.
+
+The agent hosts, message encoding, snapshot capture and loading are real. The test takes the scheduler's place, the time
+is the integer `now`, and the dict `packs` stands in for the store. Messages that a turn sends are returned in its
+result, not delivered. A typical test::
+
+    world = AgentWorld(Counter("a"))
+    world.handle(Add(1))
+    snapshots = world.epoch(1)
+    host = world.restored(Counter("a"), snapshots["counter/a"])
+"""
 
 from __future__ import annotations
 
@@ -24,7 +34,7 @@ if TYPE_CHECKING:
 
 
 class AgentWorld:
-    """Agents of one participant, without a participant."""
+    """One host per agent. `messages` lists message types to register besides those of the handlers."""
 
     def __init__(self, *agents: Agent, messages: Iterable[type] = ()) -> None:
         self.clock = CutClock()
@@ -42,7 +52,7 @@ class AgentWorld:
         return host
 
     def envelope(self, message: object, target: str = "", source: str = "outside/ingest") -> tuple[Envelope, bytes]:
-        """A message as it waits in a mailbox."""
+        """Return a message's envelope and its encoding. The default target is the first agent."""
         name, version, body = self.registry.encode(message)
         self._sent += 1
         identity = self._sent.to_bytes(16, "big")
@@ -50,9 +60,9 @@ class AgentWorld:
         return envelope, msgspec.msgpack.encode(envelope)
 
     def put(self, message: object, target: str = "") -> None:
-        """Into the mailbox."""
-        delivery = self.envelope(message, target)
-        self.hosts[delivery[0].target].deliver(*delivery)
+        """Add a message to an agent's mailbox without running a turn."""
+        envelope, data = self.envelope(message, target)
+        self.hosts[envelope.target].deliver(envelope, data)
 
     def run_next(self, host: AgentHost | None = None) -> Any:
         """Run one turn that does not wait. Returns its result, or the decision of the failure policy."""
@@ -72,7 +82,7 @@ class AgentWorld:
             return turn.commit(self.now)
         except AssertionError:
             raise
-        except Exception as error:  # noqa: BLE001 - as a driver does
+        except Exception as error:  # noqa: BLE001 - the failure policy handles any error
             return turn.rollback(error, self.now)
 
     def handle(self, message: object, target: str = "") -> Any:
@@ -83,7 +93,10 @@ class AgentWorld:
     def epoch(
         self, number: int, *, during: Callable[[], object] = lambda: None, commit: bool = True
     ) -> dict[str, AgentSnapshot]:
-        """A whole epoch; `during` runs between cut and encoding."""
+        """Capture an epoch and return the snapshots by agent id. Its sizes go to `new_bytes` and `written_bytes`.
+
+        `during` runs after the state is frozen and before it is encoded. With ``commit=False`` the epoch is dropped.
+        """
         frozen = self.capturer.freeze(number, self.hosts.values(), now=self.now)
         during()
         self.drive(frozen.slices())
@@ -91,11 +104,14 @@ class AgentWorld:
         snapshots = {snapshot.id: snapshot for snapshot in frozen.agent_snapshots()}
         self.new_bytes = frozen.new_bytes
         self.written_bytes = frozen._writer.written_bytes
-        (self.capturer.committed if commit else self.capturer.dropped)(number)
+        if commit:
+            self.capturer.committed(number)
+        else:
+            self.capturer.dropped(number)
         return snapshots
 
     def drive(self, slices: Iterable[Any]) -> int:
-        """Run slices to their end, keep the packs; returns the number of steps."""
+        """Run an incremental encoder to its end and store the packs that it yields. Return the number of slices."""
         steps = 0
         for pack in slices:
             steps += 1
@@ -108,7 +124,7 @@ class AgentWorld:
         return b"".join(PackReader(BytesSource(self.packs[ref.pack])).chunk(ref.digest) for ref in refs)
 
     def restored(self, agent: Agent, snapshot: AgentSnapshot, allowed: PickleAllowed | None = None) -> AgentHost:
-        """A host of a fresh agent, loaded."""
+        """Load a snapshot into a new agent and return its host."""
         host = AgentHost(agent, self.registry, CutClock())
         load_agent(host, snapshot, self.read, now=self.now, allowed=allowed)
         return host

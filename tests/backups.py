@@ -1,4 +1,7 @@
-"""What operators do to a PostgreSQL server, on a database that an ordinary role owns."""
+"""Dumps, restores, promotes and upgrades the real PostgreSQL servers of `tests.databases`, as an operator would.
+
+`new_database` and `url_of` use the unprivileged role ``team``. `sql` runs as the superuser.
+"""
 
 import itertools
 import shutil
@@ -16,6 +19,7 @@ _names = itertools.count()
 
 
 def thorough(*values):
+    """Return the values as pytest parameters marked `thorough`."""
     return [pytest.param(value, marks=pytest.mark.thorough) for value in values]
 
 
@@ -80,7 +84,7 @@ def upgraded(server):
 
 @contextmanager
 def base_backup(server):
-    """A server that is not started yet, and will not be a standby."""
+    """Yield a physical copy of a server. It is not running, and starts as a primary."""
     with databases._folder() as folder:
         backup = databases.PostgreSQL(folder, server)
         (backup.data / "standby.signal").unlink()

@@ -70,7 +70,7 @@ def kafka_broker(folder):
         yield Kafka(servers, None)
         return
     command = kafka_program()
-    # That script starts the server as its child, which would outlive it.
+    # Prefer the binary to its launcher script: terminating the script would leave the server running.
     command = next(Path(command).parents[1].glob("lib/*/site-packages/noida_db/noida-db"), command)
     (port,) = free_ports(1)
     options = ["--only", "kafka", "--host", "127.0.0.1", "--kafka-port", str(port), "--data-dir", str(folder)]

@@ -1,4 +1,9 @@
-"""A conversation without a framework, and a visitor who posts to its endpoints."""
+"""A scripted chat agent and an HTTP client, for tests of the chat endpoints.
+
+`Desk` is a real `Conversation` without a model or a framework: keywords in the user's text select what it does.
+`visitor` calls the real ASGI endpoint in process. A test hosts `Desk`, posts a `body` and checks the returned events.
+``PRIVATE`` and ``/srv/secret`` mark internal text, so that a test can detect a leak to the user.
+"""
 
 import json
 
@@ -8,8 +13,11 @@ from cleancut import Agent, Context, DeadLetter, Rejected, Say, Words, chat, han
 from cleancut.adapters import Conversation, approved, calling, showing, tool_step
 
 HEARD = []
+"""Every message that `Desk` has started to handle, including repeated attempts."""
 PAID = []
+"""One entry per execution of `pay`."""
 OUTAGES = []
+"""Error messages that a test adds. Each makes `Desk` reject one message."""
 
 
 async def pay():
@@ -70,10 +78,12 @@ class Desk(Conversation, kind="chat-desk", undo=10):
 
 
 def of_user(request, name):
+    """Return the conversation's name, prefixed with the ``user`` header. It is empty if that header is."""
     return request.headers["user"] and f"{request.headers['user']}:{name}"
 
 
 def visitor(client, user="ann", protocol="ag_ui", **options):
+    """Return an HTTP client that calls a new chat endpoint as `user`."""
     app = getattr(chat, protocol)("chat-desk", client, conversation=of_user, **options)
     return httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://127.0.0.1", headers={"user": user})
 
@@ -85,6 +95,7 @@ def body(text=None, run="r1", name="m1", **more):
 
 
 async def last_event(http, *given, **more):
+    """Post a `body` built from these arguments, and return the last server-sent event."""
     response = await http.post("/", json=body(*given, **more))
     assert response.status_code == 200, response.text
     return json.loads(response.text.removesuffix("data: [DONE]\n\n").rpartition("data: ")[2])

@@ -1,8 +1,12 @@
 """A shop whose orders clean up after a cancellation in many ways. Each cleanup needs three approvals.
 
-An order's name is ``WAIT.SHAPE.HOW``: what it waits for, how it spells its cleanup, and how it is cancelled.
-As a script, it answers the questions that its last run saw, waits for the next ones, and then leaves or is killed.
-Given only settings, it is a worker of `tests.workers`.
+An order's name is ``WAIT.SHAPE.HOW``: what it waits for, how its cleanup code is structured, and whether it is
+cancelled by agent or by task. Side effects are lines in the file that the variable BOOK names. A test calls `advance`
+for each of `STAGES` (start, cancel, three approvals) and replaces the process in between. In the end, `booked` must
+show exactly `EFFECTS` for every order.
+
+``python -m tests.cleanup_program kill|leave SETTINGS STAGE [QUESTION...]`` runs one stage and prints the new question
+ids. It then kills itself or shuts down gracefully. Given only SETTINGS, it is a worker of `tests.workers`.
 """
 
 import asyncio

@@ -1,4 +1,8 @@
-"""A cluster that the command line makes and starts: coordinators, participants, and the command to look at them."""
+"""A cluster of real processes on loopback, created and inspected through the ``cleancut`` command.
+
+A test creates a `CliCluster`, starts coordinators with `start` and participants with `run`, and runs commands with
+`cleancut` or `document`. It must call `close` at the end.
+"""
 
 import json
 import os
@@ -18,7 +22,7 @@ READY_SECONDS = 40
 
 
 class CliCluster:
-    """Processes that this test started, by id."""
+    """A cluster folder configured for `count` coordinators (``c1``, ``c2``, ...), and the running processes by name."""
 
     def __init__(self, folder: Path, count: int, *options: str) -> None:
         self.folder = folder
@@ -50,7 +54,7 @@ class CliCluster:
         raise AssertionError(f"{name} did not say {until!r}:\n{(self.folder / f'{name}.log').read_text()}")
 
     def end(self, name: str, number: int = signal.SIGTERM) -> int:
-        """End one; returns its exit code."""
+        """Send the signal `number` to a process and return its exit code."""
         child = self.running.pop(name)
         child.send_signal(number)
         try:
@@ -61,7 +65,7 @@ class CliCluster:
             child.stdout.close()
 
     def cleancut(self, *arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
-        """The command, on this cluster's folder by default."""
+        """Run a ``cleancut`` command, by default on this cluster's folder."""
         return subprocess.run(
             [*COMMAND, *arguments],
             cwd=ROOT,
@@ -73,7 +77,7 @@ class CliCluster:
         )
 
     def document(self, *arguments: str) -> Any:
-        """A command's JSON document."""
+        """Run a command with ``--json``, check that it succeeds, and return the parsed output."""
         ended = self.cleancut(*arguments, "--json")
         assert ended.returncode == 0, ended.stderr
         return json.loads(ended.stdout)

@@ -29,7 +29,7 @@ class Utterance:
 
 @dataclass
 class Speak:
-    """Streams one word, and another one when the file is there."""
+    """Streams one word, and a second one once the path `gate` exists."""
 
     gate: str
 

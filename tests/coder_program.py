@@ -1,6 +1,8 @@
-"""A program with one folder, whose agents change their files as they are told.
+"""A real single-folder program whose agent edits its workspace on command, for crash tests of workspaces.
 
-`Program` runs it, and can have it die anywhere.
+A test creates a `Program`, sends commands with `Program.order`, and inspects the files in `Program.work`. The child
+process reads one JSON command per line and prints one reply. It passes a crash point after each of the agent's file
+changes and before each of Cleancut's own. The test chooses the point at which it kills itself.
 """
 
 import asyncio
@@ -17,18 +19,18 @@ import msgspec
 from cleancut import Agent, Context, Participant, Rejected, handler, value, workspace
 from cleancut.adapters import ToolRules, tool_step
 
-fuse = [0]
-"""The process kills itself when it has passed so many more points."""
+points_until_crash = [0]
+"""A countdown of crash points. Setting it to 0 disables the crash."""
 
 
-def point():
-    fuse[0] -= 1
-    if fuse[0] == 0:
+def crash_point():
+    points_until_crash[0] -= 1
+    if points_until_crash[0] == 0:
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-def let_person_save(moment):
-    """If a test has a file of this name with a person's command, run that once."""
+def run_manual_edit(moment):
+    """Simulate a person's edit: if the test has written the shell script ``during MOMENT``, run it once."""
     script = Path(f"during {moment}")
     if script.exists():
         command = script.read_text()
@@ -41,15 +43,15 @@ def run_command(command: str, folder: Path) -> str:
 
 
 async def search() -> None:
-    let_person_save("search")
+    run_manual_edit("search")
 
 
-def watch(event, arguments):
-    """Cleancut's own writes to a workspace are points too. Only they name a folder by its descriptor."""
+def audit_hook(event, arguments):
+    """Make Cleancut's own writes to a workspace crash points. Only they pass a directory descriptor."""
     if event == "os.setxattr" and b"begun_from" in arguments[2]:  # a checkout is planned, and about to begin
-        let_person_save("checkout")
+        run_manual_edit("checkout")
     if event == "os.setxattr" or (event in {"os.rename", "os.remove", "os.mkdir", "os.rmdir"} and arguments[-1] >= 0):
-        point()
+        crash_point()
 
 
 def remove(path):
@@ -60,11 +62,11 @@ def remove(path):
 
 
 def change(root, how, name, text):
-    """To append or to flip the executable bit twice is not the same as once."""
+    """Apply the file operation `how`. ``append`` and ``flip`` are not idempotent, so they reveal a repeated change."""
     if how == "shell":
         for command in text.split(";"):
             subprocess.run(["sh", "-c", command], cwd=root, capture_output=True, check=False)
-            point()
+            crash_point()
         return
     path = Path(root, name)
     for folder in (Path(root, parent) for parent in reversed(Path(name).parents)):
@@ -81,12 +83,12 @@ def change(root, how, name, text):
         with path.open("ab") as file:
             file.write(text.encode() * (100_000 if how == "large" else 1))
         path.chmod(path.stat().st_mode ^ (0o111 if how == "flip" else 0))
-    point()
+    crash_point()
 
 
 class Task(msgspec.Struct):
     changes: list[tuple[bool, str, str, str]]
-    """Whether a step makes it or the handler itself, and the arguments of `change`."""
+    """Each is (whether it runs in a step, how, name, text). See `change` for the last three."""
     fails: bool = False
 
 
@@ -112,12 +114,12 @@ class Coder(Agent, kind="coder", undo=50):
 
     @handler
     async def on_task(self, ctx: Context, task: Task) -> None:
-        for in_step, *what in task.changes:
+        for in_step, *arguments in task.changes:
             if in_step:
-                await ctx.step(change, self.files.path, *what, repeatable=True)
-                point()
+                await ctx.step(change, self.files.path, *arguments, repeatable=True)
+                crash_point()
             else:
-                change(self.files.path, *what)
+                change(self.files.path, *arguments)
         if task.fails:
             raise Rejected("as told")
 
@@ -133,40 +135,46 @@ class Coder(Agent, kind="coder", undo=50):
 async def serve(durability):
     async with Participant(hosts=[Coder], folder="data", durability=durability) as team:
         while line := await asyncio.to_thread(sys.stdin.readline):
-            points, order, *given = json.loads(line)
-            fuse[0], answer = points or fuse[0], "done"
+            points, command, *arguments = json.loads(line)
+            if points:
+                points_until_crash[0] = points
+            answer = "done"
             try:
-                if order == "task":
-                    await team.call("coder/ann", msgspec.convert(given[1], Task), token=given[0])
-                elif order == "commands":
-                    answer = json.dumps(await team.call("coder/ann", Commands(given[1]), token=given[0]))
-                elif order != "rest":
-                    await getattr(team, order)("coder/ann", *given[1:], token=given[0], when_busy="wait")
+                if command == "task":
+                    await team.call("coder/ann", msgspec.convert(arguments[1], Task), token=arguments[0])
+                elif command == "commands":
+                    answer = json.dumps(await team.call("coder/ann", Commands(arguments[1]), token=arguments[0]))
+                elif command != "rest":
+                    await getattr(team, command)("coder/ann", *arguments[1:], token=arguments[0], when_busy="wait")
             except Rejected:
                 answer = "rejected"
             await team.wait_idle()
-            fuse[0] = 0
+            points_until_crash[0] = 0
             print(answer, flush=True)
 
 
 class Program:
+    """Controls the child process, which starts on demand. `deaths` counts its injected crashes."""
+
     def __init__(self, root, durability="turn"):
         self.root, self.durability, self.work = root, durability, root / "projects/ann"
         self.child, self.deaths = None, 0
 
     def order(self, *order, fuses=()):
-        """Give an order until it is answered.
+        """Send a command, given as name, idempotency key and arguments, and return the reply.
 
-        The process dies after each of these numbers of points, if it gets so far.
+        Each number in `fuses` is one attempt, in which the process kills itself at that crash point if it gets that
+        far. It is then restarted and gets the command again. The final attempt has no crash.
         """
         for points in (*fuses, 0):
-            starts = self.child is None
-            if starts:
+            needs_start = self.child is None
+            if needs_start:
                 command = [sys.executable, "-P", __file__, self.durability, str(points)]
                 self.child = subprocess.Popen(
                     command, cwd=self.root, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
                 )
-            print(json.dumps([0 if starts else points, *order]), file=self.child.stdin, flush=True)
+            # A new process gets its countdown as an argument, so that it can also crash during recovery.
+            print(json.dumps([0 if needs_start else points, *order]), file=self.child.stdin, flush=True)
             if answer := self.child.stdout.readline().strip():
                 break
             assert self.child.wait() == -signal.SIGKILL
@@ -182,6 +190,6 @@ class Program:
 
 
 if __name__ == "__main__":
-    fuse[0] = int(sys.argv[2])
-    sys.addaudithook(watch)
+    points_until_crash[0] = int(sys.argv[2])
+    sys.addaudithook(audit_hook)
     asyncio.run(serve(sys.argv[1]))

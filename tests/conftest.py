@@ -1,6 +1,4 @@
-"""Settings for all tests: the environment of the person who runs them has no effect, and Hypothesis has no
-time limits.
-"""
+"""Configures all tests: isolation from the user's environment, Hypothesis profiles, and extra pytest options."""
 
 import contextlib
 import functools
@@ -42,9 +40,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Linux may share the CPU out by sessions, and each process of the demo and of chaos has one of its own.
+    """Give each xdist worker its own process session, and register the ``--costs`` plugin.
 
-    In one session, all workers with all their children would then get as much as one of those processes.
+    Linux may divide CPU time by session, and each demo or chaos process has its own. If the workers shared a session,
+    they and all their children together would get only as much CPU as one of those processes.
     """
     if hasattr(config, "workerinput"):
         with contextlib.suppress(PermissionError):  # it leads a group of processes already
@@ -63,6 +62,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def _is_thorough(item: pytest.Item) -> bool:
+    """Whether a test is marked `thorough`. The mark's ``but=`` lists parameter ids that are exempt."""
     mark = item.get_closest_marker("thorough")
     if mark is None:
         return False
@@ -85,14 +85,14 @@ def pytest_collection_finish() -> None:
 
 @pytest.fixture(autouse=True, scope="module")
 def _no_garbage_of_other_files() -> None:
-    """Visiting what earlier files have left takes seconds, which a participant reports as a blocked event loop."""
+    """Freeze the objects of earlier files. Scanning them takes seconds, which is reported as a blocked event loop."""
     gc.collect()
     gc.freeze()
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config, log):
-    """With `-n`, tests/scheduling.py says who runs what."""
+    """With `-n`, tests/scheduling.py assigns the test files to workers."""
     from tests.scheduling import ByKindOfWork
 
     return ByKindOfWork(config, log)
@@ -103,9 +103,7 @@ _OUTSIDE_SETTINGS = ("CLEANCUT_", "AWS_", "GOOGLE_", "AZURE_", "OPENAI_API_", "O
 
 @pytest.fixture(autouse=True)
 def _no_settings_from_outside(monkeypatch: pytest.MonkeyPatch) -> None:
-    """CLEANCUT_* variables of the person who runs the tests would change what commands do, and cloud credentials where
-    they go.
-    """
+    """Remove the user's variables, which could change what commands do or point them at real cloud accounts."""
     for name in [name for name in os.environ if name.startswith(_OUTSIDE_SETTINGS)]:
         monkeypatch.delenv(name)
 

@@ -150,8 +150,8 @@ class Coordinator:
 
     def start(self) -> None:
         self.boots += 1
-        self.found = len(self.world.log)
-        """Length of the log when this process started. Entries up to here are replayed, not new."""
+        self.log_length_at_start = len(self.world.log)
+        """Entries up to here are replayed, not new."""
         self.machine = Leader(
             self.ledger,
             coordinator=self.name,
@@ -163,8 +163,10 @@ class Coordinator:
             ages=Ages(self.ages),
         )
         self.timer = 0
+        """Serial number of the latest `SetTimer` effect, which supersedes all earlier ones."""
 
     def feed(self, event: Any) -> None:
+        """Pass an event to the leader state machine and execute the resulting effects."""
         if not self.up:
             return
         if self.asleep is not None:
@@ -182,8 +184,9 @@ class Coordinator:
             text = self.world.log[self.applied]
             result = parse_result(self.ledger.apply(text))
             self.applied += 1
-            old, wall = self.applied <= self.found, WALL + self.world.now + self.world.wall_offset
-            self.feed(CommandApplied(id=_command_id(text), result=result, wall=wall, old=old))
+            is_replayed = self.applied <= self.log_length_at_start
+            wall = WALL + self.world.now + self.world.wall_offset
+            self.feed(CommandApplied(id=_command_id(text), result=result, wall=wall, old=is_replayed))
 
 
 @dataclass
@@ -200,10 +203,13 @@ class FakeParticipant:
     """The cluster identity that the leader returned at registration."""
     connection: int | None = None
     at: Coordinator | None = None
+    """The coordinator that it is connected to."""
     silent: bool = False
     """It sends nothing, but its connection stays open."""
     accepts: bool = True
+    """Whether it acknowledges new topologies."""
     reports: bool = True
+    """Whether it reports its part of each epoch. If not, the test can send `report` itself."""
     fails: str = ""
     """If set, it fails its part of every epoch with this cause."""
     dead: bool = False
@@ -215,6 +221,7 @@ class FakeParticipant:
     topologies: dict[int, TopologyChanged] = field(default_factory=dict)
     start_commands: list[StartEpoch] = field(default_factory=list)
     ends: dict[int, str] = field(default_factory=dict)
+    """Epoch -> ``committed`` or ``aborted``, as announced to it."""
     sealed: list[int] = field(default_factory=list)
     refusals: list[ReportRefused] = field(default_factory=list)
     left: bool = False
@@ -289,10 +296,10 @@ class FakeParticipant:
     def disconnect(self, reason: str = "gone") -> None:
         if self.connection is None or self.at is None:
             return
-        connection, at = self.connection, self.at
+        connection, coordinator = self.connection, self.at
         self.connection, self.at = None, None
-        at.connections.pop(connection, None)
-        at.feed(Disconnected(connection=connection, reason=reason))
+        coordinator.connections.pop(connection, None)
+        coordinator.feed(Disconnected(connection=connection, reason=reason))
 
     def on_closed(self, connection: int) -> None:
         if self.connection == connection:
@@ -302,9 +309,11 @@ class FakeParticipant:
     def send(self, message: Any) -> None:
         if self.dead or self.silent or self.connection is None or self.at is None:
             return
-        at, connection = self.at, self.connection
+        coordinator, connection = self.at, self.connection
         event = MessageArrived(connection=connection, message=decode_to_coordinator(encode_control(message)))
-        self.world.later(self.world.delay(), lambda: connection in at.connections and at.feed(event), lane=self.id)
+        self.world.later(
+            self.world.delay(), lambda: connection in coordinator.connections and coordinator.feed(event), lane=self.id
+        )
 
     def heartbeat(self) -> None:
         if self.dead or self.left or self.fenced:
@@ -345,10 +354,10 @@ class FakeParticipant:
                 if message.incarnation == self.running_incarnation:
                     self._take_part(message)
             case AbortEpoch():
-                self._ended(message.epoch, "aborted")
+                self._record_outcome(message.epoch, "aborted")
             case EpochCommitted():
                 assert self.world.store_has(message.epoch), "announced before it was durable"
-                self._ended(message.epoch, "committed")
+                self._record_outcome(message.epoch, "committed")
             case EpochSealed():
                 self.sealed.append(message.epoch)
             case ReportRefused():
@@ -386,8 +395,8 @@ class FakeParticipant:
         state = digest(f"{message.epoch} {self.placed}".encode())
         self.send(Restored(session=self.session, incarnation=message.incarnation, state=state))
 
-    def _ended(self, epoch: int, how: str) -> None:
-        assert self.ends.setdefault(epoch, how) == how, f"epoch {epoch} ended twice at {self.id}"
+    def _record_outcome(self, epoch: int, outcome: str) -> None:
+        assert self.ends.setdefault(epoch, outcome) == outcome, f"epoch {epoch} ended twice at {self.id}"
 
     def _take_part(self, command: StartEpoch) -> None:
         if self.fails:
@@ -444,9 +453,7 @@ class FakeParticipant:
 
 
 def replace_struct(struct: Any, **changes: Any) -> Any:
-    import msgspec
-
-    return msgspec.structs.replace(struct, **changes)
+    return replace(struct, **changes)
 
 
 class World:
@@ -480,14 +487,18 @@ class World:
         self.leader: Coordinator | None = None
         self.store = MemoryStore(CLUSTER)
         self.store_fails = ""
+        """If set, reading an epoch and writing a manifest fail with this cause."""
         self.answers: dict[str, dict[str, Any]] = {}
+        """Request id, as returned by `ask` -> the leader's response."""
         self.requests = itertools.count(1)
         self.proposal_faults: dict[str, str] = {}
         """Command kind -> fault for its next proposal: ``refuse``, ``lose``, ``silent`` or ``twice``."""
         self.proposal_fault_rate = 0.0
         self.trace: list[tuple[Any, ...]] = []
         self.stop_when: Any = None
+        """A hook called after effects, trace entries and newly applied log entries. Its result is ignored."""
         self.fence_fails = ""
+        """If set, raising the store's fence fails with this cause."""
         self.corrupt: set[int] = set()
         """Epochs whose manifest cannot be read."""
         self.entering_sessions: dict[tuple[str, int], int] = {}
@@ -499,6 +510,7 @@ class World:
         self.digest_every = 5
         self.checked_through = 0
         self.seen: dict[int, str] = {}
+        """Epoch -> its state at the last invariant check."""
         self.committed = 0
         self.coordinators = [Coordinator(self, f"c{i + 1}") for i in range(coordinators)]
         self.participants: dict[str, FakeParticipant] = {}
@@ -506,6 +518,7 @@ class World:
     # time
 
     def later(self, after: int, action: Any, lane: str = "") -> None:
+        """Schedule an action `after` nanoseconds from now."""
         at = self.now + after
         if lane:  # Actions on one lane keep their order, like messages on a connection.
             at = max(at, self.lanes.get(lane, 0))
@@ -532,6 +545,7 @@ class World:
     # participants
 
     def add(self, *names: str, **attributes: Any) -> FakeParticipant:
+        """Start a participant for each name, and return the last one."""
         participant = None
         for name in names:
             participant = FakeParticipant(self, name, **attributes)
@@ -608,11 +622,9 @@ class World:
     def submit(self, coordinator: Coordinator, text: str) -> None:
         """Append a proposal to the log, subject to faults. As in the Raft library, followers may propose too."""
         id_ = _command_id(text)
-        fault = self.proposal_faults.pop(_kind(text), "") or (
-            self.random.choice(["refuse", "lose", "silent", "twice"])
-            if self.random.random() < self.proposal_fault_rate
-            else ""
-        )
+        fault = self.proposal_faults.pop(_kind(text), "")
+        if not fault and self.random.random() < self.proposal_fault_rate:
+            fault = self.random.choice(["refuse", "lose", "silent", "twice"])
         if self.leader is None or fault == "refuse":
             coordinator.feed(CommandRefused(id=id_, reason="no leader"))
             return
@@ -635,6 +647,7 @@ class World:
     # effects
 
     def carry_out(self, coordinator: Coordinator, effect: Any) -> None:
+        """Execute an effect of a leader state machine. The result of I/O comes back later, as an event."""
         match effect:
             case KeepAges():
                 coordinator.ages = dict(effect.since)
@@ -663,39 +676,43 @@ class World:
             case RaiseFence():
                 self.later(self.delay(), lambda: coordinator.feed(self._raise_fence(effect)))
             case ReadEpoch():
-                self.later(
-                    self.delay(),
-                    lambda: coordinator.feed(
-                        EpochUnreadable(epoch=effect.epoch, final=False, cause=self.store_fails)
-                        if self.store_fails
-                        else EpochUnreadable(epoch=effect.epoch, final=True, cause="bad checksum")
-                        if effect.epoch in self.corrupt
-                        else read_epoch_from_store(effect.epoch, effect.manifest, self.store)
-                    ),
-                )
+                self.later(self.delay(), lambda: coordinator.feed(self._read_epoch(effect)))
             case SetTimer():
-                coordinator.timer += 1
-                serial, machine = coordinator.timer, coordinator.machine
-                self.later(
-                    max(0, effect.at - self.now),
-                    lambda: (
-                        serial == coordinator.timer
-                        and machine is coordinator.machine
-                        and coordinator.feed(TimerFired())
-                    ),
-                )
+                self._set_timer(coordinator, effect)
             case Answer():
                 assert effect.request not in self.answers, "answered twice"
                 self.answers[effect.request] = effect.result
         if self.stop_when is not None:
             self.stop_when()
 
+    def _set_timer(self, coordinator: Coordinator, effect: SetTimer) -> None:
+        coordinator.timer += 1
+        serial, machine = coordinator.timer, coordinator.machine
+
+        def fire_if_current() -> None:
+            # A later timer or a restart cancels this one.
+            if serial == coordinator.timer and machine is coordinator.machine:
+                coordinator.feed(TimerFired())
+
+        self.later(max(0, effect.at - self.now), fire_if_current)
+
+    def _read_epoch(self, effect: ReadEpoch) -> Any:
+        if self.store_fails:
+            return EpochUnreadable(epoch=effect.epoch, final=False, cause=self.store_fails)
+        if effect.epoch in self.corrupt:
+            return EpochUnreadable(epoch=effect.epoch, final=True, cause="bad checksum")
+        return read_epoch_from_store(effect.epoch, effect.manifest, self.store)
+
     def _probe(self, effect: Probe) -> Probed:
         (target,) = (participant for participant in self.participants.values() if participant.address == effect.address)
-        refuses = target.dead or target.firewalled
-        found = ("refuses" if refuses else "listens") if target.reachable else ""
-        target.probes.append(found)
-        return Probed(session=effect.session, address=effect.address, found=found)
+        if not target.reachable:
+            outcome = ""
+        elif target.dead or target.firewalled:
+            outcome = "refuses"
+        else:
+            outcome = "listens"
+        target.probes.append(outcome)
+        return Probed(session=effect.session, address=effect.address, found=outcome)
 
     def _assemble(self, effect: AssembleCut) -> Any:
         if self.store_fails:
@@ -774,6 +791,7 @@ class World:
     # requests
 
     def ask(self, event: Any) -> str:
+        """Send an operator's request to the leader. Return its id, under which `answers` will have the response."""
         request = f"r{next(self.requests)}"
         assert self.leader is not None
         self.leader.feed(replace(event, request=request))
@@ -806,13 +824,12 @@ class World:
         """Check the invariants after each entry that a replica has applied."""
         index = coordinator.applied
         if index % self.digest_every == 0:
-            found = coordinator.ledger.digest()
-            assert self.digests.setdefault(index, found) == found, f"replicas differ after entry {index} (I21)"
-        first = index > self.checked_through
-        self.checked_through = max(self.checked_through, index)
+            actual = coordinator.ledger.digest()
+            assert self.digests.setdefault(index, actual) == actual, f"replicas differ after entry {index} (I21)"
+        if index <= self.checked_through:
+            return  # Another replica has already applied this entry.
+        self.checked_through = index
         state = coordinator.ledger.state
-        if not first:
-            return
         for number, record in sorted(state.epochs.items())[-12:]:
             before = self.seen.get(number)
             allowed = {

@@ -1,7 +1,7 @@
 """Reports the test files that use the most CPU. The suite is CPU-bound, so optimize these first.
 
-A test is charged with what its process and all below it have used meanwhile. A child that outlives its parent is not
-seen.
+Enable it with ``pytest --costs N``. A test is charged the CPU time that its process and all descendants use while it
+runs. A child that outlives its parent is not counted.
 """
 
 import contextlib
@@ -19,7 +19,7 @@ def cpu_seconds():
 
 
 def seconds_below(parent):
-    """What the children that still run have used, such as a server that several tests share. Only Linux tells."""
+    """Return the CPU seconds of running descendants, such as a server that several tests share. Linux only."""
     seconds = 0.0
     with contextlib.suppress(OSError):  # a process or thread has just ended
         for listed in Path(f"/proc/{parent}/task").glob("*/children"):

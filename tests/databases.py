@@ -50,7 +50,7 @@ def _running(command, folder, connect, end_with):
 
 
 class PostgreSQL:
-    """A server with its data in a folder. It can be crashed and started again."""
+    """A real server with its data in a folder. It can crash and restart. With `primary`, it is a standby."""
 
     def __init__(self, folder, primary=None):
         self.data, self.port = Path(folder, "data"), free_ports(1)[0]
@@ -101,14 +101,14 @@ def postgresql_server(*options, standby_of=None):
 
 @contextmanager
 def postgresql():
-    """Gives a function that connects."""
+    """Yield a function that connects."""
     with postgresql_server("-F") as server:
         yield server.connect
 
 
 @contextmanager
 def pgbouncer(server, schema, database="postgres"):
-    """Gives the URL of a pooler in transaction mode, which passes its two connections around."""
+    """Yield the URL of a pooler in transaction mode, whose clients share two server connections."""
     port = free_ports(1)[0]
     with _folder() as folder:
         Path(folder, "pgbouncer.ini").write_text(
@@ -124,7 +124,7 @@ def pgbouncer(server, schema, database="postgres"):
 
 @contextmanager
 def mariadb():
-    """Gives a function that connects. The server's character set is latin1."""
+    """Yield a function that connects. The server's character set is latin1."""
     server, port = program("mariadbd"), free_ports(1)[0]
     with _folder() as folder:
         command = [server, "--no-defaults", f"--datadir={folder}", f"--socket={folder}/socket", "--skip-grant-tables"]

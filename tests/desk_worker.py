@@ -1,4 +1,8 @@
-"""A worker of `tests.workers` whose agents leave something for each command to show."""
+"""A worker of `tests.workers` that produces data for the operator's commands to show.
+
+The ordered item selects it: ``poison`` leaves a dead letter, ``slow`` a running step, and ``piano`` an open question. A
+completed order leaves state and a timer.
+"""
 
 import asyncio
 import json

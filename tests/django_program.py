@@ -1,4 +1,8 @@
-"""Agents that use Django, whose database ends its connections: ``python -m tests.django_program PORT``."""
+"""Checks that steps and handlers get a working Django connection after the server has closed the previous one.
+
+A test runs ``python -m tests.django_program PORT`` against a real PostgreSQL server. The program terminates its own
+connections between calls. The assertions are in this file, so a failure is a non-zero exit code.
+"""
 
 import asyncio
 import logging
@@ -74,7 +78,7 @@ async def a_connection_that_cannot_be_closed(cluster, owner):
     owner.execute(f"SELECT pg_terminate_backend(pid, 10000) {OURS}")
     HELD[-1].db._thread_ident = 0
     renew_for_async()
-    await sync_to_async(int)()  # that thread works in order
+    await sync_to_async(int)()  # wait for the work already queued on asgiref's thread
     assert ["'default' cannot be closed" in record.getMessage() for record in records.buffer] == [True]
 
 

@@ -65,7 +65,7 @@ def pages() -> list[Path]:
 
 
 def blocks(page: Path, *languages: str) -> list[Block]:
-    """The page's blocks in these languages; without any: in all."""
+    """Return the page's blocks in these languages, or all blocks if no language is given."""
     text = page.read_text(encoding="utf-8")
     return [
         Block(match["language"], match["marker"] or "", match["text"], text.count("\n", 0, match.start("text")) + 1)
@@ -90,24 +90,24 @@ def program(page: Path) -> str:
 
 def commands(block: Block) -> list[Command]:
     """The commands of a console block; a backslash at the end of a line continues on the next one."""
-    found: list[Command] = []
-    goes_on = False
+    parsed: list[Command] = []
+    is_continuation = False
     for number, line in enumerate(block.text.splitlines(), block.line):
-        if goes_on:
-            found[-1].text += f"\n{line}"
+        if is_continuation:
+            parsed[-1].text += f"\n{line}"
         elif line.startswith("$ "):
-            found.append(Command(line.removeprefix("$ "), number))
+            parsed.append(Command(line.removeprefix("$ "), number))
         else:
-            assert found, f"line {number}: a console block begins with a command: `$ ...`"
-            found[-1].shown.append(line)
-        goes_on = line.endswith("\\") and (goes_on or line.startswith("$ "))
-    return found
+            assert parsed, f"line {number}: a console block begins with a command: `$ ...`"
+            parsed[-1].shown.append(line)
+        is_continuation = line.endswith("\\") and (is_continuation or line.startswith("$ "))
+    return parsed
 
 
-def same_shape(shown: list[str], came: list[str]) -> dict[str, str] | None:
+def same_shape(shown: list[str], actual: list[str]) -> dict[str, str] | None:
     """Whether an output has the shape that the page shows, line by line.
 
-    ``...`` in a line stands for any text, as a line for any number of lines.
+    ``...`` within a line matches any text. On a line of its own, it matches any number of lines.
 
     Returns:
         For each value that the page shows, the value in the output. None: the output has another shape.
@@ -123,11 +123,11 @@ def same_shape(shown: list[str], came: list[str]) -> dict[str, str] | None:
             values.append(match[0])
             end = match.end()
         pattern += _literal(line[end:]) + r"[ ]*\n"
-    found = re.fullmatch(pattern, "".join(f"{line}\n" for line in came))
-    return None if found is None else dict(zip(values, found.groups(), strict=True))
+    output_match = re.fullmatch(pattern, "".join(f"{line}\n" for line in actual))
+    return None if output_match is None else dict(zip(values, output_match.groups(), strict=True))
 
 
 def _literal(text: str) -> str:
-    """Text without differences in the width of columns."""
+    """Return a pattern for this text that accepts any column widths, and any text in place of ``...``."""
     parts = [re.sub(r"(?:\\ )+", "[ ]+", re.escape(part)) for part in text.split(ANYTHING)]
     return ".*?".join(parts)

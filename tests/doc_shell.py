@@ -1,4 +1,9 @@
-"""Runs a page's commands as a reader would, in a folder of their own, and starts the shop that many pages use."""
+"""Runs the console commands of a documentation page in bash, and compares their output with the page.
+
+A test creates a `Shell` in an empty folder, passes it each command from `tests.doc_pages`, and closes it. The commands
+really run, with three substitutions: free ports for the page's ports, the test's database for `DATABASE`, and the ids
+that earlier commands printed for the page's sample ids. `SHOP` starts the example cluster that many pages assume.
+"""
 
 import os
 import re
@@ -17,12 +22,12 @@ PATIENCE = 30.0
 START_PATIENCE = 120.0
 """The same for commands in the background. One of them is a whole demo."""
 POLL_SECONDS = 0.1
-STAYS = re.compile(
+BACKGROUND_COMMAND = re.compile(
     r"cleancut coordinator (?!.*--check)|cleancut demo .*--keep|python (examples/(first|shop|ping_pong)|host)\.py"
     r"|.* &$"
 )
 """Commands that do not end by themselves, and run in the background."""
-LOOKS = re.compile(
+READ_ONLY_COMMAND = re.compile(
     r"cleancut (status|participants|topology|doctor|\S+ (list|show|state|why|verify|history))\b|(cat|tail|ls|curl -s) "
 )
 """Commands that change nothing. They are run again until they show what the page shows."""
@@ -41,17 +46,17 @@ host-1 is a member; its process is 1001
 $ python examples/shop.py ./shop host-2
 host-2 is a member; its process is 1002
 """
-"""How the top of `examples/shop.py` says that it is started."""
+"""The start commands from the header of `examples/shop.py`."""
 
 
 class Shell:
-    """What a reader types, one command after the other: variables, folder and processes in the background stay."""
+    """A reader's terminal. Variables, the working directory and background processes persist between commands."""
 
     def __init__(self, folder: Path, database: str = "") -> None:
         self.folder, self._database = folder, database
         self._state = folder / ".shell"
         self._values: dict[str, str] = {}
-        """What the page shows -> what came."""
+        """Sample value on the page -> value in the actual output."""
         self._ports: dict[str, str] = {}
         self._background: list[subprocess.Popen[bytes]] = []
         (folder / "examples").symlink_to(ROOT / "examples")
@@ -59,29 +64,29 @@ class Shell:
         self._environment = {
             **inherited,
             "PATH": f"{Path(sys.executable).parent}:{inherited['PATH']}",
-            "PYTHONUNBUFFERED": "1",  # what goes to two streams comes in the order of a terminal
+            "PYTHONUNBUFFERED": "1",  # interleave stdout and stderr as a terminal does
         }
         self._state.write_text(f"declare -x PWD={shlex.quote(str(folder))}\n")
 
     def carry_out(self, command: Command) -> None:
-        """Run a command and compare what it says with what the page shows.
+        """Run a command and compare its output with the page.
 
         Raises:
-            AssertionError: It ended otherwise, or said something else.
+            AssertionError: The exit status or the output differs.
         """
-        text = self._real(command.text)
+        text = self._substitute(command.text)
         assert text != command.text or KILL_PROGRAM.fullmatch(text) or not text.startswith("kill "), (
             f"line {command.line}: whose process would that be?"
         )
         if text == "wait $!":  # each command has its own bash, which knows nothing of the background
             self._background[-1].wait(START_PATIENCE)
             return
-        if STAYS.match(text):
-            self._stay(text.removesuffix(" &"), command)
+        if BACKGROUND_COMMAND.match(text):
+            self._start_in_background(text.removesuffix(" &"), command)
             return
-        until = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + PATIENCE
         while True:
-            done = subprocess.run(
+            result = subprocess.run(
                 self._bash(text),
                 cwd=self.folder,
                 env=self._environment,
@@ -91,36 +96,36 @@ class Shell:
                 check=False,
                 timeout=START_PATIENCE if text.startswith("python ") else PATIENCE,
             )
-            came = done.stdout.splitlines()
-            found = same_shape(command.shown, came) if command.shown else {}
-            if found is not None and (done.returncode != 0) is command.fails:
-                self._values.update({shown: value for shown, value in found.items() if _stands_alone(shown)})
+            actual = result.stdout.splitlines()
+            values = same_shape(command.shown, actual) if command.shown else {}
+            if values is not None and (result.returncode != 0) is command.fails:
+                self._values.update({shown: value for shown, value in values.items() if _is_identifier(shown)})
                 return
-            if not LOOKS.match(text) or time.monotonic() > until:
-                raise AssertionError(_difference(command, text, done.returncode, done.stdout))
+            if not READ_ONLY_COMMAND.match(text) or time.monotonic() > deadline:
+                raise AssertionError(_difference(command, text, result.returncode, result.stdout))
             time.sleep(POLL_SECONDS)
 
     def close(self) -> None:
-        """End what was left in the background, as Ctrl-C does.
+        """Interrupt the background processes, as Ctrl-C does.
 
         Raises:
-            AssertionError: It does not end by that.
+            AssertionError: A process did not exit in time.
         """
-        until = time.monotonic() + START_PATIENCE
+        deadline = time.monotonic() + START_PATIENCE
         stuck = []
         for process in reversed(self._background):
             # One after the other, since participants need the coordinators to leave.
             process.send_signal(signal.SIGINT)
             try:
-                process.wait(max(0.0, until - time.monotonic()))
+                process.wait(max(0.0, deadline - time.monotonic()))
             except subprocess.TimeoutExpired:
                 stuck.append(process.args)
                 process.kill()
                 process.wait()
         assert not stuck, f"Ctrl-C did not end {stuck}"
 
-    def _stay(self, text: str, command: Command) -> None:
-        """Leave it running, once it has said what the page shows."""
+    def _start_in_background(self, text: str, command: Command) -> None:
+        """Start a command and wait until it has printed what the page shows."""
         assert command.shown, f"line {command.line}: show what it says when it is ready: that is waited for"
         log = self.folder / f".background-{len(self._background)}"
         with log.open("wb") as output:
@@ -128,19 +133,20 @@ class Shell:
                 self._bash(f"exec {text}"), cwd=self.folder, env=self._environment, stdout=output, stderr=output
             )
         self._background.append(process)
-        until = time.monotonic() + START_PATIENCE
-        while (found := same_shape([*command.shown, "..."], log.read_text().splitlines())) is None:
-            if process.poll() is not None or time.monotonic() > until:
+        deadline = time.monotonic() + START_PATIENCE
+        while (values := same_shape([*command.shown, "..."], log.read_text().splitlines())) is None:
+            if process.poll() is not None or time.monotonic() > deadline:
                 raise AssertionError(_difference(command, text, process.returncode, log.read_text()))
             time.sleep(POLL_SECONDS)
-        self._values.update({shown: value for shown, value in found.items() if _stands_alone(shown)})
+        self._values.update({shown: value for shown, value in values.items() if _is_identifier(shown)})
 
     def _bash(self, text: str) -> list[str]:
+        """Return a bash invocation that loads the previous command's variables and saves its own on exit."""
         state = shlex.quote(str(self._state))
         return ["bash", "-c", f'set -a; . {state}; cd "$PWD"; trap "export -p >{state}" EXIT\n{text}']
 
-    def _real(self, text: str) -> str:
-        """The command with what came in place of what the page shows."""
+    def _substitute(self, text: str) -> str:
+        """Replace the page's sample ids, ports and database URL with the actual ones."""
         text = re.sub(r"[\w-]+", lambda word: self._values.get(word[0], word[0]), text)
         return PORT.sub(lambda port: self._port(port[0]), text).replace(DATABASE, self._database)
 
@@ -150,11 +156,11 @@ class Shell:
         return self._ports[shown]
 
 
-def _stands_alone(shown: str) -> bool:
+def _is_identifier(shown: str) -> bool:
     """Whether a value is long enough to be recognised in a later command, such as a token, a digest or a process id."""
     return len(shown) >= 4 and shown.isalnum()
 
 
-def _difference(command: Command, text: str, code: int | None, came: str) -> str:
+def _difference(command: Command, text: str, code: int | None, actual: str) -> str:
     shown = "\n".join(command.shown) or "(nothing)"
-    return f"line {command.line}: $ {text}\nended with {code} and said:\n{came}\nthe page shows:\n{shown}"
+    return f"line {command.line}: $ {text}\nended with {code} and said:\n{actual}\nthe page shows:\n{shown}"

@@ -1,6 +1,9 @@
 """A small committed epoch in a store, made from documents and packs alone, for tests of code that reads epochs.
 
-Two participants.
+The formats and signatures are real, but no participant or coordinator runs. ``made_epoch(store).write()`` stores a
+valid epoch. To get a faulty one, call `MadeEpoch.change` before `write`.
+
+The epoch has two participants.
 ``a`` hosts ``bank/main`` (keyed and plain state, a running turn, a timer) and ``tool/opaque`` (pickled);
 ``b`` hosts ``shop/x``.
 On a->b two messages are in flight around a marker of another epoch; b->a is empty; before that three items had been
@@ -49,12 +52,12 @@ def envelope(number, *, target="shop/x", source="bank/main", body=None):
 
 
 def encoded(*values):
-    """What lies in a mailbox's chunk."""
+    """Encode values as one array, the chunk format of mailboxes, timers and removed keys."""
     return msgspec.msgpack.encode(list(values))
 
 
 def plain_manifest(epoch, *, cluster="c", participant="p1", snapshot="", started_at=1, previous="", agents=()):
-    """A manifest of one participant, to be signed: for tests of what lies under a manifest's key."""
+    """Return a minimal unsigned manifest with one participant, for tests that need no snapshots or packs."""
     member = ManifestMember(participant=participant, session=1, snapshot=snapshot or digest(b"one"), agents=agents)
     return Manifest(
         cluster=cluster,
@@ -85,7 +88,7 @@ class MadeEpoch:
     data: bytes = b""
 
     def pack(self, *chunks):
-        """A pack of these chunks; one reference each."""
+        """Add a pack with these chunks, and return a reference to each."""
         builder = PackBuilder()
         for chunk in chunks:
             builder.add(chunk)
@@ -94,6 +97,7 @@ class MadeEpoch:
         return tuple(ChunkRef(digest(chunk), name, len(chunk)) for chunk in chunks)
 
     def change(self, participant, **changes):
+        """Replace fields of a participant's local snapshot."""
         self.snapshots[participant] = msgspec.structs.replace(self.snapshots[participant], **changes)
 
     def write(self, *, changes=None, keys=KEYS):
@@ -133,14 +137,14 @@ class MadeEpoch:
 def made_epoch(store, *, epoch=7, previous=""):
     """The epoch of the module's description, not yet written."""
     made = MadeEpoch(store, epoch=epoch, previous=previous)
-    before = [encode_message_item(msgspec.msgpack.encode(envelope(n))) for n in (1, 2, 3)]
-    flying = [
+    received = [encode_message_item(msgspec.msgpack.encode(envelope(n))) for n in (1, 2, 3)]
+    in_flight = [
         encode_message_item(msgspec.msgpack.encode(envelope(4))),
         encode_marker_item(epoch + 1),
         encode_message_item(msgspec.msgpack.encode(envelope(5))),
     ]
-    sent = digest_of(*before, *flying)
-    back = digest_of()
+    a_to_b_digest = digest_of(*received, *in_flight)
+    b_to_a_digest = digest_of()
     accounts = (
         msgspec.msgpack.encode([["ann", {"cents": 5}], ["bob", {"cents": 6}], ["old", {"cents": 9}]]),
         msgspec.msgpack.encode([["eve", {"cents": 0}], ["bob", {"cents": 7}]]),
@@ -149,9 +153,9 @@ def made_epoch(store, *, epoch=7, previous=""):
     spent = msgspec.msgpack.encode(12)
     mailbox = encoded(envelope(8, target="bank/main", source="shop/x"), envelope(9, target="bank/main"))
     timers = encoded([60_000_000_000, envelope(10, target="bank/main")])
-    first, second, gone, value, mail, timer, pickled = made.pack(*accounts, spent, mailbox, timers, PICKLE)
+    first, second, removed_keys, value, mail, timer, pickled = made.pack(*accounts, spent, mailbox, timers, PICKLE)
     head, tail, note = made.pack(
-        b"".join(flying)[:20], b"".join(flying)[20:], msgspec.msgpack.encode({"open": True, "raw": b"\xff"})
+        b"".join(in_flight)[:20], b"".join(in_flight)[20:], msgspec.msgpack.encode({"open": True, "raw": b"\xff"})
     )
     common = {"cluster": "demo", "incarnation": 1, "epoch": epoch, "topology": 2}
     made.snapshots["a"] = LocalSnapshot(
@@ -163,7 +167,7 @@ def made_epoch(store, *, epoch=7, previous=""):
                 id="bank/main",
                 state_version=3,
                 fields=(
-                    FieldRef(name="accounts", shape="keyed", segments=((first,), (second,)), removed=(gone,)),
+                    FieldRef(name="accounts", shape="keyed", segments=((first,), (second,)), removed=(removed_keys,)),
                     FieldRef(name="spent", shape="value", segments=((value,),)),
                     FieldRef(name="unset", shape="value"),
                 ),
@@ -179,17 +183,19 @@ def made_epoch(store, *, epoch=7, previous=""):
                 dead=True,
             ),
         ),
-        outgoing=(OutgoingCut(target="b", sent=6, digest=sent),),
-        incoming=(IncomingCut(source="b", received=0, closed_at=0, digest=back, items=0, messages=0),),
+        outgoing=(OutgoingCut(target="b", sent=6, digest=a_to_b_digest),),
+        incoming=(IncomingCut(source="b", received=0, closed_at=0, digest=b_to_a_digest, items=0, messages=0),),
     )
     made.snapshots["b"] = LocalSnapshot(
         **common,
         participant="b",
         session=12,
         agents=(AgentSnapshot(id="shop/x", fields=(FieldRef(name="note", shape="value", segments=((note,),)),)),),
-        outgoing=(OutgoingCut(target="a", sent=0, digest=back),),
+        outgoing=(OutgoingCut(target="a", sent=0, digest=b_to_a_digest),),
         incoming=(
-            IncomingCut(source="a", received=3, closed_at=6, digest=sent, items=3, messages=2, chunks=(head, tail)),
+            IncomingCut(
+                source="a", received=3, closed_at=6, digest=a_to_b_digest, items=3, messages=2, chunks=(head, tail)
+            ),
         ),
     )
     return made

@@ -1,4 +1,8 @@
-"""A folder as a plain dict from paths to what is there, and blobs in memory."""
+"""Converts real folders and stored trees to plain dicts, so that workspace tests can compare them with ``==``.
+
+A key is a relative path. A value is the bytes of a regular file, ``("executable", bytes)``, ``("link", target)``, or
+`FOLDER` for an empty folder.
+"""
 
 import os
 import subprocess
@@ -16,12 +20,14 @@ GIT_ENVIRONMENT = {
 
 
 class Blobs(dict):
+    """An in-memory stand-in for the blob store. Unlike a dict's, its `get` raises for a missing key."""
+
     get = dict.__getitem__
     put = dict.__setitem__
 
 
 def write(root: Path, files: dict) -> None:
-    """A value is a file's bytes, or a kind with its bytes."""
+    """Create the entries of `files` under `root`."""
     for name, what in files.items():
         kind, data = what if isinstance(what, tuple) else ("file", what)
         path = root / name
@@ -34,7 +40,7 @@ def write(root: Path, files: dict) -> None:
 
 
 def read(root: Path) -> dict:
-    """What `write` takes. A folder is named only if it is empty."""
+    """Return a folder's content as a dict. A subfolder has its own entry only if it is empty."""
     found = {}
     for path in root.iterdir():
         if path.is_symlink():
@@ -60,7 +66,7 @@ def check_out(folder, tree, saved=lambda present: None, begun_from=()):
 
 
 def stored(get, tree) -> dict:
-    """A tree, as `read` gives a folder."""
+    """Return a stored tree in the format of `read`. `get` fetches a blob."""
     found = {}
     for path, entry in walk(get, tree):
         found.pop(os.fsdecode(os.path.dirname(path)), None)

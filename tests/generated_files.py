@@ -1,7 +1,8 @@
-"""Generates tasks that change files, mixed with crashes, failures, rollbacks and manual edits. A dict is the oracle.
+"""Tests a workspace with random tasks that change files, mixed with crashes, failures, rollbacks and manual edits.
 
-Each change appends, so one that is lost or made twice shows. ``python -m tests.generated_files FIRST LAST`` runs many
-seeds.
+A test calls `run` with a seed. The agent runs in a `testing.Cluster` and writes real files. After each task, the folder
+must equal the dict that the oracle `expected` computes. Each write appends a word, so a lost or repeated write is
+visible. ``python -m tests.generated_files FIRST LAST`` runs a range of seeds.
 """
 
 # ruff: noqa: ASYNC110, ASYNC240 - small files, and conditions that outlast crashes
@@ -26,8 +27,11 @@ ACTS = ("step", "step", "once", "direct", "inner", "both", "raises", "retried", 
 @dataclass
 class Task:
     word: str
+    """The task's name, and the prefix of the words that it writes."""
     acts: list[tuple[str, str]]
+    """Each is (one of `ACTS`, file name)."""
     end: str
+    """``fails``: the first attempt raises at its end. ``rejects``: the task is rejected. Empty: it succeeds."""
 
 
 def append(path: Path, word: str) -> None:
@@ -37,17 +41,18 @@ def append(path: Path, word: str) -> None:
 
 
 class World:
-    """What no crash undoes."""
+    """Test state outside the cluster, which survives crashes and rollbacks."""
 
     def __init__(self) -> None:
         self.calls = Counter()
-        self.holds = set()
-        self.held = ""
+        self.pause_points = set()
+        self.paused_at = ""
 
-    async def point(self, word):
-        if word in self.holds:
-            self.holds.remove(word)
-            self.held = word
+    async def pause_if_selected(self, word):
+        """Block forever on the first visit to one of `pause_points`, so that `run` can crash the participant there."""
+        if word in self.pause_points:
+            self.pause_points.remove(word)
+            self.paused_at = word
             await asyncio.Event().wait()
 
 
@@ -57,7 +62,7 @@ world = World()
 async def write(path: Path, word: str) -> None:
     world.calls[word] += 1
     append(path, word)
-    await world.point(word)
+    await world.pause_if_selected(word)
 
 
 async def remove(path: Path) -> None:
@@ -74,7 +79,7 @@ async def outer(path: Path, word: str) -> None:
     append(path, "(")
     await current().step(write, path, f"{word}i", repeatable=True)
     append(path, ")")
-    await world.point(word)
+    await world.pause_if_selected(word)
 
 
 async def second(path: Path, word: str) -> None:
@@ -98,7 +103,7 @@ def coder(pattern: str):
                 if act == "commit":
                     self.done[task.word] = at + 1
                     await ctx.commit()
-            await world.point(task.word)
+            await world.pause_if_selected(task.word)
             world.calls[task.word] += 1
             if task.end == "fails" and world.calls[task.word] == 1:
                 raise OSError(task.word)
@@ -107,7 +112,7 @@ def coder(pattern: str):
 
         async def act(self, ctx, act, path, word):
             async def first():
-                await asyncio.to_thread(time.sleep, 0.05)  # also in a later run the other step comes first
+                await asyncio.to_thread(time.sleep, 0.05)  # let the other step start first, in a replay too
                 await ctx.step(write, path, f"{word}a", repeatable=True)
                 world.calls[f"{word}a has ended"] = 1
 
@@ -153,47 +158,57 @@ def expected(files: dict, task: Task) -> dict:
 
 
 async def run(seed: int, root: Path) -> Counter:
-    """Raises `AssertionError` if the folder is not as the oracle says. Returns what has happened."""
+    """Run four random tasks and check the folder after each. Return how often each kind of event was injected."""
     world.__init__()
-    draw, files, seen, folder = random.Random(seed), {}, Counter(), root / "projects" / "ann"
-    durability = draw.choice(("turn", "epoch"))
+    rng = random.Random(seed)
+    files = {}
+    event_counts = Counter()
+    folder = root / "projects" / "ann"
+    durability = rng.choice(("turn", "epoch"))
     kind = coder(f"{root}/projects/{{name}}")
     async with Cluster(hosts=[kind], local=str(root / "local"), durability=durability, idle_after=100) as cluster:
 
         async def crash():
             await cluster.crash("p1")
-            await (cluster.resume() if durability == "turn" else cluster.restore(epochs[-1]))
+            if durability == "turn":
+                await cluster.resume()
+            else:
+                await cluster.restore(epochs[-1])
 
-        async def disturb(*choices):
-            seen[what := draw.choice(choices)] += 1
-            if "sleep" in what:
+        async def inject_fault(*choices):
+            """Inject one of these faults at random. The words in its name select the actions."""
+            fault = rng.choice(choices)
+            event_counts[fault] += 1
+            if "sleep" in fault:
                 await cluster.advance(300)
-            if "epoch" in what:
+            if "epoch" in fault:
                 epochs.append(await cluster.epoch())
-            if "crash" in what:
+            if "crash" in fault:
                 await crash()
-            if "restore" in what:
-                await cluster.restore(draw.choice(epochs))
+            if "restore" in fault:
+                await cluster.restore(rng.choice(epochs))
 
         async def finish(task):
+            """Drive a task to its end: crash at pause points, settle steps in doubt, answer, and wait for retries."""
+            attempts_needed = 2 if task.end == "fails" else 1
             while True:
                 idle = asyncio.create_task(cluster.idle())
-                while not (idle.done() or world.held):
+                while not (idle.done() or world.paused_at):
                     await asyncio.sleep(0.001)
                 idle.cancel()
-                if world.held:
-                    world.held = ""
-                    await disturb("crash in a turn", "epoch and crash in a turn")
+                if world.paused_at:
+                    world.paused_at = ""
+                    await inject_fault("crash in a turn", "epoch and crash in a turn")
                 elif doubts := [host.parked for host in cluster.participants["p1"]._driver.roster.hosts if host.parked]:
-                    seen["settled"] += 1
+                    event_counts["settled"] += 1
                     await cluster.settle(doubts[0].token, Happened(None))
                 elif questions := cluster.questions():
                     if not task.end:
                         append(folder / questions[0].question[0], questions[0].question[1])
-                    await disturb("nothing", "crash in a wait", "sleep and epoch in a wait", "restore in a wait")
+                    await inject_fault("nothing", "crash in a wait", "sleep and epoch in a wait", "restore in a wait")
                     await cluster.idle()
                     await cluster.answer(questions[0].token, True)
-                elif world.calls[task.word] <= (task.end == "fails"):
+                elif world.calls[task.word] < attempts_needed:
                     await cluster.advance(5)
                     assert not cluster.dead_letters, cluster.dead_letters
                 else:
@@ -201,21 +216,25 @@ async def run(seed: int, root: Path) -> Counter:
 
         epochs = [await cluster.epoch()]
         for number in range(4):
-            acts = [(draw.choice(ACTS), draw.choice("ab")) for _ in range(draw.randint(1, 5))]
-            task = Task(f"t{number}", acts, draw.choice(("", "", "", "fails", "rejects")))
-            world.holds = {word for word in (task.word, *(f"t{number}.{at}" for at in range(5))) if draw.random() < 0.3}
+            acts = [(rng.choice(ACTS), rng.choice("ab")) for _ in range(rng.randint(1, 5))]
+            task = Task(f"t{number}", acts, rng.choice(("", "", "", "fails", "rejects")))
+            world.pause_points = {
+                word for word in (task.word, *(f"t{number}.{at}" for at in range(5))) if rng.random() < 0.3
+            }
             await cluster.send("coder/ann", task)
             await asyncio.wait_for(finish(task), 10)
-            files, world.holds = expected(files, task), set()
-            assert read(folder) == files, (task, durability, seen, read(folder), files)
-            if draw.random() < 0.4:
-                seen["edit"] += 1
-                append(folder / (name := draw.choice("abc")), f"p{number}")
+            files = expected(files, task)
+            world.pause_points = set()
+            assert read(folder) == files, (task, durability, event_counts, read(folder), files)
+            if rng.random() < 0.4:
+                event_counts["edit"] += 1
+                name = rng.choice("abc")
+                append(folder / name, f"p{number}")
                 files[name] = files.get(name, b"") + f"p{number} ".encode()
-            await disturb("nothing", "epoch", "crash", "restore", "sleep and epoch")
+            await inject_fault("nothing", "epoch", "crash", "restore", "sleep and epoch")
             await asyncio.wait_for(finish(task), 10)
-            assert read(folder) == files, ("afterwards", task, durability, seen, read(folder), files)
-    return seen
+            assert read(folder) == files, ("afterwards", task, durability, event_counts, read(folder), files)
+    return event_counts
 
 
 if __name__ == "__main__":

@@ -1,10 +1,12 @@
 """Randomly generated handlers: trees of steps, questions and calls, combined with asyncio's concurrency primitives.
 
-A handler writes down what it sees. At its end it asks a person, with all that it saw as the question. Each run draws
-other delays, and the world gives other errors, so only what was recorded can make a second run see the same.
+They test deterministic replay on a real participant. A seed fixes a handler's tree, but the delays, results and errors
+of its fake services differ in every execution. So two executions observe the same only if the second is replayed from
+the records of the first. A handler logs its observations and then asks a final question, which keeps its turn open.
 
-``python -m tests.generated_handlers FOLDER DURABILITY FIRST COUNT [EFFECTS]`` runs them until each one asks, and prints
-the questions.
+A test opens a `participant`, calls `begin` and `until_all_ask`, forces a replay, and compares the executions in `ways`.
+``python -m tests.generated_handlers FOLDER DURABILITY FIRST COUNT [EFFECTS]`` does the first execution in a separate
+process, prints ``all ask``, and waits to be killed.
 """
 
 import asyncio
@@ -23,14 +25,17 @@ from tests.waiting import until
 LEAVES = ("step", "closure", "default", "partial", "method", "thread", "fails", "ask", "call", "time", "sleep", "pause")
 BRANCHES = ("row", "gather", "group", "race", "completed", "wait", "wait_for", "timeout", "lanes", "twins")
 LONGEST = 0.04
+"""The longest random delay, in seconds."""
 chance = random.Random()
+"""Unseeded on purpose: a step that runs again must give another result."""
 
 
 class Outside:
-    """What the world has seen, also from processes that were killed."""
+    """A log of side effects and observations. It is a file (`book`), so it survives a killed process."""
 
     book = Path(os.devnull)
     fails_once: bool = False
+    """Whether each handler fails at the end of its first attempt, so that the retry replays it."""
 
     @classmethod
     def note(cls, what: str) -> None:
@@ -105,19 +110,24 @@ class Seller(Agent, kind="seller"):
 
 
 def draw(tree: random.Random, depth: int) -> tuple:
+    """Generate a tree with the random generator `tree`.
+
+    A node is (one of `LEAVES`,) or (one of `BRANCHES`, *children).
+    """
     if not depth or (depth < 3 and tree.random() < 0.25):
         return (tree.choice(LEAVES),)
     return tree.choice(BRANCHES), *(draw(tree, depth - 1) for _ in range(tree.randint(2, 3)))
 
 
 class Way:
-    """One run of a drawn handler."""
+    """One execution of a generated handler. `seen` lists the results and errors that it observed, in order."""
 
     def __init__(self, ctx: Context) -> None:
         self.ctx = ctx
         self.seen: list[str] = []
 
     async def walk(self, node: tuple, place: str) -> str:
+        """Execute a node. `place` is its path in the tree, such as ``7.0.2``, and labels its side effects."""
         form, *below = node
         if below:
             walks = [functools.partial(self.walk, child, f"{place}.{index}") for index, child in enumerate(below)]
@@ -211,7 +221,7 @@ class Way:
             return await walk()
 
     async def twin(self, place: str) -> str:
-        """Equal steps in several lanes, which come to them in any order."""
+        """Run a step that is identical in several concurrent tasks, which reach it in random order."""
         await asyncio.sleep(delay())
         return await self.ctx.step(work, f"{place} twin")
 
@@ -226,14 +236,14 @@ class Drawn(Agent, kind="drawn"):
         await way.walk(draw(random.Random(go.seed), 3), str(go.seed))
         Outside.note("saw " + json.dumps([go.seed, way.seen]))
         if Outside.fails_once:
-            await ctx.step(work, f"{go.seed} ends")  # an attempt forgets the errors on which no finished step rests
+            await ctx.step(work, f"{go.seed} ends")  # a retry replays only errors that a finished step depends on
         if Outside.fails_once and ctx.attempt == 1:
             raise RuntimeError("once more")
         await ctx.ask({"seed": go.seed}, answer=bool)
 
 
 def ways() -> dict[int, list[list[str]]]:
-    """By seed, what each run that came to its end has seen."""
+    """Return, by seed, the observations of each execution that finished its tree."""
     found: dict[int, list[list[str]]] = {}
     for line in Outside.noted():
         if line.startswith("saw "):
@@ -243,7 +253,7 @@ def ways() -> dict[int, list[list[str]]]:
 
 
 async def until_all_ask(team: Participant, seeds: range, runs: int) -> None:
-    """Answer the questions on the way, until each handler has come to its last one for the so-manieth time."""
+    """Answer intermediate questions until every handler has run `runs` times and waits at its final question."""
 
     async def all_ask() -> bool:
         for question in team.questions():

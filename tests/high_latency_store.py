@@ -14,10 +14,10 @@ class DistantStore(MemoryStore):
 
     @contextmanager
     def round_trips(self, *sizes):
-        """Demand exactly these round trips, each with so many requests. Gives the list of the requests.
+        """Assert that the block makes exactly these round trips, and yield the list of its requests.
 
-        No request is answered before all of its round trip have come. So requests that wait for each other cannot pass
-        as one.
+        Each of `sizes` is the number of concurrent requests in one round trip. A request blocks until all requests of
+        its round trip have arrived, so sequential requests cannot count as one round trip.
         """
         barriers = [barrier for size in sizes for barrier in [threading.Barrier(size)] * size]
         requests, lock = [], threading.Lock()

@@ -1,4 +1,9 @@
-"""Agents and tools for the tests of commits, inner steps and threads."""
+"""Agents and tools for the tests of commits, inner steps and threads.
+
+A test passes a handler body, ``body(agent, ctx)``, to `World.begin` and hosts ``worker/w`` and ``desk/d`` in a
+`testing.Cluster`. `Go` runs the body as an async handler, and `Block` as a blocking one. The test can then force a
+replay with `interrupt`, and check in `World.done` how often the fake payment `pay` ran.
+"""
 
 import asyncio
 from dataclasses import dataclass, field
@@ -27,7 +32,10 @@ class Line:
 
 
 class World:
-    """What is outside, and the code that is deployed."""
+    """Test state that survives crashes: the handler body, and the arguments and idempotency keys of `pay`.
+
+    `seen` and `gate` are for the body's own use, to record observations and to wait for the test.
+    """
 
     done: list[str]
     tokens: list[str]
@@ -89,7 +97,13 @@ async def answer_all(cluster, value="yes"):
 
 
 async def interrupt(cluster, how, start):
-    """Have the running turn of the first participant run again. `start`: an epoch from before its message."""
+    """Force a replay of the open turn on ``p1``. `how` is one of `WAYS`.
+
+    * ``log``: crash, and resume from the turn log.
+    * ``to the start``: restore `start`, an epoch from before the turn's message.
+    * ``cut``: take an epoch during the turn, crash, and restore it.
+    * ``move``: as ``cut``, but restore the agents on ``p2``.
+    """
     if how == "log":
         await cluster.crash("p1")
         await cluster.resume()

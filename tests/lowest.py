@@ -24,7 +24,7 @@ def requirements() -> list[str]:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     lock = (ROOT / "requirements.lock").read_text(encoding="utf-8")
     tools = re.findall(rf"^(?:{'|'.join(TOOLS)})==\S+", lock, re.MULTILINE)
-    # Its models ask the most of msgspec.
+    # Pydantic is included because its models are the most demanding use of msgspec.
     [pydantic] = [
         requirement
         for requirement in project["optional-dependencies"]["dev"]

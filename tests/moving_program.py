@@ -44,7 +44,7 @@ class Shop(Agent, kind="shop"):
 
 
 class Till(Counter, kind="till"):
-    """A stand-in does not know the argument that it begins with."""
+    """Its initial state comes from a constructor argument, which a stand-in for this class cannot know."""
 
     change = value(int, default=0)
 

@@ -1,5 +1,15 @@
-"""Agents on real coordinators for tests of the operator's tools: their steps get into doubt or diverge, and
-they ask.
+"""A real cluster for tests of the HTTP API and the operator's commands.
+
+The coordinators are processes on loopback, and the participants run in the test's event loop. By default, epochs start
+only on request and automatic recovery is off. A test brings its own agents or uses `Buyer`, whose fake payment can
+leave a step in doubt or make a replay diverge::
+
+    async with shop(tmp_path) as world:
+        participant = await world.join("p1", Buyer("main"))
+        await participant.ingest("buyer/main", Order("1", how="lost"))
+        (effect,) = await world.in_doubt()
+
+`log_turns` and `turn_record` need no cluster. They fabricate a turn log for tests of the tools that read one.
 """
 
 from __future__ import annotations
@@ -36,9 +46,12 @@ if TYPE_CHECKING:
 class Order(msgspec.Struct, frozen=True):
     id: str
     how: str = "lost"
-    """``lost``: the charge is made and its answer lost; ``diverge``: the turn runs again with another amount;
-    ``slow``: the charge takes until `Buyer.slow`
-    is set; else it works."""
+    """How the charge behaves. With any other value than these, it succeeds.
+
+    * ``lost``: the first charge is made, but its response is lost.
+    * ``diverge``: the agent's first turn fails after the charge, and its retry charges another amount.
+    * ``slow``: the charge blocks until `Buyer.slow` is set.
+    """
 
 
 class Ask(msgspec.Struct, frozen=True):
@@ -52,7 +65,10 @@ class Receipt(msgspec.Struct, frozen=True):
 
 
 class Buyer(Agent, kind="buyer"):
-    """Charges, and asks."""
+    """Charges for an `Order` in a step, and asks a person about an `Ask`.
+
+    `calls` and `turns` are plain attributes, so they also record the attempts that were rolled back.
+    """
 
     receipts = value(list[int], default=[])
     answers = value(list[Any], default=[])
@@ -83,12 +99,12 @@ class Buyer(Agent, kind="buyer"):
 
     @handler
     async def on_ask(self, ctx: Context, ask: Ask) -> None:
-        found = await ctx.ask(ask.text, answer=bool, timeout=ask.timeout)
-        self.answers = [*self.answers, found]
+        answer = await ctx.ask(ask.text, answer=bool, timeout=ask.timeout)
+        self.answers = [*self.answers, answer]
 
 
 class Shop:
-    """Coordinators and participants, each with a folder of its own."""
+    """The running coordinators (`made`) and the participants that have joined them."""
 
     def __init__(self, made: Cluster, folder: Path, stack: AsyncExitStack) -> None:
         self.made = made
@@ -98,8 +114,9 @@ class Shop:
         self._stack = stack
 
     async def join(self, name: str, *agents: Agent, **options: Any) -> Participant:
-        own = self.stacks[name] = await self._stack.enter_async_context(AsyncExitStack())
-        participant = await own.enter_async_context(
+        """Start a participant and wait until it is a member. `options` go to `Participant`."""
+        participant_stack = self.stacks[name] = await self._stack.enter_async_context(AsyncExitStack())
+        participant = await participant_stack.enter_async_context(
             AbruptParticipant(
                 *agents,
                 id=name,
@@ -113,27 +130,28 @@ class Shop:
         try:
             await participant.wait_member()
         except ConfigError:
-            await own.aclose()  # A refused participant must release its folder for the next attempt.
+            await participant_stack.aclose()  # A refused participant must release its folder for the next attempt.
             raise
         self.participants[name] = participant
         return participant
 
     async def log_turns(self, name: str, agent: str, count: int, **options: Any) -> None:
-        """`log_turns` for a participant that runs. It has written its joining by then, and must write nothing more."""
+        """Call `log_turns` for a running participant, once it has logged its join. It must write nothing afterwards."""
         await until(lambda: self.participants[name]._running().input.log.takes_input)
         log_turns(self.local / name, agent, count, **options)
 
     async def crash(self, name: str) -> None:
-        """End a participant without a word to anybody."""
+        """Abort a participant without a graceful shutdown."""
         await self.stacks.pop(name).aclose()
         del self.participants[name]
 
     async def call(self, method: str, path: str, body: Any = None, **options: Any) -> tuple[int, Any]:
+        """Send a request to the HTTP API. Return the status and the decoded body."""
         status, document, _ = await self.made.call(method, path, body, **options)
         return status, document
 
     async def refused(self, method: str, path: str, body: Any = None, **options: Any) -> tuple[int, str, str]:
-        """Status, code and message of an error."""
+        """Send a request that must fail. Return the status, error code and error message."""
         status, document = await self.call(method, path, body, **options)
         assert "error" in document, (status, document)
         return status, document["error"]["code"], document["error"]["message"]
@@ -161,26 +179,27 @@ class Shop:
 
 @asynccontextmanager
 async def shop(folder: Path, count: int = 1, *, extra: str = "", **policy: Any) -> AsyncIterator[Shop]:
-    async with cluster(folder, count, extra=extra, **policy) as made, AsyncExitStack() as stack:
-        yield Shop(made, folder, stack)
+    """Start `count` coordinators with these policy settings. `extra` is added to their configuration files."""
+    async with cluster(folder, count, extra=extra, **policy) as coordinators, AsyncExitStack() as stack:
+        yield Shop(coordinators, folder, stack)
 
 
 def turn_record(agent: str, number: int, payload: int = 0) -> bytes:
-    """A turn as it is logged: it sends the number, does a step that gives it, and emits it."""
-    identity = number.to_bytes(16, "big")
+    """Encode the record of a turn that sends `number`, gets it as a step's result, and emits it."""
+    message_id = number.to_bytes(16, "big")
     body = msgspec.msgpack.encode(number)
-    sent = msgspec.msgpack.encode(Envelope(bytes(16), agent, "buyer/other", "Number", 1, body))  # type: ignore[arg-type]
+    envelope = msgspec.msgpack.encode(Envelope(bytes(16), agent, "buyer/other", "Number", 1, body))  # type: ignore[arg-type]
     return encode_record(
         TurnRecord(
             agent,
-            identity,
+            message_id,
             "p9",
             number + 1,
             [("receipts", NOTHING, NOTHING)],
-            [("p9", number + 1, msgspec.Raw(sent))],
-            [(5_000_000_000, msgspec.Raw(sent))],
-            [(identity, "receipts", msgspec.msgpack.encode([number, bytes(payload)] if payload else number))],
-            [FinishedStep(identity, "step", "charge", 0, "done", body, "", b"", "")],
+            [("p9", number + 1, msgspec.Raw(envelope))],
+            [(5_000_000_000, msgspec.Raw(envelope))],
+            [(message_id, "receipts", msgspec.msgpack.encode([number, bytes(payload)] if payload else number))],
+            [FinishedStep(message_id, "step", "charge", 0, "done", body, "", b"", "")],
             "Order",
             "buyer/other",
             1,
@@ -190,14 +209,14 @@ def turn_record(agent: str, number: int, payload: int = 0) -> bytes:
 
 
 def log_turns(participant: Path, agent: str, count: int, *, segment_bytes: int = 1 << 20, payload: int = 0) -> None:
-    """Write turns into a participant's log of turns, as if it had run them; one batch each.
+    """Write fabricated turns to a participant's log, one per batch, followed by the record of a dead letter.
 
     Args:
-        participant: Its folder.
-        agent: Whose turns.
-        count: How many; the n-th sends n, does a step that gives n, and emits n.
-        segment_bytes: A segment is closed at this size.
-        payload: Bytes that each output has on top.
+        participant: The participant's folder.
+        agent: The id of the agent that the turns belong to.
+        count: The number of committed turns. See `turn_record` for their content.
+        segment_bytes: The size at which a log segment is closed.
+        payload: Bytes of padding in each turn's output.
     """
     log = LogFiles(
         FolderFiles.made(participant / "log"), LogIdentity(CLUSTER, participant.name), segment_bytes=segment_bytes
@@ -205,7 +224,7 @@ def log_turns(participant: Path, agent: str, count: int, *, segment_bytes: int =
     log.begin(WriterId(1, 1))
     for number in range(count):
         log.write({PartName.TURNS: RecordRun(number + 1, 1, turn_record(agent, number, payload))}, sync=True)
-    reason = EndedRecord(
+    dead_letter = EndedRecord(
         agent,
         bytes(16),
         "p9",
@@ -217,5 +236,5 @@ def log_turns(participant: Path, agent: str, count: int, *, segment_bytes: int =
         attempts=3,
         at=1_796_000_001_000_000_000,
     )
-    log.write({PartName.TURNS: RecordRun(count + 1, 1, encode_record(reason))}, sync=True)
+    log.write({PartName.TURNS: RecordRun(count + 1, 1, encode_record(dead_letter))}, sync=True)
     log.close()

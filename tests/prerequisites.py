@@ -1,5 +1,4 @@
-"""What some tests need and a clone does not have: test vectors by others, programs that tests start, the right to
-mount.
+"""Checks for prerequisites outside the repository: third-party test vectors, installed programs and root privileges.
 
 If such a thing is missing, its tests are skipped, with a line that says how to get it. With `CI=true` they fail
 instead, because a build that could not run them has not passed.
@@ -51,10 +50,10 @@ def leave_out(why: str, *, is_vector: bool = False) -> NoReturn:
 
 
 def shared_path(relative: str) -> Path:
-    """A file or folder of `SHARED`; without that folder the test is left out.
+    """A file or folder of `SHARED`; without that folder the test is skipped.
 
     Raises:
-        FileNotFoundError: The folder is there, but not this in it.
+        FileNotFoundError: `SHARED` exists but does not contain this path.
     """
     path = SHARED / relative
     if not SHARED.exists():
@@ -69,14 +68,14 @@ def shared_path(relative: str) -> Path:
 
 
 def others_cases(relative: str) -> list[dict[str, Any]]:
-    """The cases of a file in `SHARED`; none where people have no such folder, which a test of its own then says."""
+    """Load third-party cases from `SHARED`. Outside CI, a missing folder gives none; a separate test reports that."""
     if not SHARED.exists() and not in_ci():
         return []
     return json.loads(shared_path(relative).read_text())
 
 
 def program(name: str) -> str:
-    """The path of a program that the test starts as its child; without it the test is left out."""
+    """The path of a program that the test starts as its child; without it the test is skipped."""
     # Debian keeps daemons out of an ordinary user's PATH.
     postgresql = "".join(f":{path}" for path in Path("/usr/lib/postgresql").glob("*/bin"))
     found = shutil.which(name, path=f"{os.environ['PATH']}:/usr/local/sbin:/usr/sbin:/sbin{postgresql}")
@@ -89,7 +88,7 @@ def program(name: str) -> str:
 def need_namespaces() -> None:
     """For a test that makes network namespaces and drops packets in them.
 
-    Only root may; for others the test is left out.
+    Only root may; for others the test is skipped.
     """
     program("ip")
     program("nsenter")
@@ -101,7 +100,7 @@ def need_namespaces() -> None:
 
 @contextmanager
 def small_disk(folder: Path, size: str) -> Iterator[Path]:
-    """A file system of its own, which a test can fill. Only root may mount one; for others the test is left out."""
+    """A file system of its own, which a test can fill. Only root may mount one; for others the test is skipped."""
     folder.mkdir()
     command = ["mount", "-t", "tmpfs", "-o", f"size={size},mode=700", "tmpfs", str(folder)]
     mounted = subprocess.run(command, capture_output=True, text=True, check=False)

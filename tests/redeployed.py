@@ -1,4 +1,12 @@
-"""Runs one turn through several versions of its handler, with a crash before each new version."""
+"""Runs one turn through several versions of its handler, with a crash before each new version.
+
+The turn runs in a `testing.Cluster`. A deploy is simulated by replacing `Clerk.body`, an ``async def body(ctx,
+agent)``. A final question keeps the turn open, so each new version replays it::
+
+    async with redeployed(tmp_path, old_body, new_body) as turn:
+        await turn.result()  # or inspect `turn.parked`, if the replay diverges
+    assert BOOK == ["acme"]
+"""
 
 import contextlib
 import dataclasses

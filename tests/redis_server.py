@@ -13,11 +13,12 @@ _libc = ctypes.CDLL(None)
 
 
 def _die_with_parent() -> None:
+    """Have Linux kill this child process when its parent exits. Option 1 is PR_SET_PDEATHSIG."""
     _libc.prctl(1, signal.SIGKILL)
 
 
 class RedisServer:
-    """Starts in `folder`; what it had synced there is there again after `kill` and `start`."""
+    """A real server with its data in `folder`. Synced data survives `kill` followed by `start`."""
 
     def __init__(self, folder: Path, *options: str, appendfsync: str = "always") -> None:
         self._program = program("redis-server")

@@ -1,4 +1,8 @@
-"""A real S3 server (SeaweedFS) on loopback, and a proxy before it that fails as networks and servers do."""
+"""A real S3 server (SeaweedFS) on loopback, and a proxy in front of it that injects network and server faults.
+
+A test passes the port from `seaweedfs` to `faulty_proxy`, points its client at the proxy with `variables`, and selects
+faults with `Proxy.next` or `Proxy.at_random`.
+"""
 
 import http.client
 import itertools
@@ -34,7 +38,7 @@ CODES = {
 
 
 def variables(port):
-    """Explicit credentials and a loopback endpoint: the client has no reason to ask anybody else."""
+    """Return environment variables with dummy credentials and a loopback endpoint, so no other host is contacted."""
     return {
         "AWS_ENDPOINT_URL": f"http://127.0.0.1:{port}",
         "AWS_ACCESS_KEY_ID": KEY_ID,
@@ -43,6 +47,7 @@ def variables(port):
 
 
 def ask(port, method, path, body=b"", headers=None):
+    """Send an HTTP request to a loopback port. Return the status, headers and body."""
     with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
         connection.request(method, path, body, headers or {})
         answer = connection.getresponse()
@@ -51,7 +56,7 @@ def ask(port, method, path, body=b"", headers=None):
 
 @contextmanager
 def seaweedfs(folder):
-    """Its S3 port. It has one bucket."""
+    """Start a server that has the bucket `BUCKET`, and yield its S3 port."""
     weed = shutil.which("weed", path=f"{sys.prefix}/seaweedfs/bin:{os.environ['PATH']}")
     if weed is None:
         leave_out("SeaweedFS is not installed. With micromamba: make seaweedfs; or put its `weed` on the PATH")
@@ -111,12 +116,16 @@ def _takes_writes(ports):
 
 
 class Proxy(ThreadingHTTPServer):
-    """`choose(method, path)` gives the fault of each request, or None.
+    """Forwards requests to the port `target`. `choose(method, path)` returns None or the fault for a request.
 
-    A status is answered in the server's place. "cut request" and "cut answer" close the connection before or after the
-    server has acted, "cut body" in the middle of the answer. "repeat" sends the request twice. "500 after" hides a
-    success. "hold" delays it until `release` is set, "delay" a little. "yes" answers as a server that ignores the
-    condition of a write.
+    * A status code: respond with it, without forwarding.
+    * ``cut request``, ``cut answer``: close the connection before or after the server has acted.
+    * ``cut body``: close it in the middle of the response.
+    * ``repeat``: forward the request twice.
+    * ``500 after``: forward it, but respond with 500.
+    * ``hold``: forward it once `release` is set, and then set `arrived`.
+    * ``delay``: forward it after a short pause.
+    * ``yes``: respond with 200 without forwarding, like a server that ignores the condition of a write.
     """
 
     request_queue_size = 128
@@ -129,10 +138,12 @@ class Proxy(ThreadingHTTPServer):
         self.release, self.arrived = threading.Event(), threading.Event()
 
     def next(self, method, *faults):
+        """Inject these faults, one each, into the next requests with this HTTP method."""
         left = list(faults)
         self.choose = lambda asked, path: left.pop(0) if left and asked == method else None
 
     def at_random(self, share):
+        """Inject faults into this fraction of all requests, cycling through `FAULTS`."""
         draw, faults = random.Random(1), itertools.cycle(FAULTS)
         self.choose = lambda method, path: next(faults) if draw.random() < share else None
 

@@ -1,5 +1,6 @@
-"""Workers without any setting on hosts in network namespaces: ``python -m tests.separate_hosts FOLDER``. It needs root.
+"""Checks that workers on separate hosts find each other without address settings, and survive a network partition.
 
+``python -m tests.separate_hosts FOLDER`` needs root. The workers and PostgreSQL are real; hosts are network namespaces.
 Nothing in these namespaces has a route to the machine's own network.
 """
 
@@ -36,7 +37,7 @@ def main(folder):
             assert [others[0].call(agent, Add()) for agent in agents] == [1, 1, 1]
             assert workers.api("/v1/status", at=f"https://{network.addresses['c']}:7400")["cluster"] == "cleancut"
 
-            # The leader still reaches the database, and no other worker.
+            # Partition the leader from the other workers. It still reaches the database.
             hosts = dict(zip(workers.all, network.addresses, strict=True))
             network.cut([hosts.pop(workers.leader(workers.all))], list(hosts.values()))
             assert [next(iter(hosts)).call(agent, Add()) for agent in agents] == [2, 2, 2]

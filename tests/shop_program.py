@@ -13,7 +13,7 @@ from cleancut.sinks import FileSink
 from tests.worker_program import serve
 
 TILLS = 4
-"""Each books orders of all, so that messages are on their way between workers."""
+"""The number of tills. They book each other's orders, so that messages are in flight between workers."""
 
 
 @dataclass

@@ -4,7 +4,15 @@ Each channel is a queue whose items the test delivers one at a time, so the test
 
 Each participant has a balance, and a message transfers an amount. Every send, receive and state recording is also
 appended to a log without markers. From that log, `expected_cut` computes what an epoch must contain, independently of
-the algorithm under test.
+the algorithm under test. A typical test::
+
+    world = World({"a": 10, "b": 0}, [channel("a", "b")])
+    world.send("a", "b", b"transfer", amount=3)
+    world.start("b", epoch=1)
+    world.start("a", epoch=1)
+    world.deliver(channel("a", "b"), amount=3)  # the message
+    world.deliver(channel("a", "b"))  # the marker
+    assert (world.states(1), world.in_flight(1)) == world.expected_cut(1)
 """
 
 from __future__ import annotations
@@ -114,28 +122,39 @@ class World:
         self.initial = dict(states)
         self.queues: dict[ChannelId, deque[OutFrame]] = {c: deque() for c in self.channels}
         self.log: list[tuple[object, ...]] = []
+        """Entries are ("send" or "receive", channel, payload, amount) and ("record", participant, epoch)."""
         self.processes = {name: Process(name, machine(ParticipantId(name)), state) for name, state in states.items()}
         for name, process in self.processes.items():
-            me = ParticipantId(name)
-            process.sending = {c: SendingEnd(c) for c in self.topology.outgoing(me)}
-            process.receiving = {c: ReceivingEnd(c) for c in self.topology.incoming(me)}
-            self.step(name, TopologySet(incoming=self.topology.incoming(me), outgoing=self.topology.outgoing(me)))
+            participant = ParticipantId(name)
+            process.sending = {c: SendingEnd(c) for c in self.topology.outgoing(participant)}
+            process.receiving = {c: ReceivingEnd(c) for c in self.topology.incoming(participant)}
+            self.step(
+                name,
+                TopologySet(incoming=self.topology.incoming(participant), outgoing=self.topology.outgoing(participant)),
+            )
 
     # --- test actions ---
 
     def send(self, source: str, target: str, payload: bytes, amount: int = 0) -> None:
+        """Debit `amount` from the sender and queue a message. Pass the same amount to `deliver`."""
         self.processes[source].state -= amount
         self.log.append(("send", channel(source, target), payload, amount))
         self.put(channel(source, target), encode_message_item(payload))
 
     def start(self, name: str, epoch: int) -> tuple[Effect, ...]:
-        me = ParticipantId(name)
+        """Tell a participant to start an epoch, as the coordinator does."""
+        participant = ParticipantId(name)
         return self.step(
             name,
-            EpochStarted(epoch=Epoch(epoch), incoming=self.topology.incoming(me), outgoing=self.topology.outgoing(me)),
+            EpochStarted(
+                epoch=Epoch(epoch),
+                incoming=self.topology.incoming(participant),
+                outgoing=self.topology.outgoing(participant),
+            ),
         )
 
     def end(self, c: ChannelId) -> None:
+        """Close a channel at its sender."""
         self.put(c, END_ITEM)
         self.step(c.source, ChannelEnded(channel=c, number=self.processes[c.source].sending[c].sent))
 
@@ -153,7 +172,7 @@ class World:
             assert len(items) == 1
             item = items[0]
             match item_kind(item):
-                case x if x == KIND_MESSAGE:
+                case kind if kind == KIND_MESSAGE:
                     if receiver.machine.recording:
                         self.step(c.target, ItemsReceived(channel=c, first=first, items=items))
                     end.advance(items)
@@ -161,11 +180,11 @@ class World:
                     receiver.state += amount
                     self.log.append(("receive", c, payload, amount))
                     delivered = ("message", payload)
-                case x if x == KIND_MARKER:
+                case kind if kind == KIND_MARKER:
                     self.step(c.target, MarkerReceived(channel=c, epoch=marker_epoch(item), number=first))
                     end.advance(items)
                     delivered = ("marker", marker_epoch(item))
-                case x if x == KIND_END:
+                case kind if kind == KIND_END:
                     self.step(c.target, ChannelEnded(channel=c, number=first))
                     end.advance(items)
                     delivered = ("end", 0)

@@ -1,8 +1,8 @@
-"""Prints which share of the product's statements the seeds run, by folder: ``python -m tests.statements SEEDS [FILE]``.
+"""Prints the simulator's statement coverage of the product, by folder: ``python -m tests.statements SEEDS [FILE]``.
 
-It runs so many seeds of all workloads, and some of the two small worlds that have code of the product: the replicated
-log's and the collector's. Statements are counted as coverage.py counts them, also in files that no seed imports. FILE
-keeps the data, for ``coverage report --data-file FILE --show-missing``.
+It runs SEEDS seeds of all workloads, and a few seeds of the Raft and retention simulations, which also run product
+code. Statements are counted by coverage.py, including those in files that no seed imports. FILE keeps the data, for
+``coverage report --data-file FILE --show-missing``.
 """
 
 import os
@@ -17,7 +17,7 @@ from coverage import Coverage
 ROOT = Path(__file__).parents[1]
 PRODUCT = ("coordinator", "participant", "protocol")
 APART = ("coordinator/cli/", "participant/testing/")
-"""The command line and the test kit. The adapters lie in `cleancut`."""
+"""Not counted: the command line and the test kit. The adapters are in `cleancut`, which is outside `PRODUCT`."""
 SETTINGS = f"""
 [run]
 source = {", ".join(str(ROOT / package) for package in PRODUCT)}
@@ -50,18 +50,21 @@ def measure(commands, data_file):
 
 def count(coverage):
     """Statements, and those that were run, by folder."""
-    there, run = Counter(), Counter()
+    totals, covered = Counter(), Counter()
     for file in (file for package in PRODUCT for file in (ROOT / package).rglob("*.py")):
         name = file.relative_to(ROOT).as_posix()
         if not name.startswith(APART):
             _, statements, _, missing, _ = coverage.analysis2(str(file))
-            there[os.path.dirname(name)] += len(statements)
-            run[os.path.dirname(name)] += len(statements) - len(missing)
-    return there, run
+            totals[os.path.dirname(name)] += len(statements)
+            covered[os.path.dirname(name)] += len(statements) - len(missing)
+    return totals, covered
 
 
-def table(there, run):
-    rows = [*((folder, there[folder], run[folder]) for folder in sorted(+there)), ("all", there.total(), run.total())]
+def table(totals, covered):
+    rows = [
+        *((folder, totals[folder], covered[folder]) for folder in sorted(+totals)),
+        ("all", totals.total(), covered.total()),
+    ]
     return "\n".join(f"{folder:42} {part:6} of {whole:6} {100 * part / whole:5.1f} %" for folder, whole, part in rows)
 
 

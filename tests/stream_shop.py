@@ -1,4 +1,8 @@
-"""A shop that books deposits from a stream, pays a fee for each, and emits receipts."""
+"""A shop that books deposits from a stream, pays a fee for each, and emits receipts.
+
+A test creates a source with `route`, runs it in a real participant (`worker`), publishes numbers, and checks them with
+`until_booked`. The list `PAID` stands in for the payment service.
+"""
 
 import json
 from dataclasses import dataclass

@@ -1,7 +1,8 @@
-"""What a page of ``cleancut task list`` costs: ``python -m tests.task_list_cost [CASES]``.
+"""Measures the CPU time of one page of ``cleancut task list``: ``python -m tests.task_list_cost [CASES]``.
 
-A new folder gets the records of so many cases, 400,000 by default; no agent runs for them. Each has three turns, but
-each fourth still waits for a person in its second. That makes a million ended turns, and 100,000 open cases.
+It writes fabricated history for CASES tasks (400,000 by default) to a new folder; no agent runs. A task has three
+turns, but every fourth still waits for a person in its second. That makes a million finished turns and 100,000 open
+tasks.
 """
 
 import asyncio

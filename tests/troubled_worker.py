@@ -36,7 +36,7 @@ class Wait:
 
 @dataclass
 class Draw:
-    """A turn that is undone has another reply the next time."""
+    """Replies with a random value, so a different reply reveals that the turn was rolled back and ran again."""
 
 
 def note(file: str) -> None:

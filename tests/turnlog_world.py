@@ -1,5 +1,8 @@
 """Agent hosts and a turn log writer for one participant, without an event loop or a disk.
 
+The hosts, the writer and the replay are real. The list `World.batches` stands in for the log files. Two peers exist
+only as names: all input comes from ``q``, and messages for remote agents go to ``r``.
+
 A test delivers messages (`arrive`), runs turns (`run`) and collects their records (`flush`). It then replays the log
 into a second `World` (`replayed`) and compares the `content` of the two.
 """
@@ -52,14 +55,15 @@ class Worker(Agent, kind="worker"):
 
     @handler
     def on_do(self, ctx: Context, message: Do) -> None:
-        for what, text, number in message.what:
-            if what == "fail":
+        for operation, text, number in message.what:
+            if operation == "fail":
                 raise ValueError(text)
-            do(self, ctx, what, text, number)
+            do(self, ctx, operation, text, number)
 
 
-def do(agent: Any, ctx: Context, what: str, text: str, number: int) -> None:
-    match what:
+def do(agent: Any, ctx: Context, operation: str, text: str, number: int) -> None:
+    """Apply one operation of a `Do` message to an agent that has the fields of `Worker`."""
+    match operation:
         case "count":
             agent.count += number
         case "name":
@@ -113,9 +117,9 @@ class Whole(Agent, kind="whole"):
 
     @handler
     def on_do(self, ctx: Context, message: Do) -> None:
-        for what, text, _ in message.what:
+        for operation, text, _ in message.what:
             self.seen.append(text)
-            if what == "fail":
+            if operation == "fail":
                 raise ValueError(text)
 
 
@@ -135,7 +139,7 @@ def agents() -> list[Agent]:
 
 
 class World:
-    """Hosts and the writer of their log. A test starts each turn."""
+    """Hosts and the writer of their log. A test starts each turn. `made` replaces the default `agents`."""
 
     def __init__(self, *, logged: bool = True, made: list[Agent] | None = None) -> None:
         made = agents() if made is None else made
@@ -148,11 +152,15 @@ class World:
         self.writer = TurnLogWriter()
         self.now = 1_000
         self.arrived = 0
+        """Sequence number of the last message from ``q``."""
         self.sent = 0
+        """Sequence number of the last message to ``r``."""
         self.batches: list[tuple[int, list[bytes]]] = []
         """The flushed batches, each as (number of its first record, records)."""
         self.next = 1
+        """Number of the next record to be flushed."""
         self.remote: list[tuple[int, bytes]] = []
+        """The messages to ``r``, each as (sequence number, encoded envelope)."""
 
     def message(self, agent: str, what: tuple[tuple[str, str, int], ...], identity: int) -> tuple[Envelope, bytes]:
         name, version, body = self.registry.encode(Do(what))
@@ -167,7 +175,7 @@ class World:
         self.writer.received("q", self.arrived, envelope, data)
 
     def run(self, agent: str) -> bool:
-        """Run one turn of this agent, if it has a message."""
+        """Run and log one turn of this agent. Return False if no message was ready."""
         host = self.hosts[AgentId(agent)]
         host.fire_timers(self.now)
         if not host.ready(self.now):
@@ -179,7 +187,7 @@ class World:
         try:
             turn.start()
             result = turn.commit(self.now)
-        except Exception as error:  # noqa: BLE001 - as a driver does
+        except Exception as error:  # noqa: BLE001 - the failure policy handles any error
             outcome = turn.rollback(error, self.now)
             self.writer.ended(
                 envelope,
@@ -189,13 +197,13 @@ class World:
                 at=self.now,
             )
             return True
-        sends = []
-        for sent, data in result.sends:
-            target = self.hosts.get(sent.target)
+        sends = []  # (peer, sequence number, envelope); only remote messages have the first two
+        for outgoing, data in result.sends:
+            target = self.hosts.get(outgoing.target)
             if target is not None:
-                target.deliver(sent, data)
+                target.deliver(outgoing, data)
                 sends.append(("", 0, data))
-            elif sent.target == "worker/nobody":
+            elif outgoing.target == "worker/nobody":
                 sends.append(("", 0, data))
             else:
                 self.sent += 1
@@ -224,6 +232,7 @@ class World:
 
 
 def body_of(records: list[bytes]) -> bytes:
+    """Join encoded records into the body of a batch, which is a MessagePack array."""
     from participant.state.forms import container_header
 
     return b"".join((container_header(len(records), is_map=False), *records))
@@ -240,7 +249,7 @@ def replayed(world: World, into: World, *, after: int = 0, **positions: Any) -> 
 
 def content(world: World) -> dict[str, Any]:
     """Everything that a restart must restore."""
-    found: dict[str, Any] = {}
+    by_agent: dict[str, Any] = {}
     for agent, host in world.hosts.items():
         fields: dict[str, Any] = {}
         for name, cell in host.state.cells.items():
@@ -253,5 +262,5 @@ def content(world: World) -> dict[str, Any]:
             else:
                 fields[name] = load(cell.committed if hasattr(cell, "committed") else cell.stored)
         timers = sorted((due, data) for due, _, _, data in host.timers)
-        found[agent] = (fields, [data for _, data in host.mailbox], timers, host.stopped)
-    return found
+        by_agent[agent] = (fields, [data for _, data in host.mailbox], timers, host.stopped)
+    return by_agent

@@ -12,42 +12,43 @@ PAUSE_MAX = 0.02
 
 
 async def until(condition: Callable[[], Any], what: str = "", seconds: float = PATIENCE) -> Any:
-    """Ask until the answer is true, and return it. The condition may be a coroutine function.
+    """Poll until the condition returns a true value, and return that. The condition may be a coroutine function.
 
     Raises:
-        AssertionError: The time is over. The message has `what`, or else the place of the condition.
+        AssertionError: On timeout. The message has `what`, or else the source location of the condition.
     """
-    begun = time.monotonic()
+    started_at = time.monotonic()
     try:
         async with asyncio.timeout(seconds):
             while True:
-                found = condition()
+                result = condition()
                 # In this process most things happen within milliseconds. A request to another one costs CPU on both
                 # sides.
-                pause = min(PAUSE_MAX, 0.001 + (time.monotonic() - begun) / 100)
-                if inspect.iscoroutine(found):
-                    found, pause = await found, PAUSE_MAX
-                if found:
-                    return found
+                pause = min(PAUSE_MAX, 0.001 + (time.monotonic() - started_at) / 100)
+                if inspect.iscoroutine(result):
+                    result = await result
+                    pause = PAUSE_MAX
+                if result:
+                    return result
                 await asyncio.sleep(pause)
     except TimeoutError:
-        raise _too_late(condition, what, seconds) from None
+        raise _timeout_error(condition, what, seconds) from None
 
 
 def block_until(condition: Callable[[], Any], what: str = "", seconds: float = 60.0) -> Any:
-    """`until` for a test without an event loop. Its conditions often start a command, so it has more patience."""
-    end = time.monotonic() + seconds
+    """`until` for a test without an event loop. Its conditions often start a command, so its timeout is longer."""
+    deadline = time.monotonic() + seconds
     while True:
-        asked = time.monotonic()
-        if found := condition():
-            return found
-        if time.monotonic() > end:
-            raise _too_late(condition, what, seconds)
-        # A costly question is asked less often.
-        time.sleep(min(0.2, max(PAUSE_MAX, time.monotonic() - asked)))
+        polled_at = time.monotonic()
+        if result := condition():
+            return result
+        if time.monotonic() > deadline:
+            raise _timeout_error(condition, what, seconds)
+        # A slow condition is polled less often.
+        time.sleep(min(0.2, max(PAUSE_MAX, time.monotonic() - polled_at)))
 
 
-def _too_late(condition: Callable[[], Any], what: str, seconds: float) -> AssertionError:
+def _timeout_error(condition: Callable[[], Any], what: str, seconds: float) -> AssertionError:
     code = getattr(condition, "__code__", None)
-    place = f"the condition at {code.co_filename}:{code.co_firstlineno}" if code else repr(condition)
-    return AssertionError(f"not within {seconds:g} s: {what or place}")
+    location = f"the condition at {code.co_filename}:{code.co_firstlineno}" if code else repr(condition)
+    return AssertionError(f"not within {seconds:g} s: {what or location}")

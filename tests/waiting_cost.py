@@ -1,7 +1,7 @@
 """Measures a restart with many turns that wait for a person, against one with as many agents that only sleep.
 
-``python -m tests.waiting_cost FOLDER COUNT [langgraph]`` fills two programs in FOLDER, unless they are there. A restart
-is a whole life of the process: it starts, calls a new agent, and ends in order.
+``python -m tests.waiting_cost FOLDER COUNT [langgraph]`` creates both data sets in FOLDER, unless they exist. Each
+measurement covers a whole child process: it starts, calls a new agent, and shuts down gracefully.
 """
 
 import asyncio
@@ -54,16 +54,18 @@ async def fill(team, text, count):
             await asyncio.sleep(0.2)
 
 
-async def use(team, count):
+async def measure_questions(team, count):
     async def timed(name, work):
         began = time.process_time()
         result = await work
         print(f"{name}: {1000 * (time.process_time() - began):.0f} ms of CPU")
         return result
 
-    async def page(**wanted):
-        found = await team._driver.operator_answers.answer(Consult(session=1, request=1, what=ListQuestions(**wanted)))
-        return json.loads(found.body)["questions"]
+    async def page(**filters):
+        response = await team._driver.operator_answers.answer(
+            Consult(session=1, request=1, what=ListQuestions(**filters))
+        )
+        return json.loads(response.body)["questions"]
 
     await team.call("desk/new", Say("asleep"), timeout=None)
     await timed("the newest 100 questions", page())
@@ -74,39 +76,43 @@ async def use(team, count):
     await timed("Participant.questions()", asyncio.to_thread(team.questions))
 
 
-async def life(what, folder, count, framework=""):
+async def run_phase(phase, folder, count, framework=""):
     async with Participant(hosts=[graph_kind() if framework else Desk], folder=folder, idle_after=1) as team:
-        if what == "fill":
+        if phase == "fill":
             await fill(team, Path(folder).name, int(count))
-        elif what == "use":
-            await use(team, int(count))
+        elif phase == "use":
+            await measure_questions(team, int(count))
         else:
             await team.call("desk/new", Say("asleep"), timeout=None)
 
 
 def main(folder, *more):
-    def run(what, side):
+    def run(phase, side):
         return subprocess.check_output(
-            [sys.executable, "-m", __spec__.name, "--", what, f"{folder}/{side}", *more], text=True
+            [sys.executable, "-m", __spec__.name, "--", phase, f"{folder}/{side}", *more], text=True
         )
 
     sides = ("waiting", "asleep")
     for side in sides:
         if not Path(folder, side).exists():
             run("fill", side)
+    # cycles[cycle][side] is [CPU seconds, peak MB], as the child process prints them.
     cycles = [[[*map(float, run("restart", side).split())] for side in sides] for _ in range(CYCLES)]
-    for at, unit in enumerate(("s of CPU", "MB")):
-        ours, theirs = (statistics.median(cycle[side][at] for cycle in cycles) for side in range(2))
-        ratios = sorted(waiting[at] / asleep[at] for waiting, asleep in cycles)
+    for column, unit in enumerate(("s of CPU", "MB")):
+        waiting_median, asleep_median = (
+            statistics.median(cycle[side][column] for cycle in cycles) for side in range(2)
+        )
+        ratios = sorted(waiting[column] / asleep[column] for waiting, asleep in cycles)
         print(
-            f"{ours:.2f} against {theirs:.2f} {unit}: {ratios[CYCLES // 2]:.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})"
+            f"{waiting_median:.2f} against {asleep_median:.2f} {unit}: "
+            f"{ratios[CYCLES // 2]:.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})"
         )
     print(run("use", "waiting"), end="")
 
 
 if __name__ == "__main__":
     if sys.argv[1] == "--":
-        asyncio.run(life(*sys.argv[2:]))
+        asyncio.run(run_phase(*sys.argv[2:]))
         if sys.argv[2] == "restart":
             print(
                 time.process_time(), int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0]) / 1000

@@ -63,7 +63,11 @@ class Counter(Agent, kind="counter"):
 
 
 async def serve(participant: Participant, messages: dict[str, type]) -> None:
-    """Run a participant, and answer `tests.workers.Worker`."""
+    """Run a participant, and make the calls that `tests.workers.Worker` requests. `messages` has their types by name.
+
+    All lines are JSON. The first on stdout has the participant's id and addresses. After that, each request on stdin,
+    ``[agent, type name, fields, idempotency key]``, gets one line with ``reply`` or ``error``.
+    """
     loop = asyncio.get_running_loop()
 
     def say(**what: object) -> None:

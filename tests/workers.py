@@ -1,6 +1,11 @@
-"""Real processes of a cluster in a database.
+"""Starts and controls real worker processes that form a cluster through a real PostgreSQL database.
 
-The fixture `workers` of ``integration/with_servers`` gives a `Workers`.
+Each runs `tests.worker_program`, or a program like it, and makes the calls that the test sends to its stdin. The
+fixture `workers` of ``integration/with_servers`` provides a `Workers`::
+
+    first, second = workers.start(2)
+    workers.wait_spread([first, second])
+    assert first.call(workers.agent_at(second), Add()) == 1
 """
 
 import dataclasses
@@ -27,7 +32,7 @@ SHORT_SILENCE = {"CLEANCUT_POLICY_SILENCE_TIMEOUT_MS": "2000"}
 
 
 class Worker:
-    """One process. `id`, `address` and `http` are there after `wait_member`."""
+    """One worker process. `wait_member` sets its `id`, `address` and `http`."""
 
     def __init__(self, command, log, env):
         self.log = log
@@ -59,9 +64,9 @@ class Worker:
         self.process.stdin.write(json.dumps(call).encode() + b"\n")
 
     def reply(self):
-        found = self._line()
-        assert "reply" in found, found
-        return found["reply"]
+        response = self._line()
+        assert "reply" in response, response
+        return response["reply"]
 
     def call(self, agent, message, token=""):
         self.ask(agent, message, token)
@@ -85,7 +90,10 @@ class Workers:
         self.pool = Pool(url)
 
     def start(self, count=1, *, program="tests.worker_program", env=(), before=(), wait=True, **settings):
-        """Start workers at the same moment. Another `program` can use `tests.worker_program.serve`."""
+        """Start workers concurrently and return them. `settings` go to `Participant`; `before` is a command prefix.
+
+        Another `program` can use `tests.worker_program.serve`.
+        """
         command = [*before, sys.executable, "-m", program, json.dumps({"database": self.url, **settings})]
         environment = {**os.environ, "TMPDIR": str(self.folder), **dict(env)}
         for _ in range(count):
@@ -114,25 +122,33 @@ class Workers:
         return block_until(holder)
 
     def wait_spread(self, among):
-        """Until these workers, and no others, have equal shares of the agents."""
+        """Wait until exactly these workers are members, and the shards are balanced among them."""
 
-        def spread():
+        def is_balanced():
             state = self.ledger.state
             shares = {member.id: min(member.shards.counts().values(), default=0) for member in state.topology.members}
-            even = shares.keys() == {member.id for member in among} and max(shares.values()) - min(
-                shares.values()
-            ) < len(among)
-            return even and all(shares.values()) and not state.suspended
+            if shares.keys() != {member.id for member in among}:
+                return False
+            imbalance = max(shares.values()) - min(shares.values())
+            return imbalance < len(among) and all(shares.values()) and not state.suspended
 
-        block_until(spread)
+        block_until(is_balanced)
 
     def agent_at(self, worker):
+        """Return the id of a counter agent that this worker hosts."""
         names = (f"counter/at-{number}" for number in itertools.count())
         return next(name for name in names if worker.call(name, Where()) == worker.process.pid)
 
     def api(self, path, body=None, at="", method=None):
-        """The answer of the leader's API, or of that at this URL. With a body it is a POST."""
-        cluster = block_until(lambda: (found := self.cluster) and (at or found.leader) and found)
+        """Call the leader's API, or the one at the URL `at`, and return the JSON. With a body, the default is POST."""
+
+        def cluster_with_address():
+            cluster = self.cluster
+            if cluster and (at or cluster.leader):
+                return cluster
+            return None
+
+        cluster = block_until(cluster_with_address)
         headers = {"Authorization": f"Bearer {cluster.keys.token('operator')}", "Content-Type": "application/json"}
         data = None if body is None else json.dumps(body).encode()
         request = urllib.request.Request(f"{at or cluster.leader}{path}", data, headers, method=method)
