@@ -58,7 +58,8 @@ _HINT_OF: Final = {
     "no-members": "start a participant first",
     "not-ready": "try again in a moment",
     "unknown-outcome": "look at the list of epochs before you try again",
-    "not-placed": "start a participant that hosts them, or one that takes their kind",
+    "not-placed": "start a participant that hosts them, or one that takes their kind; "
+    "a restore can also discard them with allow_unclaimed",
     "bad-map": "`epoch state` with the epoch's number lists its agents",
     "not-committed": "`cleancut epoch list` shows the committed ones",
     "epoch-committed": "the store is no longer the backup: `cleancut epoch list` shows what is kept",

@@ -34,9 +34,9 @@ from protocol.limits import MANIFEST_BYTES_MAX, RENAMES_MAX
 from protocol.offline.reader import EpochReader
 from protocol.restore.damage import Damage, check_epoch
 from protocol.restore.leaving_out import MISSING_HINT
-from protocol.restore.plan import AgentCode, RestorePlan, restore_plan, saved_agents
+from protocol.restore.plan import AgentCode, AgentFate, RestorePlan, restore_plan, saved_agents
 from protocol.restore.renames import rename_problem, renamed_epoch
-from protocol.shards import Shards
+from protocol.shards import Shards, whole_kind
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -121,6 +121,8 @@ class RestoreChecks:
             messages=body.get("messages", True),
             allow_unclaimed=body.get("allow_unclaimed", False),
         )
+        if not body.get("allow_unclaimed"):
+            plan = self._with_withdrawn_kinds(plan)
         # A departed host's input is replayed later by a recovery worker, so always show it in the preview.
         gone = any(host.may_have_shared_log and not host.live for host in run_since(service, record.epoch))
         guarded = await guarded_logs(service, record.epoch, choice)
@@ -129,6 +131,20 @@ class RestoreChecks:
         return json_answer(
             plan.document(allow_unclaimed=body.get("allow_unclaimed", False), brief=body.get("brief", False))
         )
+
+    def _with_withdrawn_kinds(self, plan: RestorePlan) -> RestorePlan:
+        """Add the kinds that have lost their hosts since the epoch. They block a restore, even without agents in it."""
+        ledger = self._service.ledger
+        live = [host for host in ledger.participants.all() if host.live]
+        if not live:
+            return plan
+        stay_suspended = Shards.union(part.shards for part in ledger.handovers.surviving(plan.epoch))
+        kinds = set((placed_shards(ledger.state) - stay_suspended).kinds)
+        kinds.difference_update(ledger.state.retired_kinds or (), *(host.hosts for host in live))
+        kinds.difference_update(line.agent.partition("/")[0] for line in plan.of("unclaimed"))
+        reason = "nobody hosts this kind any more, and later input may be addressed to it"
+        lines = [AgentFate(agent=whole_kind(kind), fate="unclaimed", reason=reason) for kind in kinds]
+        return msgspec.structs.replace(plan, agents=tuple(sorted((*plan.agents, *lines), key=lambda line: line.agent)))
 
     async def require_restorable(
         self, epoch: int | None, renames: Mapping[str, str], moves: Mapping[str, str], *, allow_unclaimed: bool

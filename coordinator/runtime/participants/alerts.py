@@ -175,7 +175,7 @@ _TEXTS: Final = {
         "suspended agent",
         "suspended agents",
         "their state and messages are kept, and they resume when a participant runs the code that {participant} had "
-        "(a renamed kind needs `renamed_from=`); "
+        "(a renamed class keeps its old `kind=`); "
         "`cleancut agent forget --match 'KIND/*'` deletes a kind that was removed from `hosts=`; "
         "`cleancut epoch restore latest --allow-unclaimed` discards named agents too, and rolls the whole cluster back",
     ),

@@ -119,7 +119,7 @@ class EpochTrial:
                 if is_forgotten(record):
                     continue
                 if not (kind in self._program.hosted if on_demand else record.id in self._program.declared_classes):
-                    hint = "add it, give a renamed class renamed_from=, or see --allow-unclaimed"
+                    hint = f"add it, keep kind={kind!r} on a renamed class, or see --allow-unclaimed"
                     if on_demand:
                         hint += f"; `cleancut agent forget --match '{kind}/*'` deletes a kind's agents"
                     self._report.add("warning" if allow_unclaimed else "problem", record.id, f"--app lacks it: {hint}")

@@ -1,8 +1,9 @@
 """A cluster refuses a strict worker that seems to rename a kind, and admits ordinary deploys."""
 
 import pytest
+from msgspec import Struct
 
-from cleancut import Agent, Say, handler, workflow
+from cleancut import Agent, Say, handler, message, workflow
 from cleancut.testing import Cluster
 from protocol.errors import ConfigError
 from tests.operator_world import shop
@@ -75,6 +76,34 @@ async def test_a_mixed_fleet_adds_a_kind_and_reverts_that(tmp_path):
         reverted = await site.join("v1-again", hosts=[Counter], strict=True)
         await new.leave()
         assert await reverted.call("counter/ann", Add()) == 2
+
+
+async def test_a_restore_and_its_preview_agree_on_a_withdrawn_kind(tmp_path):
+    async with shop(tmp_path) as site:
+        await site.join("v1", hosts=[Counter])
+        _, taken, _ = await site.made.call("POST", "/v1/epochs", {"wait": True})
+        route = f"/v1/epochs/{taken['epoch']}"
+        new = await site.join("v2", hosts=[Counter, Tally])
+        await new.call("tally/ann", Add())
+        await new.leave()
+        for allowed in (False, True):
+            _, plan, _ = await site.made.call("POST", f"{route}/check", {"allow_unclaimed": allowed})
+            status, result, _ = await site.made.call("POST", f"{route}/restore", {"allow_unclaimed": allowed})
+            assert plan["ok"] is allowed, plan
+            assert (status < 300) is allowed, result
+            assert allowed or "tally/*" in plan["problems"][0]
+
+
+def test_one_former_name_may_be_a_string():
+    @message("increase", renamed_from="Add")
+    class Increase(Struct):
+        pass
+
+    class Total(Agent, kind="total", renamed_from="counter"):
+        pass
+
+    assert Total("counter/ann").id == "counter/ann"
+    assert ("increase", 1, ("Add",)) in vars(Increase).values()
 
 
 async def test_stateless_workers_may_handle_the_same_message(tmp_path):

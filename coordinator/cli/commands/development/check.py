@@ -227,8 +227,9 @@ def _print_report(report: Any, by_level: dict[str, list[Any]], since: str) -> No
             say(f"{_LEVELS[level]}: {who}: {finding.text}" if who else f"{_LEVELS[level]}: {finding.text}")
         if len(findings) > _SHOWN_MAX:
             say(f"{_LEVELS[level]}: and {len(findings) - _SHOWN_MAX} more; --json lists all")
-    for kind, (saved, code) in () if by_level["problem"] else report.versions.items():
-        say(f"one-way: {kind} goes from version {saved} to {code}, which older code cannot load")
+    if not by_level["problem"]:
+        for kind, (saved, code) in report.versions.items():
+            say(f"one-way: {kind} goes from version {saved} to {code}, which older code cannot load")
     if report.needs_patch:
         say(f"advice: {_PATCH_ADVICE}")
     is_complete = not (by_level["problem"] or by_level["untried"] or report.with_dead_letters)

@@ -283,7 +283,8 @@ class SourceReader:
             }
             unrouted += messages_to_forward(released, self._participant, senders, is_successor=is_successor)
             # What was in flight beside released shards belongs to the agents that stayed, and has arrived since.
-            for channel in () if rows[source].left else snapshot.incoming:
+            incoming = () if rows[source].left else snapshot.incoming
+            for channel in incoming:
                 name = f"channel {channel.source}->{source}"
                 items = joined(reader, channel.chunks)
                 mine, others = in_flight(channel, items, name, here=here, theirs=theirs)
