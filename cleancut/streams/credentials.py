@@ -11,6 +11,8 @@ from protocol.control.alerts import one_line
 
 class Redactor:
     def __init__(self, secrets: Iterable[str]) -> None:
+        if isinstance(secrets, str):
+            secrets = [secrets]
         self._secrets = sorted(filter(None, secrets), key=len, reverse=True)
 
     def describe(self, error: BaseException) -> str:

@@ -99,7 +99,7 @@ class SqlSink:
         self._connect = connect
         self._statement = statement
         self._row = row
-        self._setup = tuple(setup)
+        self._setup = (setup,) if setup and isinstance(setup, str) else tuple(setup)
         self._tables = Tables(prefix, paramstyle=paramstyle)
         self._thread = OwnThread(f"sink {name}")
         self._cluster = ""

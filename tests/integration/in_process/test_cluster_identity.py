@@ -136,7 +136,7 @@ def sql_sink(folder) -> SqlSink:
         lambda: sqlite3.connect(folder / "receipts.db"),
         "INSERT INTO receipts VALUES (?)",
         row=lambda value: (value["customer"],),
-        setup=["CREATE TABLE IF NOT EXISTS receipts (customer TEXT)"],
+        setup="CREATE TABLE IF NOT EXISTS receipts (customer TEXT)",
     )
 
 

@@ -244,6 +244,7 @@ def test_a_restore_reports_the_undone_calls_of_a_departed_worker(workers, said):
     (new,) = workers.start(program=DESK)
     said(f"epoch restore {epoch} --yes")
     block_until(lambda: "has handed over the agents of" in new.log.read_text())
+    said("epoch trigger")  # by now the leader has dropped the recovery worker's own alerts
     with ExitStack() as cleanup:
         page = Ui(cleanup, None, f"--database={workers.url}", f"--timeout={PATIENCE}")
         block_until(lambda: "undone-calls" in str(page.ask("/v1/status")))
