@@ -44,7 +44,6 @@ if TYPE_CHECKING:
     from participant.runtime.shared.program import Program
     from participant.runtime.shared.resources import Resources
     from participant.sinks.base import SinkOutput
-    from protocol.control.answered import AnsweredCall
     from protocol.control.messages import StandIn
     from protocol.outputs.output import FencingToken
 
@@ -115,15 +114,13 @@ class RecoveryWorkers:
         program = host.program.for_recovery_worker(host.id, command.agents, command.hosts, use_classes=use_classes)
         # A log migrated from a disk has no saved initial state. As in a restart, the program's own is the default.
         _load_initial_state(host.restorer.beginning, config, program, self._resources)
-        undone_calls = await run_recovery_worker(
+        await run_recovery_worker(
             command,
             config,
             program,
             await open_resources(config, (), identity=host.core.cluster_identity, beside=self._resources),
             boot_id=secrets.token_hex(16) + NOTED,
         )
-        # The recovery worker has ended, and its alerts with it.
-        host.replies.answered.add_undone(undone_calls, host.core.clock.now())
 
 
 async def run_recovery_worker(
@@ -134,11 +131,8 @@ async def run_recovery_worker(
     *,
     boot_id: str,
     observer: Observer | None = None,
-) -> list[AnsweredCall]:
+) -> None:
     """Act as the lost participant until its agents are handed over, then close the resources.
-
-    Returns:
-        The calls that it had answered, and that a rollback has undone.
 
     Raises:
         ConfigError: Its log is not in this database.
@@ -160,7 +154,6 @@ async def run_recovery_worker(
         await driver.start(given_up=lambda: True)  # another host may reach the database
         await driver.departure.hand_over_without_running()
         lifetime.check()
-        return driver.replies.answered.undone(resources.clock.now())
     finally:
         await close()
 

@@ -234,17 +234,3 @@ def test_a_strict_restore_across_a_deploy_needs_consent_to_reorder_input(workers
             said(f"epoch restore {options} --check")
         said(f"{restore} --yes --allow-reordering")
         block_until(lambda: page.ask("/v1/agents/desk/a/state")[1].get("fields") == {"sold": 2})
-
-
-def test_a_restore_reports_the_undone_calls_of_a_departed_worker(workers, said):
-    (old,) = workers.start(program=DESK)
-    epoch = said("epoch trigger --json")["epoch"]
-    old.call("desk/a", Order("tea"))
-    assert old.stop() == 0
-    (new,) = workers.start(program=DESK)
-    said(f"epoch restore {epoch} --yes")
-    block_until(lambda: "has handed over the agents of" in new.log.read_text())
-    said("epoch trigger")  # by now the leader has dropped the recovery worker's own alerts
-    with ExitStack() as cleanup:
-        page = Ui(cleanup, None, f"--database={workers.url}", f"--timeout={PATIENCE}")
-        block_until(lambda: "undone-calls" in str(page.ask("/v1/status")))
