@@ -30,7 +30,6 @@ from participant.runtime.persistence.disk.log_files import LogFiles
 from participant.state.changes import NOTHING
 from protocol.envelope import Envelope
 from protocol.epochs.journal import FinishedStep
-from protocol.errors import ConfigError
 from protocol.system.files import FolderFiles
 from tests.abrupt import AbruptParticipant
 from tests.integration.coordinators import CLUSTER, cluster
@@ -127,11 +126,7 @@ class Shop:
                 **{"local": str(self.local), **options},
             )
         )
-        try:
-            await participant.wait_member()
-        except ConfigError:
-            await participant_stack.aclose()  # A refused participant must release its folder for the next attempt.
-            raise
+        await participant.wait_member()
         self.participants[name] = participant
         return participant
 
