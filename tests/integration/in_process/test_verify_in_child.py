@@ -3,8 +3,8 @@
 The coordinator may still refuse before it sends a report with findings.
 """
 
+import asyncio
 import secrets
-from functools import partial
 
 import pytest
 from aiohttp import web
@@ -28,10 +28,20 @@ async def test_findings_are_sent_unless_the_epoch_was_removed_meanwhile(tmp_path
         if removed:
             raise web.HTTPConflict
 
+    handler_ended = asyncio.Event()
+
+    async def verify(request):
+        try:
+            return await answer_by_child(request, job, require_kept)
+        finally:
+            handler_ended.set()
+
     app = web.Application()
-    app.router.add_post("/", partial(answer_by_child, job=job, if_damaged=require_kept))
+    app.router.add_post("/", verify)
     async with TestClient(TestServer(app)) as client:
         response = await client.post("/")
+        # The response is complete before the child exits. Closing the loop before that would leak its pipes.
+        await handler_ended.wait()
         assert response.status == status, await response.text()
         if status == 200:
             assert [finding["kind"] for finding in (await response.json())["findings"]] == ["missing"]
