@@ -51,8 +51,8 @@ $(STAMP) $(QUICK_STAMP): pyproject.toml
 	@{ test -n "$(WITH_UV)" && $(PY) -m pip install -qq --disable-pip-version-check 'uv>=0.9' && \
 	  $(PY) -m uv pip install -q --require-hashes -r $(filter %.lock,$^); } || \
 	  $(PY) -m pip install -qq --disable-pip-version-check --no-compile --require-hashes -r $(filter %.lock,$^)
-	@# pip would compile on one core. Some packages hold files that are not meant to compile.
-	@$(PY) -m compileall -qq -j 0 $(VENV)/lib >/dev/null 2>&1 || true
+	@# pip would compile on one core. Some packages hold files that are not meant to compile, or are rarely imported.
+	@$(PY) -m compileall -qq -j 0 -x '/site-packages/.*/(tests|lexers)/' $(VENV)/lib >/dev/null 2>&1 || true
 	@$(PY) -m pip install -qq --disable-pip-version-check --no-deps --no-build-isolation --no-index -e .
 	@# An editable install has no bytecode, and with PYTHONDONTWRITEBYTECODE it would never get any.
 	@$(PY) -m compileall -q -j 0 cleancut coordinator participant protocol simulations
@@ -79,8 +79,8 @@ QUICK := $(addprefix tests/,smoke unit paper conformance golden)
 
 # Use more workers than cores, because cluster tests mostly wait. tests/scheduling.py distributes the files.
 .PHONY: test
-test: $(QUICK_STAMP) ## quick tests: 2 to 3 minutes including the first install (a subset: PYTEST_ARGS="tests/unit -k frame")
-	$(PY) -m pytest -q -n 3 -o testpaths="$(QUICK)" $(PYTEST_ARGS)
+test: $(QUICK_STAMP) ## quick tests: about 2 minutes including the first install (a subset: PYTEST_ARGS="tests/unit -k frame")
+	$(PY) -m pytest -q -n 3 --no-thorough -o testpaths="$(QUICK)" $(PYTEST_ARGS)
 
 .PHONY: test-all
 test-all: $(STAMP) debian seaweedfs kafka-broker frontends ## all tests, with clusters and real servers; as root it installs the servers
