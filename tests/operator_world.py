@@ -15,7 +15,7 @@ leave a step in doubt or make a replay diverge::
 from __future__ import annotations
 
 import asyncio
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -30,6 +30,7 @@ from participant.runtime.persistence.disk.log_files import LogFiles
 from participant.state.changes import NOTHING
 from protocol.envelope import Envelope
 from protocol.epochs.journal import FinishedStep
+from protocol.errors import ConfigError
 from protocol.system.files import FolderFiles
 from tests.abrupt import AbruptParticipant
 from tests.integration.coordinators import CLUSTER, cluster
@@ -129,6 +130,16 @@ class Shop:
         await participant.wait_member()
         self.participants[name] = participant
         return participant
+
+    async def refusal_of(self, name: str, *agents: Agent, **options: Any) -> str:
+        """Start a participant that must be refused, release its folder, and return the error's text."""
+        try:
+            await self.join(name, *agents, **options)
+        except ConfigError as refusal:
+            with suppress(ConfigError):  # closing raises the same error again
+                await self.crash(name)
+            return str(refusal)
+        raise AssertionError(f"{name} was admitted")
 
     async def log_turns(self, name: str, agent: str, count: int, **options: Any) -> None:
         """Call `log_turns` for a running participant, once it has logged its join. It must write nothing afterwards."""

@@ -576,8 +576,9 @@ async def test_a_cluster_refuses_a_renamed_adapter_kind_and_both_remedies_work(a
         old = await site.join("old", hosts=[kind("desk")], strict=True)
         await old.call(ANN, Say("go"), timeout=60)
         history = await old.call(ANN, History(), timeout=60)
-        with pytest.raises(ConfigError, match=r"help seems to replace desk.*adapter's kind\(\)"):
-            await site.join("new", hosts=[kind("help")], strict=True)
+        refusal = await site.refusal_of("new", hosts=[kind("help")], strict=True)
+        assert "help seems to replace desk" in refusal
+        assert "adapter's kind()" in refusal
         await old.leave()
         new = await site.join("new", hosts=[kind("desk")], strict=True)
         assert await new.call(ANN, History(), timeout=60) == history

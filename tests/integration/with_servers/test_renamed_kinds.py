@@ -1,13 +1,10 @@
 """A cluster refuses a strict worker that seems to rename a kind, and admits ordinary deploys."""
 
-from contextlib import suppress
-
 import pytest
 from msgspec import Struct
 
 from cleancut import Agent, Say, handler, message, workflow
 from cleancut.testing import Cluster
-from protocol.errors import ConfigError
 from tests.operator_world import shop
 from tests.worker_program import Add, Counter
 from tests.workers import PATIENCE
@@ -29,21 +26,12 @@ class Echo(Agent, kind="echo"):
         return say.text
 
 
-async def refusal_of(site, name, *agents, **options):
-    """Start a worker that must be refused, release its folder, and return the error's text."""
-    with pytest.raises(ConfigError) as refusal:
-        await site.join(name, *agents, **options)
-    with suppress(ConfigError):  # closing raises the same error again
-        await site.stacks.pop(name).aclose()
-    return str(refusal.value)
-
-
 @pytest.mark.parametrize("renamed", [Tally, DeclaredTally])
 async def test_a_rolling_rename_is_refused_only_under_strict(renamed, tmp_path):
     async with shop(tmp_path) as site:
         old = await site.join("old", hosts=[Counter], strict=True)
         for total in (1, 2):
-            assert REFUSAL in await refusal_of(site, "new", hosts=[renamed], strict=True)
+            assert REFUSAL in await site.refusal_of("new", hosts=[renamed], strict=True)
             assert await old.call("counter/ann", Add()) == total
         await site.join("new", hosts=[renamed])
 
@@ -56,7 +44,7 @@ async def test_a_refusal_after_a_crash_keeps_the_logged_turns(renamed, tmp_path)
         await old.call("counter/ann", Add())
         await site.crash("p1")
         for _ in range(2):
-            assert REFUSAL in await refusal_of(site, "p1", renamed("ann"), **settings)
+            assert REFUSAL in await site.refusal_of("p1", renamed("ann"), **settings)
         new = await site.join("p1", DeclaredTally("counter/ann"), **settings)
         assert await new.call("counter/ann", Add()) == 2
 
@@ -70,7 +58,7 @@ async def test_a_declared_agent_does_not_start_before_the_refusal(tmp_path):
 
     async with shop(tmp_path) as site:
         await site.join("old", Counter("ann"), strict=True)
-        assert REFUSAL in await refusal_of(site, "new", Eager("ann"), strict=True)
+        assert REFUSAL in await site.refusal_of("new", Eager("ann"), strict=True)
         assert not started
 
 
@@ -134,8 +122,8 @@ async def test_workflows_are_told_apart_by_their_arguments(tmp_path):
     async with shop(tmp_path) as site:
         await site.join("refunds", hosts=[workflow(refund)], strict=True)
         await site.join("reports", hosts=[workflow(report)], strict=True)
-        assert "repay seems to replace refund" in await refusal_of(
-            site, "new", hosts=[workflow(kind="repay")(refund)], strict=True
+        assert "repay seems to replace refund" in await site.refusal_of(
+            "new", hosts=[workflow(kind="repay")(refund)], strict=True
         )
 
 
