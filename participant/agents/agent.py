@@ -271,8 +271,8 @@ class Agent:
             raise TypeError(
                 f"{cls.__qualname__}.on_undone must be a plain def, not an async def: it runs between two turns"
             )
-        if isinstance(renamed_from, str):
-            renamed_from = renamed_from.split()
+        if renamed_from and isinstance(renamed_from, str):
+            renamed_from = (renamed_from,)
         cls.__cleancut_kinds__ = (cls.kind, *(check_name("agent kind", old) for old in renamed_from))
         cls.__cleancut_migrations__ = migrations_of(cls)
         policy: object = cls.failure

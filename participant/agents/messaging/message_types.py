@@ -38,8 +38,8 @@ def message(name: str, *, version: int = 1, renamed_from: Sequence[str] = ()) ->
         renamed_from: Names that this version of the type had before. Messages under these names, in flight or in an
             epoch, are read as this type.
     """
-    if isinstance(renamed_from, str):
-        renamed_from = renamed_from.split()
+    if renamed_from and isinstance(renamed_from, str):
+        renamed_from = (renamed_from,)
     for alias in (name, *renamed_from):
         if not alias or len(alias) > NAME_LENGTH_MAX or not alias.isprintable() or alias.startswith(RESERVED_PREFIX):
             raise ConfigError("message", f"{ascii(alias)[:80]} is not a valid name for a message type")

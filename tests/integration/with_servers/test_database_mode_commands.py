@@ -207,7 +207,6 @@ def test_the_preview_of_a_restore_across_a_deploy_warns_of_the_order_of_input(wo
     said(f"epoch restore {epoch} --yes")
 
 
-@pytest.mark.thorough
 def test_a_strict_restore_across_a_deploy_needs_consent_to_reorder_input(workers, said):
     (old,) = workers.start(program=DESK, strict=True)
     epoch = said("epoch trigger --json")["epoch"]

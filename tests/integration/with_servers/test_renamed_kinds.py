@@ -91,7 +91,7 @@ async def test_a_restore_and_its_preview_agree_on_a_withdrawn_kind(tmp_path):
 
 
 def test_one_former_name_may_be_a_string():
-    @message("increase", renamed_from="Add")
+    @message("increase", renamed_from="add one")
     class Increase(Struct):
         pass
 
@@ -99,7 +99,7 @@ def test_one_former_name_may_be_a_string():
         pass
 
     assert Total("counter/ann").id == "counter/ann"
-    assert ("increase", 1, ("Add",)) in vars(Increase).values()
+    assert ("increase", 1, ("add one",)) in vars(Increase).values()
 
 
 async def test_stateless_workers_may_handle_the_same_message(tmp_path):
