@@ -100,6 +100,8 @@ class Tasks(Customers):
         self._started = 0
         self._acknowledged: list[str] = []
         self._unfinished: set[str] = set()
+        self._controlling: set[ParticipantProcess] = set()
+        """The processes whose users await the answer to a pause, resume or cancellation."""
 
     def agents(self, participant: str) -> list[Agent]:
         return []
@@ -147,7 +149,11 @@ class Tasks(Customers):
                 self._oracle.stopped.pop(task, None)
             elif action == "cancel":
                 self._oracle.may_be_cancelled.add(task)
-            status = await _request(process, task, action)
+            self._controlling.add(process)
+            try:
+                status = await _request(process, task, action)
+            finally:
+                self._controlling.discard(process)
             if status.state in {"paused", "cancelled"} and not status.unanswered and self.switch.on:
                 self._oracle.stopped.setdefault(task, object())
                 process.cluster.probes.hit(f"task.{status.state}")
@@ -176,6 +182,9 @@ class Tasks(Customers):
             raise LivenessViolation("I95", f"waits for {sorted(self._unfinished)} do not return")
 
     async def _finish(self, process: ParticipantProcess) -> None:
+        # Concurrent requests have no order, so an unanswered pause could take effect after the final resume.
+        while not self._controlling.isdisjoint(process.cluster.processes.values()):  # noqa: ASYNC110 - on other loops
+            await asyncio.sleep(0.1)
         self._unfinished.update(self._acknowledged)
         self._oracle.stopped.clear()
 

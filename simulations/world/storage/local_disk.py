@@ -14,6 +14,7 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from participant.logs.compression import stored_run
 from participant.logs.parts import PartName
 from participant.logs.recovery import contents_of, segments_of
 from participant.logs.segment import CorruptLog
@@ -158,10 +159,11 @@ def _turns_in(files: SimulatedFiles) -> Iterator[tuple[str, int, int]]:
         data = files.read(segment.name)
         at = 0
         for run in contents_of(data, segment, None, following, segment.name).runs[PartName.TURNS]:
-            at = data.index(run.data, at)
-            if following is not None or at + len(run.data) <= files.older_bytes(segment.name):
-                yield segment.name, at, len(run.data)
-            at += len(run.data)
+            stored = stored_run(PartName.TURNS, run)
+            at = data.index(stored, at)
+            if following is not None or at + len(stored) <= files.older_bytes(segment.name):
+                yield segment.name, at, len(stored)
+            at += len(stored)
 
 
 class SimulatedFolder:
