@@ -298,6 +298,8 @@ class Client(UndoMethods):
     ) -> tuple[Question, ...]:
         """List the cluster's open questions, oldest first, each with its text as JSON data and its `input_token`.
 
+        Those that a strict turn has not reached again come last, because they cannot be answered yet.
+
         Args:
             agent: Only this agent's.
             partial: Omit the questions of unavailable or starting participants instead of waiting for them.
@@ -323,7 +325,9 @@ class Client(UndoMethods):
             rows += (row for row in page["questions"] if row["waits"] or row.get("resumes"))
             before = page["before"]
             if not before:
-                return tuple(map(_question, reversed(rows)))
+                rows.reverse()
+                rows.sort(key=lambda row: bool(row.get("blocked")))
+                return tuple(map(_question, rows))
 
     def _should_wait_for_turns(self, rows: list[dict[str, Any]]) -> bool:
         """Whether to wait for turns to reach these questions. Only a waiting turn knows deadline and answer type."""

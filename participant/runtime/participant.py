@@ -694,7 +694,9 @@ class Participant(Lifecycle, UndoMethods):
             if not question.unconfirmed
         )
         asleep = (question for name, turn in turns for question in questions_of(name, turn, now))
-        return tuple({question.token: question for question in (*interrupted, *asleep, *awake)}.values())
+        by_token = {question.token: question for question in (*interrupted, *asleep, *awake)}
+        last = () if self._driver.steps is None else self._driver.steps.questions.unanswerable()
+        return tuple(sorted(by_token.values(), key=lambda question: question.token in last))
 
     @on_own_loop
     @retry_after_restart

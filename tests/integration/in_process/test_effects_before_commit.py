@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from cleancut import Say, once
+from cleancut import Refused, Say, once
 from participant.agents.replay.before_commit import EFFECTS_MAX
 from tests.redeployed import BOOK, Payment, pay, redeployed
 
@@ -200,3 +200,28 @@ async def test_recognized_loop_continues_after_a_restart_during_its_sleep(tmp_pa
     async with redeployed(tmp_path, body, body) as turn:
         await turn.result()
     assert BOOK == ["ann"] * 4
+
+
+@pytest.mark.parametrize("in_snapshot", [False, True])
+async def test_a_question_that_is_asked_again_is_listed_before_the_one_that_it_blocks(tmp_path, in_snapshot):
+    async def body(ctx, agent):
+        await ctx.ask("Pay?")
+        await ctx.step(pay, "ann")
+        await ctx.commit()
+
+    async with redeployed(tmp_path, body, strict=True) as turn:
+        cluster = turn.cluster
+        await cluster.answer(cluster.questions()[0].token, True)
+        await cluster.advance(1)
+        if in_snapshot:
+            await cluster.epoch()
+        await turn.deploy(body)
+        first, blocked = cluster.questions()
+        assert [first.question, blocked.question] == ["Pay?", "Done?"]
+        assert [asked.token for asked in await cluster.client.questions()] == [first.token, blocked.token]
+        with pytest.raises(Refused, match=f"Answer question {first.token} first"):
+            await turn.participant.answer(blocked.token, True)
+        for question in (first, blocked):
+            await turn.participant.answer(question.token, True)
+        await turn.result()
+    assert BOOK == ["ann"]

@@ -332,6 +332,9 @@ class OperatorAnswers:
         for at, token, agent, turn in asleep:
             if (question := turn.question(token)) is not None and query.token in {"", token} and token not in ended:
                 rows[token] = Cursor(at, token), shown_asleep(agent, turn, question, self._participant, now)
+        for token in steps.questions.unanswerable() & rows.keys():
+            _, document = rows[token]
+            document["blocked"] = True
         page = page_of((item for _, item in sorted(rows.values(), key=lambda item: item[0], reverse=True)), query.limit)
         return {"questions": page.rows, "more": page.more, "starting": starting}
 

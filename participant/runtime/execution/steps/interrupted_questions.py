@@ -52,7 +52,7 @@ class InterruptedQuestions:
 
     def agents(self) -> dict[str, str]:
         """Question token -> agent, including the questions whose messages have not been delivered again yet."""
-        return {token: entry.assignments[-1].agent for token, entry in self._entries.items()}
+        return {token: entry.assignments[-1].agent for token, entry in dict(self._entries).items()}
 
     def discard(self, token: str) -> None:
         """Drop a question that was asked again, answered or withdrawn."""

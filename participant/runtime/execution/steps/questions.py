@@ -182,7 +182,7 @@ class Questions:
         if self._runner.strict and schema is None and not (known.ended or elsewhere):
             # An answer is final, so one of the wrong type would fail every attempt of its turn.
             reason = "its turn has not reached it again, so the answer's type cannot be checked"
-            raise Refused("not-running", f"question {token} cannot be answered yet: {reason}. Try again shortly")
+            raise Refused("not-running", f"question {token} cannot be answered yet: {reason}. {self._remedy(agent)}")
         if not known.ended and known.closed_after >= 0:
             if elsewhere and not self._ledger.backend.shared:
                 raise Refused("no-question", f"question {token} has moved with {agent}; answer it at that agent's host")
@@ -205,6 +205,25 @@ class Questions:
         for host in self._hosts:
             _unlist(host, token)
         return None if isinstance(response, Claimed) else response.entry
+
+    def unanswerable(self) -> set[str]:
+        """Return the questions that ``strict`` would refuse to answer now. Thread-safe.
+
+        Lists put them last. A loop that answers in order would otherwise never get to the one that their turn awaits.
+        """
+        if not self._runner.strict:
+            return set()
+        agents = self.interrupted.agents()
+        for host in tuple(self._hosts):
+            agents |= {asked.token: host.id for asked in tuple(host.questions.values()) if asked.answer is None}
+        return {token for token, agent in agents.items() if self.sleeping.of(agent) is None}
+
+    def _remedy(self, agent: str) -> str:
+        """Say what lets an agent's turn reach a later question."""
+        listed = (token for host in self._hosts if host.id == agent for token in host.questions)
+        if earlier := next((token for token in listed if token in self.awaited), None):
+            return f"Answer question {earlier} first, for which it waits"
+        return "Try again shortly, or see in `cleancut status` what the turn waits for"
 
     def _listed(self, token: str) -> WaitingQuestion | None:
         return next((host.questions[token] for host in self._hosts if token in host.questions), None)
