@@ -15,7 +15,7 @@ def test_each_kind_of_edit_meets_an_open_turn():
         outcome = run_seed(seed, workload="edits")
         assert outcome.ok, f"seed {seed}: {outcome.text}"
         reached.update(outcome.probes)
-    assert reached >= {"edits.stopped", *(f"edits.{edit}" for edit in EDITS)}
+    assert reached >= {"edits.stopped", "edits.refused", "edits.delegate", *(f"edits.{edit}" for edit in EDITS)}
 
 
 def test_the_command_runs_a_seed_with_a_single_host(capsys):

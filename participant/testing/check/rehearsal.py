@@ -19,6 +19,7 @@ from participant.effects.backend import MemoryEffects
 from participant.effects.entries import Kind, plain_name, step_around
 from participant.runtime.base.clock import LoopClock
 from participant.runtime.base.tasks import TaskSet
+from participant.runtime.execution.replay.omissions import CALL_OMITTED
 from participant.runtime.execution.replay.patches import recorded_answers
 from participant.runtime.execution.replay.run import run_of
 from participant.runtime.execution.steps.runner import StepRunner
@@ -282,7 +283,7 @@ class Rehearsal:
         elif self._attempts[message.id]:
             self._report.add("untried", agent, f"{what} fails, as it has with the old code: {reason}")
             return
-        self._report.needs_patch |= CALL_DIVERGED in reason
+        self._report.needs_patch |= CALL_DIVERGED in reason or CALL_OMITTED in reason
         self._report.failed(agent, f"{what} fails: {reason}", self._refused)
 
     # --- listening ----------------------------------------------------------------------------------------------------

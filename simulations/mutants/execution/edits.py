@@ -11,7 +11,8 @@ from participant.agents.steps.fresh import Fresh
 from participant.agents.steps.identity import Match
 from participant.agents.steps.matching import Matcher, match_of
 from participant.agents.steps.rules import Call
-from participant.runtime.execution.replay import identities, patches
+from participant.runtime.execution.replay import identities, omissions, patches
+from participant.runtime.execution.replay.call_matching import CallMatching
 from participant.runtime.execution.replay.records import RunRecords
 from participant.runtime.execution.turns.outgoing_call import OutgoingCall
 
@@ -91,6 +92,18 @@ BUGS: Final[dict[str, tuple[str, Patch]]] = {
     "changed-request-is-new": (
         "a changed call in a task is sent as a new one",
         _returns(OutgoingCall, "_replaced", result=None),
+    ),
+    "call-overtakes-step": (
+        "a new agent call does not wait for the recorded steps",
+        _returns(CallMatching, "steps_before_request", result=[]),
+    ),
+    "step-overtakes-call": (
+        "a new step does not wait for the recorded agent calls",
+        _returns(omissions, "_omitted_request", result=None),
+    ),
+    "retry-forgets-payment": (
+        "a strict retry commits without a step of its failed attempt",
+        _returns(omissions, "fail_if_branch_changed", result=None),
     ),
     "added-step-parks": ("a new harmless step waits for the recorded payments", _added_step_parks),
     "removed-step-parks": (

@@ -70,6 +70,8 @@ class Order:
     questions_listed: set[str] = field(default_factory=set)
     needs_decision: bool = False
     """Whether it has rightly stopped in a way that neither release may get past."""
+    changed_branch: bool = False
+    """Whether an automatic retry has skipped a payment under ``strict``, which may then refuse to commit."""
 
     def stopped(self, bank: Bank, reason: str) -> None:
         """Check that the edit may stop a turn, and switch to the other release, as an operator would."""
@@ -116,6 +118,8 @@ class Buyer(Agent, kind="buyer"):
 
     failure = Retry(attempts=6, backoff=Backoff(first=0.05))
     status = value(str, default="new")
+    forgot_payment = value(bool, default=False)
+    """Set by a retry that skips a step of its failed attempt. ``strict`` must not let that be committed."""
 
     def __init__(self, order: Order, bank: Bank, deployment: Deployment) -> None:
         super().__init__(order.name)
@@ -198,6 +202,10 @@ class Buyer(Agent, kind="buyer"):
         order = self._order
         reads_open_invoices = order.plan.edit == "skip-paid" and order.pinned_release is None
         if reads_open_invoices and payment.payee in self._bank.book:
+            if ctx.attempt > 1 and self._deployment.strict:
+                order.changed_branch = True
+                # A commit ends the turn that has paid, and a rollback undoes a call.
+                self.forgot_payment |= not ctx.commit_count and payment.spelling != "call"
             return
         receipt = await self._make_payment(ctx, payment)
         if receipt is None:

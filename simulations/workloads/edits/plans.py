@@ -22,6 +22,8 @@ ROUTINE_EDITS: Final = ("none", "field", "add-lookup", "move-lookup", "patch-add
 DATA_EDITS: Final = ("swap", "swap-ids", "amount", "payee", "skip-paid")
 """The code is the same, but it reads other invoices. The turn may stop."""
 EDITS: Final = (*ROUTINE_EDITS, *DATA_EDITS, "unguarded-commit")
+DELEGATE: Final = "delegate"
+"""A payment moves from a step to a call of another agent, or back. Only ``strict`` notices that."""
 
 
 class Pay(msgspec.Struct, frozen=True):
@@ -99,6 +101,8 @@ def generate_plan(random: Prng, order: str, *, strict: bool) -> Plan:
     if edit == "unguarded-commit" or asks_at_top or (not edit.startswith("swap") and random.chance(1, 3)):
         actions.insert(random.between(1, len(actions) - 1), Commit())
 
+    if strict and edit == "none":
+        edit = random.pick((edit, DELEGATE, DELEGATE))
     replacements = _edit_payments(random, edit, payments)
     edited = [_substitute(action, replacements) for action in actions]
     lookup = _generate_lookup(random, "stock")
@@ -147,6 +151,8 @@ def _edit_payments(random: Prng, edit: str, payments: list[Pay]) -> dict[Action,
             return {chosen: replace(chosen, cents=250)}
         case "payee":
             return {chosen: replace(chosen, payee=f"{chosen.payee}-heir")}
+        case "delegate":
+            return {chosen: replace(chosen, spelling="argument" if chosen.spelling == "call" else "call")}
         case "patch-add":
             return {chosen: Patched((replace(chosen, payee=f"{chosen.payee}-fee"), chosen), chosen)}
         case "patch-amount":

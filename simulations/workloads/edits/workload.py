@@ -1,7 +1,8 @@
 """Assembles the `edits` workload: releases that alternate at restarts, users, and an operator.
 
 Each order has its own buyer, plan and edit. The operator never settles a step. If an edit rightly stops a turn, the
-operator gives that order the other release, with which it must finish unless `Order.needs_decision`.
+operator gives that order the other release, with which it must finish unless `Order.needs_decision`. The operator also
+retries a message that ``strict`` has refused.
 """
 
 from __future__ import annotations
@@ -138,7 +139,13 @@ class Edits(WorkloadWithoutTotal):
                         self._orders[question.agent.partition("/")[2]].questions_listed.add(question.question)
                         if process.cluster.healing or self._random.chance(1, 4):
                             await process.participant.answer(question.token, value=True)
+                    await self._retry_refused(process)
             await asyncio.sleep(_POLL_SECONDS)
+
+    async def _retry_refused(self, process: ParticipantProcess) -> None:
+        for letter in process.participant.dead_letters:
+            if not self._orders[letter.agent.partition("/")[2]].needs_decision:
+                await process.participant.retry_dead_letters([letter.id])
 
     async def _place_order(self, process: ParticipantProcess) -> None:
         name = f"o{len(self._orders)}"
@@ -158,10 +165,15 @@ class Edits(WorkloadWithoutTotal):
         process.loop.call_later(0.3, process.scheduler.resume, turn.agent, context=Variables())
 
     def on_dead_letter(self, process: ParticipantProcess, letter: DeadLettered | Stopped | DeadLetter) -> None:
-        """Accept the dead letter of a call that diverges with both releases."""
-        order = self._orders[letter.agent.partition("/")[2]] if isinstance(letter, DeadLettered) else None
-        if order is None or not order.needs_decision:
-            super().on_dead_letter(process, letter)
+        """Retry what ``strict`` has rightly refused. Accept the dead letter of a call that fits neither release."""
+        if isinstance(letter, DeadLettered):
+            order = self._orders[letter.agent.partition("/")[2]]
+            if order.needs_decision:
+                return
+            if letter.reason.startswith("StrictError") and (order.changed_branch or order.pinned_release is not None):
+                process.cluster.probes.hit("edits.refused")
+                return  # `_retry_refused` finds it, also after a restart
+        super().on_dead_letter(process, letter)
 
     def check_liveness(self, cluster: SimulatedCluster) -> None:
         """Wait until each acknowledged order is done.
@@ -178,7 +190,10 @@ class Edits(WorkloadWithoutTotal):
 
     def _unfinished(self, cluster: SimulatedCluster) -> list[str]:
         agents = [host.agent for process in cluster.processes.values() for host in process.truth.sleep.hosts()]
-        done = {agent.id for agent in agents if isinstance(agent, Buyer) and agent.status == "done"}
+        done = {agent.id: agent for agent in agents if isinstance(agent, Buyer) and agent.status == "done"}
+        for buyer in done.values():
+            if buyer.forgot_payment:
+                self._bank.report(f"an automatic retry of {buyer.id} has committed without a payment that it had made")
         return [
             f"{name} ({order.plan.edit})"
             for name, order in self._orders.items()

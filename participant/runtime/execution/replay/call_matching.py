@@ -28,14 +28,13 @@ from participant.effects.entries import Kind, State, in_step, step_around
 from participant.runtime.execution.replay.identities import add_legacy_encodings, adopt_earlier_name
 from participant.runtime.execution.replay.operation import Operation
 from participant.runtime.execution.replay.sequencer import UnmatchedCall
-from protocol.calls import CALL, decode_note
 from protocol.errors import ABOUT_PROGRAM
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from participant.agents.context import Context
-    from participant.agents.replay.history import RecordedCall, RecordedRequest
+    from participant.agents.replay.history import RecordedCall
     from participant.agents.steps.rules import Call
     from participant.runtime.execution.replay.guesses import Disputes
     from participant.runtime.execution.replay.run import HandlerRun
@@ -355,7 +354,7 @@ class CallMatching:
 
         After a failed attempt, or with other input, the same code may take another branch. Changed code may not: any
         of its steps could be an old one through another function. With `after_failures`, all steps count that a failed
-        attempt has finished. Under ``strict``, so do those `_is_on_other_branch`.
+        attempt has finished. Under ``strict``, so do those `is_on_other_branch`.
         """
         history = self._run.history
 
@@ -374,14 +373,14 @@ class CallMatching:
                 and record.position not in self._records.earlier.failed
             )
             if traits.failed_attempts != history.failures and not succeeded:
-                return changed or (call is not None and self._is_on_other_branch(record))
+                return changed or (call is not None and self.is_on_other_branch(record))
             started = record.position in self._records.earlier.ranks or record.position in self._records.step_ids
             # The input also differs while this run has yet to get a reply. A similar record may then be this very call.
             return started and (same_input or changed or _resembles(record, call))
 
         return self._records.matcher.unmatched_steps(counts)
 
-    def _is_on_other_branch(self, record: RecordedCall) -> bool:
+    def is_on_other_branch(self, record: RecordedCall) -> bool:
         """Under ``strict``, whether a failed attempt has started this unreached side effect without a recorded cause.
 
         A step that followed an error which this run has not had, such as a notice of that failure, has a cause.
@@ -394,48 +393,10 @@ class CallMatching:
         started = record.position in self._records.earlier.ranks or record.position in self._records.step_ids
         return started and not self._records.is_harmless(record)
 
-    def fail_if_branch_changed(self) -> None:
-        """Before the commit of an automatic retry, fail the turn if it would forget a finished side effect."""
-        if self._context.attempt == 1 or self._host.must_succeed or self._run.store.load() is None:
-            return
-        for record in self._records.matcher.unmatched_steps(self._is_on_other_branch):
-            if self._records.is_current(record.traits) and record.position not in self._records.earlier.failed:
-                self._context.fail_turn(
-                    f"agent {self._host.id}: a failed attempt has done step {record.position[1]}, and this attempt has "
-                    "taken another branch. Make the decision in a step, so that it is recorded. To commit without "
-                    f"{record.position[1]}, retry the message"
-                )
-                return
-        if (request := self._omitted_request()) is not None:
-            self._context.fail_turn(
-                f"agent {self._host.id}: a failed attempt has called {request.target} with {request.name}, and this "
-                "attempt has taken another branch. Make the decision in a step, so that it is recorded. To commit "
-                "without that call, retry the message"
-            )
-
-    def _omitted_request(self) -> RecordedRequest | None:
-        """Find an agent call that may have had an effect, and that the same code has omitted without a cause."""
-        run = self._run
-        records = self._records
-        if run.cancelling.event is not None:
-            return None
-        journal = self._host.journals.get(self._context.turn_id, {})
-        for request_id, request in run.history.requests.items():
-            entry = journal.get((CALL, request.name, 0, request_id))
-            if (
-                entry is None
-                or (CALL, "", 0, request_id) in records.waits_reached
-                or request.name in records.called_anew
-            ):
-                continue
-            if request.code_version != records.code_version or request.errors_seen > run.errors_seen:
-                continue
-            note = decode_note(entry.result)
-            has_failed = note.answer is not None and not note.answer.value
-            is_read = note.read or (note.answer is not None and note.answer.read)
-            if not (has_failed or is_read):
-                return request
-        return None
+    def steps_before_request(self) -> list[RecordedCall]:
+        """Under ``strict``, the steps of an earlier run that this run must reach before a new call to another agent."""
+        steps = (*self.unmatched_steps(), *self._records.matcher.unmatched_steps(self.is_on_other_branch))
+        return list({record.position: record for record in steps}.values())
 
     def passes_steps(self, call: Call) -> bool:
         """Whether this call has no recorded outcome and would overtake unmatched steps."""

@@ -27,6 +27,8 @@ from participant.runtime.execution.replay.patches import note_new_call
 from protocol.calls import CALL
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
     from participant.agents.steps.rules import Call
@@ -69,6 +71,8 @@ class RunRecords:
         """By position. This run adds the start times of its own calls."""
         self.requests: dict[tuple[str, str], dict[bytes, RecordedRequest]] = {}
         """The calls to other agents in the replay history of earlier runs, by name and target."""
+        self._unreached_requests: list[tuple[bytes, RecordedRequest]] = []
+        """Newest first. Reached ones are dropped, so that a loop of calls stays linear."""
         self.last_request_number = 0
         """How many calls of any kind this run had started at its latest new request."""
         self.waits_reached: set[Position] = set()
@@ -111,12 +115,22 @@ class RunRecords:
         self.start_times = self.earlier.began
         for request_id, request in history.requests.items():
             self.requests.setdefault((request.name, request.target), {})[request_id] = request
+        self._unreached_requests = list(reversed(history.requests.items()))
         # Pages from before a rollback are dropped when this run commits. If a crash loses that commit, only pages of
         # the current incarnation are recovered, so write one.
         ledger = self._run.store.ledger
         incarnations = {entry.incarnation for entry in entries if entry.kind is Kind.REPLAY_HISTORY}
         history.due |= ledger is not None and bool(incarnations) and ledger.incarnation() not in incarnations
         return history
+
+    def unreached_requests(self) -> Iterator[tuple[bytes, RecordedRequest]]:
+        """Yield the agent calls of earlier runs that this run has not made, with their ids."""
+        requests = self._unreached_requests
+        for index in reversed(range(len(requests))):
+            if (CALL, "", 0, requests[index][0]) in self.waits_reached:
+                del requests[index]
+            else:
+                yield requests[index]
 
     def has_same_input(self, traits: Traits | RecordedRequest) -> bool:
         """Whether a call was recorded from the same state, message and replies that this run has."""

@@ -41,6 +41,7 @@ from participant.agents.steps.table import (
     Reuse,
     Source,
     before_commit,
+    before_request,
     decide,
     differs_only_in_bound_values,
     name_of,
@@ -51,10 +52,12 @@ from participant.effects.entries import (
     State,
     effect_token,
     in_step,
+    plain_name,
     round_token,
     took_effect,
 )
 from participant.effects.ledger import Claimed, Known
+from participant.runtime.execution.replay import omissions
 from participant.runtime.execution.replay.failure_records import course_so_far, ended_late
 from participant.runtime.execution.replay.operation import Operation
 from participant.runtime.execution.replay.run import HandlerRun, run_of
@@ -164,6 +167,10 @@ class Dispatcher:
                 await host.files.manager.steps.enter(context, call)
                 context.check_open()
                 state.facts = state.facts and self._facts(state)
+            if context.strict and run.top.records.exist and _is_new_side_effect(run, call):
+                for behind in omissions.runs_at_risk(run):
+                    await omissions.require_earlier_calls(behind, operation, f"step {plain_name(call.name)}")
+                self._facts(state)
             verdict = decide(call, state.facts)
             while not isinstance(verdict, Recorded):
                 try:
@@ -351,21 +358,25 @@ class Dispatcher:
         Raises:
             Parking: An operator has to decide first.
         """
-        commit = step_call(
-            host.id,
-            TurnSteps(),
-            lambda: None,
-            (),
-            {},
-            name="ctx.commit",
-            retry=None,
-            resolve=None,
-            idempotent=False,
-            intent=(),
-            diverged="refuse",
-        )
+        commit = _placeholder(host, "ctx.commit")
         parking = before_commit(host.id, commit, await self._unmatched_entries(host, context, commit, left_over))
         if parking is not None:
+            raise parking
+
+    async def check_request(self, run: HandlerRun, operation: Operation, wanted: str) -> None:
+        """Before the new agent call `wanted`, wait until the turn has reached the steps of its earlier runs.
+
+        Raises:
+            Parking: It does not reach one of them, so an operator has to decide first.
+        """
+        if run.top.cancelling.event is not None or not run.matching.steps_before_request():
+            return
+        await run.executor.stall(operation, lambda: not run.matching.steps_before_request())
+        run.cancel_if_over()
+        host = run.context.host
+        request = _placeholder(host, "ctx.call")
+        left_over = await self._unmatched_entries(host, run.context, request, run.matching.steps_before_request())
+        if (parking := before_request(host.id, request, wanted, left_over)) is not None:
             raise parking
 
     # --- acting -------------------------------------------------------------------------------------------------------
@@ -763,3 +774,25 @@ async def _in_own_task(function: Coroutine[Any, Any, Any]) -> Any:  # noqa: ANN4
         return await asyncio.shield(task)
     finally:
         task.cancel()
+
+
+def _placeholder(host: AgentHost, name: str) -> StepCall:
+    """Return a step that stands for a commit or an agent call in a decision on unmatched steps. It never runs."""
+    return step_call(
+        host.id,
+        TurnSteps(),
+        lambda: None,
+        (),
+        {},
+        name=name,
+        retry=None,
+        resolve=None,
+        idempotent=False,
+        intent=(),
+        diverged="refuse",
+    )
+
+
+def _is_new_side_effect(run: HandlerRun, call: Call) -> bool:
+    was_started = call.position in run.records.earlier.ranks or call.position in run.records.step_ids
+    return isinstance(call, StepCall) and not (call.may_overtake or was_started)

@@ -99,6 +99,7 @@ if TYPE_CHECKING:
     from participant.machine.events import Delivery
     from participant.runtime.base.clock import Clock
     from participant.runtime.execution.replay.operation import Operation
+    from participant.runtime.execution.steps.dispatch import Dispatcher
     from participant.runtime.execution.turns.cancelling import Canceller
     from participant.runtime.execution.turns.exchanges import Exchanges
     from protocol.control.tasks import TaskStatus
@@ -229,6 +230,7 @@ class CallRunner:
         may_send: Whether an agent runs here, and is not being handed over.
         commit: Implements `Context.commit`.
         in_handler: Whether the running code is the handler itself rather than one of its child tasks.
+        steps: Knows the unmatched steps, or is None without an effect ledger.
         cancelling: Executes cancellation requests.
         exchanges: Returns the sends and receives of workflows, which most programs never load.
     """
@@ -243,11 +245,13 @@ class CallRunner:
         may_send: Callable[[AgentHost], bool],
         commit: Callable[[Context], Coroutine[Any, Any, None]],
         in_handler: Callable[[], bool],
+        steps: Dispatcher | None,
         cancelling: Canceller,
         exchanges: Callable[[], Exchanges],
     ) -> None:
         self.exchanges = exchanges
         self.key_lifetime = environment.key_lifetime
+        self._steps = steps
         self._cancelling = cancelling
         self.environment = environment
         self.threads = ThreadBridge()
@@ -461,9 +465,11 @@ class CallRunner:
         read = not call.is_sent and (
             self.environment.is_read(envelope, request) or _read_key(envelope) in run.history.reads
         )
-        if run.records.exist and not (call.is_sent or read or name.startswith(UNDO_PREFIX)):
+        if run.top.records.exist and not (call.is_sent or read or name.startswith(UNDO_PREFIX)):
             confirmed = await call.confirm_id(operation, envelope.id)
             envelope = operation.request = msgspec.structs.replace(envelope, id=confirmed)
+            if context.strict and call.is_new(confirmed):
+                await call.require_earlier_effects(operation, self._steps)
         request_id = envelope.id
         if not call.is_sent:
             if not read:

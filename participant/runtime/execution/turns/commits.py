@@ -26,6 +26,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from participant.agents.steps.rules import Parking
+from participant.runtime.execution.replay import omissions
 from participant.runtime.execution.replay.run import run_of
 from participant.runtime.shared.user_code.exits import contained
 from participant.state.held import has_changed
@@ -210,7 +211,7 @@ class Commits:
             _check_other_tasks(context, run, pending.lanes)
             # An adapter's conversation keeps its own position, and also commits when it fails halfway.
             if context.strict and not context.is_conversation:
-                run.matching.fail_if_branch_changed()
+                omissions.fail_if_branch_changed(run)
                 if restarted and not run.cancelled:
                     _check_restarted_changes(context)
             is_repeating = run.restarted is not None and run.restarted.has_passed_records(run)

@@ -127,7 +127,8 @@ class TurnScheduler(Part):
         self._handlers = HandlerTasks()
         self._threads = BlockingTurns(tasks, self.blocker.thread_ended, self._flows)
         self._cancelling = Canceller(steps, self._threads, self._commit_cancellation)
-        self._commits = Commits(self, None if steps is None else steps.dispatcher)
+        dispatcher = None if steps is None else steps.dispatcher
+        self._commits = Commits(self, dispatcher)
         self.calls = CallRunner(
             clock,
             environment,
@@ -136,6 +137,7 @@ class TurnScheduler(Part):
             may_send=self.blocker.runs_here,
             commit=self._commits.commit,
             in_handler=self._handlers.in_handler,
+            steps=dispatcher,
             cancelling=self._cancelling,
             exchanges=lambda: self._exchanges,
         )

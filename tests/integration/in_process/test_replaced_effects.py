@@ -1,0 +1,100 @@
+"""Under strict, a payment is not repeated when an edit or a retry moves it between a step and another agent."""
+
+import asyncio
+
+import pytest
+
+from cleancut import DidNotHappen, Say, TakeRecorded
+from tests.redeployed import BOOK, Payment, pay, redeployed
+
+
+async def by_step(ctx, agent):
+    return await ctx.step(pay, "ann")
+
+
+async def by_call(ctx, agent):
+    return await ctx.call("bank/main", Payment("ann"))
+
+
+async def by_other_call(ctx, agent):
+    return await ctx.call("bank/main", Say("pay ann"))
+
+
+async def by_nested_step(ctx, agent):
+    return await ctx.step(lambda: by_step(ctx, agent), idempotent=True)
+
+
+async def by_nested_call(ctx, agent):
+    return await ctx.step(lambda: by_call(ctx, agent), idempotent=True)
+
+
+BOTH_WAYS = [(by_step, by_call), (by_call, by_step)]
+
+
+def why_stopped(turn):
+    (stopped,) = (*turn.participant.parked, *turn.participant.dead_letters)
+    return stopped.reason
+
+
+@pytest.mark.parametrize("durability", ["turn", "epoch"])
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [*BOTH_WAYS, (by_call, by_other_call), (by_call, by_nested_step), (by_step, by_nested_call)],
+)
+async def test_an_edit_stops_the_turn_until_it_is_patched(tmp_path, old, new, durability):
+    async def patched(ctx, agent):
+        agent.status = await (new if ctx.patched("delegate") else old)(ctx, agent)
+
+    async with redeployed(tmp_path, old, new, strict=True, durability=durability) as turn:
+        assert BOOK == ["ann"]
+        assert "ctx.patched" in why_stopped(turn)
+        await turn.deploy(patched)
+        await turn.cluster.retry_dead_letters()
+        await turn.cluster.idle()
+        await turn.result()
+        assert turn.cluster["clerk/main"].status == "receipt ann"
+    assert BOOK == ["ann"]
+
+
+@pytest.mark.parametrize(("first", "second"), BOTH_WAYS)
+async def test_a_retry_on_another_branch_stops_before_it_pays(tmp_path, first, second):
+    async def body(ctx, agent):
+        if ctx.attempt == 1:
+            await first(ctx, agent)
+            raise ConnectionError
+        await second(ctx, agent)
+
+    async with redeployed(tmp_path, body, strict=True) as turn:
+        await turn.cluster.advance(60)
+        assert "in a step" in why_stopped(turn)
+    assert BOOK == ["ann"]
+
+
+async def test_only_did_not_happen_lets_the_call_run(tmp_path):
+    async with redeployed(tmp_path, by_step, by_call, strict=True) as turn:
+        await turn.settle(TakeRecorded())
+        assert "cannot take its result" in why_stopped(turn)
+        assert BOOK == ["ann"]
+        await turn.settle(DidNotHappen())
+        await turn.deploy(by_call)
+        assert await turn.result() == "receipt ann"
+    assert BOOK == ["ann", "ann"]
+
+
+@pytest.mark.parametrize(("old", "added"), BOTH_WAYS)
+async def test_a_new_side_effect_waits_for_the_task_that_replays_the_old_one(tmp_path, old, added):
+    async def before(ctx, agent):
+        await asyncio.gather(asyncio.sleep(0), old(ctx, agent))
+
+    async def after(ctx, agent):
+        await asyncio.gather(added(ctx, agent), old(ctx, agent))
+
+    async with redeployed(tmp_path, before, after, strict=True) as turn:
+        await turn.result()
+    assert BOOK == ["ann", "ann"]
+
+
+@pytest.mark.parametrize(("old", "new"), BOTH_WAYS)
+async def test_a_program_without_strict_is_not_stopped(tmp_path, old, new):
+    async with redeployed(tmp_path, old, new) as turn:
+        assert await turn.result() == "receipt ann"
