@@ -813,6 +813,7 @@ def _command(
         shared_log=message.shared_log or msgspec.UNSET,
         stands_in=message.stands_in or msgspec.UNSET,
         rules=message.rules or msgspec.UNSET,
+        strict=message.strict or msgspec.UNSET,
     )
 
 

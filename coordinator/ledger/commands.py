@@ -207,6 +207,8 @@ class RegisterCommand(CommandBase, frozen=True, kw_only=True, tag="register"):
     """The process was cordoned under its former id."""
     catalog: Annotated[str, msgspec.Meta(max_length=CATALOG_CHARS_MAX)] | msgspec.UnsetType = msgspec.UNSET
     """The message and state types that its version of the application can read."""
+    strict: bool | msgspec.UnsetType = msgspec.UNSET
+    """It was started with ``strict=True``."""
 
 
 class RegisterStandbyCommand(RegisterCommand, frozen=True, kw_only=True, tag="register-standby"):

@@ -133,6 +133,8 @@ class ParticipantRecord(msgspec.Struct, kw_only=True):
     """An operator wants it to have no shards (``cleancut participants drain``)."""
     reserved: Shards | msgspec.UnsetType = msgspec.UNSET
     """The shards that a rebalancing moves to it."""
+    strict: bool | msgspec.UnsetType = msgspec.UNSET
+    """It has registered with ``strict=True``."""
 
     @property
     def has_handed_over(self) -> bool:

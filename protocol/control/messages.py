@@ -102,8 +102,8 @@ class Register(Control, frozen=True, kw_only=True, tag="register"):
     catalog: str = ""
     """The messages that its code can read (`protocol.control.catalogs`)."""
     strict: bool | msgspec.UnsetType = msgspec.UNSET
-    """Set under ``strict``: a command fails if its epoch lacks outside edits of this participant, and the
-    registration is refused if it seems to rename a kind."""
+    """Set under ``strict``: a command fails if its epoch lacks outside edits of this participant, a restore
+    needs consent to reorder input, and the registration is refused if it seems to rename a kind."""
     renamed_from: dict[str, tuple[str, ...]] | msgspec.UnsetType = msgspec.UNSET
     """The former names of each kind that has any."""
     new_kinds: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
@@ -350,8 +350,6 @@ class Inspected(Control, frozen=True, kw_only=True, tag="inspected"):
     """The participant would refuse the restore, because its log no longer has all input after the epoch."""
     log_of: str | msgspec.UnsetType = msgspec.UNSET
     """Repeats `Inspect.log_of`, because an earlier release ignores that and reads its own log."""
-    strict: bool | msgspec.UnsetType = msgspec.UNSET
-    """Set under ``strict``, in the answer to `Inspect.input_only`."""
 
 
 class Consulted(Control, frozen=True, kw_only=True, tag="consulted"):

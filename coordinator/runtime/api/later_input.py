@@ -54,33 +54,6 @@ def lacking_input(hosts: Sequence[ParticipantRecord], answers: Sequence[object])
 
 async def check_input(service: RunningCoordinator, epoch: int) -> RestorePlan:
     """Return a plan that only says which participants lack input after an epoch. Works only on the leader."""
-    live, answers = await _ask_running(service, epoch)
-    return RestorePlan(epoch=epoch, agents=(), missing_input=lacking_input(live, answers))
-
-
-async def guarded_logs(service: RunningCoordinator, epoch: int, choice: InputExclusion) -> frozenset[str]:
-    """Return the participants that have departed since an epoch, if any running one is strict.
-
-    Their input is redelivered only after the agents have started. Holding new input back would not restore the order,
-    because their successors redeliver newer input too, and the logs have no common order.
-    """
-    base = service.ledger.state.epochs.get(epoch)
-    departed = set()
-    for record in run_since(service, epoch):
-        # The input of a participant that was lost before the epoch is late with or without the restore.
-        ended_before = base is not None and record.ended_at < base.started_at
-        left_with_epoch = record.has_handed_over and 0 < record.last_epoch <= epoch
-        if not (record.live or ended_before or left_with_epoch):
-            departed.add(record.id)
-    if departed and choice.needs_order:
-        _, answers = await _ask_running(service, epoch)
-        if any(isinstance(answer, Inspected) and answer.strict is True for answer in answers):
-            return frozenset(departed)
-    return frozenset()
-
-
-async def _ask_running(service: RunningCoordinator, epoch: int) -> tuple[list[ParticipantRecord], list[object]]:
-    """Return the running participants, and their answers to `Inspect.input_only`."""
     hub = service.driver.hub
 
     async def ask(session: int) -> object:
@@ -95,7 +68,37 @@ async def _ask_running(service: RunningCoordinator, epoch: int) -> tuple[list[Pa
             return None  # It still checks its log when it restores.
 
     live = [record for record in service.ledger.participants.all() if record.live]
-    return live, await asyncio.gather(*(ask(record.session) for record in live))
+    answers = await asyncio.gather(*(ask(record.session) for record in live))
+    return RestorePlan(epoch=epoch, agents=(), missing_input=lacking_input(live, answers))
+
+
+def guarded_logs(service: RunningCoordinator, epoch: int, choice: InputExclusion) -> frozenset[str]:
+    """Return the participants that have departed since an epoch, if the cluster is strict.
+
+    Their input is redelivered only after the agents have started. Holding new input back would not restore the order,
+    because their successors redeliver newer input too, and the logs have no common order.
+    """
+    if service.driver.defers_restores:
+        return frozenset()  # A command leads a stopped program. It reads the logs itself, and has made this check.
+    records = run_since(service, epoch)
+    if not (choice.needs_order and _is_strict(records)):
+        return frozenset()
+    base = service.ledger.state.epochs.get(epoch)
+    departed = set()
+    for record in records:
+        # The input of a participant that was lost before the epoch is late with or without the restore.
+        ended_before = base is not None and record.ended_at < base.started_at
+        left_with_epoch = record.has_handed_over and 0 < record.last_epoch <= epoch
+        if not (record.live or ended_before or left_with_epoch):
+            departed.add(record.id)
+    return frozenset(departed)
+
+
+def _is_strict(records: Sequence[ParticipantRecord]) -> bool:
+    """Whether a participant has registered as strict. Departed ones count only while no host of agents runs."""
+    if any(record.live and not record.agentless for record in records):
+        return any(record.strict for record in records if record.live)
+    return any(record.strict for record in records)
 
 
 async def with_later_input(

@@ -300,7 +300,7 @@ class Operations:
             )
             ledger = self._service.ledger
             plan = RestorePlan(epoch=ledger.lineage.recovery_epoch if epoch is None else epoch, agents=())
-            guarded = await guarded_logs(self._service, plan.epoch, choice)
+            guarded = guarded_logs(self._service, plan.epoch, choice)
             if choice.tokens or guarded:
                 # Fix the epoch now, since one that commits meanwhile would contain the excluded input. Skip this after
                 # renames or drops, which a restore by number would revert.

@@ -107,7 +107,7 @@ class RestoreChecks:
         if not service.leads:
             return await service.forward.pass_on(request, body=body, seconds_max=CHECK_SECONDS_MAX)
         if choice and request.match_info["epoch"] == "start":
-            guarded = await guarded_logs(service, 0, choice)
+            guarded = guarded_logs(service, 0, choice)
             plan = await with_later_input(service, await check_input(service, 0), choice, guarded)
             return json_answer(plan.document())
         record = await self._reader.readmission(request) or self._reader.record(request)
@@ -125,7 +125,7 @@ class RestoreChecks:
             plan = self._with_withdrawn_kinds(plan)
         # A departed host's input is replayed later by a recovery worker, so always show it in the preview.
         gone = any(host.may_have_shared_log and not host.live for host in run_since(service, record.epoch))
-        guarded = await guarded_logs(service, record.epoch, choice)
+        guarded = guarded_logs(service, record.epoch, choice)
         if choice or gone or guarded or body.get("inputs"):
             plan = await with_later_input(service, plan, choice, guarded)
         return json_answer(

@@ -784,7 +784,6 @@ class Wiring(ABC):
         )
         requests = Requests(
             core,
-            strict=self.program.mistakes.strict,
             control=control,
             gate=gate,
             inspection=inspection,

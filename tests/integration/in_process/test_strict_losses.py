@@ -37,6 +37,7 @@ from cleancut.sinks import HttpSink
 from cleancut.testing import Cluster
 from coordinator.cli.root import run as run_command
 from coordinator.runtime.api import later_input
+from coordinator.runtime.http.errors import ApiError
 from participant.runtime.workspaces.service import WorkspaceService
 from protocol.control.messages import Inspected
 from protocol.errors import Unsavable
@@ -467,7 +468,12 @@ async def test_a_restore_warns_that_the_input_of_one_departed_worker_is_overtake
     [
         ({}, True),
         ({"log": "it cannot be read"}, True),
-        ({"strict": False}, False),
+        ({"hangs": True}, True),
+        ({"strict": ()}, False),
+        ({"strict": (), "hangs": True}, False),
+        ({"strict": ("departed",)}, False),
+        ({"strict": ("departed",), "agentless": True}, True),
+        ({"deferred": True}, False),
         ({"log": LaterInputs()}, False),
         ({"log": LaterInputs(count=1, left_out=1)}, False),
         ({"allow_reordering": True}, False),
@@ -478,18 +484,23 @@ async def test_a_restore_warns_that_the_input_of_one_departed_worker_is_overtake
 )
 async def test_strict_refuses_a_restore_whose_input_would_come_late(monkeypatch, case, is_refused):
     async def ask(hub, session, request, seconds):
+        if case.get("hangs"):
+            raise ApiError(504, "timeout", "it has not answered")
         inputs = case.get("log", LaterInputs(count=1))
-        return Inspected(session=1, request=1, log_of=request(1).log_of, inputs=inputs, strict=case.get("strict", True))
+        return Inspected(session=1, request=1, log_of=request(1).log_of, inputs=inputs)
 
     ending = {"ended_at": case.get("ended_at", 20), "last_epoch": case.get("last_epoch", 2)}
     hosts = [Mock(id=name, live=name == "running", stands_in="", **ending) for name in ("departed", "running")]
+    for host in hosts:
+        host.strict = host.id in case.get("strict", ("running",))
+        host.agentless = host.live and case.get("agentless", False)
     monkeypatch.setattr(later_input, "run_since", lambda *_: hosts)
     service = Mock()
     service.ledger.state = SimpleNamespace(left_out=(), next_incarnation=2, epochs={1: Mock(started_at=10)})
-    service.ledger.participants.all.return_value = hosts
+    service.driver.defers_restores = case.get("deferred", False)
     service.driver.hub.asks.ask = ask
     choice = InputExclusion.of(case)
-    guarded = await later_input.guarded_logs(service, 1, choice)
+    guarded = later_input.guarded_logs(service, 1, choice)
     plan = await later_input.with_later_input(service, RestorePlan(epoch=1, agents=()), choice, guarded)
     assert plan.late_input == (("departed",) if is_refused else ())
     assert bool(plan.problems()) == is_refused

@@ -254,3 +254,19 @@ async def test_a_blocked_step_is_released_after_a_restart_but_not_once_it_has_be
         await world.in_doubt()
         assert (await release())["released"] == []
         assert rig.charged == ["hangs"]
+
+
+@pytest.mark.parametrize("strict", [True, False])
+async def test_a_reordering_restore_is_refused_under_strict_while_no_worker_runs(tmp_path, capsys, strict):
+    async with shop(tmp_path, **POLICY) as world:
+        rig = Rig(world, capsys, strict=strict)
+        await rig.start()
+        await rig.epoch()
+        older = (await rig.made.get("/v1/epochs/latest"))["epoch"]
+        await rig.host.ingest("till/main", Pay("later"))
+        await rig.host.leave()
+
+        _, plan = await world.call("POST", f"/v1/epochs/{older}/check", {})
+        assert bool(plan["late_input"]) == strict
+        _, answer = await world.call("POST", f"/v1/epochs/{older}/restore", {})
+        assert ("input-reordered" in str(answer)) == strict

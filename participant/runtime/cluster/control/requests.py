@@ -48,7 +48,6 @@ class Requests:
         operator_answers: OperatorAnswers,
         heartbeats: Heartbeats,
         shared_log: LocalFolder | None,
-        strict: bool,
     ) -> None:
         self._core = core
         self._control = control
@@ -59,7 +58,6 @@ class Requests:
         self._operator_answers = operator_answers
         self._heartbeats = heartbeats
         self._shared_log = cast("DatabaseFolder | None", shared_log)
-        self._strict = strict
         self._connection = 0
         """Counts the connections that were lost."""
 
@@ -97,7 +95,7 @@ class Requests:
             answer = Inspected(session=request.session, request=request.request, inputs=inputs, log_of=request.log_of)
             self._send(answer, connection)
             return
-        answer = Inspected(session=request.session, request=request.request, strict=self._strict or msgspec.UNSET)
+        answer = Inspected(session=request.session, request=request.request)
         if not request.input_only:
             answer = await self._inspection.inspect(request)
         self._send(await self._check_input(request.epoch, answer), connection)
