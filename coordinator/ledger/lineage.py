@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from coordinator.ledger.records import COMMITTED
 from protocol.restore.ancestry import Ancestry, Named
 from protocol.restore.former_hosts import elsewhere
 
@@ -65,10 +66,22 @@ class Lineage:
             known_from=known_from,
             named=self._renames_by_incarnation(),
             identity=self._state.identity,
-            replies_unknown=self._state.leap is None and self._state.base < self._state.replies_unknown_before,
+            replies_unknown=self._are_replies_unknown(),
             left_out=self._state.left_out,
             last_restore=max(restores, default=0),
         )
+
+    def _are_replies_unknown(self) -> bool:
+        """Whether the rollback that began this incarnation may have undone replies that nobody tracks."""
+        state = self._state
+        if state.leap is not None:
+            return False
+        # An answered call is tracked only until an epoch with its turn commits.
+        discards_epochs = any(
+            record.state == COMMITTED and record.epoch > state.base and record.incarnation < state.incarnation
+            for record in state.epochs.values()
+        )
+        return discards_epochs or state.base < state.replies_unknown_before
 
     def _renames_by_incarnation(self) -> tuple[Named, ...]:
         records = self._state.rollbacks.values()

@@ -7,6 +7,7 @@ tracks those that pass through its API or that hosts report, so that it can rais
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -39,8 +40,8 @@ class AnsweredCalls:
     def __init__(self) -> None:
         self.unsaved: dict[bytes, AnsweredCall] = {}
         """By the id of the call's message."""
-        self._undone: list[tuple[int, AnsweredCall]] = []
-        """Pairs of alert expiry time and call."""
+        self._undone: OrderedDict[tuple[str, str], tuple[int, AnsweredCall]] = OrderedDict()
+        """(Agent, name) -> alert expiry time and call, in the order of expiry."""
         self._alerts: list[Alert] | None = None
         self._settled = (0, 0)
 
@@ -73,22 +74,31 @@ class AnsweredCalls:
         return undone
 
     def add_undone(self, calls: Sequence[AnsweredCall], now: int) -> None:
-        """A rollback has undone these calls."""
-        self._undone += ((now + UNDONE_CALLS_ALERT_NS, call) for call in calls)
-        del self._undone[:-ANSWERED_CALLS_MAX]
-        if calls:
+        """A rollback has undone these calls. One that is already listed stays listed once, with the new expiry."""
+        for call in calls:
+            self._undone[call.agent, call.name] = now + UNDONE_CALLS_ALERT_NS, call
+            self._undone.move_to_end((call.agent, call.name))
+            if len(self._undone) > ANSWERED_CALLS_MAX:
+                self._undone.popitem(last=False)
             self._alerts = None
 
     def undone(self, now: int) -> list[AnsweredCall]:
         """Return the undone calls whose alert has not expired."""
-        if self._undone and self._undone[0][0] <= now:
-            self._undone = [entry for entry in self._undone if entry[0] > now]
+        self._expire(now)
+        return [call for _, call in self._undone.values()]
+
+    def _expire(self, now: int) -> None:
+        while self._undone:
+            expiry, _ = next(iter(self._undone.values()))
+            if expiry > now:
+                return
+            self._undone.popitem(last=False)
             self._alerts = None
-        return [call for _, call in self._undone]
 
     def alerts(self, now: int) -> list[Alert]:
         """Return the alerts for undone calls. Cached, because every heartbeat needs them."""
-        if self._alerts is None or (self._undone and self._undone[0][0] <= now):
+        self._expire(now)
+        if self._alerts is None:
             self._alerts = undone_alerts(self.undone(now))
         return self._alerts
 

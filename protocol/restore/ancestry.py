@@ -57,7 +57,8 @@ class Ancestry(msgspec.Struct, frozen=True, kw_only=True):
     identity: str = ""
     """The cluster's identity; "": a build without identities began it."""
     replies_unknown: bool = False
-    """The rollback goes back past a `cleancut recover`, so no coordinator knows which replayed calls were answered."""
+    """The rollback goes back past a committed epoch or a `cleancut recover`, so nobody knows which of the replayed
+    calls were answered."""
     left_out: tuple[LeftOut, ...] = ()
     last_restore: int = 0
     """The newest incarnation that an operator's restore has begun, as opposed to crash recovery; 0 if none is known."""

@@ -409,7 +409,7 @@ class Driver(Wiring):
     def _deliver_to_agents(self, effect: DeliverToAgents) -> None:
         if self.activity.on:
             self.activity.received(effect.deliveries)
-        if self.replies.after_recover:
+        if self.replies.reports_old_calls:
             self.replies.delivered(effect.deliveries)
         self.scheduler.mailboxes.deliver(effect.deliveries)
 

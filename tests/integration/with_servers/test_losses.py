@@ -256,6 +256,38 @@ async def test_a_blocked_step_is_released_after_a_restart_but_not_once_it_has_be
         assert rig.charged == ["hangs"]
 
 
+async def test_each_restore_of_an_older_epoch_names_all_calls_since_then_once(tmp_path, capsys, caplog):
+    async with shop(tmp_path, **POLICY) as world:
+        rig = Rig(world, capsys)
+        await rig.start()
+        await rig.pay("before")
+        rig.till.open.clear()
+        await rig.host.ingest("till/main", Pay("open"), token="open", call=True)
+        await rig.epoch()
+        older = (await rig.made.get("/v1/epochs/latest"))["epoch"]
+        rig.till.open.set()
+        undone = ["open", "saved", "left-out"]
+        for order in undone:
+            await rig.pay(order)
+        await rig.host.ingest("till/main", Pay("no-call"), token="no-call")
+
+        async def are_named():
+            details = [alert["detail"] for alert in await rig.alerts("undone-calls")]
+            return details == [f"tokens {', '.join(undone)}"]
+
+        for number in range(2):
+            await rig.epoch()
+            await rig.pay(f"unsaved-{number}")
+            undone.append(f"unsaved-{number}")
+            caplog.clear()
+            await rig.command("epoch", "restore", str(older), "--leave-out", "left-out", "--yes")
+            await rig.pay(f"new-{number}")
+            await until(are_named)
+            assert all(repr(order) in caplog.text for order in undone)
+            assert f"new-{number}" not in caplog.text
+            undone.append(f"new-{number}")
+
+
 @pytest.mark.parametrize("strict", [True, False])
 async def test_a_reordering_restore_is_refused_under_strict_while_no_worker_runs(tmp_path, capsys, strict):
     async with shop(tmp_path, **POLICY) as world:

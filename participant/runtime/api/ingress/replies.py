@@ -117,11 +117,11 @@ class Replies(Part):
         self._logged: dict[bytes, tuple[int, int]] = {}
         """Finished calls that are only in the turn log -> (preceding cut, a record number that covers the outcome)."""
         self.answered = AnsweredCalls()
-        self.after_recover = False
-        """True after ``cleancut recover``, when it is unknown which calls were answered. Enables `delivered`."""
-        self._maybe_answered: dict[bytes, AnsweredCall] = {}
-        self._named = 0
-        """How many calls in `_maybe_answered` have been reported."""
+        self.reports_old_calls = False
+        """True after a rollback with `Ancestry.replies_unknown`. Enables `delivered`."""
+        self._maybe_answered: set[bytes] = set()
+        """The calls that `delivered` has found since that rollback."""
+        self._unreported: list[AnsweredCall] = []
         self._key_upkeep = key_upkeep
         self._pinned: dict[str, dict[bytes, Outcome]] = {}
         """Agent -> the replies that callers are waiting for. The table may move them to the store meanwhile."""
@@ -473,31 +473,29 @@ class Replies(Part):
         if effect.first:
             self._cut = self._core.machine.newest_epoch
             ancestry = self._core.machine.ancestry
-            self.after_recover = ancestry is not None and ancestry.replies_unknown
+            self.reports_old_calls = ancestry is not None and ancestry.replies_unknown
             self.added(self._core.roster.hosts)
         self._running = True
         self._waking.clear()
         self._wake(self._waiting)
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
-        if self.after_recover:
+        if self.reports_old_calls:
             self.delivered([delivery for host in hosts for delivery in host.unhandled()])
 
     def delivered(self, deliveries: Iterable[Delivery]) -> None:
-        """Report calls that were accepted before `cleancut recover`, because they may already have been answered."""
+        """Report calls that were accepted before the rollback, because they may already have been answered."""
         core = self._core
-        had = len(self._maybe_answered)
         for message, _ in deliveries:
-            is_old = message.source == OUTSIDE and message.is_call and message.taken_in < core.machine.incarnation
-            if is_old and len(self._maybe_answered) < ANSWERED_CALLS_MAX:
-                call = AnsweredCall(core.id, 0, message.taken_in, 0, message.target, message.origin)
-                self._maybe_answered.setdefault(message.id, call)
-        if self._named == had < len(self._maybe_answered):
-            asyncio.get_running_loop().call_soon(self._report_undone)
+            is_old = message.taken_in < core.machine.incarnation and message.source == OUTSIDE and message.is_call
+            if is_old and message.id not in self._maybe_answered and len(self._maybe_answered) < ANSWERED_CALLS_MAX:
+                self._maybe_answered.add(message.id)
+                if not self._unreported:
+                    asyncio.get_running_loop().call_soon(self._report_undone)
+                self._unreported.append(AnsweredCall(core.id, 0, message.taken_in, 0, message.target, message.origin))
 
     def _report_undone(self) -> None:
-        calls = list(self._maybe_answered.values())[self._named :]
-        self._named = len(self._maybe_answered)
+        calls, self._unreported = self._unreported, []
         self.answered.add_undone(calls, self._core.clock.now())
         for line in undone_lines(calls):
             log.warning("%s", line)
@@ -527,7 +525,7 @@ class Replies(Part):
         self._cuts.pop(epoch, None)
 
     def halt(self) -> None:
-        self._running = self.after_recover = False
+        self._running = self.reports_old_calls = False
         self._halts += 1
         self._unsaved.clear()
         self._retried.clear()
@@ -536,6 +534,7 @@ class Replies(Part):
         self._cached_bytes = 0
         self._cuts.clear()
         self._logged.clear()
+        self._maybe_answered.clear()
         self._settle(0)
 
     def stop(self) -> None:

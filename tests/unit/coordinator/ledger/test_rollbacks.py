@@ -594,12 +594,12 @@ def test_an_incarnations_ancestry_excludes_undone_incarnations():
     roll_back(log)
     assert log.ledger.lineage.ancestry == Ancestry(incarnation=4, through=((2, 2), (1, 1)))
     roll_back(log, epoch=1)
-    assert log.ledger.lineage.ancestry == Ancestry(incarnation=5, through=((1, 1),))
+    assert log.ledger.lineage.ancestry == Ancestry(incarnation=5, through=((1, 1),), replies_unknown=True)
     again = Ledger(log.ledger.state.cluster)
     again.load(log.ledger.dump())
     assert again.lineage.ancestry == log.ledger.lineage.ancestry
     roll_back(log, epoch=0)
-    assert log.ledger.lineage.ancestry == Ancestry(incarnation=6)
+    assert log.ledger.lineage.ancestry == Ancestry(incarnation=6, replies_unknown=True)
 
 
 def test_forgotten_incarnation_history_is_reported():
