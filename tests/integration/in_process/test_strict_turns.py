@@ -342,6 +342,25 @@ async def test_a_commit_beside_a_task_between_steps_needs_a_key(run, options):
         assert options or "give the step a key=" in failure_of(cluster)
 
 
+@pytest.mark.parametrize("strict", [True, False])
+async def test_a_key_that_is_added_to_a_finished_step_lasts_through_a_commit(run, strict):
+    async def wrong(desk, ctx):
+        await ctx.step(pay, "card")
+        raise ConnectionError
+
+    async def corrected(desk, ctx):
+        receipt = await ctx.step(pay, "card", key="card")
+        if not ctx.committed:
+            await ctx.commit()
+            raise ConnectionError
+        desk.notes.append(receipt)
+
+    async with run(wrong, strict=strict) as cluster:
+        await retry_with(cluster, corrected)
+        assert cluster["desk/main"].notes == ["receipt card"]
+        assert BOOK == ["card"]
+
+
 @pytest.mark.parametrize("count", [HELD_VALUES_MAX, HELD_VALUES_MAX + 1])
 async def test_a_commit_refuses_more_held_values_than_it_can_save(run, count):
     async def script(desk, ctx):

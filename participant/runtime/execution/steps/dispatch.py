@@ -190,6 +190,8 @@ class Dispatcher:
             outcome = (
                 verdict.end if state.claimed is None else self._with_course(state, state.claimed.entry, verdict.end)
             )
+            if call.key and state.facts is not None and outcome is state.facts.alike:
+                await self._record_under_added_key(state, outcome)
             again = None
             if run.records.exist and isinstance(call, StepCall):
                 call.reruns_if_outdated |= differs_only_in_bound_values(call, outcome.intent, outcome.identity)
@@ -558,9 +560,20 @@ class Dispatcher:
         """Recreate a finished call's ledger entry if it was pruned, since an operator's decision is stored on it."""
         if outcome is None or not self._may_be_closed(state) or token != state.token:
             return
-        ledger = self._ledger
         await self._questions.dormant_entries.use(state.host.id, token, ended_too=True)
         self._questions.dormant_entries.decided.add(token)
+        await self._copy_outcome(state, outcome)
+
+    async def _record_under_added_key(self, state: _CallState, outcome: FinishedStep) -> None:
+        """Let later turns find a step by the key that new code has given it. The journal ends with the next commit."""
+        if isinstance(state.call, StepCall) and took_effect(outcome):
+            await self._copy_outcome(state, outcome)
+            state.run.cancel_if_over()
+
+    async def _copy_outcome(self, state: _CallState, outcome: FinishedStep) -> None:
+        """Give a call a ledger entry with an outcome from the journal, unless it has one."""
+        ledger = self._ledger
+        token = state.token
         entry = ledger.new_entry(state.host.id, state.context, state.call, token)
         entry.intent = outcome.intent
         entry.shown = outcome.shown
