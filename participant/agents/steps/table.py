@@ -479,6 +479,11 @@ def before_commit(agent: str, commit: StepCall, left_over: list[Entry]) -> Parki
             "Put what was committed before under `if not ctx.committed:`, "
             f"or commit anyway (`cleancut steps settle {unmatched.token} --did-not-happen`)",
         )
+    elif unmatched.state is State.CLAIMED:
+        parking.saying(
+            f"{parking.why}. If the handler repeats a commit, put that under `if not ctx.committed:` first",
+            call=parking.call,
+        )
     return parking
 
 

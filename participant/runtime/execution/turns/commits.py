@@ -256,7 +256,7 @@ def _check_other_tasks(context: Context, run: HandlerRun, committing: set[str]) 
         mistake = (
             f"an agent of kind {context.self_id.partition('/')[0]} commits while another task of its turn is still "
             f"running after step {name}. Unless the state records that this step ran, a crash repeats "
-            "it. Commit after the other tasks have finished, or give the step a key="
+            "it. Commit after the other tasks have finished. For later messages, it is enough to give the step a key="
         )
         if run.cancelled:
             warn_once(mistake)  # a cancelled turn does not start its steps again
