@@ -159,9 +159,11 @@ class AgentState:
         return context is None or not context.closed or not self.adopted
 
     def copied(self, cell: Cell, value: T) -> T:
-        """Return a copy that was read outside a turn, watching it for lost writes if a leftover task read it."""
+        """Return a copy that was read outside a turn, watching it if a leftover task or step read it."""
         if (context := TURN_CONTEXT.get()) is not None and context.outlived:
             self.kept.given_late(cell, value)
+        elif (watch := _step_watch()) is not None:
+            watch.read_copy(cell, value)
         return value
 
     def begin(self, message_id: bytes = b"") -> None:
@@ -252,6 +254,8 @@ class AgentState:
         context = TURN_CONTEXT.get()
         # `in_turn` is inlined because this runs on every write.
         if not self.open or (context is not None and context.closed and self.adopted):
+            if (watch := _step_watch()) is not None and watch.refuses_changes:
+                watch.wrote(cell)  # the remedy for a step is the same, whether or not its turn is over
             raise LocalProtocolError(
                 f"agent {self.agent_id}: {cell.name} was written outside of a turn. State can only change inside a "
                 "handler, where it commits atomically with the handler's sends; send the agent a message instead"

@@ -144,6 +144,9 @@ class Cell:
         """Whether the values are saved with cloudpickle."""
         return getattr(self, "serializer", "") == "cloudpickle"
 
+    def stop_sharing(self) -> None:
+        """Make sure that the next turn gets no mutable part of this turn's working copies."""
+
     def note_retained(self) -> None:
         """As a turn ends, find the working copies that user code still holds, and stop caching them."""
 

@@ -11,6 +11,9 @@ attributes that it references are checked instead. These and arrays are expensiv
 Under ``strict`` an assignment raises instead. An in-place change is found only afterwards, when the step may have paid.
 So the step finishes, and its turn fails (`participant.agents.hosting.running`). Nothing is sampled then: each check
 compares all that the turn has obtained from the program's own fields (`participant.state.contents`).
+
+A step keeps running when its turn fails or is rolled back, and the next run gets its result. So under ``strict`` it
+stays watched: both the discarded working copies, and the private copies that it reads from then on.
 """
 
 from __future__ import annotations
@@ -76,12 +79,13 @@ class _Watched(msgspec.Struct):
 class ChangeDetector:
     """Detects in-place changes to a turn's working copies while any of its steps runs."""
 
-    __slots__ = ("_handler", "_idle_marker", "_state", "seen", "steps")
+    __slots__ = ("_handler", "_idle_marker", "_outlives_turn", "_state", "seen", "steps")
 
     def __init__(self, state: AgentState, handler: HandlerActivity) -> None:
         self._state = state
         self._handler = handler
         self._idle_marker = handler.idle_marker()
+        self._outlives_turn = False
         self.seen: dict[object, _Watched] = {}
         self.steps: dict[StepWatch, None] = {}
 
@@ -109,6 +113,15 @@ class ChangeDetector:
         if self._handler.idle_marker() != self._idle_marker:
             self.check()
 
+    def outlive_turn(self) -> None:
+        """Keep watching the working copies of a turn that has ended without a commit."""
+        self._outlives_turn = True
+        for cell in tuple(self._state.touched):
+            cell.stop_sharing()
+        # Captured attributes are restored, and then belong to the next turn.
+        self.seen = {key: seen for key, seen in tuple(self.seen.items()) if isinstance(seen.watch, ContentWatch)}
+        self.check()
+
     def check(self) -> None:
         """Warn about changes made while the handler was idle. May also be called from a step's thread."""
         before = self._idle_marker
@@ -122,7 +135,9 @@ class ChangeDetector:
                 changed.append(watched)
         self._idle_marker = now
         # The marker is read again because the handler may have resumed while a step's thread was comparing.
-        if not changed or now is None or not before == now == self._handler.idle_marker() or not self._state.in_turn():
+        if not changed or now is None or not before == now == self._handler.idle_marker():
+            return
+        if not (self._outlives_turn or self._state.in_turn()):
             return
         for watched in changed:
             if watched.step or not self._handler.waits_outside():
@@ -139,7 +154,7 @@ class StepWatch:
     `on_change` is given under ``strict``. It gets the names of the step and the field for each in-place change.
     """
 
-    __slots__ = ("_detector", "_finished", "_handler", "_sampled", "_state", "name", "on_change")
+    __slots__ = ("_copies", "_detector", "_finished", "_handler", "_sampled", "_state", "name", "on_change")
 
     def __init__(
         self, state: AgentState, name: str, handler: HandlerActivity, on_change: Callable[[str, str], None] | None
@@ -151,6 +166,8 @@ class StepWatch:
         self._detector: ChangeDetector | None = None
         """None: the turn has no working copy, as far as this step knows."""
         self._sampled = self._finished = False
+        self._copies: tuple[tuple[str, ContentWatch], ...] = ()
+        """The latest values that the step has read after its turn, with their fields' names."""
 
     @property
     def refuses_changes(self) -> bool:
@@ -169,6 +186,19 @@ class StepWatch:
                 detector.after_handler()
             if (seen := detector.seen.get(id(value))) is not None:
                 seen.step = self.name
+
+    def read_copy(self, cell: Cell, value: object) -> None:
+        """Record that the step has read a private copy, because its turn is over."""
+        if cell.state is self._state and cell.is_fully_checked and not self._finished:
+            if len(self._copies) >= NEAR_MAX:  # each read makes another copy, and a step may poll for hours
+                self._check_copies()
+            self._copies += ((cell.name, content_watch(cell, value)),)
+
+    def _check_copies(self) -> None:
+        for field, watch in self._copies:
+            if self.on_change is not None and not watch.unchanged():
+                self.on_change(self.name, field)
+        self._copies = ()
 
     def wrote(self, cell: Cell) -> None:
         """The step is about to assign to a field. Raise or warn."""
@@ -190,6 +220,8 @@ class StepWatch:
             return await call()
         finally:
             self._finished = True
+            if self._copies:
+                self._check_copies()
             if (detector := self._detector) is not None:
                 detector.check()
                 detector.steps.pop(self, None)

@@ -90,8 +90,10 @@ def watched(
 
 def _fail_for_change(context: Context, step: StepCall, culprit: str, field: str) -> None:
     """Fail the turn, and note the change in the step's outcome, since a retry would skip the step and commit."""
-    if not context.closed:
+    assert context.run is not None, "a step was started"
+    if not context.closed or context.run.top.ended_uncommitted:
         step.state_change = _change_prefix(context) + field
+    if not context.closed:
         context.fail_turn(describe_change(culprit, context.self_id, field))
 
 

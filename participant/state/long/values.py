@@ -130,8 +130,11 @@ class LongCell(ObjectCell):
         held = self.state.kept.note_all(self, None, [self.live], own=1, skipped=cached)
         if cached and not cached.isdisjoint(map(id, reachable_from(held))):
             # User code holds the list or dict itself, and later turns must not share its items.
-            for runs in parts:
-                runs.evict_mutable()
+            self.stop_sharing()
+
+    def stop_sharing(self) -> None:
+        for _, runs in self._layout.parts.values():
+            runs.evict_mutable()
 
     def drop(self) -> None:
         super().drop()

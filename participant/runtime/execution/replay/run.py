@@ -43,11 +43,13 @@ from participant.agents.steps.rules import (
     TurnSteps,
 )
 from participant.effects.entries import in_step
+from participant.runtime.base.asyncio_internals import awaited_future
 from participant.runtime.execution.replay import failure_records
 from participant.runtime.execution.replay.attempt import Attempt
 from participant.runtime.execution.replay.call_executor import CallExecutor
 from participant.runtime.execution.replay.call_matching import CallMatching
 from participant.runtime.execution.replay.cancellation import RunCancelling
+from participant.runtime.execution.replay.children import waits_for_io
 from participant.runtime.execution.replay.history_store import HistoryStore
 from participant.runtime.execution.replay.nested_records import NestedRecords
 from participant.runtime.execution.replay.records import RunRecords
@@ -117,6 +119,8 @@ class HandlerRun:
         self._parkings_caught = 0
         self._closed = False
 
+        self.is_blocking = False
+        """Under ``strict``: whether the handler itself runs in a thread."""
         self.has_threads = False
         """Whether calls also come from threads, whose order differs between runs."""
         self.last_request_id = b""
@@ -286,6 +290,8 @@ class HandlerRun:
             interrupt()
         if self.is_committing:
             return  # the next run takes over the sequencer, with the handler's tasks and timers
+        if self.ended_uncommitted:
+            self._keep_watching_steps()
         self.sequencer.close()
         is_interrupted = self.ended_uncommitted or self.cancelled
         if is_interrupted or self.sequencer.calls:
@@ -295,6 +301,21 @@ class HandlerRun:
             # A run and its context are a cycle, which would keep arguments and results until a full collection.
             self.step = self.handler = None
             self.sequencer.forget_ended_tasks()
+
+    def _keep_watching_steps(self) -> None:
+        detector = self.sequencer.detector
+        if detector is None or not self.context.strict:
+            return
+        waiting = filter(awaited_future, self.sequencer.tasks)
+        # A handler's thread cannot be cancelled, and its changes would look like those of a step.
+        if self.has_threads or self.is_blocking or any(map(waits_for_io, waiting)):
+            return
+        detector.outlive_turn()
+        # The handler's `finally` blocks may change the state too, so the baseline is renewed as its tasks end.
+        for task in (self.handler_task(), *self.sequencer.children.lanes.values(), *self.sequencer.tasks):
+            if task is not None and not task.done():
+                self.sequencer.add_task(task)
+                task.add_done_callback(lambda _: detector.after_handler())
 
     def after_commit(self) -> None:
         """Create the run that follows `Context.commit`."""

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from participant.agents.blocking import BlockingContext
 from participant.agents.hosting.in_threads import call_hooked
 from participant.agents.hosting.running import IN_THREAD
+from participant.runtime.execution.replay.run import run_of
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -161,6 +162,8 @@ class BlockingTurns:
         result = None
         failure = None
         thread.in_call = True
+        if context.strict:
+            run_of(context).is_blocking = True
         try:
             if thread.interrupted:
                 raise asyncio.CancelledError  # noqa: TRY301 - handled like a cancelled call
