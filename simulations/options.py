@@ -85,6 +85,7 @@ OPT_IN_WORKLOADS: Final = (
     "routine-raft",
     "routine-mqtt",
     "edits",
+    "mistakes",
 )
 """Workloads that run only when selected with `--workload`. Each generates its own options and faults."""
 RECOVERING_WORKLOADS: Final = (*WORKLOADS, "orders", "failing", "calls", "customers", "guests", *OPT_IN_WORKLOADS)
@@ -384,7 +385,7 @@ def check_run(run: Run) -> None:
 
         _known("mutant", options.mutant, tuple(MUTANTS))
     bounds = dict(BOUNDS)
-    if options.workload in {"tasks", "batches", "streams", "left-out", "waiters", "workflows", "edits"}:
+    if options.workload in {"tasks", "batches", "streams", "left-out", "waiters", "workflows", "edits", "mistakes"}:
         # These workloads need no peer, and some of their seeds generate a single participant.
         bounds["nodes"] = (1, BOUNDS["nodes"][1])
     for name, (low, high) in bounds.items():

@@ -76,6 +76,7 @@ def simulate() -> None:
             "routine-raft",
             "routine-mqtt",
             "edits",
+            "mistakes",
         ]
     ),
     help="What the agents do.",

@@ -98,6 +98,7 @@ class SeedRange(click.ParamType[range]):
             "routine-raft",
             "routine-mqtt",
             "edits",
+            "mistakes",
             ALL,
         ]
     ),

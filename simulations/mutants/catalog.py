@@ -31,6 +31,7 @@ from simulations.mutants.execution import dead_letters as at_letters
 from simulations.mutants.execution import edits as at_edits
 from simulations.mutants.execution import limits as at_limits
 from simulations.mutants.execution import long_turns as at_long_turns
+from simulations.mutants.execution import mistakes as at_mistakes
 from simulations.mutants.execution import one_turn
 from simulations.mutants.execution import replay as at_replay
 from simulations.mutants.execution import schedules as at_schedules
@@ -1166,6 +1167,10 @@ MUTANTS: Final[dict[str, Mutant]] = {
     **{
         name: Mutant(what=what, patch=patch, blind=False, workload="edits")
         for name, (what, patch) in at_edits.BUGS.items()
+    },
+    **{
+        name: Mutant(what=what, patch=patch, blind=False, workload="mistakes")
+        for name, (what, patch) in at_mistakes.BUGS.items()
     },
     **{
         name: Mutant(what=what, patch=patch, blind=False, workload="undo")

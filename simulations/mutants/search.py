@@ -13,6 +13,7 @@ from simulations.mutants.catalog import MUTANTS
 from simulations.mutants.epochs.history import BUGS as HISTORY_BUGS
 from simulations.mutants.epochs.offline import BUGS as OFFLINE_BUGS
 from simulations.mutants.execution.edits import BUGS as EDIT_BUGS
+from simulations.mutants.execution.mistakes import BUGS as MISTAKE_BUGS
 from simulations.run import run
 from simulations.sweeps.seeds import generate_run, run_seed
 
@@ -418,6 +419,7 @@ EXPECTED_INVARIANTS: Final = {
     "replaced-records-count": "I47",
     "model-runs-on": "I47",
     **dict.fromkeys(EDIT_BUGS, "I100"),
+    **dict.fromkeys(MISTAKE_BUGS, "I101"),
     "stand-in-not-awaited": "I31",
     "log-never-read": "I19",
     "writer-unchecked": "I17 I19 I29 I31 I45",

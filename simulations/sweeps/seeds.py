@@ -25,6 +25,7 @@ from simulations.faults.fleet import generate_fleet
 from simulations.faults.keys import generate_keys
 from simulations.faults.left_out import generate_left_out
 from simulations.faults.limited import generate_limited
+from simulations.faults.mistakes import generate_mistakes
 from simulations.faults.mixed import generate_mixed
 from simulations.faults.operators.asking import ASKS_ONE_OF, add_asks
 from simulations.faults.partitioned_host import CUT_OFF_ONE_OF, generate_partitioned_host
@@ -74,6 +75,7 @@ _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
     "undo": generate_undo,
     "left-out": generate_left_out,
     "edits": generate_edits,
+    "mistakes": generate_mistakes,
     "routine": generate_routine,
     "routine-raft": partial(generate_routine_with_raft, broker=False),
     "routine-mqtt": partial(generate_routine_with_raft, broker=True),

@@ -23,6 +23,7 @@ from simulations.workloads.hot_spot import HotSpot
 from simulations.workloads.keys import Keys
 from simulations.workloads.left_out import LeavingOut
 from simulations.workloads.limited import Limited
+from simulations.workloads.mistakes.workload import Mistakes
 from simulations.workloads.mixed.workload import Mixed
 from simulations.workloads.orders import Orders
 from simulations.workloads.pipeline import Pipeline
@@ -100,5 +101,6 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "undo": Undoing,
     "left-out": LeavingOut,
     "edits": Edits,
+    "mistakes": Mistakes,
     "routine": Routine,
 }
