@@ -57,3 +57,18 @@ def test_each_turn_keeps_its_branch(tmp_path, restart):
     assert run(PATCHED, restart, "ab") == ["goods-b", "insurance-b"]
     assert run(PROGRAM, restart, "abc") == ["goods-c"]
     assert run(PATCHED, "finish", "abc") == ["freight-a", "freight-b", "freight-c"]
+
+
+def test_check_refuses_a_payment_that_became_a_message(tmp_path):
+    def run(*arguments):
+        environment = {**ENVIRONMENT, "PYTHONPATH": str(ROOT)}
+        command = [sys.executable, *arguments]
+        return subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+
+    (tmp_path / "shop.py").write_text(PROGRAM)
+    assert run("shop.py", "leave", "a").stdout.split() == ["goods-a"]
+    edited = PROGRAM.replace('await ctx.step(pay, f"goods-{say.text}")', 'ctx.send("order/treasury", say)')
+    (tmp_path / "shop.py").write_text(edited.replace("asyncio.run(main(*sys.argv[1:]))", "agents = [Order]"))
+    checked = run("-m", "cleancut", "check", "--app", "shop:agents", "--dir", "data")
+    assert checked.returncode == 1
+    assert "order/a: its open turn omits the recorded step pay" in checked.stdout

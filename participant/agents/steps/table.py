@@ -488,7 +488,7 @@ def before_commit(agent: str, commit: StepCall, left_over: list[Entry]) -> Parki
 
 
 def before_request(agent: str, request: StepCall, wanted: str, left_over: list[Entry]) -> Parking | None:
-    """Park a new call to another agent that would overtake unmatched steps. That agent may do the same thing."""
+    """Park a new agent call or send that would overtake unmatched steps. Its receiver may do the same thing."""
     mark = LEFT_OVER + intent_digest(request.name.encode())
     # A call cannot take a step's recorded result, so that decision must not let it run.
     undecided = (entry for entry in left_over if entry.accepted == mark or not entry.accepted.startswith(LEFT_OVER))
@@ -499,9 +499,9 @@ def before_request(agent: str, request: StepCall, wanted: str, left_over: list[E
     if took_effect(unmatched):
         parking.saying(
             f"step {unmatched.name}{unmatched.shown} was done and is left over: "
-            f"the replay does not reach it, and wants {wanted}, which cannot take its result",
-            "Put the edit under ctx.patched, or the choice between them in a step, "
-            f"or make the call anyway (`cleancut steps settle {unmatched.token} --did-not-happen`)",
+            f"the replay does not reach it, and wants {wanted}, which may repeat it and cannot take its result",
+            "Put the edit under ctx.patched, deploy the old code again, or make the choice between them in a step; "
+            f"only if both are meant to happen, run `cleancut steps settle {unmatched.token} --did-not-happen`",
         )
     return parking
 

@@ -19,12 +19,13 @@ from participant.effects.backend import MemoryEffects
 from participant.effects.entries import Kind, plain_name, step_around
 from participant.runtime.base.clock import LoopClock
 from participant.runtime.base.tasks import TaskSet
-from participant.runtime.execution.replay.omissions import CALL_OMITTED
+from participant.runtime.execution.replay.omissions import CALL_OMITTED, unreached_after_edit
 from participant.runtime.execution.replay.patches import recorded_answers
 from participant.runtime.execution.replay.run import run_of
 from participant.runtime.execution.steps.runner import StepRunner
 from participant.runtime.execution.turns.calls import CallEnvironment
 from participant.runtime.execution.turns.outgoing_call import CALL_DIVERGED
+from participant.runtime.execution.turns.replacements import has_sends
 from participant.runtime.execution.turns.scheduler import TurnScheduler
 from participant.runtime.shared.user_code.hooks import Hooks
 from protocol.envelope import MIGRATION_TYPE
@@ -234,6 +235,8 @@ class Rehearsal:
         for inner in run.step_runs:
             if unseen := self._unseen_records(host, inner.context):
                 return unseen
+        if effect := unreached_after_edit(run):
+            return f"its open turn has not reached the recorded {effect}"
         for kind, name, *_ in run.records.matcher.unmatched:
             return f"its open turn has not reached the recorded {kind} {plain_name(name)}".rstrip()
         return "the rest of its open turn's records" if run.records.is_behind() else ""
@@ -247,6 +250,12 @@ class Rehearsal:
             run = host.turn.context.run
             if unseen and run is not None and run.sequencer.history is not None:
                 self._report.needs_patch |= any(run.matching.unmatched_steps())
+                is_waiting = not (seconds or self._no_steps.reached.get(host.id))
+                if has_sends(run.context) and is_waiting and (effect := unreached_after_edit(run)):
+                    self._report.needs_patch = True
+                    problem = f"its open turn omits the recorded {effect}, and would stop before a send can repeat it"
+                    self._report.add("problem", host.id, problem)
+                    return
         reached = self._no_steps.reached.get(host.id)
         if reached and not unseen and host.id in self._unread:
             what = f"what is recorded of the step {plain_name(reached[-1].name)}"

@@ -28,6 +28,15 @@ async def by_nested_call(ctx, agent):
     return await ctx.step(lambda: by_call(ctx, agent), idempotent=True)
 
 
+async def by_send(ctx, agent):
+    ctx.send("bank/main", Payment("ann"))
+
+
+async def by_committed_send(ctx, agent):
+    await by_send(ctx, agent)
+    await ctx.commit()
+
+
 BOTH_WAYS = [(by_step, by_call), (by_call, by_step)]
 
 
@@ -36,7 +45,7 @@ def why_stopped(turn):
     return stopped.reason
 
 
-@pytest.mark.parametrize("durability", ["turn", "epoch"])
+@pytest.mark.parametrize("durability", [pytest.param("turn", marks=pytest.mark.thorough), "epoch"])
 @pytest.mark.parametrize(
     ("old", "new"),
     [*BOTH_WAYS, (by_call, by_other_call), (by_call, by_nested_step), (by_step, by_nested_call)],
@@ -98,3 +107,26 @@ async def test_a_new_side_effect_waits_for_the_task_that_replays_the_old_one(tmp
 async def test_a_program_without_strict_is_not_stopped(tmp_path, old, new):
     async with redeployed(tmp_path, old, new) as turn:
         assert await turn.result() == "receipt ann"
+
+
+@pytest.mark.parametrize("durability", ["turn", "epoch"])
+@pytest.mark.parametrize("new", [by_send, by_committed_send])
+@pytest.mark.parametrize("old", [by_step, by_call])
+async def test_a_message_does_not_leave_in_place_of_a_payment(tmp_path, old, new, durability):
+    async with redeployed(tmp_path, old, new, strict=True, durability=durability) as turn:
+        if new is by_send:
+            await turn.cluster.answer(turn.cluster.questions()[0].token, True)
+        await turn.cluster.advance(10)
+        assert "wants to send" in why_stopped(turn)
+        await turn.deploy(old)
+        await turn.cluster.retry_dead_letters()
+        await turn.cluster.idle()
+        assert await turn.result() == "receipt ann"
+    assert BOOK == ["ann"]
+
+
+async def test_a_message_leaves_once_the_removed_step_is_settled(tmp_path):
+    async with redeployed(tmp_path, by_step, by_committed_send, strict=True) as turn:
+        await turn.settle(DidNotHappen())
+        await turn.result()
+    assert BOOK == ["ann", "ann"]

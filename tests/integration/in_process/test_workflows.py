@@ -603,3 +603,54 @@ async def test_a_mistake_names_its_remedy(office_with, body, remedy):
     async with office_with(body) as office:
         await office.start()
         assert remedy in office.dead_letters[0]
+
+
+async def pay_and_wait(ctx):
+    await ctx.step(pay, 5)
+    await ctx.receive(Approval)
+
+
+async def call_and_wait(ctx):
+    await ctx.call("mailer/main", Notice("pay"))
+    await ctx.receive(Approval)
+
+
+async def send_and_wait(ctx):
+    notify(ctx, "pay instead")
+    await ctx.receive(Approval)
+
+
+@both_modes
+@pytest.mark.parametrize("old", [pay_and_wait, call_and_wait])
+async def test_a_send_does_not_leave_in_place_of_a_payment(office_with, old, durability):
+    async with office_with(old, durability) as office:
+        run = await office.start()
+        await office.deploy(send_and_wait)
+        await office.cluster.advance(10)
+        (stopped,) = (*office.cluster.participant_of("settle/7").parked, *office.cluster.dead_letters)
+        assert "wants to send" in stopped.reason
+        await office.deploy(old)
+        await office.cluster.retry_dead_letters()
+        await office.send(Approval("ann"))
+        await run.result()
+        assert [*PAID, *office.notices] in ([5], ["pay"])
+
+
+@both_modes
+@pytest.mark.parametrize("old", [pay_and_wait, call_and_wait])
+async def test_a_send_can_be_added_before_a_payment_and_removed_again(office_with, old, durability):
+    async def added(ctx):
+        notify(ctx, "added")
+        await old(ctx)
+
+    async def removed(ctx):
+        await old(ctx)
+        return await ctx.step(pay, 7)
+
+    async with office_with(old, durability) as office:
+        run = await office.start()
+        await office.deploy(added)
+        assert office.notices.count("added") == 1
+        await office.deploy(removed)
+        await office.send(Approval("ann"))
+        assert await run.result() == "paid 7"

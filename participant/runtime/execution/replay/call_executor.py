@@ -84,7 +84,7 @@ class CallExecutor(msgspec.Struct, eq=False):
 
             # Stage 2: the work. Each wrapper encloses the earlier ones, so the user's hooks see the whole wait.
             sequencer.open(operation)
-            if run.sender is not None and run.sender.is_busy:
+            if run.sender is not None and run.sender.is_busy and not run.sender.waits_for_replay:
                 work = partial(_after_sends, run.sender, work)
             if run.step is not None and not isinstance(operation.call, StepCall):
                 # What the enclosing step waits for may itself need that step's thread or permit.
@@ -136,19 +136,21 @@ class CallExecutor(msgspec.Struct, eq=False):
         self._supervise(task)
         raise error
 
-    async def stall(self, operation: Operation, until: Callable[[], bool]) -> None:
-        """Block a call until a condition holds, or the turn has nothing else to do."""
+    async def stall(self, operation: Operation | None, until: Callable[[], bool]) -> None:
+        """Block a call, or without one a send, until a condition holds, or the turn has nothing else to do."""
         run = self._run
         future: asyncio.Future[None] = run.sequencer.loop.create_future()
         run.calls.futures.append(future)  # the end of the turn cancels these
         run.sequencer.stalled[future] = until
-        operation.parks = True
+        if operation is not None:
+            operation.parks = True
         run.sequencer.changed()
         try:
             await future
         finally:
             run.sequencer.stalled.pop(future, None)
-            operation.parks = False
+            if operation is not None:
+                operation.parks = False
 
     def note_possible_effect(self, operation: Operation, error: Exception | None) -> None:
         """Record whether the next attempt may omit a call that produced no step or question result."""

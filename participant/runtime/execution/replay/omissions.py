@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from participant.effects.entries import plain_name
 from protocol.calls import CALL, CallNote, decode_note
+from protocol.epochs.journal import OUTPUT, SEND
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -35,6 +37,24 @@ def fail_if_branch_changed(run: HandlerRun) -> None:
         context.fail_turn(_other_branch(run, _called(request)))
 
 
+def unreached_after_edit(run: HandlerRun) -> str:
+    """Describe a side effect of other code that this run has not reached, or return "".
+
+    No new message or output may leave while there is one, because its receiver may do the same thing.
+    """
+    records = run.records
+    if not (records.exist and run.context.strict) or run.context.is_conversation or run.cancelling.event is not None:
+        return ""
+    for record in run.matching.unmatched_steps():
+        follows_error = record.traits.errors_seen > run.errors_seen
+        if not (records.is_current(record.traits) or follows_error or record.position in records.earlier.failed):
+            return f"step {plain_name(record.position[1])}"
+    request = _omitted_request(run)
+    if request is not None and request.code_version != records.code_version:
+        return f"call of {request.target} with {request.name}"
+    return ""
+
+
 def runs_at_risk(run: HandlerRun) -> Iterator[HandlerRun]:
     """Yield the runs whose records a new side effect of `run` may repeat.
 
@@ -48,7 +68,7 @@ def runs_at_risk(run: HandlerRun) -> Iterator[HandlerRun]:
         yield run
 
 
-async def require_earlier_calls(run: HandlerRun, operation: Operation, wanted: str) -> None:
+async def require_earlier_calls(run: HandlerRun, operation: Operation | None, wanted: str) -> None:
     """Before the new side effect `wanted`, wait until the turn has reached the agent calls of its earlier runs.
 
     Raises:
@@ -84,6 +104,8 @@ def _omitted_request(run: HandlerRun, *, of_other_code: bool = True) -> Recorded
     for request_id, request in records.unreached_requests():
         if request.name in records.called_anew or request.errors_seen > run.errors_seen:
             continue
+        if request.name.startswith((f"{SEND} ", f"{OUTPUT} ")):
+            continue  # an edit may remove a workflow's message
         # A rollback removes the entry, but not what the other agent's steps have done.
         entry = journal.get((CALL, request.name, 0, request_id))
         if request.code_version == records.code_version:

@@ -365,8 +365,8 @@ class Dispatcher:
         if parking is not None:
             raise parking
 
-    async def check_request(self, run: HandlerRun, operation: Operation, wanted: str) -> None:
-        """Before the new agent call `wanted`, wait until the turn has reached the steps of its earlier runs.
+    async def check_request(self, run: HandlerRun, operation: Operation | None, wanted: str) -> None:
+        """Before the new agent call or send `wanted`, wait until the turn has reached the steps of its earlier runs.
 
         Raises:
             Parking: It does not reach one of them, so an operator has to decide first.
@@ -376,7 +376,7 @@ class Dispatcher:
         await run.executor.stall(operation, lambda: not run.matching.steps_before_request())
         run.cancel_if_over()
         host = run.context.host
-        request = _placeholder(host, "ctx.call")
+        request = _placeholder(host, "ctx.send" if operation is None else "ctx.call")
         left_over = await self._unmatched_entries(host, run.context, request, run.matching.steps_before_request())
         if (parking := before_request(host.id, request, wanted, left_over)) is not None:
             raise parking

@@ -220,7 +220,10 @@ class Questions:
 
     def _remedy(self, agent: str) -> str:
         """Say what lets an agent's turn reach a later question."""
-        listed = (token for host in self._hosts if host.id == agent for token in host.questions)
+        host = next((host for host in self._hosts if host.id == agent), None)
+        if host is not None and host.parked is not None:
+            return "The turn is parked; see `cleancut steps list --in-doubt`"
+        listed = () if host is None else host.questions
         if earlier := next((token for token in listed if token in self.awaited), None):
             return f"Answer question {earlier} first, for which it waits"
         return "Try again shortly, or see in `cleancut status` what the turn waits for"

@@ -54,6 +54,7 @@ from participant.runtime.execution.replay.pending import PendingResult
 from participant.runtime.execution.replay.run import HandlerRun, is_busy, run_of
 from participant.runtime.execution.turns.other_threads import ThreadBridge
 from participant.runtime.execution.turns.outgoing_call import OutgoingCall
+from participant.runtime.execution.turns.replacements import ReplacementGuard
 from protocol.calls import (
     ANSWER_TYPE,
     CALL,
@@ -251,7 +252,7 @@ class CallRunner:
     ) -> None:
         self.exchanges = exchanges
         self.key_lifetime = environment.key_lifetime
-        self._steps = steps
+        self.replacements = ReplacementGuard(steps)
         self._cancelling = cancelling
         self.environment = environment
         self.threads = ThreadBridge()
@@ -469,7 +470,7 @@ class CallRunner:
             confirmed = await call.confirm_id(operation, envelope.id)
             envelope = operation.request = msgspec.structs.replace(envelope, id=confirmed)
             if context.strict and call.is_new(confirmed):
-                await call.require_earlier_effects(operation, self._steps)
+                await self.replacements.before_call(run, operation, f"a call of {envelope.target} with {name}")
         request_id = envelope.id
         if not call.is_sent:
             if not read:

@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Protocol
 from participant.agents.steps.rules import Parking
 from participant.runtime.execution.replay import omissions
 from participant.runtime.execution.replay.run import run_of
+from participant.runtime.execution.turns.replacements import ReplacementGuard, has_sends
 from participant.runtime.shared.user_code.exits import contained
 from participant.state.held import has_changed
 from participant.state.warn_once import warn_once
@@ -85,6 +86,7 @@ class Commits:
     def __init__(self, scheduler: Scheduler, steps: Dispatcher | None) -> None:
         self._scheduler = scheduler
         self._steps = steps
+        self._replacements = ReplacementGuard(steps)
         self._pending: dict[HandlerRun, _PendingCommit] = {}
         self.blocked: dict[asyncio.Future[None], AgentHost] = {}
         """Handlers that have committed, and are blocked because their agent may not start a turn."""
@@ -94,6 +96,9 @@ class Commits:
         host = context.host
         passed = set["Position"]()
         run = run_of(context)
+        # A handler that has restarted after a commit gets the more specific errors below.
+        if context.strict and has_sends(context) and (context.has_read_committed or not run.restarted):
+            await self._replacements.before_sends(context)
         if context.sends:
             await run.store.record_beginning()
         while True:

@@ -29,6 +29,7 @@ from participant.runtime.execution.replay.repetitions import entry_after_commit
 from participant.runtime.execution.replay.run import run_of
 from participant.runtime.execution.turns.guarded_tasks import LoopGuard
 from participant.runtime.execution.turns.handler_tasks import HandlerTask, HandlerTasks
+from participant.runtime.execution.turns.replacements import has_sends
 from participant.runtime.shared.user_code.exits import EXITS, contained
 from participant.runtime.shared.user_code.watch import WATCH
 from participant.state.fields import TURN_CONTEXT
@@ -221,6 +222,8 @@ class TurnExecutor:
         try:
             try:
                 await (handler.coroutine if self._hooks is None else self._hooks.finish(turn, handler.coroutine))
+                if turn.context.strict and has_sends(turn.context):
+                    await self._calls.replacements.before_sends(turn.context)
             except EXITS as error:
                 raise contained(error) from error
         except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - the user's code: its failure policy decides

@@ -21,7 +21,6 @@ from participant.agents.replay.history import RecordedRequest
 from participant.agents.steps.identify import YEAR, identify_arguments
 from participant.agents.steps.identity import Fingerprint, Identity, Match, compare, decode_identity, encode_identity
 from participant.effects.entries import intent_digest
-from participant.runtime.execution.replay import omissions
 from participant.runtime.execution.replay.identities import TurnSurroundings
 from protocol.calls import CALL
 from protocol.errors import LocalProtocolError
@@ -30,7 +29,6 @@ if TYPE_CHECKING:
     from participant.agents.calls.journal import RequestIds
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.run import HandlerRun
-    from participant.runtime.execution.steps.dispatch import Dispatcher
 
 CALL_DIVERGED: Final = "has diverged: an earlier attempt sent"
 """``cleancut check`` recognizes the error by these words, since it gets only the text of a failure."""
@@ -114,19 +112,6 @@ class OutgoingCall:
         record = self._run.history.requests.get(request_id)
         return record is None or (self._diverged == "refuse" and not self._is_same(record))
 
-    async def require_earlier_effects(self, operation: Operation, steps: Dispatcher | None) -> None:
-        """Before a new call under ``strict``, wait until the turn has reached the side effects of its earlier runs.
-
-        Raises:
-            Parking: It does not reach a step.
-            StrictError: It does not reach a call.
-        """
-        wanted = f"a call of {self.request.target} with {self.request.name}"
-        for run in omissions.runs_at_risk(self._run):
-            if steps is not None:
-                await steps.check_request(run, operation, wanted)
-            await omissions.require_earlier_calls(run, operation, wanted)
-
     def record(self, request_id: bytes) -> None:
         """Add the request to the replay history, before that is persisted and the request is sent."""
         run = self._run
@@ -190,6 +175,6 @@ class OutgoingCall:
         earlier = f"another {now.name}" if now.target == before.target else f"{now.name} to {before.target}"
         return LocalProtocolError(
             f"agent {self._run.context.self_id}: the call of {now.target} {CALL_DIVERGED} "
-            f'{earlier} at this position. Compute varying values in a step, or pass diverged="replay" to use the '
-            'earlier reply, or diverged="anew" to call again'
+            f"{earlier} at this position. Put an edit under ctx.patched. Compute varying values in a step, or pass "
+            'diverged="replay" to use the earlier reply, or diverged="anew" to call again'
         )

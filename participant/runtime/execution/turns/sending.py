@@ -22,7 +22,10 @@ from participant.agents.replay.history import RecordedRequest
 from participant.agents.steps.identify import identify_arguments
 from participant.agents.steps.identity import Identity, encode_identity
 from participant.agents.steps.rules import Parking
+from participant.runtime.execution.replay import omissions
 from participant.runtime.execution.replay.identities import TurnSurroundings
+from participant.runtime.execution.replay.supervision import end_parked
+from participant.state.strict import StrictError
 from protocol.calls import CALL, encode
 from protocol.envelope import Envelope
 from protocol.epochs.journal import OUTPUT, SEND, FinishedStep
@@ -62,10 +65,19 @@ class Sender:
         self._status_count = 0
         self._events_counted = 0
         self._waits_seen = 0
+        self._is_cleared = False
+        """Whether the side effects of other code are known to be reached or settled."""
 
     @property
     def is_busy(self) -> bool:
         return self._task is not None
+
+    @property
+    def waits_for_replay(self) -> bool:
+        """Whether a new send is held back, because it may replace a side effect that the replay has not reached."""
+        if self._is_cleared or not omissions.unreached_after_edit(self._run):
+            return False
+        return any(send.id not in self._run.history.requests for send in self._queue)
 
     def send(self, message: Envelope, value: object) -> bytes:
         """Queue a message unless it has left before, and return its id. `value` is what its body encodes."""
@@ -117,6 +129,8 @@ class Sender:
             # A parked turn sends when it runs again. A failure of the ledger stops the participant.
             with contextlib.suppress(SnapshotError, Parking):
                 while self._queue:
+                    if self.waits_for_replay:
+                        await self._wait_for_replay()
                     batch = list(self._queue)
                     for send in batch:
                         run.history.requests.setdefault(send.id, send.request)
@@ -127,6 +141,17 @@ class Sender:
                         self._release(send)
         finally:
             self._task = None
+
+    async def _wait_for_replay(self) -> None:
+        try:
+            await self._exchanges.calls.replacements.before_sends(self._context)
+        except (Parking, StrictError):
+            # The handler does not get this error, and may be waiting for a response to the send.
+            if (handler := self._run.handler_task()) is not None:
+                handler.cancel()
+                end_parked(self._context, handler)
+            raise
+        self._is_cleared = True
 
     def _release(self, send: Send) -> None:
         del self._queue[send]
