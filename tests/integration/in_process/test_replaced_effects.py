@@ -45,7 +45,7 @@ def why_stopped(turn):
     return stopped.reason
 
 
-@pytest.mark.parametrize("durability", [pytest.param("turn", marks=pytest.mark.thorough), "epoch"])
+@pytest.mark.parametrize("durability", ["turn", "epoch"])
 @pytest.mark.parametrize(
     ("old", "new"),
     [*BOTH_WAYS, (by_call, by_other_call), (by_call, by_nested_step), (by_step, by_nested_call)],
