@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from cleancut import DidNotHappen, Say, TakeRecorded
+from cleancut.sinks import MemorySink
 from tests.redeployed import BOOK, Payment, pay, redeployed
 
 
@@ -130,3 +131,16 @@ async def test_a_message_leaves_once_the_removed_step_is_settled(tmp_path):
         await turn.settle(DidNotHappen())
         await turn.result()
     assert BOOK == ["ann", "ann"]
+
+
+@pytest.mark.parametrize("old", [by_step, by_call])
+async def test_an_output_does_not_leave_in_place_of_a_payment(tmp_path, old):
+    async def by_output(ctx, agent):
+        ctx.emit("payments", "ann")
+        await ctx.commit()
+
+    async with redeployed(tmp_path, old, by_output, strict=True, sinks=[MemorySink("payments")]) as turn:
+        await turn.cluster.epoch()
+        await turn.cluster.idle()
+        assert turn.cluster.sinks["payments"].values == []
+        assert "wants to send" in why_stopped(turn)
