@@ -173,7 +173,12 @@ def _rebuild(cls: Any, plain: dict[str, Any]) -> Any:  # noqa: ANN401 - a model'
     if cls.model_config.get("extra") == "allow":
         extra = {name: value for name, value in plain.items() if name not in codecs and name not in MARKS}
     given = frozenset(codecs) - unset | frozenset(extra or ())
-    model = cls.__new__(cls)
+    if cls.model_config.get("table") and hasattr(cls, "__mapper__"):
+        # An SQLModel table cannot be changed or merged without the ORM's state, which its constructor adds.
+        model = cls(**values)
+        values = {**model.__dict__, **values}
+    else:
+        model = cls.__new__(cls)
     private = {
         name: attribute.get_default()
         for name, attribute in cls.__private_attributes__.items()

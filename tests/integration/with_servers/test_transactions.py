@@ -2,17 +2,24 @@
 
 import asyncio
 import contextlib
+import sqlite3
+import threading
 from dataclasses import dataclass
 
 import pytest
 import sqlalchemy
+import sqlmodel
+from alembic.autogenerate import compare_metadata
+from alembic.migration import MigrationContext
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
-from sqlalchemy.pool import NullPool
+from sqlalchemy.pool import NullPool, StaticPool
 
 from cleancut import CallFailed, ConfigError, DeadLetter, Participant, WorkflowContext, transaction, workflow
 from cleancut.testing import Cluster
 from participant.runtime.execution.steps import attempts
+from participant.runtime.execution.transactions.databases import resolved
+from participant.runtime.execution.transactions.records import StepRow
 from participant.runtime.execution.transactions.registry import TABLES
 
 LIBRARIES = ["engine", "session", "async engine", "async session"]
@@ -35,7 +42,13 @@ class Books:
         targets = [self.engine, sessionmaker(self.engine), async_engine, async_sessionmaker(async_engine)]
         target = dict(zip(LIBRARIES, targets, strict=True)).get(library, f"postgresql://{location}")
         statement = str if "psycopg" in library else sqlalchemy.text
+        self.target = target
+        self.table = "cleancut_steps" if database == "sqlite" else "cleancut_transactions.steps"
+        self._statement = statement
+        self._is_async = library.startswith("async")
         with self.engine.begin() as connection:
+            if database == "postgresql":
+                connection.exec_driver_sql("DROP SCHEMA IF EXISTS cleancut_transactions, north CASCADE")
             connection.exec_driver_sql("DROP TABLE IF EXISTS cleancut_steps")
             connection.exec_driver_sql("DROP TABLE IF EXISTS bookings")
             connection.exec_driver_sql("CREATE TABLE bookings (number INTEGER CHECK (number > 0))")
@@ -54,6 +67,23 @@ class Books:
 
         self.book = transaction(target)(book_async if library.startswith("async") else book)
 
+    def script(self, *statements):
+        """Return a transaction that executes statements, and returns the first value of the last."""
+
+        def run(connection) -> str:
+            cursors = [connection.execute(self._statement(statement)) for statement in statements]
+            return str(cursors[-1].fetchone()[0])
+
+        async def run_async(connection) -> str:
+            cursors = [await connection.execute(self._statement(statement)) for statement in statements]
+            return str((await resolved(cursors[-1].fetchone()))[0])
+
+        return transaction(self.target)(run_async if self._is_async else run)
+
+    def execute(self, statement):
+        with self.engine.begin() as connection:
+            connection.exec_driver_sql(statement)
+
     def column(self, query="SELECT number FROM bookings"):
         with self.engine.connect() as connection:
             return sorted(connection.exec_driver_sql(query).scalars())
@@ -65,11 +95,22 @@ def books(request, tmp_path):
     location = f"/{tmp_path}/books.db"
     if database == "postgresql":
         location = f"postgres@127.0.0.1:{request.getfixturevalue('postgres').port}/postgres"
-    yield Books(database, library, location)
+    return Books(database, library, location)
+
+
+@pytest.fixture(autouse=True)
+def forget_databases():
+    yield
     TABLES.clear()
 
 
-one_setup = pytest.mark.parametrize("books", [("sqlite", "engine")], indirect=True, ids=" ".join)
+def with_setups(*setups):
+    return pytest.mark.parametrize("books", setups, indirect=True, ids=" ".join)
+
+
+one_setup = with_setups(("sqlite", "engine"))
+one_on_postgresql = with_setups(("postgresql", "engine"))
+all_on_postgresql = with_setups(*(setup for setup in SETUPS if setup[0] == "postgresql"))
 
 
 @contextlib.asynccontextmanager
@@ -134,7 +175,7 @@ async def test_a_record_is_deleted_with_its_step(books):
     async def expire(oldest_epoch):
         steps.expire(oldest_epoch)
         await steps._expiring_records
-        return books.column("SELECT agent FROM cleancut_steps")
+        return books.column(f"SELECT agent FROM {books.table}")
 
     async with running(lambda ctx: ctx.step(books.book, 7)) as (cluster, run):
         await run.result()
@@ -184,3 +225,212 @@ def test_an_unsuitable_database_is_refused(books):
         transaction(connection)(book)
     with pytest.raises(ConfigError, match="AUTOCOMMIT"):
         transaction(books.engine.execution_options(isolation_level="AUTOCOMMIT"))(lambda connection: None)()
+
+
+async def result_of(body):
+    async with running(body) as (_, run):
+        return await run.result()
+
+
+@all_on_postgresql
+async def test_serialization_failures_at_the_functions_own_isolation_level_are_repeated(books):
+    book_next = books.script(
+        "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE",
+        "SELECT pg_sleep(0.05)",
+        "INSERT INTO bookings SELECT count(*) + 1 FROM bookings RETURNING number",
+    )
+    numbers = await result_of(lambda ctx: asyncio.gather(*(ctx.step(book_next) for _ in range(4))))
+    assert sorted(map(int, numbers)) == books.column() == [1, 2, 3, 4]
+
+
+@with_setups(("postgresql", "engine"), ("postgresql", "session"))
+async def test_a_function_chooses_its_isolation_through_sqlalchemy(books):
+    @transaction(books.target)
+    def level(db, wanted: str) -> str:
+        if isinstance(db, sqlalchemy.Connection):
+            db.execution_options(isolation_level=wanted)
+        else:
+            db.connection(execution_options={"isolation_level": wanted})
+        db.execute(sqlalchemy.text("SET TRANSACTION READ ONLY"))
+        return db.scalar(sqlalchemy.text("SHOW transaction_isolation"))
+
+    assert await result_of(lambda ctx: ctx.step(level, "REPEATABLE READ")) == "repeatable read"
+    with pytest.raises(ConfigError, match="AUTOCOMMIT"):
+        level("AUTOCOMMIT")
+
+
+@one_on_postgresql
+async def test_a_deadlock_is_repeated(books):
+    locked = {1: threading.Event(), 2: threading.Event()}
+    calls = []
+
+    @transaction(books.engine)
+    def lock_both(db, first: int, second: int) -> None:
+        calls.append(first)
+        db.exec_driver_sql(f"SET LOCAL deadlock_timeout = 20; SELECT pg_advisory_xact_lock({first})")
+        locked[first].set()
+        assert locked[second].wait(30)
+        db.exec_driver_sql(f"SELECT pg_advisory_xact_lock({second}); INSERT INTO bookings VALUES ({first})")
+
+    await result_of(lambda ctx: asyncio.gather(ctx.step(lock_both, 1, 2), ctx.step(lock_both, 2, 1)))
+    assert len(calls) > 2
+    assert books.column() == [1, 2]
+
+
+@one_setup
+@pytest.mark.parametrize("wrap", [lambda engine: engine, sessionmaker], ids=["engine", "session"])
+@pytest.mark.parametrize("lock", ["BEGIN IMMEDIATE", "BEGIN; SELECT * FROM bookings"], ids=["start", "commit"])
+async def test_a_busy_sqlite_is_repeated(books, lock, wrap):
+    await result_of(lambda ctx: ctx.step(books.book, 1))
+    books.execute("DELETE FROM cleancut_steps")
+    engine = sqlalchemy.create_engine(books.engine.url, connect_args={"timeout": 0})
+    books.target = wrap(engine)
+    book = books.script("INSERT INTO bookings VALUES (2)", "SELECT 1")
+    with contextlib.closing(sqlite3.connect(engine.url.database, check_same_thread=False)) as other:
+        other.executescript(lock)
+        sqlalchemy.event.listen(engine, "handle_error", lambda _: other.rollback())
+        await result_of(lambda ctx: ctx.step(book))
+        assert not other.in_transaction
+    engine.dispose()
+    assert books.column() == [1, 2]
+
+
+@all_on_postgresql
+async def test_a_function_sets_a_tenants_schema_and_role(books):
+    books.execute("""
+        CREATE SCHEMA north AUTHORIZATION pg_monitor;
+        SET LOCAL ROLE pg_monitor;
+        CREATE TABLE north.bookings (number INTEGER);
+        CREATE TABLE north.audit (who TEXT);
+        CREATE FUNCTION north.log() RETURNS trigger LANGUAGE plpgsql
+            AS 'BEGIN INSERT INTO audit VALUES (current_user); RETURN NULL; END';
+        CREATE CONSTRAINT TRIGGER log AFTER INSERT ON north.bookings INITIALLY DEFERRED
+            FOR EACH ROW EXECUTE FUNCTION north.log()
+    """)
+    book = books.script(
+        "SET search_path TO north", "SET ROLE pg_monitor", "INSERT INTO bookings VALUES (1) RETURNING 1"
+    )
+    await result_of(lambda ctx: ctx.step(book))
+    assert books.column("SELECT who FROM north.audit") == ["pg_monitor"]
+
+
+@one_on_postgresql
+async def test_a_role_that_may_not_create_a_schema_gets_a_table_beside_a_fleets(books):
+    books.execute("CREATE SCHEMA north AUTHORIZATION pg_monitor; CREATE TABLE north.cleancut_steps (token TEXT)")
+    options = {"options": "-c role=pg_monitor -c search_path=north"}
+    books.target = sqlalchemy.create_engine(books.engine.url, connect_args=options, poolclass=NullPool)
+    read = books.script("SELECT 1")
+    await result_of(lambda ctx: ctx.step(read))
+    assert books.column("SELECT agent FROM north.cleancut_transactions") == ["job/1"]
+
+
+@one_on_postgresql
+async def test_rows_in_the_table_of_version_0_5_count(books):
+    books.execute("CREATE TABLE cleancut_steps (id TEXT PRIMARY KEY, ledger TEXT, agent TEXT, result BYTEA)")
+    books.execute("INSERT INTO cleancut_steps VALUES ('step', 'ledger', 'job/1', 'A')")
+    assert await TABLES[books.engine, False].look_up(StepRow("step", "ledger", "job/1")) == b"A"
+    books.execute("DROP TABLE cleancut_steps")
+
+
+@with_setups(("postgresql", "async psycopg"))
+@pytest.mark.parametrize("successor", ["looks up", "fails", "commits"])
+async def test_a_frozen_attempt_cannot_contradict_its_successor(books, successor):
+    records = TABLES[books.target, True]
+    row = StepRow("step", "ledger", "job/1")
+
+    async def second(opened):
+        await opened.execute(f"INSERT INTO bookings VALUES ({2 if successor == 'commits' else -1})")
+        return b"2"
+
+    async def frozen(opened):
+        await opened.execute("INSERT INTO bookings VALUES (1)")
+        overtaking = records.look_up(row) if successor == "looks up" else records.run_once(row, second)
+        await asyncio.gather(overtaking, return_exceptions=True)
+        return b"1"
+
+    if successor != "commits":
+        with pytest.raises(Exception, match="another attempt has taken over"):
+            await records.run_once(row, frozen)
+        assert books.column() == []
+        successor = "commits"
+    assert await records.run_once(row, frozen) == b"2"
+    assert books.column() == [2]
+
+
+async def test_a_crash_before_the_transaction_writes_once(books, monkeypatch):
+    claimed = asyncio.Event()
+
+    async def never_called(*_):
+        claimed.set()
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(attempts.StepCaller, "_call_with_timeout", never_called)
+    async with running(lambda ctx: ctx.step(books.book, 7)) as (cluster, run):
+        await claimed.wait()
+        await cluster.crash("p1")
+        monkeypatch.undo()
+        await cluster.resume()
+        assert await run.result() == Booking(7)
+    assert books.column() == [7]
+
+
+@with_setups(("postgresql", "engine"), ("sqlite", "engine"))
+async def test_alembic_does_not_propose_to_drop_the_table(books):
+    models = sqlalchemy.MetaData()
+    models.reflect(books.engine)
+    await result_of(lambda ctx: ctx.step(books.book, 1))
+    options = {}
+    if books.engine.name == "sqlite":  # as the reference says
+        options["include_name"] = lambda name, *_: not str(name).startswith("cleancut")
+    with books.engine.connect() as connection:
+        assert compare_metadata(MigrationContext.configure(connection, opts=options), models) == []
+
+
+class Parcel(sqlmodel.SQLModel, table=True):
+    id: int | None = sqlmodel.Field(default=None, primary_key=True)
+    grams: int
+    state: str | None = sqlmodel.Field(
+        default=None, sa_column_kwargs={"server_default": "new", "onupdate": sqlalchemy.text("'changed'")}
+    )
+
+
+SHARED_CONNECTION = {"poolclass": StaticPool, "connect_args": {"check_same_thread": False}}
+
+
+@pytest.mark.parametrize("options", [{}, SHARED_CONNECTION], ids=["default", "static pool"])
+async def test_sqlmodel_objects_have_their_generated_values_with_sqlite_in_memory(options):
+    engine = sqlalchemy.create_engine("sqlite://", **options)
+    Parcel.metadata.create_all(engine)
+    sessions = sessionmaker(engine, class_=sqlmodel.Session)
+
+    @transaction(sessions)
+    def create(db, grams: int) -> Parcel:
+        db.add(parcel := Parcel(grams=grams))
+        if grams % 2:
+            db.flush()
+            raise ValueError("odd")
+        return parcel
+
+    @transaction(sessions)
+    def save(db, parcel: Parcel) -> Parcel:
+        return db.merge(parcel)
+
+    async def body(ctx):
+        first = await ctx.step(create, 100)
+        assert first.model_dump() == {"id": 1, "grams": 100, "state": "new"}
+        first.grams += 1
+        saved = await ctx.step(save, first)
+        await asyncio.gather(*(ctx.step(create, grams) for grams in range(8)), return_exceptions=True)
+        await ctx.receive(Booking)
+        return saved.model_dump()
+
+    async with running(body) as (cluster, run):
+        await cluster.idle()
+        await cluster.crash("p1")
+        await cluster.resume()
+        await cluster.client.ingest("job/1", Booking(1))
+        assert await run.result() == {"id": 1, "grams": 101, "state": "changed"}
+    assert create(8).id == 6
+    with sessions() as db:
+        assert sorted(db.exec(sqlmodel.select(Parcel.grams))) == [0, 2, 4, 6, 8, 101]
+    engine.dispose()

@@ -8,38 +8,48 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import re
 import threading
+import time
 from abc import ABC, abstractmethod
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext
+from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakKeyDictionary
 
-from protocol.errors import ConfigError, LocalProtocolError
+from participant.runtime.base.threads import in_thread
+from protocol.errors import LocalProtocolError
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+    from collections.abc import Coroutine
 
 T = TypeVar("T")
 
-_CONNECTIONS_MAX: Final = 10
-"""For a bare URL. Hundreds of steps may run at once, and PostgreSQL accepts 100 connections by default."""
-_PARAMETER: Final = re.compile(r":(\w+)")
 
+class Transaction(ABC):
+    """An open transaction. `handle` is the connection or session that the user's function gets."""
 
-class Transaction(NamedTuple):
-    """An open transaction."""
+    def __init__(self, handle: Any) -> None:  # noqa: ANN401 - from an optional library
+        self.handle = handle
 
-    handle: Any
-    """The connection or session that the user's function gets."""
-    execute: Callable[..., Awaitable[Any]]
-    """Runs a statement with ``:name`` parameters, and returns its cursor."""
-    is_sqlite: bool = False
+    @abstractmethod
+    async def execute(self, statement: str, **parameters: object) -> Any:  # noqa: ANN401 - from an optional library
+        """Run a statement with ``:name`` parameters, and return its cursor."""
+
+    async def rows(self, statement: str, **parameters: object) -> list[Any]:
+        """Run a statement that returns rows."""
+        cursor = await self.execute(statement, **parameters)
+        return list(await resolved(cursor.fetchall()))
 
     async def column(self, statement: str, **parameters: object) -> list[Any]:
         """Run a statement that returns one column."""
-        cursor = await self.execute(statement, **parameters)
-        return [row[0] for row in await resolved(cursor.fetchall())]
+        return [row[0] for row in await self.rows(statement, **parameters)]
+
+    async def is_sqlite(self) -> bool:
+        """Otherwise it is PostgreSQL."""
+        return False
+
+    async def complete(self, result: object) -> None:
+        """Write what an ORM has pending, and load the generated values of the objects in a function's result."""
+        del result
 
 
 class Database(ABC):
@@ -49,114 +59,48 @@ class Database(ABC):
         self._target = target
         self.is_async = is_async
 
+    @property
+    def is_per_thread(self) -> bool:
+        """Whether each thread sees other data, as with SQLite in memory. Steps then use the event loop's thread."""
+        return False
+
     @abstractmethod
     def begin(self) -> AbstractAsyncContextManager[Transaction]:
         """Open a transaction, which commits unless its block raises."""
+
+    def connected(self) -> AbstractAsyncContextManager[Database]:
+        """Keep one connection for several transactions, if connecting is expensive."""
+        return nullcontext(self)
+
+    async def sleep(self, seconds: float) -> None:
+        """Pause between two transactions."""
+        if self.is_async:
+            await asyncio.sleep(seconds)
+        else:
+            time.sleep(seconds)  # noqa: ASYNC251 - a blocking database runs in a thread
+
+    async def from_loop(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine that uses this database, in a thread if it would block the event loop."""
+        return await (work if self.is_async or self.is_per_thread else in_thread(run_blocking, work))
 
     async def _enter(self, stack: AsyncExitStack, manager: Any) -> Any:  # noqa: ANN401 - from an optional library
         return await stack.enter_async_context(manager) if self.is_async else stack.enter_context(manager)
 
 
-class _SqlAlchemy(Database):
-    """An engine, or a factory of sessions."""
+class Slots:
+    """Limits how many threads, or how many tasks of an event loop, use a database at once."""
 
-    @asynccontextmanager
-    async def begin(self) -> AsyncIterator[Transaction]:
-        from sqlalchemy import event, text
+    def __init__(self, count: int) -> None:
+        self._count = count
+        # Outside a turn, one function may call another, and must not wait for itself.
+        self._of_threads = threading.RLock() if count == 1 else threading.Semaphore(count)
+        self._of_tasks: WeakKeyDictionary[object, asyncio.Semaphore] = WeakKeyDictionary()
 
-        async with AsyncExitStack() as stack:
-            handle = await self._enter(stack, self._target.begin())
-            is_session = hasattr(handle, "flush")
-            connection = await resolved(handle.connection()) if is_session else handle
-            plain = connection.sync_connection if self.is_async else connection
-            if plain.dialect.name not in {"postgresql", "sqlite"}:
-                raise ConfigError("transaction", f"the database must be PostgreSQL or SQLite, not {plain.dialect.name}")
-            driver = plain.connection.dbapi_connection
-
-            async def execute(statement: str, **parameters: object) -> object:
-                return await resolved(connection.execute(text(statement), parameters))
-
-            if _autocommits(plain, driver):
-                raise ConfigError("transaction", "this engine commits each statement: pass one without AUTOCOMMIT")
-            event.listen(plain, "commit", _refuse_commit)
-            try:
-                yield Transaction(handle, execute, plain.dialect.name == "sqlite")
-                if is_session:
-                    await resolved(handle.flush())
-            finally:
-                event.remove(plain, "commit", _refuse_commit)
-
-
-def _autocommits(connection: Any, driver: Any) -> bool:  # noqa: ANN401 - from an optional library
-    if connection.dialect.name == "sqlite" and driver.isolation_level is None:
-        # SQLAlchemy's recipe for savepoints turns the driver's transactions off, and sends BEGIN itself.
-        return not connection.connection.driver_connection.in_transaction
-    return getattr(driver, "autocommit", False) is True
-
-
-def _refuse_commit(connection: Any) -> None:  # noqa: ANN401 - from an optional library
-    connection.connection.rollback()  # SQLAlchemy takes a failed commit to have ended the transaction
-    raise LocalProtocolError(
-        "a @transaction function must not commit: that happens when it returns. Use flush() to get generated ids"
-    )
-
-
-class _Psycopg(Database):
-    """A URL, or a pool from ``psycopg_pool``."""
-
-    def __init__(self, target: Any, *, is_async: bool) -> None:  # noqa: ANN401 - from an optional library
-        super().__init__(target, is_async=is_async)
-        self._thread_slots = threading.Semaphore(_CONNECTIONS_MAX)
-        self._task_slots: WeakKeyDictionary[object, asyncio.Semaphore] = WeakKeyDictionary()
-
-    @asynccontextmanager
-    async def begin(self) -> AsyncIterator[Transaction]:
-        from psycopg.rows import tuple_row
-
-        async with AsyncExitStack() as stack:
-            connection = await self._connect(stack)
-            await self._enter(stack, connection.transaction())  # psycopg refuses a commit inside it
-
-            async def execute(statement: str, **parameters: object) -> object:
-                cursor = connection.cursor(row_factory=tuple_row)
-                return await resolved(cursor.execute(_PARAMETER.sub(r"%(\1)s", statement), parameters))
-
-            yield Transaction(connection, execute)
-
-    async def _connect(self, stack: AsyncExitStack) -> Any:  # noqa: ANN401 - from an optional library
-        import psycopg
-
-        if not isinstance(self._target, str):
-            return await self._enter(stack, self._target.connection())
-        if not self.is_async:
-            stack.enter_context(self._thread_slots)
-            return stack.enter_context(psycopg.connect(self._target))
-        slots = self._task_slots.setdefault(asyncio.get_running_loop(), asyncio.Semaphore(_CONNECTIONS_MAX))
-        await stack.enter_async_context(slots)
-        return await stack.enter_async_context(await psycopg.AsyncConnection.connect(self._target))
-
-
-def database_for(target: object, *, is_async: bool) -> Database:
-    """Wrap the argument of ``@transaction`` for a plain or an async function. Raises `ConfigError`."""
-    if isinstance(target, str):
-        if "://" in target and not target.startswith(("postgresql://", "postgres://")):
-            raise ConfigError("transaction", "psycopg needs a postgresql:// URL. For others, pass create_engine(url)")
-        return _Psycopg(target, is_async=is_async)
-    names = {cls.__name__ for cls in type(target).__mro__}
-    if names & {"Engine", "sessionmaker", "AsyncEngine", "async_sessionmaker"}:
-        database: Database = _SqlAlchemy(target, is_async=is_async)
-    elif names & {"ConnectionPool", "AsyncConnectionPool"}:
-        database = _Psycopg(target, is_async=is_async)
-    else:
-        raise ConfigError(
-            "transaction",
-            "steps run concurrently, so each needs its own connection. Pass an SQLAlchemy engine or sessionmaker, "
-            f"a psycopg pool or a PostgreSQL URL, not a {type(target).__name__}",
-        )
-    if is_async != any(name.lower().startswith("async") for name in names):
-        wanted = "a plain def" if is_async else "an async def"
-        raise ConfigError("transaction", f"with this {type(target).__name__}, the function must be {wanted}")
-    return database
+    def one(self, *, is_async: bool) -> object:
+        """Return a context manager that holds a slot."""
+        if not is_async:
+            return self._of_threads
+        return self._of_tasks.setdefault(asyncio.get_running_loop(), asyncio.Semaphore(self._count))
 
 
 async def resolved(value: Any) -> Any:  # noqa: ANN401 - a result, or an awaitable for one

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 from collections.abc import Callable
 from contextlib import nullcontext
@@ -12,14 +13,15 @@ from participant.agents.calls.answer_types import returned_by
 from participant.agents.context import Context
 from participant.agents.steps.results import encode_unannotated, read_result, schema_of_result
 from participant.agents.steps.rules import IN_STEP, DidNotHappen
-from participant.runtime.execution.transactions.databases import database_for, resolved, run_blocking
-from participant.runtime.execution.transactions.records import StepRecords
+from participant.runtime.execution.transactions.databases import Database, Transaction, resolved, run_blocking
+from participant.runtime.execution.transactions.records import StepRecords, StepRow
 from participant.runtime.execution.transactions.registry import TABLES
+from participant.runtime.execution.transactions.with_psycopg import PsycopgDatabase
 from participant.state.encoding.lenient import encode_equal
 from participant.state.encoding.schema import Schema
 from participant.state.encoding.untyped_enums import refusing_enums
 from participant.state.fields import TURN_CONTEXT
-from protocol.errors import LocalProtocolError
+from protocol.errors import ConfigError, LocalProtocolError
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -44,24 +46,31 @@ class _Runner:
         if not (token and IN_STEP.get()):
             return await self._run_alone(arguments, keywords)
         context = cast("Context", TURN_CONTEXT.get())
-        assert context.host.steps is not None, "a step is running"
         schema = self._schema
         label = f"result of {function.__name__}"
 
-        async def work(handle: object) -> bytes:
+        async def work(opened: Transaction) -> bytes:
+            result = await self._call(opened, arguments, keywords)
             # It is encoded before the commit, so a result that cannot be saved rolls the transaction back.
-            result = await resolved(function(handle, *arguments, **keywords))
             with refusing_enums() if context.strict else nullcontext():
                 if schema.declared is Any:
                     return encode_unannotated(result, context.self_id, label)
                 return encode_equal(schema, result, context.self_id, label)
 
-        row = {"id": token, "ledger": context.host.steps.ledger_id(), "agent": context.self_id}
-        return read_result(schema, await self._table.run_once(row, work))
+        running = self._table.run_once(_row_of(token), work)
+        if self._table.database.is_per_thread and not _is_on_loop():
+            assert context.run is not None, "a step is running"
+            return read_result(schema, asyncio.run_coroutine_threadsafe(running, context.run.sequencer.loop).result())
+        return read_result(schema, await running)
+
+    async def _call(self, opened: Transaction, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> object:
+        result = await resolved(self._function(opened.handle, *arguments, **keywords))
+        await opened.complete(result)
+        return result
 
     async def look_up(self, token: str) -> object:
         """Resolve a step that a crash has interrupted."""
-        recorded = await self._table.look_up(token)
+        recorded = await self._table.look_up(_row_of(token))
         return DidNotHappen() if recorded is None else read_result(self._schema, recorded)
 
     @cached_property
@@ -73,14 +82,54 @@ class _Runner:
         if not getattr(TURN_CONTEXT.get(None), "closed", True):
             raise LocalProtocolError(f"{name} would write again on each replay: call `await ctx.step({name}, ...)`")
         async with self._table.database.begin() as opened:
-            return await resolved(self._function(opened.handle, *arguments, **keywords))
+            return await self._call(opened, arguments, keywords)
+
+
+def _row_of(token: str) -> StepRow:
+    context = cast("Context", TURN_CONTEXT.get())
+    assert context.host.steps is not None, "a step is running"
+    return StepRow(token, context.host.steps.ledger_id(), context.self_id)
+
+
+def _is_on_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
+def _database_for(target: object, *, is_async: bool) -> Database:
+    """Wrap the argument of ``@transaction`` for a plain or an async function. Raises `ConfigError`."""
+    if isinstance(target, str):
+        if "://" in target and not target.startswith(("postgresql://", "postgres://")):
+            raise ConfigError("transaction", "psycopg needs a postgresql:// URL. For others, pass create_engine(url)")
+        return PsycopgDatabase(target, is_async=is_async)
+    names = {cls.__name__ for cls in type(target).__mro__}
+    if names & {"Engine", "sessionmaker", "AsyncEngine", "async_sessionmaker"}:
+        from participant.runtime.execution.transactions.with_sqlalchemy import SqlAlchemyDatabase
+
+        database: Database = SqlAlchemyDatabase(target, is_async=is_async)
+    elif names & {"ConnectionPool", "AsyncConnectionPool"}:
+        database = PsycopgDatabase(target, is_async=is_async)
+    else:
+        raise ConfigError(
+            "transaction",
+            "steps run concurrently, so each needs its own connection. Pass an SQLAlchemy engine or sessionmaker, "
+            f"a psycopg pool or a PostgreSQL URL, not a {type(target).__name__}",
+        )
+    if is_async != any(name.lower().startswith("async") for name in names):
+        wanted = "a plain def" if is_async else "an async def"
+        raise ConfigError("transaction", f"with this {type(target).__name__}, the function must be {wanted}")
+    return database
 
 
 def transaction(database: object) -> Callable[[Callable[Concatenate[Any, P], R]], Callable[P, R]]:
     """Make ``ctx.step(function, ...)`` run a function in one transaction of your database, exactly once.
 
     The function gets a connection or session as its first argument, and must not commit. The step's id and result
-    commit with its rows, in the table ``cleancut_steps``, so it is never in doubt. If it raises, nothing is written.
+    commit with its rows, so it is never in doubt. If it raises, nothing is written. After a serialization failure, a
+    deadlock or a busy SQLite, it is called again.
     Outside a turn, a direct call runs an ordinary transaction.
 
     Args:
@@ -99,7 +148,7 @@ def transaction(database: object) -> Callable[[Callable[Concatenate[Any, P], R]]
         if not parameters or parameters[0].name in {"self", "cls", "ctx"}:
             raise TypeError(f"{function.__name__} must be a function whose first parameter is the connection")
         is_async = inspect.iscoroutinefunction(function)
-        table = StepRecords(database_for(database, is_async=is_async))
+        table = StepRecords(_database_for(database, is_async=is_async))
         wants_token = "token" in signature.parameters
         runner = _Runner(function, TABLES.setdefault((database, is_async), table), wants_token=wants_token)
 

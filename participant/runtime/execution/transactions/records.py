@@ -1,38 +1,56 @@
-"""The table ``cleancut_steps`` in an application's database, with one row for each committed transactional step.
+"""The records of transactional steps in an application's database.
 
-The row commits with the application's rows, so it tells for certain whether the step has happened. It is inserted
-first. A second attempt, such as that of a worker that replaces a frozen one, therefore waits on the primary key until
-the first has committed or rolled back.
+A step's row commits with the application's rows, so it tells for certain whether the step has happened. It is written
+last, because only a transaction's first statement can choose the isolation level.
+
+Attempts can overlap, as when a worker replaces a frozen one. Two rules keep that safe:
+
+    * An attempt reads the row beforehand, and commits only if the row is still the same. So at most one commits.
+    * Whoever reports that the step has not happened first writes a *fence*: a random value in place of the result.
+      So no attempt that is still running can make that report false.
 
 A row is needed as long as the effect ledger has its step, and is deleted after that.
 """
 
+# ruff: noqa: S608 - only the table's quoted name and constants are formatted into statements
+
 from __future__ import annotations
 
-import asyncio
 import logging
-import time
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+import os
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
-from participant.runtime.base.threads import in_thread
-from participant.runtime.execution.transactions.databases import Database, Transaction, run_blocking
-from protocol.errors import describe
+from participant.runtime.execution.transactions.conflicts import repeat_conflicts
+from participant.runtime.execution.transactions.table import Table, create_table, find_table
+from protocol.errors import LocalProtocolError, describe
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Coroutine
+    from collections.abc import Awaitable, Callable, Collection
+
+    from participant.runtime.execution.transactions.databases import Database, Transaction
 
 T = TypeVar("T")
 
 log = logging.getLogger("cleancut.participant.steps")
 
-_CREATE: Final = (
-    "CREATE TABLE IF NOT EXISTS cleancut_steps (id TEXT PRIMARY KEY, ledger TEXT, agent TEXT, result BYTEA)",
-    "CREATE INDEX IF NOT EXISTS cleancut_steps_agent ON cleancut_steps (agent)",
+_FENCE: Final = b"\xc1"
+"""The first byte of a fence. No msgpack value starts with it."""
+_SET_ROLE: Final = "SELECT set_config('role', :role, true)"
+_ROLE_AND_MODE: Final = (
+    "SELECT current_user, current_setting('transaction_read_only') = 'on' AND txid_current_if_assigned() IS NULL"
 )
-_INSERT: Final = "INSERT INTO cleancut_steps (id, ledger, agent) VALUES (:id, :ledger, :agent) ON CONFLICT DO NOTHING"
-_DELETE: Final = "DELETE FROM cleancut_steps WHERE id = :id"
 _PAGE_ROWS: Final = 500
 _PAUSE_SECONDS_MAX: Final = 5.0
+
+
+class StepRow(NamedTuple):
+    """The columns that identify a step and its owner."""
+
+    id: str
+    ledger: str
+    agent: str
 
 
 class StepRecords:
@@ -40,80 +58,96 @@ class StepRecords:
 
     def __init__(self, database: Database) -> None:
         self.database = database
-        self._has_table = False
+        self._table: Table | None = None
         self._swept_through = ""
 
-    async def run_once(self, row: dict[str, str], work: Callable[[Any], Awaitable[bytes]]) -> bytes:
+    async def run_once(self, row: StepRow, work: Callable[[Transaction], Awaitable[bytes]]) -> bytes:
         """Call `work` in a transaction unless the step has committed before, and return its encoded result.
 
         If this raises, the attempt has not committed.
         """
         is_committing = False
-        try:
-            await self._create_table()
-            async with self.database.begin() as transaction:
-                if (recorded := await _claim(transaction, row)) is not None:
-                    return recorded
-                result = await work(transaction.handle)
-                statement = "UPDATE cleancut_steps SET result = :result WHERE id = :id"
-                await transaction.execute(statement, id=row["id"], result=result)
+        seen = None
+
+        async def attempt(database: Database, table: Table, expected: bytes) -> bytes:
+            nonlocal is_committing
+            is_committing = False
+            async with database.begin() as transaction:
+                if table.role is None:
+                    # SQLite's driver begins only at the first write, which would leave earlier reads unprotected.
+                    await transaction.execute(f"DELETE FROM {table.name} WHERE 0")
+                result = await work(transaction)
+                await _record(transaction, table, row, expected, result)
                 is_committing = True
+            return result
+
+        try:
+            async with self.database.connected() as database:
+                table, seen = await self._read(database, row)
+                if _is_result(seen):
+                    return seen
+                return await repeat_conflicts(partial(attempt, database, table, seen), database.sleep)
         except Exception:
-            self._has_table = False  # an application's tests may drop all tables
-            # A deferred constraint and a lost connection both fail the commit, but the latter may have succeeded.
-            if is_committing and (recorded := await self._confirm(row)) is not None:
-                return recorded
+            # A commit may have succeeded although it raised. And the function may have failed only because another
+            # attempt has committed, as with a unique key.
+            if seen is not None:
+                stored = await self._settle(table, row, seen, must_know=is_committing)
+                if _is_result(stored):
+                    return stored
             raise
-        return result
 
-    async def look_up(self, step_id: str) -> bytes | None:
-        """Return a step's encoded result, or None if it has not committed."""
-        return await self._from_loop(self._find(step_id))
+    async def look_up(self, row: StepRow) -> bytes | None:
+        """Return a step's encoded result. None means that it has not committed, and that no running attempt will."""
+        table, stored = await self.database.from_loop(self._read(self.database, row))
+        if not _is_result(stored):
+            stored = await self.database.from_loop(self._fence(table, row, stored))
+        return stored if _is_result(stored) else None
 
-    async def _find(self, step_id: str) -> bytes | None:
-        await self._create_table()
-        async with self.database.begin() as transaction:
-            # Unlike a query, an insert waits for a commit that is in progress.
-            recorded = await _claim(transaction, {"id": step_id, "ledger": "", "agent": ""})
-            if recorded is None:
-                await transaction.execute(_DELETE, id=step_id)
-        return recorded
+    async def _read(self, database: Database, row: StepRow) -> tuple[Table, bytes]:
+        """Return the table, which is created if necessary, and what it has for a step."""
+        if (table := self._table) is not None:
+            with suppress(Exception):  # an application's tests may drop all tables. Other errors recur below
+                return table, await _run(database, partial(_stored, table, row), table.role)
+        # Look first, so that a role without CREATE can use a table that a migration has made.
+        table = await _run(database, find_table)
+        if table is None:
+            await _run(database, create_table)
+            table = await _run(database, find_table)
+        if table is None:
+            raise LocalProtocolError("@transaction cannot use its table: grant USAGE on schema cleancut_transactions")
+        self._table = table
+        return table, await _run(database, partial(_stored, table, row), table.role)
 
-    async def _confirm(self, row: dict[str, str]) -> bytes | None:
-        """Find out whether a commit has succeeded, however long the database is unavailable."""
+    async def _fence(self, table: Table, row: StepRow, seen: bytes) -> bytes:
+        """Keep the attempts that have read `seen` from committing. Return what the row has now."""
+
+        async def write(transaction: Transaction) -> bytes:
+            # Unlike a query, this waits for a commit that is in progress.
+            await _replace(transaction, table, row, seen, _FENCE + os.urandom(16))
+            return await _stored(table, row, transaction)
+
+        return await _run(self.database, write, table.role)
+
+    async def _settle(self, table: Table, row: StepRow, seen: bytes, *, must_know: bool) -> bytes:
+        """Like `_fence`. With `must_know`, wait however long the database is unavailable."""
         pause = 0.05
         while True:
             try:
-                return await self._find(row["id"])
+                return await self._fence(table, row, seen)
             except Exception as error:  # noqa: BLE001 - each driver has its own errors
-                log.warning("agent %s waits for its database to confirm a commit: %s", row["agent"], describe(error))
+                if not must_know:
+                    return seen
+                log.warning("agent %s waits for its database to confirm a commit: %s", row.agent, describe(error))
                 pause = min(2 * pause, _PAUSE_SECONDS_MAX)
-                if self.database.is_async:
-                    await asyncio.sleep(pause)
-                else:
-                    time.sleep(pause)  # noqa: ASYNC251 - a blocking database runs in a thread
-
-    async def _create_table(self) -> None:
-        if self._has_table:
-            return
-        async with self.database.begin() as transaction:
-            # Look first, so that a role without CREATE can use a table that a migration has made.
-            if not await _table_exists(transaction):
-                if not transaction.is_sqlite:
-                    await transaction.execute("SELECT pg_advisory_xact_lock(hashtext('cleancut_steps'))")
-                for statement in _CREATE:
-                    await transaction.execute(statement)
-        self._has_table = True
+                await self.database.sleep(pause)
 
     async def expire(self, ledger: str, is_needed: Callable[[str], Awaitable[bool]]) -> None:
         """Delete rows that are no longer needed. It stops at a page with few of them, and continues there next time."""
         while True:
-            condition = f"id > :after ORDER BY id LIMIT {_PAGE_ROWS}"
-            ids = await self._from_loop(self._select(ledger, condition, after=self._swept_through))
+            ids = await self._select(ledger, f"id > :after ORDER BY id LIMIT {_PAGE_ROWS}", after=self._swept_through)
             self._swept_through = ids[-1] if len(ids) == _PAGE_ROWS else ""
             expired = [step_id for step_id in ids if not await is_needed(step_id)]
-            if expired:
-                await self._from_loop(self._delete(expired))
+            await self._delete(expired)
             if len(expired) < _PAGE_ROWS // 4 or not self._swept_through:
                 return
 
@@ -121,35 +155,74 @@ class StepRecords:
         self, ledger: str, agent: str, erased: Collection[str], is_needed: Callable[[str], Awaitable[bool]]
     ) -> None:
         """Delete an erased agent's rows. Those of a new agent with its name stay."""
-        ids = await self._from_loop(self._select(ledger, "agent = :agent", agent=agent))
-        if unwanted := [step_id for step_id in ids if step_id in erased or not await is_needed(step_id)]:
-            await self._from_loop(self._delete(unwanted))
+        ids = await self._select(ledger, "agent = :agent", agent=agent)
+        await self._delete([step_id for step_id in ids if step_id in erased or not await is_needed(step_id)])
 
     async def _select(self, ledger: str, condition: str, **parameters: str) -> list[str]:
-        async with self.database.begin() as transaction:
-            if not await _table_exists(transaction):
+        async def select(transaction: Transaction) -> list[str]:
+            if (table := await find_table(transaction)) is None:
                 return []
-            statement = f"SELECT id FROM cleancut_steps WHERE ledger = :ledger AND {condition}"  # noqa: S608 - constants
+            statement = f"SELECT id FROM {table.name} WHERE ledger = :ledger AND {condition}"
             return await transaction.column(statement, ledger=ledger, **parameters)
 
+        return await self._maintain(select)
+
     async def _delete(self, ids: list[str]) -> None:
-        async with self.database.begin() as transaction:
-            for step_id in ids:
-                await transaction.execute(_DELETE, id=step_id)
+        async def delete(transaction: Transaction) -> None:
+            if (table := await find_table(transaction)) is not None:
+                for step_id in ids:
+                    await transaction.execute(f"DELETE FROM {table.name} WHERE id = :id", id=step_id)
 
-    async def _from_loop(self, work: Coroutine[Any, Any, T]) -> T:
-        return await (work if self.database.is_async else in_thread(run_blocking, work))
+        if ids:
+            await self._maintain(delete)
 
-
-async def _claim(transaction: Transaction, row: dict[str, str]) -> bytes | None:
-    """Insert a step's row. If it exists, return its result instead."""
-    if await transaction.column(f"{_INSERT} RETURNING id", **row):
-        return None
-    (result,) = await transaction.column("SELECT result FROM cleancut_steps WHERE id = :id", id=row["id"])
-    return bytes(result)
+    async def _maintain(self, work: Callable[[Transaction], Awaitable[T]]) -> T:
+        role = None if self._table is None else self._table.role
+        return await self.database.from_loop(_run(self.database, work, role))
 
 
-async def _table_exists(transaction: Transaction) -> bool:
-    if transaction.is_sqlite:
-        return bool(await transaction.column("SELECT 1 FROM sqlite_master WHERE name = 'cleancut_steps'"))
-    return all(await transaction.column("SELECT to_regclass('cleancut_steps') IS NOT NULL"))
+async def _run(database: Database, work: Callable[[Transaction], Awaitable[T]], role: str | None = None) -> T:
+    """Run a transaction without any of the application's code."""
+
+    async def attempt() -> T:
+        async with database.begin() as transaction:
+            if role is not None:
+                await transaction.execute(_SET_ROLE, role=role)  # a pooled connection may have kept a tenant's
+            return await work(transaction)
+
+    return await repeat_conflicts(attempt, database.sleep)
+
+
+async def _record(transaction: Transaction, table: Table, row: StepRow, seen: bytes, result: bytes) -> None:
+    """Add a step's result to the transaction of its function."""
+    role = None
+    if table.role is not None:
+        ((role, is_read_only),) = await transaction.rows(_ROLE_AND_MODE)
+        if is_read_only:
+            return  # it can store no record, and is safe to repeat without one
+    if role != table.role:
+        await transaction.execute(_SET_ROLE, role=table.role)
+    if not await _replace(transaction, table, row, seen, result):
+        raise LocalProtocolError("this transaction was rolled back, because another attempt has taken over its step")
+    if role != table.role:
+        await transaction.execute(_SET_ROLE, role=role)  # deferred triggers must run as the tenant
+
+
+async def _replace(transaction: Transaction, table: Table, row: StepRow, seen: bytes, new: bytes) -> bool:
+    """Write a step's row, unless it has changed since `seen` was read. Return whether it was written."""
+    statement = (
+        f"INSERT INTO {table.name} AS stored (id, ledger, agent, result) VALUES (:id, :ledger, :agent, :new) "
+        "ON CONFLICT (id) DO UPDATE SET result = excluded.result, ledger = excluded.ledger "
+        "WHERE stored.result = :seen RETURNING id"
+    )
+    return bool(await transaction.rows(statement, **row._asdict(), seen=seen, new=new))
+
+
+async def _stored(table: Table, row: StepRow, transaction: Transaction) -> bytes:
+    """Return a step's result or fence, or no bytes if it has no row."""
+    values = await transaction.column(f"SELECT result FROM {table.name} WHERE id = :id", id=row.id)
+    return bytes(values[0]) if values else b""
+
+
+def _is_result(stored: bytes) -> bool:
+    return bool(stored) and not stored.startswith(_FENCE)

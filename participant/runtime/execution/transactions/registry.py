@@ -24,7 +24,7 @@ async def expire_records(ledger: str, is_needed: Callable[[str], Awaitable[bool]
         try:
             await table.expire(ledger, is_needed)
         except Exception as error:  # noqa: BLE001 - each driver has its own errors
-            log.warning("old rows of cleancut_steps cannot be deleted now: %s", describe(error))
+            log.warning("old records of @transaction cannot be deleted now: %s", describe(error))
 
 
 async def erase_records(
@@ -36,4 +36,4 @@ async def erase_records(
             for agent in sorted(agents):
                 await table.erase(ledger, agent, erased, is_needed)
         except Exception as error:  # noqa: BLE001 - each driver has its own errors
-            raise Refused("refused", f"its rows of cleancut_steps cannot be deleted now: {describe(error)}") from None
+            raise Refused("refused", f"its records of @transaction cannot be deleted now: {describe(error)}") from None
