@@ -212,6 +212,8 @@ class Agent:
     __cleancut_context__: ClassVar[type[Context]] = Context
     __cleancut_fallback__: ClassVar[Handler | None] = None
     """For a workflow: gets the undecoded body of each message that has no handler."""
+    __cleancut_local_messages__: ClassVar[tuple[type, ...]] = ()
+    """For a workflow: the message classes among the local names where it is defined."""
     __cleancut_kinds__: ClassVar[tuple[str, ...]] = ()
     """The class's own kind, and those that it had before."""
 

@@ -7,13 +7,14 @@ a message's sender may rely on its field, so that is dropped only if an earlier 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from participant.state.fields import TURN_CONTEXT
 
 if TYPE_CHECKING:
     from collections.abc import Container, Sequence
 
+    from participant.state.encoding.schema import Schema
     from participant.state.encoding.unknown_fields import UnknownField
 
 
@@ -39,6 +40,14 @@ def check_result(unknown: Sequence[UnknownField]) -> None:
     # A read-only handler's context has no turn to fail.
     if problem and getattr(context, "strict", False) and (fail := getattr(context, "warn_or_fail", None)):
         fail(f"a result does not fit its class: {problem}")
+
+
+def read_outcome(schema: Schema, data: bytes, *, is_message: bool = True) -> Any:  # noqa: ANN401 - the schema's type
+    """Decode a reply or an answer, or else a step's result. A workflow has its own rules for these."""
+    run = getattr(TURN_CONTEXT.get(), "run", None)
+    if run is None or run.receiver is None:
+        return schema.read(data, check=check_result)
+    return run.receiver.read_outcome(schema, data, is_message=is_message)
 
 
 def _describe_rename(unknown: Sequence[UnknownField]) -> str:

@@ -100,6 +100,7 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
         except (Exception, CancelledError) as error:
             if ctx.closed:
                 raise
+            receiver.hold_if_patch_withdrawn(error)
             await sender.flush()
             if is_repairable(error):
                 # A start is a call, but its caller may be gone for days. A wrong setting must not end the workflow.

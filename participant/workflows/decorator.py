@@ -16,6 +16,7 @@ from participant.agents.agent import handler
 from participant.agents.context import Context
 from participant.agents.failures.policies import DEFAULT_RETRY, FailurePolicy, Retry
 from participant.agents.scheduling.schedules import read_schedule
+from participant.agents.versions.received import message_classes_in
 from participant.workflows.agent import WorkflowAgent
 from participant.workflows.context import WorkflowContext
 from participant.workflows.definition import Definition, Workflow
@@ -89,6 +90,7 @@ def workflow(
             "__module__": function.__module__,
             "__qualname__": function.__qualname__,
             "__doc__": function.__doc__,
+            "__cleancut_local_messages__": tuple(message_classes_in(list(names.values()))),
             "definition": definition,
             "function": staticmethod(function),  # the class's code version covers its members
             "failure": failure,

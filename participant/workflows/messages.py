@@ -10,7 +10,7 @@ from participant.agents.calls.answer_types import schema_of
 from participant.agents.calls.errors import CallCancelled, CallFailed
 from participant.agents.messaging.message_types import message
 from participant.agents.steps.errors import decode_error
-from participant.state.dropped_fields import check_result
+from participant.state.dropped_fields import read_outcome
 
 NOT_STARTED: Final = "not started"
 RUNNING: Final = "running"
@@ -41,7 +41,7 @@ class Outcome(msgspec.Struct, frozen=True):
     def value(self, agent: str, result_type: object) -> Any:  # noqa: ANN401 - the workflow's own type
         """Return the result, or raise the error with which the workflow has ended."""
         if self.state == DONE:
-            return schema_of(result_type).read(self.result, check=check_result)
+            return read_outcome(schema_of(result_type), self.result)
         if self.state == REJECTED:
             raise decode_error(self.result)
         if self.state == CANCELLED:

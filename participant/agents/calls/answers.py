@@ -18,7 +18,7 @@ from participant.agents.messaging import redefinition
 from participant.agents.messaging.message_types import class_of, named, subclasses_of
 from participant.agents.messaging.messages import too_long
 from participant.agents.steps.errors import decode_error, encode_error
-from participant.state.dropped_fields import check_result
+from participant.state.dropped_fields import read_outcome
 from protocol.calls import ANSWER_TYPE, CANCELLED, SIGNAL, Answer, encode
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.errors import UndecodableMessage, describe
@@ -137,7 +137,7 @@ def value_of(answer: Answer, target: str, *, wanted: Any, request: type, module:
             f"{target} has answered with the type {error}, which is not known here: name it with answer=..."
         ) from None
     try:
-        return schema_of(declared).read(answer.value, check=check_result)
+        return read_outcome(schema_of(declared), answer.value)
     except Exception as error:  # noqa: BLE001 - a class's own validation may raise anything
         raise UndecodableMessage(f"the answer of {target} does not fit {declared!r}: {describe(error)}") from None
 

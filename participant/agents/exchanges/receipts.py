@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from participant.agents.replay.history import ReplayHistory
 
 _KEY_PREFIX: Final = b"cleancut receipt\0"
+_REFUSED: Final = "failed"
 
 
 class Receipt(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -56,6 +57,15 @@ def _content_of(message: Envelope) -> bytes:
     return intent_digest(encode((message.source, message.type, message.body)))
 
 
+def refusal_entry(message: Envelope, turn_id: bytes, wall_ns: int) -> FinishedStep:
+    """The journal entry for an early message that became a dead letter. The state keeps it until the turn commits."""
+    reason = "it became a dead letter"
+    source = f"from {message.source}"
+    return FinishedStep(
+        turn_id, RECEIVE, message.type, 0, _REFUSED, b"", reason, b"", source, message.id, wall_ns, wall_ns
+    )
+
+
 class Receipts:
     """The messages that a turn has received, as one of its runs replays and extends them."""
 
@@ -64,11 +74,15 @@ class Receipts:
         self._code_version = code_version
         self.consumed: set[bytes] = set()
         """The ids of the messages in the journal."""
+        self._refused: set[bytes] = set()
+        """The ids of the early messages that have become dead letters."""
         self.unreached: dict[str, Envelope] = {}
         """By slot, the messages in the journal that this run has not received yet."""
         self._of_other_code: set[str] = set()
         for entry in journal:
-            if entry.kind == RECEIVE:
+            if entry.kind == RECEIVE and entry.state == _REFUSED:
+                self._refused.add(entry.key)
+            elif entry.kind == RECEIVE:
                 received = _decode_received(entry.identity)
                 self.consumed.add(entry.key)
                 self.unreached[received.slot] = msgspec.structs.replace(received.message, body=entry.result)
@@ -80,6 +94,17 @@ class Receipts:
         self._receipts = {receipt.slot: receipt for receipt in receipts}
         self._owners = {receipt.message: slot for slot, receipt in self._receipts.items() if receipt.message}
         """The slot that has received or reserved each message."""
+
+    def still_waiting(self, early: Iterable[Envelope]) -> dict[bytes, Envelope]:
+        """Return, by id, the messages from before the start that no run has received or refused."""
+        refused = set(self._refused)
+        waiting = {}
+        for message in early:
+            if message.id in refused:
+                refused.remove(message.id)  # a second copy is the retry of its dead letter
+            elif message.id not in self.consumed:
+                waiting[message.id] = message
+        return waiting
 
     def has_timed_out(self, slot: str) -> bool:
         """Whether an earlier run got None at this slot."""

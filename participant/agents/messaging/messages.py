@@ -313,10 +313,11 @@ class MessageRegistry:
         if not self.mistakes.strict:
             return entry.schema.read
         if entry not in self._strict_readers:
-            self._strict_readers[entry] = partial(entry.schema.read, check=partial(self._check_unknown, entry))
+            self._strict_readers[entry] = partial(entry.schema.read, check=partial(self.check_unknown, entry))
         return self._strict_readers[entry]
 
-    def _check_unknown(self, entry: MessageType, unknown: Sequence[UnknownField]) -> None:
+    def check_unknown(self, entry: MessageType, unknown: Sequence[UnknownField]) -> None:
+        """Raise `ValueError` unless a strict program may drop these fields of a new message."""
         names = (entry.name, *entry.old_names)
         check_message(unknown, {field for name in names for field in self.removed_fields.get(name, ())})
 

@@ -190,6 +190,11 @@ def code_names(code: CodeType) -> Iterator[str]:
             yield from code_names(constant)
 
 
+def is_application_module(module: str, own_package: str) -> bool:
+    """Whether a module is part of the program that `own_package` belongs to, and not of a library."""
+    return _library_version(module, own_package) is None
+
+
 def _library_version(module: object, own_package: str) -> str | None:
     """The version of the library that a module belongs to; None: it is a module of the program."""
     package = str(module).partition(".")[0]

@@ -28,7 +28,7 @@ from protocol.errors import ConfigError
 from protocol.limits import CATALOG_CHARS_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterator, Sequence
 
     from participant.agents.agent import Agent
     from participant.state.encoding.schema import Schema
@@ -54,7 +54,7 @@ _CONSTANT_FACTORIES: Final = (list, dict, set, frozenset, tuple, str, bytes, int
 """Any other default factory may return a new value each time, as ``uuid4`` does."""
 
 
-def encode_catalog(classes: Iterable[type[Agent]]) -> str:
+def encode_catalog(classes: Sequence[type[Agent]]) -> str:
     """The catalog of these agent classes. If it is too large, the largest types are listed without their fields."""
     shapes: Shapes = {}
     for cls in classes:
@@ -64,10 +64,16 @@ def encode_catalog(classes: Iterable[type[Agent]]) -> str:
             for kind in cls.__cleancut_kinds__:
                 for name in (handled.name, *handled.old_names):
                     shapes.setdefault((kind, name, handled.version), shape_of(handled.schema))
+    received = _received_shapes(classes, shapes)
+    while received:
+        data = _encoded([*shapes.items(), *received])
+        if len(data) <= CATALOG_CHARS_MAX:
+            return data
+        # These go first, from the farthest on, since a workflow receives few of the classes that it could.
+        del received[len(received) * 7 // 8 :]
     by_size = sorted(shapes, key=lambda key: (len(msgspec.msgpack.encode(shapes[key])), key))
     while True:
-        compressed = zlib.compress(msgspec.msgpack.encode(sorted(shapes.items())))
-        data = binascii.b2a_base64(compressed, newline=False).decode()
+        data = _encoded(list(shapes.items()))
         if len(data) <= CATALOG_CHARS_MAX:
             return data
         if not by_size:
@@ -82,7 +88,36 @@ def encode_catalog(classes: Iterable[type[Agent]]) -> str:
 
 def decode_catalog(data: str) -> Shapes:
     """The shapes in a catalog. A malformed catalog is treated as empty, so that it cannot stop other workers."""
-    return dict(decode_entries(data, list[tuple[MessageKey, Shape]]))
+    return {
+        (kind, name, version): shape
+        for (kinds, name, version), shape in decode_entries(data, list[tuple[MessageKey, Shape]])
+        for kind in kinds.removeprefix("/").split("/")
+    }
+
+
+def _encoded(entries: list[tuple[MessageKey, Shape]]) -> str:
+    compressed = zlib.compress(msgspec.msgpack.encode(sorted(entries)))
+    return binascii.b2a_base64(compressed, newline=False).decode()
+
+
+def _received_shapes(classes: Sequence[type[Agent]], handled: Shapes) -> list[tuple[MessageKey, Shape]]:
+    """The entries for what workflows can receive, nearest first. They share one, whose kind is ``/order/refund``."""
+    nearest_types: dict[MessageKey, tuple[int, MessageType]] = {}
+    for cls in classes:
+        if cls.__cleancut_fallback__ is None:
+            continue
+        from participant.agents.versions.received import received_types
+
+        for distance, ((name, version), namesakes) in enumerate(received_types(cls).items()):
+            if (cls.kind, name, version) not in handled:
+                nearest_types[cls.kind, name, version] = distance, namesakes[0]
+    receivers: dict[tuple[str, int, Shape], list[str]] = {}
+    for (kind, name, version), (_, entry) in sorted(nearest_types.items(), key=lambda item: item[1][0]):
+        with suppress(Exception):  # a class that is never sent may have any fields
+            receivers.setdefault((name, version, shape_of(entry.schema)), []).append(kind)
+    return [
+        (("/" + "/".join(sorted(kinds)), name, version), shape) for (name, version, shape), kinds in receivers.items()
+    ]
 
 
 def _state_summary(cls: type[Agent]) -> Shape:

@@ -20,7 +20,7 @@ separately, so a release that reverts one type and changes another still counts 
 
 from __future__ import annotations
 
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
@@ -30,23 +30,27 @@ from participant.agents.messaging.messages import json_body, json_in
 from participant.agents.versions.catalog import decode_catalog, encode_catalog, shape_of
 from participant.agents.versions.shapes import fields_read, is_default, unknown_protobuf_fields
 from participant.agents.versions.state_types import StateTypes
+from participant.state.dropped_fields import refuse_renamed
 from participant.state.encoding.unknown_fields import listed
 from protocol.calls import UNDO_PREFIX
 from protocol.epochs.contents import decode_value
-from protocol.errors import ObjectCorrupt
+from protocol.errors import ObjectCorrupt, describe
 from protocol.limits import ROLLOUT_GRACE_NS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from participant.agents.agent import Agent
     from participant.agents.messaging.message_types import MessageType
     from participant.agents.messaging.messages import MessageRegistry
     from participant.agents.versions.catalog import MessageKey, Shapes
     from participant.agents.versions.shapes import Shape
+    from participant.state.encoding.unknown_fields import UnknownField
     from protocol.control.catalogs import Catalog, CatalogStatus
     from protocol.envelope import Envelope
     from protocol.epochs.dead_letters import Letter
+
+    FieldCheck = Callable[[Sequence[UnknownField]], None]
 
 
 _UNDONE: Final = "the rollout was undone: "
@@ -75,6 +79,8 @@ class Hold(NamedTuple):
     mismatch: Mismatch
     last_checked: Envelope
     """The end of the mailbox at the last check. Only messages after it can change the decision."""
+    stops_replay: bool = False
+    """A run of its workflow has found records that need other code, so another run here would be in vain."""
 
 
 class MessageVersions:
@@ -86,6 +92,7 @@ class MessageVersions:
         self._classes = classes
         self._registry = registry
         self._kinds = {kind for cls in classes for kind in cls.__cleancut_kinds__}
+        self.workflows = {cls.kind: cls for cls in classes if cls.__cleancut_fallback__}
         self._registered = False
         self._catalogs: dict[Catalog, Shapes] = {}
         """Oldest first."""
@@ -104,6 +111,10 @@ class MessageVersions:
     def mixed(self) -> bool:
         """Whether `mismatch` can find anything."""
         return bool(self._others)
+
+    def is_mixed_for(self, agent: str) -> bool:
+        """Whether a live or a withdrawn version has other message types for an agent's kind."""
+        return any(kind == agent.partition("/")[0] for kind, _, _ in self._others)
 
     @property
     def next_expiry(self) -> int | None:
@@ -147,13 +158,18 @@ class MessageVersions:
         history = [shapes.get(key) for catalog, shapes in self._catalogs.items() if key[0] in catalog.kinds]
         return own in history[: history.index(shape)]
 
-    def mismatch(self, agent: str, name: str, version: int, body: bytes) -> Mismatch | None:
-        """Why this code must not handle a message to an agent; None if no other version reads more of it."""
+    def mismatch(
+        self, agent: str, name: str, version: int, body: bytes, read_as: MessageType | None = None
+    ) -> Mismatch | None:
+        """Why this code must not handle a message to an agent; None if no other version reads more of it.
+
+        `read_as` is the type that a ``receive`` has named.
+        """
         key = (agent.partition("/")[0], name, abs(version))
         found = None
         for shape, in_rollout in self._others.get(key, {}).items():
             try:
-                problem = self._problem(key, body, shape)
+                problem = self._problem(key, body, shape, read_as)
             except (ObjectCorrupt, msgspec.DecodeError, ValueError, RecursionError, IndexError):
                 continue  # the message or the other worker's shape is malformed
             if problem:
@@ -161,6 +177,36 @@ class MessageVersions:
                 if in_rollout:
                     break
         return found
+
+    def why_unreadable(
+        self, message: Envelope, read_as: MessageType | None = None, *, is_consumed: bool = False
+    ) -> str:
+        """Why a workflow cannot decode a message; empty if it can, or if no class is registered for it."""
+        key = (message.target.partition("/")[0], message.type, abs(message.version))
+        candidates = [read_as] if read_as else self._types_for(key)
+        problem = ""
+        for candidate in candidates:
+            try:
+                self.decode(
+                    message, candidate, None if is_consumed else self._check_for(candidate, is_received=bool(read_as))
+                )
+            except (Exception, SystemExit) as error:  # noqa: BLE001 - a message class's own validation may raise anything
+                problem = problem or f"message {message.type!r} cannot be decoded: {describe(error)}"
+            else:
+                return ""
+        return problem
+
+    def decode(self, message: Envelope, read_as: MessageType, check: FieldCheck | None = None) -> object:
+        """Decode a workflow's message. Without a `check`, fields that the class lacks are ignored."""
+        schema = read_as.schema
+        text = json_in(message.body)
+        body = message.body if text is None else schema.encode(schema.decode_json(text), "", read_as.shown)
+        return schema.read(body, self._registry.fields_elsewhere.get(message.type, ()), check)
+
+    def _check_for(self, read_as: MessageType, *, is_received: bool) -> FieldCheck | None:
+        if self._registry.mistakes.strict:
+            return partial(self._registry.check_unknown, read_as)
+        return refuse_renamed if is_received else None
 
     def blocks_work(self, message: Envelope, behind: Iterable[Envelope]) -> bool:
         """Whether a held message keeps a caller waiting, or one of these later messages that this code could handle."""
@@ -187,7 +233,7 @@ class MessageVersions:
         except (ObjectCorrupt, ValueError, RecursionError):
             return False
 
-    def _problem(self, key: MessageKey, body: bytes, other: Shape) -> str:
+    def _problem(self, key: MessageKey, body: bytes, other: Shape, read_as: MessageType | None) -> str:
         """What this code misses of a message, compared to another shape; empty if nothing."""
         _, name, version = key
         text = json_in(body)
@@ -195,7 +241,7 @@ class MessageVersions:
         theirs = fields_read(other, data)
         if theirs is None:
             return ""
-        handled = self._handled_type(key)
+        handled = read_as or self._handled_type(key)
         if handled is None:
             return f"this worker has no handler for {name} version {version}"
         ours = fields_read(shape_of(handled.schema), data)
@@ -209,14 +255,24 @@ class MessageVersions:
         return ""
 
     def _handled_type(self, key: MessageKey) -> MessageType | None:
+        return next(iter(self._types_for(key)), None)
+
+    def _types_for(self, key: MessageKey) -> list[MessageType]:
+        """The type that a handler reads, or else those of this name that a workflow can receive."""
         kind, name, version = key
         handlers = [
             handled for cls in self._classes if kind in cls.__cleancut_kinds__ for handled in cls.__cleancut_handlers__
         ]
         registered = self._registry.find(name, version)
         if registered is not None and nearest(registered.cls, handlers) is not None:
-            return registered
-        return self._registry.generic_among(handlers, name, version)
+            return [registered]
+        if (generic := self._registry.generic_among(handlers, name, version)) is not None:
+            return [generic]
+        if kind not in self.workflows:
+            return []
+        from participant.agents.versions.received import received_types
+
+        return received_types(self.workflows[kind]).get((name, version), [])
 
     def hold_json(self, agent: str, name: str, version: int, text: bytes) -> tuple[str, int, bytes] | None:
         """The name, version and body for posted JSON that must be held; None if this code should convert it.
@@ -231,13 +287,13 @@ class MessageVersions:
                 mismatch = self.mismatch(agent, name, candidate, body)
                 if mismatch is not None and mismatch.in_rollout:
                     return name, candidate, body
-        workflows = [cls for cls in self._classes if cls.__cleancut_fallback__ and kind in cls.__cleancut_kinds__]
+        workflow = self.workflows.get(kind)
         is_users = 0 < len(name) <= NAME_LENGTH_MAX and not name.startswith((RESERVED_PREFIX, UNDO_PREFIX))
-        if workflows and is_users and self._registry.find(name, version or self._registry.newest_version(name)) is None:
+        if workflow and is_users and self._registry.find(name, version or self._registry.newest_version(name)) is None:
             if name not in self._receivable:
                 from participant.agents.messaging.posted_types import require_message_class
 
-                require_message_class(name, kind=kind, module=workflows[0].__module__)
+                require_message_class(name, kind=kind, module=workflow.__module__)
                 self._receivable.add(name)
             return name, version or 1, json_body(text)  # only the ``receive`` that takes it knows its class
         return None

@@ -488,7 +488,9 @@ class Wiring(ABC):
             lambda task: self.sleeping.copies(task),
         )
         self.targets = TargetCheck(self.program, self.machine.router, self.scheduler.reschedule)
-        self.held_messages = HeldMessages(self.program.versions, self.scheduler, self.clock)
+        self.held_messages = HeldMessages(
+            self.program.versions, self.scheduler, self.clock, lambda *letter: self.failures.set_aside(*letter)
+        )
         self.input = InputGate(
             core,
             program=self.program,

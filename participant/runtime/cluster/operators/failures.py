@@ -179,7 +179,7 @@ class Failures(Part):
         else:
             # Another input with the same idempotency key owns this id, and the step and output ids derived from it.
             message = dead_letters.with_own_id(message)
-        self._set_aside(host, message, effect.reason)
+        self.set_aside(host, message, effect.reason)
 
     def output_refused(self, output: Output, reason: str) -> None:
         """Keep an output as a dead letter of its agent, or of the holder of a forgotten agent's outputs."""
@@ -187,9 +187,10 @@ class Failures(Part):
         host = self._core.roster.by_id.get(output.agent)
         if host is not None:
             reason = one_line(f"sink {output.sink} has refused this output: {reason}", REASON_CHARS_MAX)
-            self._set_aside(host, message, reason)
+            self.set_aside(host, message, reason)
 
-    def _set_aside(self, host: AgentHost, message: Envelope, reason: str) -> None:
+    def set_aside(self, host: AgentHost, message: Envelope, reason: str) -> None:
+        """Keep a message that is in no mailbox as a dead letter."""
         letter = Letter(message, reason, 0, read_clocks().wall, self._core.clock.now())
         self._log(UndeliveredRecord(host.id, letter))
         if host.history is not None:

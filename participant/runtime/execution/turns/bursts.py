@@ -28,14 +28,12 @@ if TYPE_CHECKING:
     from participant.agents.admission.turn_queue import TurnQueue
     from participant.agents.hosting.host import AgentHost
     from participant.agents.hosting.task_controls import TaskControls
-    from participant.agents.versions.policy import Mismatch
     from participant.runtime.base.clock import Clock
     from participant.runtime.execution.steps.runner import StepRunner
     from participant.runtime.execution.turns.blocker import Blocker
     from participant.runtime.execution.turns.cancelling import Canceller
     from participant.runtime.execution.turns.commit_batch import CommitBatch
     from participant.runtime.execution.turns.executor import TurnExecutor
-    from participant.runtime.execution.turns.failed_turns import FailedTurns
     from participant.runtime.execution.turns.ready_queue import ReadyQueue, ScheduledAgent
     from participant.runtime.execution.turns.wake_ups import WakeUps
 
@@ -56,7 +54,6 @@ class BurstRunner:
         batch: CommitBatch,
         admission: TurnQueue,
         executor: TurnExecutor,
-        failures: FailedTurns,
         cancelling: Canceller,
         steps: StepRunner | None,
     ) -> None:
@@ -67,12 +64,11 @@ class BurstRunner:
         self._batch = batch
         self._admission = admission
         self._executor = executor
-        self._failures = failures
         self._cancelling = cancelling
         self._steps = steps
         self._flows = admission.flows
-        self.check_version: Callable[[AgentHost], Mismatch | None] | None = None
-        """Says whether an agent's next message needs other code. It is set only while versions are mixed."""
+        self.check_version: Callable[[AgentHost], bool] | None = None
+        """Returns False if it has held or refused an agent's next message. It is None while nothing needs that."""
 
     def run(self, scheduled: ScheduledAgent, now: int, began: int, slice_end: int) -> None:
         """Run consecutive turns of one agent. Every message passes through here, so the checks are written inline.
@@ -123,12 +119,10 @@ class BurstRunner:
                 if not has_run:
                     self._cancelling.drop(host, [mailbox[0]])
                     continue
-            mismatch = None if self.check_version is None else self.check_version(host)
-            if mismatch is not None:
+            if self.check_version is not None and not self.check_version(host):
                 host.wait_until = 0  # a retry that is already due would wake the agent in a loop
                 if host.version_hold is not None:
                     break
-                self._failures.not_handled(host, host.refuse(mismatch.reason, 0, now))
                 continue
             if needs_admission and not self._admission.allows(host):
                 host.wait_until = 0  # as above

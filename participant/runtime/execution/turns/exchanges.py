@@ -16,8 +16,10 @@ from participant.runtime.execution.replay.run import run_of
 from participant.runtime.execution.turns.receiving import Receiver
 from participant.runtime.execution.turns.sending import Sender
 from protocol.calls import ANSWER_TYPE, Answer
+from protocol.control.alerts import one_line
 from protocol.envelope import OUTSIDE
 from protocol.history.records import COMMITTED
+from protocol.limits import REASON_CHARS_MAX
 
 if TYPE_CHECKING:
     import asyncio
@@ -34,6 +36,7 @@ if TYPE_CHECKING:
     from participant.runtime.execution.turns.failed_turns import FailedTurns
     from participant.runtime.execution.turns.interfaces import TurnListener
     from participant.runtime.execution.turns.ready_queue import ReadyQueue
+    from participant.runtime.execution.turns.workflow_holds import WorkflowHolds
     from protocol.envelope import Envelope
     from protocol.epochs.journal import FinishedStep
 
@@ -44,6 +47,7 @@ class Exchanges:
     def __init__(
         self,
         *,
+        holds: WorkflowHolds,
         calls: CallRunner,
         queue: ReadyQueue,
         batch: CommitBatch,
@@ -52,6 +56,7 @@ class Exchanges:
         tasks: TaskSet,
         variables: contextvars.Context,
     ) -> None:
+        self.holds = holds
         self.calls = calls
         self.now = calls.instant
         self.wall = calls.time_of_day
@@ -105,11 +110,11 @@ class Exchanges:
                 sends.append(signal(host.id, target, ANSWER_TYPE, answer))
         self.write(host, entry, sends=sends)
 
-    def refuse(self, host: AgentHost, message: Envelope, reason: str) -> bool:
-        """Turn a message into a dead letter. Returns False if it is not in the mailbox."""
+    def refuse(self, host: AgentHost, message: Envelope, reason: str) -> None:
+        """Turn a message into a dead letter, whether it is in the mailbox or was kept before the start."""
         data = remove_message(host, message.id)
         if data is None:
-            return False
+            self._variables.copy().run(self.holds.set_aside, host, message, one_line(reason, REASON_CHARS_MAX))
+            return
         letter = DeadLettered(agent=host.id, message=message, data=data, reason=reason, attempts=0, at=self.now())
         self._variables.copy().run(self._failures.not_handled, host, letter)
-        return True

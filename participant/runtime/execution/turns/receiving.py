@@ -12,21 +12,27 @@ from functools import lru_cache, partial
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final
 
-from participant.agents.exchanges.receipts import Receipt, Receipts
+from participant.agents.exchanges.receipts import Receipt, Receipts, refusal_entry
 from participant.agents.hosting.cancelling import mark_of, why_left_out
 from participant.agents.messaging.messages import MessageRegistry
+from participant.agents.steps.rules import IN_STEP
+from participant.runtime.execution.replay.omissions import CALL_OMITTED
 from participant.runtime.execution.replay.pending import PendingResult
-from participant.state.dropped_fields import check_message, check_result, refuse_renamed
+from participant.runtime.execution.turns.outgoing_call import CALL_DIVERGED
+from participant.state.dropped_fields import check_result
+from participant.state.strict import StrictError
 from protocol.errors import LimitExceeded, describe
 from protocol.limits import CALL_SECONDS, CALLS_PER_TURN_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterator, Sequence
+    from collections.abc import Coroutine, Iterator, Sequence
 
     from participant.agents.messaging.message_types import MessageType
+    from participant.agents.versions.policy import Mismatch
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.turns.exchanges import Exchanges
+    from participant.state.encoding.schema import Schema
     from participant.state.encoding.unknown_fields import UnknownField
     from protocol.envelope import Envelope
 
@@ -50,10 +56,8 @@ class _Types:
     def accepts(self, message: Envelope) -> bool:
         return self._find(message) is not None
 
-    def decode(self, message: Envelope, check: Callable[[Sequence[UnknownField]], None]) -> object:
-        registered = self._find(message) or self._registry.type_of(self._classes[0])
-        body = self._registry.converted(registered.name, registered.version, message.body)
-        return registered.schema.read(body, check=check)
+    def type_of(self, message: Envelope) -> MessageType:
+        return self._find(message) or self._registry.type_of(self._classes[0])
 
 
 _types_of: Final = lru_cache(1024)(_Types)
@@ -69,9 +73,11 @@ class Receiver:
         self._host = context.host
         journal = context.host.journals.get(context.turn_id, {})
         self._receipts = Receipts(journal.values(), run.history, run.records.code_version)
-        self._early = {message.id: message for message in early if message.id not in self._receipts.consumed}
+        self._holds = exchanges.holds
+        self._versions = exchanges.holds.versions
+        self._early = self._receipts.still_waiting(early)
         self._reserved: dict[str, bytes] = {}
-        self._unreadable: set[bytes] = set()
+        self._held_waits = 0
         self._count = 0
         self._last_timeout = "", 0
         """The slot that timed out last, and the number of calls that the run had started by then."""
@@ -111,7 +117,53 @@ class Receiver:
         if self._run.history.due:
             self._run.store.persist_soon(durable=not self._host.state.logged)
         self._run.records.record_reply(b"timeout" if message is None else message.body)
-        return None if message is None else types.decode(message, check_result)
+        return None if message is None else self._decode_consumed(message, types)
+
+    def _decode_consumed(self, message: Envelope, types: _Types) -> object:
+        try:
+            value = self._versions.decode(message, types.type_of(message))
+        except Exception as error:  # noqa: BLE001 - a message class's own validation may raise anything
+            self._holds.stop_replay(self._context, f"the received {message.type} cannot be decoded: {describe(error)}")
+            raise asyncio.CancelledError from None
+        self._holds.warn_if_fields_ignored(message)
+        return value
+
+    def read_outcome(self, schema: Schema, data: bytes, *, is_message: bool) -> object:
+        """Decode a reply, an answer or a step's result. One that needs other code holds the workflow."""
+        if IN_STEP.get():
+            return schema.read(data, check=check_result)  # a running step must get its outcome
+        try:
+            return schema.read(data, check=self._check_if_new if is_message else check_result)
+        except StrictError:
+            raise
+        except Exception as error:
+            # Without another version, a new outcome that does not fit its type is the program's mistake.
+            if not (self._is_replaying() or self._versions.is_mixed_for(self._host.id)):
+                raise
+            self._holds.stop_replay(self._context, f"a recorded {schema.shown} cannot be decoded: {describe(error)}")
+            raise asyncio.CancelledError from None
+
+    def _check_if_new(self, unknown: Sequence[UnknownField]) -> None:
+        if not self._is_replaying():
+            check_result(unknown)
+
+    def _is_replaying(self) -> bool:
+        """Whether an earlier run got further than this one has."""
+        history = self._run.history
+        records = self._run.records
+        if history.ahead or records.is_behind():
+            return True
+        return not records.waits_reached.issuperset(history.sleeps())
+
+    def hold_if_patch_withdrawn(self, error: BaseException) -> None:
+        """Hold the workflow if it fails for a call that it made under a ``ctx.patched`` which this code lacks."""
+        run = self._run
+        if not any(words in str(run.calls.broken or error) for words in (CALL_OMITTED, CALL_DIVERGED)):
+            return
+        for name, answer in run.history.patches.items():
+            if answer.is_new and name not in run.records.patches_asked:
+                self._holds.stop_replay(self._context, f"it has called an agent under ctx.patched({name!r})")
+                raise asyncio.CancelledError
 
     async def _wait(self, operation: Operation, slot: str, types: _Types, timeout_ns: int | None) -> Envelope | None:
         run = self._run
@@ -146,7 +198,7 @@ class Receiver:
             if message is not None and why_left_out(message):
                 return None
             if message is not None:
-                if self._is_readable(message, types):
+                if await self._admit(message, types):
                     self._reserved[slot] = message.id
                     return message
             elif deadline is not None and self._exchanges.now() >= deadline:
@@ -157,7 +209,7 @@ class Receiver:
                 await self._wait_for_arrival(types, deadline)
 
     def _candidates(self, types: _Types, *, with_cancelled: bool) -> Iterator[Envelope]:
-        excluded = self._unreadable.union(self._reserved.values())
+        excluded = set(self._reserved.values())
         queued = (message for message, _ in islice(self._host.mailbox, 1, None))
         for message in chain(self._early.values(), queued):
             if message.id in excluded or not types.accepts(message):
@@ -165,19 +217,38 @@ class Receiver:
             if with_cancelled or not (why_left_out(message) or mark_of(self._host, message)):
                 yield message
 
-    def _is_readable(self, message: Envelope, types: _Types) -> bool:
-        """Try to decode a message. One that is malformed must not fail the turn, so it becomes a dead letter."""
-        check: Callable[[Sequence[UnknownField]], None] = refuse_renamed
-        if self._context.strict:
-            check = partial(check_message, removed=self._host.registry.removed_fields.get(message.type, ()))
+    async def _admit(self, message: Envelope, types: _Types) -> bool:
+        """Whether a new message can be received. If not, it was held for a while, or is now a dead letter."""
+        read_as = types.type_of(message)
+        mismatch = self._versions.mismatch(self._host.id, message.type, message.version, message.body, read_as)
+        if mismatch is None:
+            problem = self._versions.why_unreadable(message, read_as)
+            if problem:
+                self._refuse(message, problem)  # a malformed message must not fail the turn
+            return not problem
+        others = (other for other in self._candidates(types, with_cancelled=False) if other is not message)
+        if mismatch.in_rollout or not self._versions.blocks_work(message, others):
+            await self._hold(mismatch, types)
+        else:
+            self._refuse(message, mismatch.reason)
+        return False
+
+    def _refuse(self, message: Envelope, reason: str) -> None:
+        self._exchanges.refuse(self._host, message, reason)
+        if self._early.pop(message.id, None) is not None:
+            self._exchanges.write(self._host, refusal_entry(message, self._context.turn_id, self._exchanges.wall()))
+
+    async def _hold(self, mismatch: Mismatch, types: _Types) -> None:
+        """Wait until the mailbox or the deployed versions change. The message has come, so no timeout applies."""
+        self._holds.hold(self._host, mismatch)
+        self._held_waits += 1
         try:
-            types.decode(message, check)
-        except Exception as error:  # noqa: BLE001 - a message class's own validation may raise anything
-            reason = f"message {message.type!r} cannot be decoded: {describe(error)}"
-            if not self._exchanges.refuse(self._host, message, reason):
-                self._unreadable.add(message.id)
-            return False
-        return True
+            await self._wait_for_arrival(types, None)
+        finally:
+            self._held_waits -= 1
+            hold = self._host.version_hold
+            if hold is not None and not (self._held_waits or hold.stops_replay):
+                self._host.version_hold = None
 
     async def _wait_for_arrival(self, types: _Types, deadline: int | None) -> None:
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()

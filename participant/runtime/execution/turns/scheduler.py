@@ -76,8 +76,10 @@ if TYPE_CHECKING:
     from participant.runtime.execution.turns.calls import CallEnvironment
     from participant.runtime.execution.turns.exchanges import Exchanges
     from participant.runtime.execution.turns.interfaces import AgentLoader, TurnListener, TurnLogger
+    from participant.runtime.execution.turns.workflow_holds import WorkflowHolds
     from participant.runtime.shared.user_code.hooks import Hooks
     from protocol.control.alerts import Alert
+    from protocol.envelope import Envelope
     from protocol.ids import AgentId
     from protocol.shards import Shards
 
@@ -112,6 +114,8 @@ class TurnScheduler(Part):
         self._flows.on_labels = self.regroup
         self._flows.on_retry = self._retry_now
 
+        self.workflow_holds: Callable[[], WorkflowHolds]
+        """`HeldMessages` sets it before any turn runs."""
         self.queue = ReadyQueue()
         self.admission = TurnQueue(self._flows, Backlog() if backlog is None else backlog)
         self._wake_ups = WakeUps(clock, self.queue, listener)
@@ -197,7 +201,6 @@ class TurnScheduler(Part):
             batch=self._batch,
             admission=self.admission,
             executor=self.executor,
-            failures=self._failures,
             cancelling=self._cancelling,
             steps=steps,
         )
@@ -230,6 +233,7 @@ class TurnScheduler(Part):
         from participant.runtime.execution.turns.exchanges import Exchanges
 
         return Exchanges(
+            holds=self.workflow_holds(),
             calls=self.calls,
             queue=self.queue,
             batch=self._batch,
@@ -496,6 +500,14 @@ class TurnScheduler(Part):
         """Reschedule an agent that was blocked and may now be able to run."""
         self.queue.enqueue(self.queue.agents[agent])
         self._listener.wake()
+
+    def refuse(self, host: AgentHost, reason: str) -> None:
+        """Give up on an agent's next message without a turn. See `AgentHost.refuse`."""
+        self._failures.not_handled(host, host.refuse(reason, 0, self._clock.now()))
+
+    def has_started(self, host: AgentHost, message: Envelope) -> bool | None:
+        """See `Canceller.has_started`."""
+        return self._cancelling.has_started(host, message)
 
     def _retry_now(self, host: AgentHost, error: type[Exception]) -> None:
         if self.blocker.runs_here(host):

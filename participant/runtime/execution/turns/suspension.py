@@ -44,6 +44,8 @@ def may_be_suspended(host: AgentHost, *, throttled: bool = False) -> bool:
         return False
     if not (host.agent.__cleancut_sleeps__ or (throttled and _may_restart(host.turn.context))):
         return False
+    if host.hold_reason:
+        return False  # nothing would wake it on a worker that can read its message
     # With a custom `capture`, nothing stops a handler's `finally` from changing the state after its turn.
     must_stay_awake = host.capture_cell is not None or host.in_lifecycle_turn or host.dead_letters or host.retries
     return not must_stay_awake and len(host.mailbox) <= SLEEPING_MESSAGES_MAX

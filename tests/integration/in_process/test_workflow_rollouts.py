@@ -1,0 +1,304 @@
+"""A workflow's messages change in a rolling deploy and in its rollback. Each release is a module of its own."""
+
+import contextlib
+import sys
+from types import ModuleType
+
+import pytest
+
+from cleancut import Say
+from cleancut.testing import Cluster
+from participant.agents.messaging.messages import MessageRegistry
+from participant.agents.versions.catalog import decode_catalog, encode_catalog
+from protocol.limits import CATALOG_CHARS_MAX, ROLLOUT_GRACE_NS
+
+AFTER_GRACE = ROLLOUT_GRACE_NS / 1e9 + 1
+PROGRAM = """
+from dataclasses import asdict, dataclass
+from cleancut import Agent, Context, Say, WorkflowContext, handler, workflow
+
+@dataclass
+class Data:
+    cents: int
+    {field}
+
+SAMPLE = Data(5, {value})
+
+async def pay(what):
+    book(what)
+
+async def look_up() -> Data:
+    return SAMPLE
+
+class Bank(Agent, kind="bank"):
+    @handler
+    def on_say(self, ctx: Context, say: Say) -> Data:
+        return SAMPLE
+
+@workflow
+async def child(ctx: WorkflowContext) -> Data:
+    return SAMPLE
+
+@workflow
+async def order(ctx: WorkflowContext, start: {start}) -> dict:
+    try:
+        data = {source}
+        {edit}
+        await ctx.receive(Say)
+    except Exception:
+        await ctx.step(pay, "refund")
+        raise
+    await ctx.step(pay, data.cents)
+    return asdict(data)
+"""
+SOURCES = {
+    "start": "start",
+    "arguments": "start[0]",
+    "receive": 'await ctx.receive(Data, timeout="1h")',
+    "early": 'await ctx.receive(Data, timeout="1h")',
+    "reply": 'await ctx.call("bank/main", Say("quote"), answer=Data)',
+    "answer": 'await ctx.ask("How much?", answer=Data)',
+    "child": 'await ctx.call_workflow(child, "1")',
+    "handle": 'await (await ctx.start(child, "1")).result()',
+    "step": "await ctx.step(look_up)",
+}
+PLAIN = {}
+UNSET = {"field": 'note: str = ""'}
+NOTE = {"field": 'note: str = ""', "value": '"urgent"'}
+REQUIRED = {"field": "note: str", "value": '"urgent"'}
+CHANNEL = {"field": 'channel: str = "web"'}
+NEW_MESSAGES = ["start", "arguments", "receive", "early"]
+
+
+class Shop:
+    """Two workers. The workflow runs on `host`, and messages have the classes of the release that was loaded last."""
+
+    def __init__(self, way, monkeypatch):
+        self._way = way
+        self._monkeypatch = monkeypatch
+        self.paid = []
+
+    def load(self, release):
+        self.app = ModuleType("rollout_app")
+        self.app.book = self.paid.append
+        self._monkeypatch.setitem(sys.modules, "rollout_app", self.app)
+        start = {"start": "Data", "arguments": "list[Data]"}.get(self._way, "int")
+        parts = {"field": "", "value": "", "edit": "", "start": start, "source": SOURCES[self._way]}
+        exec(PROGRAM.format(**parts | release), vars(self.app))
+        return {cls: cls for cls in (self.app.order, self.app.child, self.app.Bank)}
+
+    async def deploy(self, release, *workers):
+        cluster = self.cluster
+        cluster._hosted = self.load(release)
+        cluster._kinds = {cls.kind: cls for cls in cluster._hosted}
+        cluster._registry = MessageRegistry()
+        for worker in workers or (self.other, self.host):
+            await cluster.crash(worker)
+            await cluster.resume()
+            await cluster.idle()
+
+    async def send(self, message):
+        # The other worker encodes it, as a web server with that release would.
+        await self.cluster.participants[self.other].client.ingest("order/1", message)
+        await self.cluster.idle()
+
+    async def start(self):
+        argument = {"start": self.app.SAMPLE, "arguments": [self.app.SAMPLE]}.get(self._way, 1)
+        await self.send(self.app.order.definition.input_message((argument,)))
+
+    async def begin(self):
+        """Start the workflow, and give it its data."""
+        if self._way == "early":
+            await self.send(self.app.SAMPLE)
+        await self.start()
+        if self._way == "receive":
+            await self.send(self.app.SAMPLE)
+        for question in self.cluster.questions():
+            await self.cluster.answer(question.token, vars(self.app.SAMPLE))
+            await self.cluster.idle()
+
+    @property
+    def is_held(self):
+        alerts = self.cluster.participants[self.host]._running().alerts.collect().listed
+        return any(alert.kind == "held-message" for alert in alerts)
+
+    async def result(self):
+        assert not self.cluster.dead_letters
+        assert not self.is_held
+        assert self.paid.count(5) == 1
+        assert "refund" not in self.paid
+        return await self.cluster.client.workflow(self.app.order, "1").result()
+
+    async def finish(self):
+        await self.send(Say("go"))
+        return await self.result()
+
+
+@pytest.fixture
+def shop_with(tmp_path, monkeypatch):
+    @contextlib.asynccontextmanager
+    async def start(way, release):
+        shop = Shop(way, monkeypatch)
+        settings = {"local": str(tmp_path), "durability": "turn", "strict": True}
+        async with Cluster([], [], hosts=shop.load(release), **settings) as shop.cluster:
+            await shop.cluster.epoch()
+            shop.host = shop.cluster.participant_of("order/1").id
+            (shop.other,) = shop.cluster.participants.keys() - {shop.host}
+            yield shop
+
+    return start
+
+
+@pytest.mark.parametrize("way", NEW_MESSAGES)
+async def test_an_old_worker_takes_a_message_whose_new_field_has_its_default(shop_with, way):
+    async with shop_with(way, PLAIN) as shop:
+        await shop.deploy(UNSET, shop.other)
+        await shop.begin()
+        assert await shop.finish() == {"cents": 5}
+
+
+@pytest.mark.parametrize("way", NEW_MESSAGES)
+async def test_a_new_value_waits_for_its_code_through_a_rollback_and_past_the_timeout(shop_with, way):
+    async with shop_with(way, PLAIN) as shop:
+        await shop.deploy(NOTE, shop.other)
+        await shop.begin()
+        await shop.send(Say("go"))
+        await shop.deploy(PLAIN, shop.other)
+        await shop.cluster.advance("2h")
+        assert shop.is_held
+        assert not shop.paid
+        await shop.deploy(NOTE)
+        assert await shop.result() == {"cents": 5, "note": "urgent"}
+
+
+@pytest.mark.parametrize("way", NEW_MESSAGES)
+async def test_a_removed_field_is_ignored_once_its_last_worker_has_gone(shop_with, way):
+    async with shop_with(way, NOTE) as shop:
+        old = shop.app
+        await shop.deploy(PLAIN, shop.host)
+        shop.app = old
+        await shop.begin()
+        await shop.deploy(PLAIN, shop.other)
+        assert await shop.finish() == {"cents": 5}
+
+
+@pytest.mark.parametrize(
+    ("way", "is_rollback"), [("start", False), ("receive", False), *((way, True) for way in SOURCES if way != "step")]
+)
+async def test_a_consumed_message_is_neither_held_nor_refused(shop_with, way, is_rollback):
+    async with shop_with(way, CHANNEL if is_rollback else PLAIN) as shop:
+        await shop.deploy(NOTE)
+        await shop.begin()
+        await shop.deploy(CHANNEL)
+        assert await shop.finish() == {"cents": 5, "channel": "web"}
+
+
+@pytest.mark.parametrize("way", SOURCES)
+async def test_a_rollback_that_cannot_decode_a_record_holds_the_workflow_until_the_code_returns(shop_with, way):
+    async with shop_with(way, REQUIRED) as shop:
+        await shop.deploy(PLAIN)
+        await shop.begin()
+        await shop.deploy(REQUIRED)
+        await shop.send(Say("go"))
+        await shop.cluster.advance("2h")
+        assert shop.is_held
+        await shop.deploy(PLAIN)
+        assert await shop.result() == {"cents": 5}
+
+
+@pytest.mark.parametrize(
+    ("added", "paid"),
+    [('await ctx.step(pay, "fee")', ["fee", 5]), ('await ctx.call_workflow(child, "1")', [5])],
+    ids=["step", "child"],
+)
+async def test_a_workflow_in_a_withdrawn_patch_continues_when_the_patch_returns(shop_with, added, paid):
+    patched = {"edit": f'if ctx.patched("fee"): {added}'}
+    async with shop_with("receive", patched) as shop:
+        await shop.begin()
+        await shop.deploy(PLAIN)
+        await shop.send(Say("go"))
+        await shop.cluster.advance("2h")
+        await shop.deploy(patched)
+        await shop.result()
+        assert shop.paid == paid
+
+
+async def test_a_workflow_that_has_passed_a_patch_is_unaffected_by_its_deploy_and_rollback(shop_with):
+    async with shop_with("receive", PLAIN) as shop:
+        await shop.begin()
+        await shop.deploy({"edit": 'if ctx.patched("fee"): await ctx.step(pay, "fee")'})
+        await shop.deploy(PLAIN)
+        await shop.finish()
+        assert shop.paid == [5]
+
+
+async def test_after_a_rollback_a_held_message_makes_way_for_a_readable_one_and_is_retried(shop_with):
+    twice = {"edit": "data = await ctx.receive(Data)"}
+    async with shop_with("receive", twice) as shop:
+        await shop.deploy(NOTE | twice, shop.other)
+        await shop.begin()
+        await shop.deploy(twice, shop.other)
+        await shop.send(shop.app.Data(7))
+        await shop.cluster.advance(AFTER_GRACE)
+        (letter,) = shop.cluster.dead_letters
+        assert "rollout was undone" in letter.reason
+        await shop.deploy(NOTE | twice)
+        assert await shop.finish() == {"cents": 5, "note": "urgent"}
+
+
+@pytest.mark.parametrize("way", ["start", "early"])
+async def test_a_field_that_no_worker_knows_makes_a_dead_letter_on_arrival(shop_with, way):
+    async with shop_with(way, PLAIN) as shop:
+        shop.load(NOTE)
+        await shop.send(shop.app.SAMPLE)
+        (letter,) = shop.cluster.dead_letters
+        assert "note would be dropped" in letter.reason
+
+
+@pytest.mark.parametrize("decision", ["retry", "drop"])
+async def test_an_early_message_that_a_deploy_makes_unreadable_is_a_dead_letter_once(shop_with, decision):
+    async with shop_with("early", PLAIN) as shop:
+        await shop.send(shop.app.SAMPLE)
+        await shop.deploy(REQUIRED)
+        await shop.start()
+        await shop.deploy(UNSET)
+        (letter,) = shop.cluster.dead_letters
+        assert "missing required field" in letter.reason
+        await getattr(shop.cluster, f"{decision}_dead_letters")()
+        await shop.cluster.idle()
+        await shop.deploy(UNSET)
+        if decision == "drop":
+            await shop.send(shop.app.Data(5, "second"))
+        assert (await shop.finish())["note"] == {"retry": "", "drop": "second"}[decision]
+
+
+def registered(monkeypatch, events, imports):
+    sources = {
+        "shop_events": f"from dataclasses import dataclass, make_dataclass\n{events}",
+        "shop_flows": f"from cleancut import workflow\n{imports}\n@workflow\nasync def order(ctx, cents: int): pass",
+    }
+    for name, source in sources.items():
+        monkeypatch.setitem(sys.modules, name, module := ModuleType(name))
+        exec(source, vars(module))
+    catalog = encode_catalog([module.order])
+    assert len(catalog) <= CATALOG_CHARS_MAX
+    return {name: shape for (kind, name, _), shape in decode_catalog(catalog).items() if kind == "order"}
+
+
+@pytest.mark.parametrize(
+    "imports", ["import shop_events", *(f"from shop_events import {name}" for name in ("Paid", "Event", "wait"))]
+)
+def test_a_class_is_registered_however_the_workflow_reaches_it(monkeypatch, imports):
+    events = "@dataclass\nclass Paid: cents: int\nEvent = Paid | None\ndef wait(ctx): return ctx.receive(Paid)"
+    assert "Paid" in registered(monkeypatch, events, imports)
+
+
+def test_a_large_module_displaces_neither_the_start_nor_an_imported_class(monkeypatch):
+    fields = "[(f'f{sha256(bytes([n, m])).hexdigest()}', int) for m in range(8)]"
+    events = (
+        f"from hashlib import sha256\nfor n in range(60): globals()[f'M{{n}}'] = make_dataclass(f'M{{n}}', {fields})"
+    )
+    shapes = registered(monkeypatch, events, "import shop_events\nfrom shop_events import M59")
+    assert shapes["order"][0].fields
+    assert shapes["M59"][0].fields
+    assert "M58" not in shapes
