@@ -7,6 +7,7 @@ target for a ratio. The JSON document contains every sample, the machine and the
 
 from __future__ import annotations
 
+import asyncio
 import importlib.metadata
 import os
 import platform
@@ -263,3 +264,21 @@ def _fsync_ms() -> float:
             os.fsync(file.fileno())
             durations.append(time.perf_counter() - began)
     return round(1000 * statistics.median(durations), 3)
+
+
+async def longest_gaps(until: asyncio.Future[Any]) -> tuple[float, float]:
+    """Longest gap between two ticks in seconds, and most CPU time of this thread in one gap."""
+    clock = time.perf_counter
+    work_clock = time.thread_time
+    gap = work = 0.0
+    before = clock()
+    cpu_before = work_clock()
+    while not until.done():
+        await asyncio.sleep(0)
+        now = clock()
+        cpu_now = work_clock()
+        gap = max(gap, now - before)
+        work = max(work, cpu_now - cpu_before)
+        before = now
+        cpu_before = cpu_now
+    return gap, work

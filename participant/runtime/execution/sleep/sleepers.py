@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
+from participant.agents.replay.cost import break_even_ns
 from participant.machine.events import EpochWanted
 from participant.runtime.base.part import Part
 from participant.runtime.base.python_gc import collector_off
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from participant.runtime.base.clock import Cancellable
     from participant.runtime.execution.sleep.waker import Waker
     from participant.runtime.execution.steps.runner import StepRunner
+    from participant.runtime.execution.turns.calls import CallRunner
     from participant.runtime.execution.turns.scheduler import TurnScheduler
     from participant.runtime.persistence.epochs.writer import EpochWriter
     from participant.runtime.shared.core import Core
@@ -116,6 +118,8 @@ class Sleepers(Part):
         self._alarm: Cancellable | None = None
         self._scan_timer: Cancellable | None = None
         self._epoch_timer: Cancellable | None = None
+        self._watch_timer: Cancellable | None = None
+        self._watch_time = 0
         self._seen: dict[AgentHost, tuple[object, int]] = {}
         """Agent -> its `progress_of` fingerprint, and when that last changed."""
         self._open = 0
@@ -288,6 +292,15 @@ class Sleepers(Part):
             )
             self._scan_timer = self._core.clock.call_at(at, self._guarded(self._scan))
 
+    def _watch_at(self, at: int) -> None:
+        """Make sure that scans run at this instant. A test clock skips them while nothing changes."""
+        if self._watch_timer is not None:
+            if self._core.clock.now() < self._watch_time <= at:
+                return
+            self._watch_timer.cancel()
+        self._watch_time = at
+        self._watch_timer = self._core.clock.call_at(at, self._guarded(self.watch))
+
     def cut(self, epoch: int) -> None:
         del epoch
         if self._epoch_timer is not None:
@@ -313,10 +326,10 @@ class Sleepers(Part):
         self._filing = self._new_filing()
 
     def stop(self) -> None:
-        for timer in (self._alarm, self._scan_timer, self._epoch_timer, self._catch_up):
+        for timer in (self._alarm, self._scan_timer, self._epoch_timer, self._catch_up, self._watch_timer):
             if timer is not None:
                 timer.cancel()
-        self._alarm = self._scan_timer = self._epoch_timer = self._catch_up = None
+        self._alarm = self._scan_timer = self._epoch_timer = self._catch_up = self._watch_timer = None
         self._filing.stop()
         self._epoch_over.set()
 
@@ -400,7 +413,11 @@ class Sleepers(Part):
                 in_batch = (many_wait or host in self._leaving) if host.mailbox else host in self._from_backlog
                 idle_ns = self._batch_idle_ns if in_batch else self._idle_ns
                 if now - since >= idle_ns and host.id not in self._scheduler.blocker.held:
-                    idle.append(host)
+                    leaves_at = since + _suspension_delay_ns(host, self._scheduler.calls, since)
+                    if leaves_at <= now:
+                        idle.append(host)
+                    else:
+                        self._watch_at(leaves_at)
         del hosts[-count:]
         if hosts:
             self._scan_timer = self._core.clock.call_at(now, self._guarded(lambda: self._scan_batch(hosts, before)))
@@ -532,3 +549,16 @@ class Sleepers(Part):
                 for agent in self._outdated.take():
                     self.wake(agent)
             self._plan_catch_up()
+
+
+def _suspension_delay_ns(host: AgentHost, calls: CallRunner, since: int) -> int:
+    """How long a workflow stays in memory after its wait began at `since`, because its replay is expensive."""
+    run = None if host.turn is None else host.turn.context.run
+    if run is None or run.receiver is None:
+        return 0  # an agent can commit to keep its replays short
+    delay = break_even_ns(run.sequencer.calls_started)
+    if not delay or run.receiver.waits:
+        return delay
+    # Only a sleep's length is known in advance. Any other wait may end at once, whatever its timeout is.
+    long_sleeps = [end for end in calls.sleep_deadlines(run.context) if end is not None and end - since >= delay]
+    return 0 if len(long_sleeps) == len(run.sequencer.calls) else delay

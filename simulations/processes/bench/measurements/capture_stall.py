@@ -18,13 +18,13 @@ from __future__ import annotations
 import asyncio
 import gc
 import time
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from protocol.storage import open_store
 from simulations.processes.bench.local import CLUSTER
-from simulations.processes.bench.measure import Row, Settings, median, row_of, scratch_folder
+from simulations.processes.bench.measure import Row, Settings, longest_gaps, median, row_of, scratch_folder
 from simulations.processes.bench.pages import AGENT_BYTES, Notebook, make_pages
 from simulations.processes.bench.solo import SoloParticipant
 
@@ -65,13 +65,13 @@ async def _case(folder: Path, agents: int, cycles: int, bar: float | None) -> li
         for cycle in range(cycles + warm_up):
             report = solo.control.start_epoch()
             began = time.perf_counter()
-            gap, work = await _tick(report)
+            gap, work = await longest_gaps(report)
             took = time.perf_counter() - began
             await report
             solo.control.abort()
             await asyncio.sleep(0.01)
             inline, inline_work = _inline(state)
-            quiet, _ = await _tick(asyncio.ensure_future(asyncio.sleep(min(took, 1.0))))
+            quiet, _ = await longest_gaps(asyncio.ensure_future(asyncio.sleep(min(took, 1.0))))
             if cycle >= warm_up:
                 gaps.append((gap, inline))
                 cpu_gaps.append((work, inline_work))
@@ -103,21 +103,3 @@ def _inline(state: list[dict[int, Page]]) -> tuple[float, float]:
     took = time.perf_counter() - began, time.thread_time() - cpu_start
     assert len(encoded) == len(state)
     return took
-
-
-async def _tick(until: asyncio.Future[Any]) -> tuple[float, float]:
-    """Longest gap between two ticks in seconds, and most CPU time of this thread in one gap."""
-    clock = time.perf_counter
-    work_clock = time.thread_time
-    gap = work = 0.0
-    before = clock()
-    cpu_before = work_clock()
-    while not until.done():
-        await asyncio.sleep(0)
-        now = clock()
-        cpu_now = work_clock()
-        gap = max(gap, now - before)
-        work = max(work, cpu_now - cpu_before)
-        before = now
-        cpu_before = cpu_now
-    return gap, work
