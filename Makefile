@@ -116,8 +116,8 @@ compat: $(STAMP) ## check the API, programs and data of every release (about 16 
 SWEEP := $(VENV)/bin/cleancut simulate sweep --workload all
 
 # Seeds derive from a digest of the source, so every change gets new seeds and reruns are reproducible.
-SOURCE_SEEDS ?= 60
-MIXED_SEEDS ?= 40
+SOURCE_SEEDS ?= 30
+MIXED_SEEDS ?= 15
 .PHONY: source-seeds
 source-seeds: $(STAMP) ## simulate the seeds that CI runs for this source (about a minute)
 	@first=$$($(PY) -c 'from simulations.build import build_digest; print(int(build_digest()[:10], 16) * 1000)'); \

@@ -40,6 +40,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.thorough(but=["turn"])
 @pytest.mark.parametrize("durability", ["turn", "epoch"])
 def test_calls_run_once_and_keep_their_replies_across_a_kill(tmp_path, durability):
     def run(dies_at):

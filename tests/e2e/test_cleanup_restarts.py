@@ -13,7 +13,7 @@ from tests.cli_cluster import ENVIRONMENT, ROOT
 SETTINGS = {"logged": {"strict": True}, "sleeping": {"idle_after": 0.05}, "rollback": {"durability": "epoch"}}
 
 
-@pytest.mark.thorough(but=["kill-logged", "leave-sleeping"])
+@pytest.mark.thorough(but=["kill-logged"])
 @pytest.mark.parametrize("settings", SETTINGS)
 @pytest.mark.parametrize("ending", ["kill", "leave"])
 def test_each_order_is_refunded_once(tmp_path, ending, settings):

@@ -52,7 +52,7 @@ def test_the_programs_of_a_page_run(page, tmp_path):
     assert done.returncode == 0, f"{page}\n{done.stdout[-4000:]}\n{done.stderr[-4000:]}"
 
 
-@pytest.mark.thorough(but=["README.md", "docs/outside.md", "docs/fleet.md", "docs/reference/clusters.md"])
+@pytest.mark.thorough(but=["README.md", "docs/fleet.md"])
 @pytest.mark.parametrize("page", with_blocks("console"), ids=named)
 def test_the_commands_of_a_page_do_what_it_shows(page, tmp_path, monkeypatch, request):
     if "$ curl " in page.read_text():

@@ -37,7 +37,7 @@ async def cluster(tmp_path_factory):
         yield made
 
 
-@pytest.mark.thorough(but=["start.applied", "seal.applied", "commit.before_propose"])
+@pytest.mark.thorough(but=["seal.applied"])
 @pytest.mark.parametrize("step", STEPS)
 async def test_leader_kill_at_each_failpoint_only_delays_the_epoch(cluster, step):
     """D7: the next leader finishes the epoch, or aborts it with a reason; the one after works; history is all there."""

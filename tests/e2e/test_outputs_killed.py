@@ -140,7 +140,7 @@ async def shop(folder: Path, **policy):
             await one.end()
 
 
-@pytest.mark.thorough(but=["input.durable@3", "output.after_deliver", "sink.file_written"])
+@pytest.mark.thorough(but=["output.after_deliver"])
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("point", POINTS)
 async def test_a_process_that_dies_at_any_point_sells_everything_once(tmp_path: Path, point: str) -> None:

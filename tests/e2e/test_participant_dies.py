@@ -35,7 +35,7 @@ async def cluster(tmp_path_factory):
         yield made
 
 
-@pytest.mark.thorough(but=["local.frozen", "snapshot.after_put", "report.after_send"])
+@pytest.mark.thorough(but=["snapshot.after_put"])
 @pytest.mark.parametrize("step", STEPS)
 async def test_participant_kill_at_each_failpoint_aborts_the_epoch_and_allows_a_rejoin(cluster, step):
     """The epoch ends as soon as the lease does, long before its deadline; a new life under the old name is in the next

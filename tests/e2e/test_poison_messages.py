@@ -39,7 +39,7 @@ def until_it_lives(tmp_path, *arguments, deaths_max):
     raise AssertionError(f"it still dies after {deaths_max} deaths")
 
 
-@pytest.mark.thorough(but=["step-turn", "thread-epoch"])
+@pytest.mark.thorough(but=["step-turn"])
 @pytest.mark.parametrize(
     ("way", "durability"),
     [

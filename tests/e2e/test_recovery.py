@@ -112,7 +112,7 @@ async def test_frozen_zombie_that_wakes_after_its_successor_has_started_ends_wit
     await cluster.check_invariants()
 
 
-@pytest.mark.thorough(but=["restore.halted", "restore.loaded", "restored.after_send"])
+@pytest.mark.thorough(but=["restore.loaded"])
 @pytest.mark.parametrize("step", STEPS)
 async def test_recovery_survives_a_second_participant_kill_at_each_restore_step(cluster, step):
     before = await incarnation_of(cluster)

@@ -63,7 +63,7 @@ async def test_participant_that_is_killed_continues_and_nobody_else_notices(clus
         await comes_back(cluster, before)
 
 
-@pytest.mark.thorough(but=["log.after_sync", "log.before_sync", "turns.base_written"])
+@pytest.mark.thorough(but=["log.before_sync"])
 @pytest.mark.parametrize("point", sorted(POINTS))
 async def test_crash_at_each_failpoint_loses_and_repeats_nothing(cluster, point):
     before = await sessions(cluster)

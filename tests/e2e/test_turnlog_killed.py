@@ -75,7 +75,7 @@ def test_acknowledged_records_survive_repeated_sigkill(tmp_path: Path):
     assert len(list((tmp_path / "p1" / "log").iterdir())) > 3, "it has gone on in new segments meanwhile"
 
 
-@pytest.mark.thorough(but=["log.before_sync", "log.after_sync", "log.after_rotate"])
+@pytest.mark.thorough(but=["log.after_rotate"])
 @pytest.mark.parametrize("point", POINTS)
 def test_a_death_at_any_point_of_a_write_loses_nothing_acknowledged(tmp_path: Path, point: str):
     process = started(tmp_path, 1, CLEANCUT_ALLOW_FAILPOINTS="1", CLEANCUT_FAILPOINTS=f"{point}=exit@2")

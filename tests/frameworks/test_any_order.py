@@ -42,7 +42,7 @@ def asked(rig):
     return sorted(names_in(" ".join((rig.model_calls() + rig.tool_calls()).elements())))
 
 
-@pytest.mark.thorough(but=[f"{way}-False" for way in WAYS] + ["request-True"])
+@pytest.mark.thorough(but=["request-True", "tool-False", "graph-False", "pydantic_ai-False", "openai_agents-False"])
 @pytest.mark.parametrize(("how", "together"), [(how, together) for how in WAYS for together in (False, True)])
 def test_each_request_gets_its_own_answer_and_none_is_repeated(rig, how, together):
     talk = TALK, how, "It is {now}. Who is {name}?"
@@ -117,7 +117,7 @@ def test_after_a_deploy_with_a_new_prompt_a_run_that_has_paid_continues_once_an_
     assert DECIDED in process.output
 
 
-@pytest.mark.thorough(but=["graph", "openai_agents"])
+@pytest.mark.thorough(but=["openai_agents"])
 @pytest.mark.parametrize("how", RUNS)
 def test_a_run_whose_record_another_has_taken_does_not_pay_again(rig, how):
     rig.kill_at("DO buy(bob) #0", TALK, how, BUY, "ann bob cid")
@@ -144,7 +144,7 @@ def test_a_reworded_run_keeps_its_payment_through_retries(rig, how):
     assert rig.tool_calls() == {"buy tea": 1}
 
 
-@pytest.mark.thorough(but=["graph", "pydantic_ai"])
+@pytest.mark.thorough(but=["graph"])
 @pytest.mark.parametrize("how", RUNS)
 def test_a_slow_approval_does_not_rebuild_the_prompt_of_a_nested_run(rig, how):
     assert rig.run(TALK.replace(":talk", ":slow_approval"), how) == 1
@@ -241,11 +241,7 @@ ONE_PROMPT = TALK.replace(":talk", ":with_one_prompt")
 FRAMEWORKS = ["graph", "pydantic_ai", "openai_agents"]
 
 
-@pytest.mark.thorough(
-    but=[
-        *(f"{framework}-{where}" for framework in FRAMEWORKS for where in ("object-True", "settings-False")),
-    ]
-)
+@pytest.mark.thorough(but=["graph-object-True", "pydantic_ai-settings-False", "openai_agents-object-True"])
 @pytest.mark.parametrize("together", [False, True])
 @pytest.mark.parametrize("where", ["object", "settings"])
 @pytest.mark.parametrize("how", FRAMEWORKS)
@@ -366,6 +362,7 @@ def test_changed_settings_count_as_different_input(rig, how, where):
     assert rig.tool_calls() == {"buy ann": 1, "buy bob": 1, "tell": 1}
 
 
+@pytest.mark.thorough(but=["pydantic_ai"])
 @pytest.mark.parametrize("how", FRAMEWORKS)
 def test_editing_the_prompt_of_a_prebuilt_agent_is_a_deploy(rig, how):
     program = TALK.replace(":talk", ":with_prebuilt_clerk"), how

@@ -67,6 +67,7 @@ async def stopped_and_killed(folder, depth, ends):
     return known
 
 
+@pytest.mark.thorough(but=["1-True"])
 @pytest.mark.parametrize(("depth", "ends"), [(1, False), (3, False), (1, True)])
 def test_after_a_kill_the_cleanup_knows_of_a_payment_in_tools_that_were_stopped_or_have_just_ended(rig, depth, ends):
     program = "tests.frameworks.test_catching_up:stopped_and_killed", depth, ends

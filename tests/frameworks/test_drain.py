@@ -13,7 +13,7 @@ FRAMEWORKS = ["langgraph", "pydantic-ai", "openai-agents"]
 pytestmark = pytest.mark.parametrize("framework", FRAMEWORKS)
 
 
-@pytest.mark.thorough(but=["nested-langgraph", "nested-openai-agents"])
+@pytest.mark.thorough(but=["nested-langgraph"])
 @pytest.mark.parametrize("text", ["DO buy(tea) | buy(milk)", "DO delegate()"], ids=["loop", "nested"])
 def test_sigterm_suspends_a_tool_loop_between_two_calls(rig, framework, text):
     rig.hold("buy tea")

@@ -15,7 +15,7 @@ WAITS = "asks about refund"
 APPROVED = {"refund": True}
 
 
-@pytest.mark.thorough(but=[f"{framework}-renamed-beside" for framework in FRAMEWORKS] + ["pydantic_ai-argument-before"])
+@pytest.mark.thorough(but=["langgraph-renamed-beside", "pydantic_ai-argument-before", "openai_agents-renamed-beside"])
 @pytest.mark.parametrize("plan", PLANS)
 @pytest.mark.parametrize(("framework", "edit"), EDITS)
 def test_a_finished_call_keeps_its_result(rig, framework, edit, plan):
@@ -65,7 +65,7 @@ def test_a_call_that_was_invalid_does_not_run_once_it_is_valid(rig, first_versio
     assert rig.tool_calls() == {"refund a": 1}
 
 
-@pytest.mark.thorough(but=["langgraph-renamed", "pydantic_ai-renamed"])
+@pytest.mark.thorough(but=["langgraph-renamed"])
 @pytest.mark.parametrize("edit", ["renamed", "argument"])
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 def test_an_interrupted_call_stays_in_doubt(rig, framework, edit):

@@ -465,6 +465,7 @@ async def test_a_stopped_sub_agent_leaves_its_files_and_not_its_own_values(lg, l
     assert (state["files"]["/a.txt"]["content"], state.get("todos")) == ("tea", None)
 
 
+@pytest.mark.thorough(but=["node-model", "node-graph in a task", "entrypoint-tool", "entrypoint of 3126c19-graph"])
 @pytest.mark.parametrize("what", ["model", "tool", "graph", "graph in a task"])
 @pytest.mark.parametrize("where", ["node", "entrypoint", "entrypoint of 3126c19"])
 async def test_work_in_parallel_finds_its_own_records_in_any_order(lg, llm, rig, tmp_path, monkeypatch, what, where):

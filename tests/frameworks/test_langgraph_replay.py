@@ -142,6 +142,7 @@ async def test_an_inner_graphs_input_keeps_its_ids_after_a_crash(lg, tmp_path, f
     assert [text for _, text in second] == ["redacted"]
 
 
+@pytest.mark.thorough(but=["messages-after the node", "custom-in the node", "events-in the node"])
 @pytest.mark.parametrize("ended", [True, False], ids=["after the node", "in the node"])
 @pytest.mark.parametrize("mode", ["messages", "custom", "events"])
 async def test_an_inner_graphs_stream_is_complete_after_a_crash(lg, llm, rig, tmp_path, mode, ended):

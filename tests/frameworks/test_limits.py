@@ -43,6 +43,7 @@ def with_pydantic_ai(tool, limits, name="desk", **settings):
 each_adapter = pytest.mark.parametrize("build", [with_langgraph, with_openai_agents, with_pydantic_ai])
 
 
+@pytest.mark.thorough(but=["False-with_langgraph", "True-with_openai_agents", "True-with_pydantic_ai"])
 @each_adapter
 @pytest.mark.parametrize("decorated", [False, True])
 async def test_model_requests_and_tools_wait_for_their_limits(rig, build, decorated, caplog):
@@ -74,6 +75,7 @@ async def test_model_requests_and_tools_wait_for_their_limits(rig, build, decora
     assert "limits= names" not in caplog.text
 
 
+@pytest.mark.thorough(but=["with_openai_agents"])
 @each_adapter
 async def test_a_kind_with_priority_overtakes_waiting_model_requests(rig, build):
     def lookup() -> str:
@@ -128,6 +130,7 @@ async def test_recorded_requests_honour_retry_after_and_fail_if_they_cannot_fit(
         assert len(responses) == 3
 
 
+@pytest.mark.thorough(but=["message-with_langgraph", "message-with_pydantic_ai", "tool result-with_openai_agents"])
 @each_adapter
 @pytest.mark.parametrize("too_long", ["message", "tool result"])
 async def test_a_refused_message_without_a_caller_can_be_retried(rig, build, too_long, tmp_path):

@@ -6,7 +6,6 @@ import pytest
 
 TALK = "tests.frameworks.team_programs:tests.frameworks.nested_programs:talk"
 FRAMEWORKS = ("langgraph", "pydantic_ai", "openai_agents")
-ONE_OF_EACH = ["langgraph-pydantic_ai", "pydantic_ai-openai_agents", "openai_agents-langgraph", "langgraph-model"]
 PAIRS = [(outer, inner) for outer in FRAMEWORKS for inner in (*FRAMEWORKS, "model")]
 # The SDK's turn stays in memory while it waits inside a tool.
 STOPS = [
@@ -16,7 +15,7 @@ STOPS = [
 ]
 
 
-@pytest.mark.thorough(but=ONE_OF_EACH)
+@pytest.mark.thorough(but=["langgraph-pydantic_ai", "pydantic_ai-openai_agents"])
 @pytest.mark.parametrize(("outer", "inner"), PAIRS)
 def test_the_run_continues_and_a_payment_after_it_is_in_doubt(rig, outer, inner):
     talk, buys = (TALK, outer, inner, "pays_last"), inner != "model"
@@ -34,7 +33,7 @@ def test_a_payment_before_the_run_is_not_repeated(rig, framework):
     assert rig.tool_calls() == {"pay": 1}
 
 
-@pytest.mark.thorough(but=[f"{framework_name}-loaded" for framework_name in FRAMEWORKS])
+@pytest.mark.thorough(but=["pydantic_ai-loaded"])
 @pytest.mark.parametrize(("framework", "how"), STOPS)
 def test_a_stop_of_a_turn_that_does_not_run_keeps_a_sub_agents_payment(rig, framework, how):
     lines, questions = rig.run(TALK.replace(":talk", ":stopped"), framework, framework, how)
@@ -42,7 +41,7 @@ def test_a_stop_of_a_turn_that_does_not_run_keeps_a_sub_agents_payment(rig, fram
     assert (questions, rig.tool_calls(), rig.model_calls().total()) == (0, {"buy tea": 1}, 3)
 
 
-@pytest.mark.thorough(but=["node-pydantic_ai", "sync_node-openai_agents", "openai_agents-langgraph"])
+@pytest.mark.thorough(but=["node-pydantic_ai", "openai_agents-langgraph"])
 @pytest.mark.parametrize(
     ("place", "inner"), [*product(("node", "sync_node"), FRAMEWORKS[1:]), *product(FRAMEWORKS, FRAMEWORKS)]
 )

@@ -339,6 +339,7 @@ def test_a_module_that_hides_the_sdk_is_reported(tmp_path, file):
     assert f"{file} hides the OpenAI Agents SDK" in done.stderr
 
 
+@pytest.mark.thorough(but=["buy milk-True"])
 @pytest.mark.parametrize(
     ("held", "stream"), [("buy milk", True), ("DO buy(tea) | buy(milk) | refund(tea) #1", False), ("question", True)]
 )
@@ -514,6 +515,7 @@ async def test_after_a_stop_each_special_call_has_an_output_of_its_own_type(sdk,
     assert cut == {"type": "apply_patch_call_output", "call_id": "c2", "output": UNKNOWN, "status": "failed"}
 
 
+@pytest.mark.thorough(but=["run", "own policy"])
 @pytest.mark.parametrize("how", ["run", "run_sync", "own policy", "session", "declared policy", "run and look"])
 async def test_nested_run_asks_for_approvals_unless_the_tool_handles_them(sdk, rig, tmp_path, how):
     from cleancut.openai_agents import nested_approvals

@@ -12,16 +12,21 @@ P = "tests.frameworks.pydantic_ai_programs:"
 COMPARED = "tests.frameworks.compared_pydantic_ai"
 
 
+@pytest.mark.thorough(
+    but=[
+        "tools_side_by_side",
+        "tool_retries_and_failures",
+        "approvals",
+        "delegation",
+        "output_tool_with_a_validator",
+        "history_processor_with_a_summary",
+        "refused_request",
+    ]
+)
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", cases(COMPARED, {}))
 def test_a_program_behaves_the_same_as_without_cleancut(request, name):
-    check(
-        request,
-        COMPARED,
-        name,
-        P[:-1],
-        in_full={"tools_side_by_side", "mcp_server", "delegation", "an_agent_in_an_operation"},
-    )
+    check(request, COMPARED, name, P[:-1], in_full={"tools_side_by_side", "delegation"})
 
 
 def rounds(text, count):
@@ -56,6 +61,7 @@ def test_a_kill_in_any_call_duplicates_no_payment(rig):
     ]
 
 
+@pytest.mark.thorough(but=["turn"])
 @pytest.mark.parametrize("durability", ["turn", "epoch"])
 def test_an_agent_inside_a_tool_takes_steps_of_its_own(rig, durability):
     program = P + "chat", "DO review(tea)", "repeat", durability
@@ -214,6 +220,7 @@ def test_after_a_refusal_the_model_knows_what_an_inner_agent_has_paid_and_a_larg
     assert (shortened[:12], lines[-3][2]) == ("did read tea", "did read tea" * 1000)
 
 
+@pytest.mark.thorough(but=["model-break"])
 @pytest.mark.parametrize(("how", "fault"), [("model", "break"), ("model", "poor"), ("capability", "poor")])
 def test_fallback_works_with_streaming_and_its_text_replaces_the_first_models(rig, how, fault):
     rig.model.script = lambda call: "The spare answers." if call.body["model"] == "spare" else f"A {fault} answer"
@@ -295,6 +302,7 @@ def test_two_capabilities_of_one_class_need_ids(rig):
     assert not rig.tool_calls()
 
 
+@pytest.mark.thorough(but=["True"])
 @pytest.mark.parametrize("stop", [False, True])
 def test_an_agent_in_an_operation_pays_once_through_a_kill_a_new_prompt_and_a_stop(rig, stop):
     program = f"{P}{COMPARED}:with_a_clerk_in_an_operation"

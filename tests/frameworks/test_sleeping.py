@@ -148,6 +148,7 @@ def agent_hook_with_openai_agents(seen):
     return hook_with_openai_agents(seen, agents.AgentHooks)
 
 
+@pytest.mark.thorough(but=["basket_with_pydantic_ai", "hook_with_openai_agents"])
 @pytest.mark.parametrize(
     "build",
     [

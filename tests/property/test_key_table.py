@@ -117,6 +117,7 @@ def move(agent, source, target):
     target.shards |= shards
 
 
+@pytest.mark.thorough(but=["0", "1", "2"])
 @pytest.mark.parametrize("seed", range(12))
 def test_it_matches_a_dict_while_compaction_runs_between_all_other_operations(seed):
     generator = random.Random(seed)
@@ -243,6 +244,7 @@ def test_by_default_the_newest_keys_and_each_agents_newest_replies_outlast_the_l
     assert host.reply(0, BOB) == b"reply"
 
 
+@pytest.mark.thorough(but=["0", "1"])
 @pytest.mark.parametrize("seed", range(8))
 def test_an_old_key_expires_exactly_when_enough_have_followed_it_whatever_the_restarts_and_moves(seed):
     generator = random.Random(seed)

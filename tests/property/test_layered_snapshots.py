@@ -93,6 +93,7 @@ def disturb(world, resting, chance):
         (world.put if draw < 0.4 else world.handle)(Put(chance.randrange(30), str(draw)), name)
 
 
+@pytest.mark.thorough(but=["0", "1"])
 @pytest.mark.parametrize("seed", range(6))
 def test_each_snapshot_matches_its_cut_and_references_only_base_or_new_objects(seed):
     chance, world = random.Random(seed), World(6)

@@ -151,6 +151,7 @@ def test_any_command_refused_lost_unanswered_or_doubled_is_applied_once(kind, fa
     assert world.replicas_agree()
 
 
+@pytest.mark.thorough(but=["0", "1", "2"])
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", range(15))
 def test_epochs_every_second_while_leaders_come_and_go(seed):

@@ -121,7 +121,7 @@ def play(seed: int) -> World:
     return world
 
 
-@pytest.mark.thorough(but=["0", "1", "2", "3", "4", "5"])
+@pytest.mark.thorough(but=["0", "1"])
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", SEEDS)
 def test_epochs_continue_after_any_trouble(seed):

@@ -155,6 +155,7 @@ def run(seed, crashes):
     )
 
 
+@pytest.mark.thorough(but=["0", "1"])
 @pytest.mark.parametrize("seed", range(int(os.environ.get("ADAPTER_SEEDS", "5"))))
 def test_nothing_is_paid_twice_or_forgotten(seed):
     run(seed, crashes=seed % 5 > 0)

@@ -8,10 +8,12 @@ from simulations.run import run
 from simulations.sweeps.seeds import generate_run
 from simulations.workloads.cancels import WAITS
 from simulations.workloads.cleanups import SHAPES
+from tests.simulation.reaching import run_until_reached
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 
+@pytest.mark.thorough(but=["cancels", "any-order"])
 @pytest.mark.parametrize("workload", ["cancels", "sub-agents", "any-order", "token-retries"])
 def test_turns_are_cancelled_in_every_kind_of_wait_with_both_durabilities(workload):
     reached, worlds = Counter(), set()
@@ -27,9 +29,4 @@ def test_turns_are_cancelled_in_every_kind_of_wait_with_both_durabilities(worklo
 
 
 def test_every_shape_of_cleanup_is_replayed_and_completes():
-    reached = Counter()
-    for seed in range(25):
-        outcome = run(generate_run(seed, workload="cleanups"))
-        assert outcome.ok, f"seed {seed}: {outcome.text}"
-        reached.update(outcome.probes)
-    assert [shape for shape in SHAPES if not reached[f"cleanup.replayed_{shape}"]] == []
+    run_until_reached("cleanups", {f"cleanup.replayed_{shape}" for shape in SHAPES}, seeds=range(25))

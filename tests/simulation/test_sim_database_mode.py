@@ -5,6 +5,7 @@ import pytest
 from simulations.faults.database_mode import FAILOVER_EVERY
 from simulations.run import run
 from simulations.sweeps.seeds import generate_run
+from tests.simulation.reaching import run_until_reached
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
@@ -16,7 +17,7 @@ def probes_of(seed):
 
 
 def test_leaders_are_replaced_and_nothing_is_lost():
-    assert {"rows.resigned", "stand_in.left"} <= {probe for seed in range(12) for probe in probes_of(seed)}
+    run_until_reached("one-url", {"rows.resigned", "stand_in.left"}, seeds=range(12))
 
 
 def test_a_seed_gives_the_same_run_again():

@@ -145,6 +145,7 @@ def run(seed):
     )
 
 
+@pytest.mark.thorough(but=["0", "1"])
 @pytest.mark.parametrize("seed", range(int(os.environ.get("FOLLOW_SEEDS", "3"))))
 def test_each_follower_ends_with_the_stored_transcript(monkeypatch, seed):
     if seed % 3 == 2:  # not always: paging sends live items again, which would hide a missing discard

@@ -2,18 +2,11 @@
 
 import pytest
 
-from simulations.sweeps.seeds import run_seed
 from simulations.workloads.mistakes.agents import MISTAKES
+from tests.simulation.reaching import run_until_reached
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 
 def test_each_mistake_is_refused_and_then_corrected():
-    unreached = {f"mistakes.{mistake.name}" for mistake in MISTAKES}
-    for seed in range(40):
-        outcome = run_seed(seed, workload="mistakes")
-        assert outcome.ok, f"seed {seed}: {outcome.text}"
-        unreached.difference_update(outcome.probes)
-        if not unreached:
-            break
-    assert not unreached
+    run_until_reached("mistakes", {f"mistakes.{mistake.name}" for mistake in MISTAKES}, seeds=range(40))

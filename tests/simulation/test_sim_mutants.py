@@ -19,17 +19,10 @@ pytestmark = [pytest.mark.simulation, pytest.mark.timeout(600)]
 
 KNOWN = read_table((Path(__file__).parents[2] / "simulations/mutants/README.md").read_text(encoding="utf-8"))
 SEEDS = 200
-EDGE_MODULES = ("edges", "refusals", "api")
 SLOW = ("old-read-counts", "failed-step-stays", "lease-not-outwaited")
 """Each takes about ten seconds to catch, and its oracle has a quicker bug."""
-IN_CI = {
-    *{caught.by: name for name, caught in KNOWN.items() if name not in SLOW}.values(),
-    *(name for name, mutant in MUTANTS.items() if getattr(mutant.patch, "__module__", "").endswith(EDGE_MODULES)),
-    *(name for name, mutant in MUTANTS.items() if mutant.workload in {"mixed", "mixed-unchanged"}),
-}
-"""One bug for each oracle, and all bugs of the transports, the log's reader, the operator's refusals, the API and the
-mixed world.
-"""
+IN_CI = set({caught.by: name for name, caught in KNOWN.items() if name not in SLOW}.values())
+"""One bug for each oracle."""
 
 
 @pytest.mark.thorough(but=sorted(IN_CI))

@@ -51,7 +51,7 @@ def test_all_external_interactions_are_exercised_and_recover():
         assert outcome.probes[probe], probe
 
 
-@pytest.mark.thorough(but=["log.after_sync", "input.durable", "effect.called"])
+@pytest.mark.thorough(but=["effect.called"])
 @pytest.mark.parametrize("point", OUTSIDE_POINTS)
 def test_a_participant_that_dies_at_this_point_of_a_step_an_output_or_an_input_does_nothing_twice(point):
     deaths = [Fault(kind="crash-at", at_ns=SECOND, for_ns=400 * MS, point=point, nth=nth) for nth in (2, 7)]

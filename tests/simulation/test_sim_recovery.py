@@ -26,13 +26,14 @@ def crash(at_s: float, who: str = "p1", *, back_s: float = 0.3) -> Fault:
     return Fault(kind="crash", at_ns=round(at_s * SECOND), for_ns=round(back_s * SECOND), who=who)
 
 
-@pytest.mark.thorough(but=["0", "1"])
+@pytest.mark.thorough(but=["0"])
 @pytest.mark.parametrize("seed", range(6))
 def test_a_swarm_seed_that_recovers_finds_no_violation(seed):
     outcome = run(generate_swarm_run(seed, recovery=True))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
 
 
+@pytest.mark.thorough(but=["bank0", "pipeline"])
 @pytest.mark.parametrize("workload", RECOVERABLE)
 def test_participant_that_crashes_rolls_the_cluster_back_to_the_newest_epoch(workload):
     outcome = run(world(3, crash(4.0), crash(6.5, "p2"), workload=workload))
@@ -54,7 +55,7 @@ def test_in_flight_messages_are_restored():
     assert outcome.probes["restore.in_flight"] >= 1
 
 
-@pytest.mark.thorough(but=["rollback.applied", "fence.before_raise", "restore.loaded"])
+@pytest.mark.thorough(but=["fence.before_raise"])
 @pytest.mark.parametrize("point", RECOVERY_POINTS)
 def test_a_participant_that_dies_at_this_point_of_a_rollback_affects_no_others(point):
     """A leader or a participant, whoever passes it; twice, so that it hits the second failure, too."""

@@ -38,6 +38,7 @@ def test_the_same_seed_is_the_same_run_in_two_processes_with_other_hash_seeds():
     )
 
 
+@pytest.mark.thorough(but=["mixed", "waiters"])
 @pytest.mark.parametrize("workload", ["mixed", "waiters", "keys", "undo"])
 def test_a_run_does_not_read_the_machines_clocks(monkeypatch, workload):
     monkeypatch.setattr("protocol.system.uptime.Clocks", lambda *_: pytest.fail("the real clocks were read"))

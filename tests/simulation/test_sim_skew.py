@@ -19,6 +19,7 @@ from simulations.world.event_queue import SECOND
 pytestmark = pytest.mark.simulation
 
 
+@pytest.mark.thorough(but=["0"])
 @pytest.mark.parametrize("seed", range(2))
 def test_shards_go_where_the_operator_wants_them(seed):
     outcome = run(generate_skew(seed))

@@ -55,7 +55,7 @@ def carried_out(what: Run):
     return outcome.probes
 
 
-@pytest.mark.thorough(but=["0", "1"])
+@pytest.mark.thorough(but=["0"])
 @pytest.mark.parametrize("seed", range(5))
 def test_a_seed_with_takeovers_finds_no_violation(seed):
     assert carried_out(generate_swarm_run(seed, recovery=True, elsewhere=True))
@@ -101,6 +101,7 @@ def test_agents_come_back_under_other_names_and_keep_them_over_crashes():
     assert probes["restore.renamed"]
 
 
+@pytest.mark.thorough(but=["bank"])
 @pytest.mark.parametrize("workload", ["bank", "pipeline"])
 def test_agents_are_given_up_only_because_an_operator_says_so(workload):
     """After they restart with fresh state, their new messages are not mistaken for duplicates."""

@@ -60,7 +60,7 @@ def test_a_swarm_seed_that_logs_turns_finds_no_violation(seed):
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
 
 
-@pytest.mark.thorough(but=["102", "103"])
+@pytest.mark.thorough(but=["102"])
 @pytest.mark.parametrize("seed", range(101, 104))
 def test_a_swarm_seed_with_takeovers_finds_no_violation(seed):
     outcome = run(generate_swarm_run(seed, turns=True, elsewhere=True))
@@ -86,6 +86,7 @@ def test_a_participant_that_crashes_continues_and_nothing_rolls_back(workload):
     assert outcome.commits >= 3
 
 
+@pytest.mark.thorough(but=["bank"])
 @pytest.mark.parametrize("workload", ["bank", "orders"])
 def test_a_log_that_grows_between_rare_epochs_asks_for_more_of_them(workload):
     faults = (crash(1.5), crash(2.0, "p2"), crash(2.8))
@@ -102,7 +103,7 @@ def test_all_participants_crash_at_once_and_resume_where_they_were():
     assert "rollback.applied" not in outcome.probes
 
 
-@pytest.mark.thorough(but=["log.before_sync", "log.after_sync", "turns.base_written"])
+@pytest.mark.thorough(but=["log.after_sync"])
 @pytest.mark.parametrize("point", [*LOG_POINTS, *TURN_POINTS])
 def test_a_participant_that_dies_at_this_point_of_its_log_loses_nothing_that_anybody_saw(point):
     deaths = [Fault(kind="crash-at", at_ns=SECOND, for_ns=200 * MS, point=point, nth=nth) for nth in (1, 3, 7)]

@@ -57,7 +57,7 @@ def test_nothing_breaks_under_the_faults_of_some_seeds_and_rare_states_are_reach
     assert REACHED[workload] <= reached
 
 
-@pytest.mark.thorough(but=["conversation-isolated", "conversation-ring", "hot-spot-one-way", "hot-spot-random"])
+@pytest.mark.thorough(but=["conversation-ring", "hot-spot-one-way"])
 @pytest.mark.parametrize("topology", ["isolated", "one-way", "line", "ring", "random"])
 @pytest.mark.parametrize("workload", ["conversation", "hot-spot"])
 def test_a_workload_runs_on_any_topology(workload, topology):

@@ -74,6 +74,7 @@ async def test_restore_and_erasure_reach_the_log_of_a_replaced_worker(site, capl
     assert not site.outside_epochs(PRIVATE)
 
 
+@pytest.mark.thorough(but=["database"])
 @pytest.mark.parametrize("site", ["folder", "database", "raft"], indirect=True)
 async def test_forgetting_all_agents_retires_a_removed_kind(site):
     team = await site.start("p1", [Customer, Coupon, Forwarder])

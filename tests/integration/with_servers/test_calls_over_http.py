@@ -54,6 +54,7 @@ async def test_a_follower_gives_the_same_reply_for_the_same_token(tmp_path):
         assert circle in " ".join((await cleancut(world.made, at, "status"))[1].split())
 
 
+@pytest.mark.thorough(but=["turn"])
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
 async def test_a_call_of_another_participant_outlasts_deploys_of_both_agents(tmp_path, durability):
     async with shop(tmp_path, durability=durability) as world:

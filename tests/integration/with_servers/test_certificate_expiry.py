@@ -33,6 +33,7 @@ def cleancut(*words):
     return ended.returncode, ended.stdout + ended.stderr
 
 
+@pytest.mark.thorough(but=["has expired-c1", "another CA-c2"])
 @pytest.mark.parametrize("whose", ["c1", "c2"])
 @pytest.mark.parametrize("why", ["has expired", "another CA"])
 async def test_both_sides_report_why_a_certificate_is_rejected(tmp_path, caplog, whose, why):

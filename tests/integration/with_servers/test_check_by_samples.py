@@ -60,6 +60,7 @@ async def test_check_samples_sleeping_agents_but_counts_them_exactly(tmp_path, m
         assert plan["unread"] == {}
 
 
+@pytest.mark.thorough(but=["turn"])
 async def test_damage_is_found_in_a_sleeper_that_is_no_sample(inn, monkeypatch):  # noqa: F811
     monkeypatch.setattr(writer, "EncodingLimits", partial(writer.EncodingLimits, filed_at=12))
     await inn.restart()

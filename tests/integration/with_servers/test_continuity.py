@@ -101,6 +101,7 @@ def test_maintenance_and_restarts_raise_no_alarm(server):
     old.write()
 
 
+@pytest.mark.thorough(but=["--clean"])
 @pytest.mark.parametrize("way", ["--clean", "--data-only", "new database"])
 def test_dump_restored_in_place_is_detected_by_all_workers(server, way):
     name = backups.new_database(server)

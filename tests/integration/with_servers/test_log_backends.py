@@ -93,6 +93,7 @@ def test_the_next_process_finds_each_part_with_its_own_numbers(process):
     assert process(name="p2")[1].extent(INPUTS) == Extent()
 
 
+@pytest.mark.thorough(but=["folder-newer0", "postgres-newer0", "postgres-newer2"])
 @pytest.mark.parametrize("newer", [WriterId(1, 2), WriterId(1, 3), WriterId(2, 1)])
 def test_a_replaced_writer_gets_nothing_acknowledged_and_drops_nothing(process, newer):
     folder, old = process(WriterId(1, 2))

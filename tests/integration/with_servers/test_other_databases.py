@@ -28,6 +28,7 @@ def role(log_url, schema):
     return f"role_{schema}"
 
 
+@pytest.mark.thorough(but=["SQL_ASCII"])
 @pytest.mark.parametrize("encoding", ["SQL_ASCII", "LATIN1", "EUC_JP"])
 async def test_a_database_of_any_encoding_takes_any_name(postgres, log_url, in_database, encoding):
     sql(log_url, f"CREATE DATABASE {encoding} ENCODING '{encoding}' TEMPLATE template0")

@@ -80,6 +80,7 @@ async def test_epochs_under_traffic_keep_the_total_on_a_mesh(fleet: Fleet) -> No
     assert flying > 0
 
 
+@pytest.mark.thorough(but=["websocket"])
 async def test_a_ring_takes_epochs_while_its_handlers_await(fleet: Fleet) -> None:
     await fleet.ring("abcd", pause=0.0005)
     for name in "abcd":
@@ -106,6 +107,7 @@ async def test_overlapping_epochs_are_each_consistent(memory: Fleet) -> None:
         assert sum(memory.money(number)) == 3000
 
 
+@pytest.mark.thorough(but=["websocket"])
 async def test_a_long_await_delays_no_epoch(fleet: Fleet) -> None:
     class Thinker(Agent, kind="thinker"):
         thoughts = value(list[int], default=[])
@@ -291,6 +293,7 @@ async def test_a_lost_control_connection_is_resumed_and_the_report_is_resent(mem
     await events.aclose()
 
 
+@pytest.mark.thorough(but=["0", "3", "6"])
 @pytest.mark.parametrize("turns", range(8))
 async def test_idle_channels_close_whenever_a_control_connection_is_lost(memory: Fleet, turns: int) -> None:
     await memory.mesh("abc")

@@ -325,6 +325,7 @@ async def test_a_commit_that_fails_after_it_has_sent_its_rows_confirms_no_claim(
         await effects.claim(entry(1), FENCE)
 
 
+@pytest.mark.thorough(but=["turn"])
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
 async def test_shards_go_to_any_host_and_their_steps_are_known_there(log_url, tmp_path, durability):
     CHARGED.clear()

@@ -99,6 +99,7 @@ async def test_the_ledger_is_notified_of_a_rollback_once_unless_it_goes_further_
     assert [ledger_entry.ordinal for ledger_entry in await effects.loose()] == [1, 2, 3, 4]
 
 
+@pytest.mark.thorough(but=["turn"])
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
 async def test_a_join_and_a_leave_read_no_finished_steps(server, client, tmp_path, durability):
     CHARGED.clear()

@@ -50,6 +50,7 @@ async def retrievable(team, caplog, path):
 # --- drains -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.thorough(but=["continues-Coder", "crashes-Shared"])
 @both_kinds
 @pytest.mark.parametrize("ending", ["continues", "crashes"])
 async def test_edits_during_a_suspension_survive_replays_and_an_undo(ann, kind, ending):
@@ -102,6 +103,7 @@ class SlowReplay(Coder, kind="coder", undo=50):
         return None
 
 
+@pytest.mark.thorough(but=["0-False-decision0", "2-True-decision3"])
 @pytest.mark.parametrize(
     ("position", "killed", "decision"),
     [(0, False, Happened("")), (0, True, DidNotHappen()), (2, False, DidNotHappen()), (2, True, Happened(""))],
