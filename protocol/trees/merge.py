@@ -87,6 +87,14 @@ def apply(
     return Merged(merge.folder(b"", Digest(before), Digest(after), Digest(tree)).digest, merge.conflicts)
 
 
+def with_paths_from(blobs: Blobs, tree: str, source: str, paths: Collection[bytes]) -> str:
+    """`tree`, with these paths as they are in `source`."""
+    if not paths:
+        return tree
+    changed = changed_paths(blobs.get, tree, source)
+    return apply(blobs, (tree, source), tree, keep=changed - overlapping(changed, paths)).tree
+
+
 def overlay(blobs: Blobs, lower: str, upper: str) -> str:
     """All paths of both trees. Where they differ, `upper` wins, and a repository is taken as a whole."""
 

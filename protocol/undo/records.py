@@ -130,6 +130,8 @@ class FileInput(msgspec.Struct, array_like=True):
     paths: list[bytes]
     """The empty path stands for the whole workspace."""
     ignored: IgnoredInput | None = None
+    outputs: list[bytes] = []
+    """The files that the step has overwritten. Reusing its result overwrites them too."""
 
 
 def file_inputs(note: str) -> dict[str, FileInput]:

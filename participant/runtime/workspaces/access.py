@@ -4,8 +4,10 @@ Two decisions need this. After an undo, a step's recorded result is stale if the
 In a shared folder, a file that changes while two agents run tools belongs to the one that wrote it.
 
 A step was *given* the files that it reads, and the whole workspace if it starts a program there. A step *has the path*
-if an argument points into the workspace, or it asks a `Workspace`. It was then also given the files that it writes, and
-the whole workspace if its reads are hidden: it starts any program, imports from there, or is seen to read nothing.
+if an argument points into the workspace, or it asks a `Workspace`. It was then also given the files that it edits,
+moves or removes. A file that it only *saves*, by overwriting it or appending to it, is its output, as a receipt is. It
+was given the whole workspace if its reads are hidden: it starts any program, imports from there, or is seen neither to
+read nor to save a file.
 
 Python's audit events report programs and files, however their paths were obtained. What another process does for the
 step, such as an MCP server, is not seen.
@@ -62,6 +64,9 @@ class FileAccess:
         """By field, the paths that it was given."""
         self.written: dict[str, set[bytes]] = {}
         """By field, the paths that it has opened for writing, renamed or removed."""
+        self._edited: dict[str, set[bytes]] = {}
+        """The written paths whose earlier content it may have used."""
+        self._overwritten: dict[str, set[bytes]] = {}
 
     @contextmanager
     def observing(self) -> Iterator[None]:
@@ -78,10 +83,23 @@ class FileAccess:
     def _complete_inputs(self) -> None:
         # The sets are copied, because the thread of a cancelled step may still add to them.
         for field in list(self._has_path_of):
-            if self._has_hidden_reads or field not in self.inputs:
+            written = set(self.written.get(field, ()))
+            edited = set(self._edited.get(field, ()))
+            is_explained = field in self.inputs or bool(written - edited)
+            if self._has_hidden_reads or not is_explained or len(written) > _READS_MAX:
                 self.give(field)
-            for path in list(self.written.get(field, ())):
+            for path in edited:
                 self.give(field, path)
+
+    def only_saves(self, field: str) -> bool:
+        """Whether the step has used the path of a workspace for nothing but its output. It must have ended."""
+        return field in self._has_path_of and field not in self.inputs
+
+    def outputs(self, field: str) -> list[bytes]:
+        """The files that a step with the path has overwritten, so that their earlier content does not matter."""
+        if field not in self._has_path_of or WHOLE in self.inputs.get(field, ()):
+            return []
+        return sorted(self._overwritten.get(field, ()))
 
     def give_path(self, field: str) -> None:
         """Record that the step has the path of a workspace."""
@@ -141,6 +159,8 @@ class FileAccess:
             self._started(command=arguments, directory=None)
         elif event == "open" and arguments[2] & os.O_ACCMODE == os.O_RDONLY:
             self._read(arguments[0])
+        elif event == "open":
+            self._opened_to_write(arguments[0], flags=arguments[2])
         elif event in _HIDDEN_READ_EVENTS:
             self._has_hidden_reads = True
         elif event == "sqlite3.connect":
@@ -151,7 +171,9 @@ class FileAccess:
         else:
             self._wrote(arguments[0])
             if event == "os.rename":
-                self._wrote(arguments[1])
+                # A rename saves a file only if the step has written that itself, as in an atomic save.
+                is_own = all(path in self._overwritten[field] for field, path in self._locate(arguments[0]))
+                self._wrote(arguments[1], overwrites=is_own)
 
     def _started(self, command: Iterable[str | bytes], directory: str | None) -> None:
         self._has_hidden_reads = True
@@ -170,10 +192,21 @@ class FileAccess:
             self._has_hidden_reads |= relative.endswith(b".pyc")
             self.give(field, relative)
 
-    def _wrote(self, path: str) -> None:
+    def _opened_to_write(self, path: str, flags: int) -> None:
+        if os.path.isdir(path):
+            return  # `tempfile` names the folder here, and its file in another event
+        appends = bool(flags & os.O_APPEND) and flags & os.O_ACCMODE == os.O_WRONLY
+        self._wrote(path, overwrites=bool(flags & (os.O_TRUNC | os.O_EXCL)), appends=appends)
+
+    def _wrote(self, path: str, *, overwrites: bool = False, appends: bool = False) -> None:
         for field, relative in self._locate(path):
             self._claims[field].activity.written.add(relative)
             self.written.setdefault(field, set()).add(relative)
+            overwritten = self._overwritten.setdefault(field, set())
+            if overwrites:
+                overwritten.add(relative)
+            elif not appends and relative not in overwritten:
+                self._edited.setdefault(field, set()).add(relative)
 
 
 def current_access() -> FileAccess | None:

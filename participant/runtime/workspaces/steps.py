@@ -34,7 +34,7 @@ from participant.runtime.workspaces.tree_store import LOST, TreeStore
 from protocol.epochs.journal import GIVEN, WROTE, note_in
 from protocol.errors import RecoveryError, SnapshotError, StoreError, describe
 from protocol.limits import LEFT_PROGRAMS_SECONDS
-from protocol.trees.merge import changed_paths
+from protocol.trees.merge import changed_paths, with_paths_from
 from protocol.undo.records import UNATTRIBUTED, FileInput, IgnoredInput, file_inputs, written_trees
 
 if TYPE_CHECKING:
@@ -314,12 +314,25 @@ class StepHooks:
 
     async def _note_files(self, call: StepCall, step: Step, access: FileAccess, before: dict[str, str]) -> None:
         """Record what `is_stale` and `write_again` need. The step's change set also has the handler's writes."""
-        after = await self._folders.for_all(lambda tracker: tracker.copy.tree)
-        written = {name: (before[name], tree) for name, tree in after.items() if tree != before[name]}
+        is_overlapped = step in self._overlapped
+
+        def own_result(tracker: ChangeTracker) -> str:
+            name = tracker.name
+            if is_overlapped and access.only_saves(name):
+                return with_paths_from(tracker.copy.store, before[name], tracker.copy.tree, access.written[name])
+            return tracker.copy.tree
+
+        after = await self._folders.for_all(own_result)
+        # An output counts even if the file had that content already, since it may have another one next time.
+        written = {
+            name: (before[name], tree) for name, tree in after.items() if tree != before[name] or access.outputs(name)
+        }
+        # If files changed beside another step, nobody knows which version this one has read.
+        unknown = [name for name in written if is_overlapped and not access.only_saves(name)]
         if written and not await self._only_others_wrote(step, access, written):
-            note = UNATTRIBUTED if step in self._overlapped else msgspec.json.encode(written).decode()
+            note = UNATTRIBUTED if unknown else msgspec.json.encode(written).decode()
             call.files += f"\n{WROTE}{note}"
-        if not access.inputs:
+        if not (access.inputs or any(map(access.outputs, before))):
             return
 
         def record_ignored(tracker: ChangeTracker) -> IgnoredInput:
@@ -328,8 +341,7 @@ class StepHooks:
             return ignored_inputs.record(tracker.copy.folder, only_read)
 
         ignored = await self._folders.for_all(record_ignored)
-        # If files changed beside another step, nobody knows which version this one has read.
-        if inputs := _inputs_note(access, before, unknown=written if step in self._overlapped else (), ignored=ignored):
+        if inputs := _inputs_note(access, before, unknown=unknown, ignored=ignored):
             call.files += f"\n{GIVEN}{inputs}"
 
     async def is_stale(self, call: StepCall, note: str) -> bool:
@@ -346,7 +358,7 @@ class StepHooks:
 
         def differs(tracker: ChangeTracker) -> bool:
             given = inputs.get(tracker.name)
-            if given is None:
+            if given is None or not given.paths:
                 return False
             if tracker.differs_from(given.tree, given.paths):
                 return True
@@ -354,7 +366,7 @@ class StepHooks:
 
         return any((await self._folders.for_all(differs)).values())
 
-    async def write_again(self, context: Context, call: StepCall, token: str, note: str) -> bool:
+    async def write_again(self, context: Context, call: StepCall, token: str, note: str, inputs: str) -> bool:
         """Make the changes of an undone step as those of `call`, path by path, without calling its function.
 
         Returns False if they are unknown or lost, or if one of their paths has changed in another way.
@@ -362,13 +374,20 @@ class StepHooks:
         if note == UNATTRIBUTED:
             return False
         written = written_trees(note)
+        outputs = {name: given.outputs for name, given in file_inputs(inputs).items()}
+
+        def changes(tracker: ChangeTracker) -> tuple[str, str]:
+            before, after = written[tracker.name]
+            if paths := outputs.get(tracker.name):
+                before = with_paths_from(tracker.copy.store, before, tracker.present_tree(), paths)
+            return before, after
 
         def conflicts(tracker: ChangeTracker) -> bool:
-            return tracker.name in written and tracker.conflicts_with(written[tracker.name])
+            return tracker.name in written and tracker.conflicts_with(changes(tracker))
 
         def write(tracker: ChangeTracker) -> None:
             if tracker.name in written:
-                tracker.write(written[tracker.name])
+                tracker.write(changes(tracker))
 
         try:
             if any((await self._folders.for_all(conflicts)).values()):
@@ -483,9 +502,14 @@ def _inputs_note(
 ) -> str:
     """Encode `Effect.inputs`. `unknown` names the workspaces that no later content equals."""
     inputs = {
-        name: FileInput("" if name in unknown else tree, sorted(access.inputs[name]), (ignored or {}).get(name))
+        name: FileInput(
+            "" if name in unknown else tree,
+            sorted(access.inputs.get(name, ())),
+            (ignored or {}).get(name),
+            access.outputs(name),
+        )
         for name, tree in before.items()
-        if name in access.inputs
+        if name in access.inputs or access.outputs(name)
     }
     return msgspec.json.encode(inputs).decode() if inputs else ""
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import subprocess
+import tempfile
 from functools import partial
 from pathlib import Path
 
@@ -73,6 +74,26 @@ def pay_with_receipt() -> int:
     return count(Path("project/receipt").write_text("paid"))
 
 
+def save(folder: Path, name: str, mode: str = "w") -> int:
+    with (folder / name).open(mode) as file:
+        return count(file.write("good"))
+
+
+def save_atomically(folder: Path) -> int:
+    with tempfile.NamedTemporaryFile("w", dir=folder, delete=False) as file:
+        file.write("good")
+    return count(Path(file.name).replace(folder / "receipt"))
+
+
+def move(folder: Path) -> int:
+    return count((folder / "code").replace(folder / "moved"))
+
+
+async def save_beside_a_write(ctx, files):
+    other = ctx.step(shell, "cp code copy", files.path, repeatable=True)
+    return (await asyncio.gather(ctx.step(save, files.path, "receipt"), other))[0]
+
+
 def build() -> int:
     number = count()
     subprocess.run(["sh", "-c", "grep -q good code"], cwd="project", check=True)
@@ -103,6 +124,8 @@ async def beside_a_write(ctx, files):
 
 
 GIVEN = {
+    "edit": lambda ctx, files: ctx.step(save, files.path, "code", "r+"),
+    "move": lambda ctx, files: ctx.step(move, files.path),
     "path": lambda ctx, files: ctx.step(count, files.path),
     "workspace": lambda ctx, files: ctx.step(count, files),
     "keyword": lambda ctx, files: ctx.step(count, paths=[str(files / "other")]),
@@ -137,6 +160,12 @@ PAYMENTS = {
     "once": lambda ctx, files: once(tool)(),
 }
 OTHERS = {
+    "save": lambda ctx, files: ctx.step(save, files.path, "receipt"),
+    "save-atomically": lambda ctx, files: ctx.step(save_atomically, files.path),
+    "save-beside": save_beside_a_write,
+    "append": lambda ctx, files: ctx.step(save, files.path, "receipt", "a"),
+    "overwrite": lambda ctx, files: ctx.step(save, files.path, "code"),
+    "append-to-code": lambda ctx, files: ctx.step(save, files.path, "code", "a"),
     "build": lambda ctx, files: ctx.step(build),
     "slow": lambda ctx, files: ctx.step(slow, files.path),
     "deploy-built": lambda ctx, files: ctx.step(deploy, files.path, "dist/app"),
@@ -181,6 +210,24 @@ async def test_changed_files_rerun_only_a_step_that_takes_them_as_input(spelling
             results.append(await team.call(ANN, Say(f"{spelling} {code}"), timeout=20))
             await team.undo(ANN)
     assert results == ([1, 1, 2, 2] if spelling in GIVEN else [1, 1, 1, 1])
+
+
+@pytest.mark.parametrize("spelling", ["save", "save-atomically", "save-beside", "append", "overwrite"])
+async def test_a_payment_that_only_saves_its_receipt_is_made_once_and_the_receipt_returns(spelling):
+    async with start() as team:
+        for code in ("good", "broken", "other"):
+            assert await team.call(ANN, Say(f"{spelling} {code}"), timeout=20) == 1
+            assert shell("cat code" if spelling == "overwrite" else "cat receipt", "project") == "good"
+            await team.undo(ANN)
+
+
+async def test_a_payment_that_appends_to_a_changed_file_waits_for_a_decision():
+    async with start() as team:
+        await team.call(ANN, Say("append-to-code good"))
+        await team.undo(ANN)
+        await team.send(ANN, Say("append-to-code broken"))
+        await until(lambda: team.participant_of(ANN).parked)
+    assert len(CALLS) == 1
 
 
 @pytest.mark.parametrize("kind", [Builder, Discreet])

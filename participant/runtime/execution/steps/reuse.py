@@ -57,7 +57,7 @@ async def take_undone(
     if inputs:
         notes += f"\n{GIVEN}{inputs}"
     if files and context.host.files is not None:
-        if not await files_of(context).manager.steps.write_again(context, call, token, files):
+        if not await files_of(context).manager.steps.write_again(context, call, token, files, inputs):
             return Reuse(doubt="the files that it may have written have changed since, or cannot be restored")
         notes += f"\n{call.files}"
     return Reuse(result=result, notes=notes)
