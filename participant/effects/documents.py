@@ -84,6 +84,8 @@ def shown_effect(entry: Entry, stands: str, turn: Parked | None = None, schema: 
         "waits": turn is not None,  # whether a turn waits for a decision
         # it is done, but the replay calls another step instead; did_not_happen runs that one
         "left_over": turn is not None and turn.cause == "diverged" and turn.intent.startswith(LEFT_OVER),
+        # the replay does not reach it; false for a step that it reaches, as with other arguments
+        "unmatched": turn is not None and turn.unmatched,
         "gaps": entry.blocking_gaps,  # names of the gaps that alone keep it in doubt; empty for any other step
         "why": why,  # reason of the doubt, or of the failure
         # JSON Schema of the result that a waiting turn wants; null if that is not known

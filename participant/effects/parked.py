@@ -35,3 +35,7 @@ class Parked(Plain, frozen=True, kw_only=True):
     """The cause. `reason` adds the agent's id and the commands that resolve it."""
     call: str = ""
     """What the turn calls if somebody says that the step did not happen; empty: that step."""
+    edit: str = ""
+    """A change of the code that would end the wait, if one is known."""
+    unmatched: bool = False
+    """The replay does not reach the step. Otherwise it does, and the step is in doubt or has other arguments."""

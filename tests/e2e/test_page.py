@@ -253,7 +253,7 @@ def test_a_step_in_doubt_or_that_has_diverged_is_settled(shop, tab):
 
     shop.give("payments/main", "Paid", "tip", order="tip", cents=100)
     diverged = tab.item("Steps in doubt", "diverged")
-    tab.expect(diverged.get_by_role("button")).to_have_text(["Take the recorded result", "Run the new step"])
+    tab.expect(diverged.get_by_role("button")).to_have_text(["Run the new step", "Take the recorded result"])
     tab.press("Take the recorded result")
     tab.confirm("Take it")
     block_until(lambda: shop.api("inputs/tip?wait=5s")["reply"] == "ch_tip_100")

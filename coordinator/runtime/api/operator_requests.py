@@ -213,6 +213,7 @@ class OperatorRequests:
             no-question: There is no such question.
             answered-before: Somebody has given another answer before.
             expired: The question has expired.
+            parked: Its turn waits for a decision or for other code, and cannot check the answer until then.
         """
         token = _token(request)
         body = await read_large_object(request, {"answer": object, "enums": list}, DECISION_BYTES_MAX)

@@ -153,7 +153,7 @@ function StepInDoubt({ row, decide }) {
     ".",
   );
   return html`
-    <${Item} row=${row} more=${html`<${Badge} word=${row.standing} />`}>
+    <${Item} row=${row} more=${html`<${Badge} word=${diverged && row.unmatched ? "unmatched" : row.standing} />`}>
       <p class="lead mono">${recordedCall}</p>
       <p><${ApiText} text=${why} />${isOperator() && !appState.status.stopped && " Check, then choose below."}</p>
       <p class="dim small">Token <span class="mono">${row.token}</span></p>
@@ -161,17 +161,18 @@ function StepInDoubt({ row, decide }) {
         ? html`
             ${"result" in row && html`<${Tree} value=${row.result} />`}
             <div class="row">
+              ${rerunButton}
               <${ActionButton}
                 label="Take the recorded result"
-                kind="primary"
+                danger
                 prompt="Continue with the recorded result?"
                 confirmLabel="Take it"
                 action=${() => settle({ take_recorded: true })}
               >
                 <p>Nothing is called for this step. ${row.agent} continues with the result of</p>
                 <${Quoted}>${recordedCall}<//>
+                <p>If <code>${call}</code> is another action, such as another payment, it will never happen.</p>
               <//>
-              ${rerunButton}
             </div>
           `
         : html`

@@ -160,7 +160,7 @@ class SleepingTurns(Part, Sleeping):
             return False
         if host.stopped or host.parked is not None or host.next_retry() is not None:
             return False
-        return bool(host.mailbox)
+        return bool(host.mailbox) and not host.hold_reason
 
     def answered(self, agent: str, token: str) -> None:
         self._resume(agent, token)

@@ -161,9 +161,11 @@ class Questions:
             Unsavable: The value does not have the type that the question wants.
         """
         await self.sleeping.ask_again(token)
-        await self.interrupted.wait_asked({token})
+        if not self._why_parked(token):
+            await self.interrupted.wait_asked({token})
         question = self._listed(token)
-        if self._runner.strict and question is not None and question.answer is None:
+        awaits_replay = self._runner.strict and not self._why_parked(token)
+        if awaits_replay and question is not None and question.answer is None:
             await self._wait_for_answer_type(question)
             question = self._listed(token)
         schema = None if question is None else question.answer
@@ -174,7 +176,7 @@ class Questions:
         known = await self._ledger.ask(lambda: self._ledger.backend.entry(token))
         if known is None and question is not None and question.asked_at:
             reason = "its turn has woken, and waits for a decision or another attempt before it asks again"
-            raise Refused("not-running", f"question {token} cannot be answered yet: {reason}. See `cleancut status`")
+            raise self._not_yet(token, reason, "See `cleancut status`")
         if known is None or known.kind is not Kind.QUESTION:
             raise Refused("no-question", f"there is no question {token[:64]!a}")
         agent = known.assignments[-1].agent
@@ -182,7 +184,7 @@ class Questions:
         if self._runner.strict and schema is None and not (known.ended or elsewhere):
             # An answer is final, so one of the wrong type would fail every attempt of its turn.
             reason = "its turn has not reached it again, so the answer's type cannot be checked"
-            raise Refused("not-running", f"question {token} cannot be answered yet: {reason}. {self._remedy(agent)}")
+            raise self._not_yet(token, reason, self._remedy(agent))
         if not known.ended and known.closed_after >= 0:
             if elsewhere and not self._ledger.backend.shared:
                 raise Refused("no-question", f"question {token} has moved with {agent}; answer it at that agent's host")
@@ -218,11 +220,25 @@ class Questions:
             agents |= {asked.token: host.id for asked in tuple(host.questions.values()) if asked.answer is None}
         return {token for token, agent in agents.items() if self.sleeping.of(agent) is None}
 
+    def _not_yet(self, token: str, reason: str, remedy: str) -> Refused:
+        """Refuse an answer. Clients repeat a request after ``not-running``, which is in vain for a parked turn."""
+        parked = self._why_parked(token)
+        code = "parked" if parked else "not-running"
+        return Refused(code, f"question {token} cannot be answered yet: {reason}. {parked or remedy}")
+
+    def _why_parked(self, token: str) -> str:
+        """Explain that a question's turn needs an operator or a deploy, or return ""."""
+        agent = self.interrupted.agents().get(token)
+        host = next((host for host in self._hosts if host.id == agent or token in host.questions), None)
+        if host is None or host.turn is not None:
+            return ""
+        if host.parked is not None and not host.parked.again_at:
+            return "The turn is parked; see `cleancut steps list --in-doubt`"
+        return "The turn waits for other code; see `cleancut status`" if host.hold_reason or host.stopped else ""
+
     def _remedy(self, agent: str) -> str:
         """Say what lets an agent's turn reach a later question."""
         host = next((host for host in self._hosts if host.id == agent), None)
-        if host is not None and host.parked is not None:
-            return "The turn is parked; see `cleancut steps list --in-doubt`"
         listed = () if host is None else host.questions
         if earlier := next((token for token in listed if token in self.awaited), None):
             return f"Answer question {earlier} first, for which it waits"
