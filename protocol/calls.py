@@ -22,6 +22,8 @@ FAILING_TYPE: Final = "cleancut.failing"
 SIGNAL: Final = 0
 """The version of the types above, and of no other message. These *signals* wait for no turn."""
 CALL: Final = "call"
+CHILD: Final = "child"
+"""The `FinishedStep.shown` of the call that ``ctx.start`` makes. Other calls have the id of their step there."""
 
 UNDO_PREFIX: Final = "cleancut:"
 """Prefix of the message types in `protocol.undo.orders`. Unlike hooks and signals, these are ordinary calls."""
@@ -68,7 +70,7 @@ class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
     value: bytes = b""
     """msgpack of what the handler returned; empty: the request is a dead letter, or was cancelled or rejected."""
     reason: str = ""
-    """Why there is no value."""
+    """Why there is no value. An answer without even a reason withdraws a failure: the dead letter is being retried."""
     error: bytes = b""
     """The `Rejected` that the handler raised (`participant.agents.steps.errors`)."""
     read: bool = False
@@ -97,6 +99,8 @@ class CallNote(msgspec.Struct, frozen=True, omit_defaults=True):
     """Sent as a read-only request. Those can be lost, so the turn resends it until the answer arrives."""
     after_cancel: bool = False
     """Sent after the handler received its turn's cancellation, which therefore does not apply to this call."""
+    ends_with_wait: bool = False
+    """The callee is cancelled if the caller cancels its wait."""
 
 
 encode: Final = msgspec.msgpack.Encoder().encode

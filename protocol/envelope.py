@@ -105,6 +105,16 @@ class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return self.version < 0
 
     @property
+    def is_child_start(self) -> bool:
+        """Whether it is the call of a workflow's ``ctx.start``. It begins a task, and nobody need be waiting for it."""
+        return self.version < 0 and self.token == self.target and not self.begun_by and self.source != OUTSIDE
+
+    @property
+    def is_request(self) -> bool:
+        """Whether it is a call that another agent makes within its own task."""
+        return self.version < 0 and self.source != OUTSIDE and not self.is_child_start
+
+    @property
     def begins_agent(self) -> bool:
         """Whether it creates an on-demand agent. An external cancellation does, since it may precede its input."""
         return bool(self.version) or self.source == OUTSIDE
@@ -130,6 +140,6 @@ def priority_of(message: Envelope, of_kind: int) -> int:
 
 def starts_task(message: Envelope) -> bool:
     """Whether a message is the first of its task: an input, a scheduled message, or one that was sent as a new task."""
-    if message.source == OUTSIDE or (message.token and not message.is_call):
+    if message.source == OUTSIDE or (message.token and not message.is_request):
         return True
     return message.timer is not None and message.timer.of_tick

@@ -112,6 +112,8 @@ class CallSettings(NamedTuple):
     answer: Any
     timeout_ns: int | None
     diverged: str
+    ends_with_wait: bool = False
+    """See `CallNote.ends_with_wait`."""
 
 
 class Threads(Protocol):

@@ -118,6 +118,8 @@ class RetryPhase(msgspec.Struct, frozen=True):
     name: Literal["list", "reopen", "retry"]
     requests: tuple[bytes, ...] = ()
     by: str = ""
+    confirmed: bool = False
+    """``reopen`` also removes the errors on which a workflow has acted."""
 
 
 class ProbeTasks(msgspec.Struct, frozen=True, kw_only=True, tag="probe-tasks"):

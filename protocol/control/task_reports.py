@@ -67,6 +67,8 @@ class TaskReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The ids of dead letters that are calls from other agents."""
     failed_tasks: list[str] = []
     """The tasks that have something to retry."""
+    unconfirmed: dict[str, str] = {}
+    """By task: what a workflow has done after the error with which it has failed."""
     retried: int = 0
     durable: bool = True
     """Whether the retries survive a crash."""

@@ -19,7 +19,7 @@ PAUSED: Final = "paused"
 RESUMED: Final = "resumed"
 CANCELLED: Final = "cancelled"
 TaskMode: TypeAlias = Literal["paused", "resumed", "cancelled"]
-TaskAction: TypeAlias = Literal["status", "wait", "pause", "resume", "cancel", "retry"]
+TaskAction: TypeAlias = Literal["status", "wait", "pause", "resume", "cancel", "retry", "retry-confirmed"]
 TASK_RESUMING_NS: Final = 30_000_000_000
 """How long an announced resume suspends overtaking. The request may be withdrawn, or its leader may die."""
 

@@ -87,7 +87,7 @@ def state_of(turn: Turn) -> str:
     """Return the turn state that a record implies."""
     outcome = turn.outcome
     message = turn.message
-    if outcome == COMMITTED or (outcome in {CANCELLED, REJECTED} and message.is_call and message.source != OUTSIDE):
+    if outcome == COMMITTED or (outcome in {CANCELLED, REJECTED} and message.is_request):
         return DONE  # the caller's turn determines the effect on the task
     if outcome == REDONE:
         return DONE

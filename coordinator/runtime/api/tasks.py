@@ -31,6 +31,7 @@ _STATUS_OF: Final = {
     "no-history": 409,
     "no-task": 404,
     "task-cancelled": 409,
+    "needs-confirmation": 409,
     "full": 409,
     "busy": 429,
     "not-found-yet": 503,
@@ -88,10 +89,17 @@ class TaskRoutes:
     async def retry(self, request: web.Request) -> web.Response:
         """Retry the dead letters of a task, and resume the agents that its messages have stopped.
 
+        Query:
+            confirm: ``true`` also retries a workflow that has [acted on its error](docs/workflows.md#errors).
+
+        Refusals:
+            needs-confirmation: A workflow has acted on its error. The message says what it has done.
+
         Returns:
             `protocol.control.tasks.TaskStatus`.
         """
-        return await self._handle(request, "retry")
+        is_confirmed = request.query.get("confirm") == "true"
+        return await self._handle(request, "retry-confirmed" if is_confirmed else "retry")
 
     async def cancel_many(self, request: web.Request) -> web.Response:
         """Cancel the selected tasks that have not finished.

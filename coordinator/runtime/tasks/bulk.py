@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
@@ -60,7 +61,8 @@ class BulkActions:
         for start in range(0, len(tokens), TASKS_PER_PROBE_MAX):
             batch = tuple(tokens[start : start + TASKS_PER_PROBE_MAX])
             if action == "retry":
-                await self.retry(batch, by, result)
+                skipped = await self.retry(batch, by, result)
+                result.unanswered += skipped
                 continue
             answers = await probe(self._coordinator, ProbeTasks(tokens=batch))
             await self._cancel([token for token in batch if has_pending(answers, token)], by, result)
@@ -149,12 +151,27 @@ class BulkActions:
                 )
             await asyncio.sleep(_POLL_SECONDS)
 
-    async def retry(self, tokens: tuple[str, ...], by: str, result: BulkResult) -> None:
-        """Run the phases of a retry for tasks that fit into one probe, and add the outcome to `result`."""
+    async def retry(
+        self, tokens: tuple[str, ...], by: str, result: BulkResult, *, confirmed: bool = False
+    ) -> list[str]:
+        """Run the phases of a retry for tasks that fit into one probe, and add the outcome to `result`.
+
+        Returns:
+            An explanation for each task that was skipped because it needs a confirmation.
+        """
         answers = await probe(self._coordinator, ProbeTasks(tokens=tokens, retry=RetryPhase("list")))
+        unconfirmed = {token: why for report in answers.reports for token, why in report.unconfirmed.items()}
+        if unconfirmed and not confirmed:
+            # The whole task waits: its other dead letters may be the very work that was compensated.
+            skipped = [_needs_confirmation(token, why) for token, why in unconfirmed.items()]
+            if others := tuple(token for token in tokens if token not in unconfirmed):
+                skipped += await self.retry(others, by, result)
+            return skipped
         if not result.dry_run:
-            if requests := tuple(request for report in answers.reports for request in report.failed_requests):
-                await probe(self._coordinator, ProbeTasks(tokens=tokens, retry=RetryPhase("reopen", requests)))
+            requests = tuple(request for report in answers.reports for request in report.failed_requests)
+            if requests or unconfirmed:
+                reopen = RetryPhase("reopen", requests, confirmed=confirmed)
+                await probe(self._coordinator, ProbeTasks(tokens=tokens, retry=reopen))
             answers = await probe(self._coordinator, ProbeTasks(tokens=tokens, retry=RetryPhase("retry", by=by)))
         result.tasks += dict.fromkeys(token for report in answers.reports for token in report.failed_tasks)
         result.retried += sum(report.retried for report in answers.reports)
@@ -167,3 +184,11 @@ class BulkActions:
             result.unanswered.append("some agents have no host at the moment, and their messages were not retried")
         if not all(report.durable for report in answers.reports):
             result.unanswered.append("no epoch has the retry yet, so a crash would bring the dead letters back")
+        return []
+
+
+def _needs_confirmation(token: str, why: str) -> str:
+    return (
+        f"{why}. A retry would continue as if that had not happened. If that is safe, run "
+        f"`cleancut task retry {shlex.quote(token)} --confirm`, or call retry_failed(confirm=True)"
+    )

@@ -94,7 +94,7 @@ class TaskService:
             agent: Limits a pause or cancellation to this agent.
 
         Raises:
-            Refused: ``no-task``, ``task-cancelled``, ``full``, or a transient error.
+            Refused: ``no-task``, ``task-cancelled``, ``needs-confirmation``, ``full``, or a transient error.
         """
         if not (0 < len(token) <= TOKEN_CHARS_MAX and token.isprintable()):
             raise _no_task(token)
@@ -117,8 +117,8 @@ class TaskService:
                 self._require_task(view)
             if authorize is not None:
                 authorize(view)
-            if action == "retry":
-                return await self._retry(token, by)
+            if action in {"retry", "retry-confirmed"}:
+                return await self._retry(token, by, confirmed=action == "retry-confirmed")
             if action == "wait":
                 first = view
                 view = await self._wait(view, seconds, wait_id)
@@ -266,13 +266,14 @@ class TaskService:
             await self._resumes.wait_until_safe(token)
         await self._controls.set_mode((token,), mode, by, agent)
 
-    async def _retry(self, token: str, by: str) -> TaskStatus:
+    async def _retry(self, token: str, by: str, *, confirmed: bool) -> TaskStatus:
         control = self._ledger.state.tasks.get(token)
         if control is not None and control.cancels_all:
             raise Refused("task-cancelled", f"task {token!a} is cancelled; start it again with a new token")
         result = BulkResult()
         await self.bulk.wait_for_handovers()
-        await self.bulk.retry((token,), by, result)
+        if skipped := await self.bulk.retry((token,), by, result, confirmed=confirmed):
+            raise Refused("needs-confirmation", skipped[0])
         status = self._status(await self._progress(token))
         status.retried = result.retried
         status.unanswered = list(dict.fromkeys((*status.unanswered, *result.unanswered)))

@@ -63,7 +63,8 @@ class Flows:
     def of(self, message: Envelope) -> Flow:
         """Return a message's flow."""
         kind = message.target.partition("/")[0]
-        group = Group(kind, message.type, message.is_call, priority_of(message, self.priorities.get(kind, 0)))
+        is_awaited = message.is_call and not message.is_child_start
+        group = Group(kind, message.type, is_awaited, priority_of(message, self.priorities.get(kind, 0)))
         if message.target in self.overloaded:
             return Flow(group, (message.target,))
         if kind not in self.labels:

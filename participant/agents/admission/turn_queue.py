@@ -21,7 +21,6 @@ from participant.agents.scheduling.timers import is_tick
 from protocol.calls import SIGNAL
 from protocol.control.permits import LimitBacklog
 from protocol.control.tasks import CANCELLED, PAUSED
-from protocol.envelope import OUTSIDE
 from protocol.limits import BACKLOG_MESSAGES_PER_AGENT_MAX
 
 if TYPE_CHECKING:
@@ -314,4 +313,4 @@ def _is_stalled(host: AgentHost) -> bool:
 
 def _is_awaited(message: Envelope, position: int) -> bool:
     """Whether a message at this position of a mailbox makes its agent exempt."""
-    return message.version == SIGNAL or (message.is_call and (message.source != OUTSIDE or position > 0))
+    return message.version == SIGNAL or (message.is_call and (message.is_request or position > 0))

@@ -7,7 +7,7 @@ sends the answer to itself, and the key table keeps it (`participant.snapshots.k
 from __future__ import annotations
 
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from blake3 import blake3
 
@@ -43,6 +43,12 @@ def signal(source: str, target: str, name: str, body: object) -> tuple[Envelope,
     return envelope, encode(envelope)
 
 
+class Refusal(NamedTuple):
+    """Returned by Cleancut's own handlers: the caller gets this error, but the turn commits, and has not failed."""
+
+    error: Exception
+
+
 def answering(entry: Handler, agent: Agent) -> Handler:
     """Wrap a handler so that its return value is sent to the caller."""
     declared = returned_by(getattr(type(agent), entry.name, entry.function))
@@ -51,11 +57,10 @@ def answering(entry: Handler, agent: Agent) -> Handler:
         ctx.check_open()
         request = cast("MailboxHost", ctx.host).mailbox[0][0]
         target, request_type = (ctx.self_id, "") if request.source == OUTSIDE else (request.source, request.type)
-        body = Answer(
-            request.id,
-            request_type,
-            *encode_answer(value, declared, ctx.self_id, strict=ctx.strict),
-        )
+        if type(value) is Refusal:
+            body = rejection(request, value.error)
+        else:
+            body = Answer(request.id, request_type, *encode_answer(value, declared, ctx.self_id, strict=ctx.strict))
         delivery = signal(ctx.self_id, target, ANSWER_TYPE, body)
         if len(delivery[1]) > MESSAGE_BYTES_MAX:
             raise too_long(f"answer to {request.type}", len(delivery[1]))
@@ -88,7 +93,7 @@ def rejection_in(error: BaseException | None) -> Rejected | None:
     return error if isinstance(error, Rejected) else None
 
 
-def rejection(request: Envelope, error: Rejected, *, read: bool = False) -> Answer:
+def rejection(request: Envelope, error: Exception, *, read: bool = False) -> Answer:
     """Build the answer to a rejected request. The error's cause is omitted, because it is not meant for callers."""
     if request.source == OUTSIDE:
         vars(error).pop(REPAIRABLE, None)  # only a calling agent needs it, in case it has no caller itself

@@ -16,15 +16,16 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 from blake3 import blake3
 
-from participant.agents.hosting.cancelling import CLEANUP_SUFFIX, apply_cancellation
+from participant.agents.hosting.cancelling import CLEANUP_SUFFIX, apply_cancellation, mark_failed_child
 from participant.agents.steps.identity import Identity, Match, compare, decode_identity
-from protocol.calls import ANSWER_TYPE, CALL, CANCEL_TYPE, SIGNAL, decode_answer, decode_note
+from protocol.calls import ANSWER_TYPE, CALL, CANCEL_TYPE, SIGNAL, Answer, decode_answer, decode_note
+from protocol.envelope import OUTSIDE
 from protocol.epochs.journal import with_call_note
 from protocol.ids import MESSAGE_ID_BYTES
 
 if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
-    from protocol.calls import Answer, CallNote
+    from protocol.calls import CallNote
     from protocol.envelope import Envelope
     from protocol.epochs.journal import FinishedStep
 
@@ -173,7 +174,10 @@ def pop_signals(host: AgentHost, count: int) -> list[tuple[Envelope, bytes]]:
 def _answered(entry: FinishedStep, answer: Answer) -> FinishedStep:
     """Add an answer to a call entry. A retried dead letter is answered again, but a value or a rejection is final."""
     earlier = decode_note(entry.result).answer
-    return entry if earlier is not None and (earlier.value or earlier.error) else with_call_note(entry, answer=answer)
+    if earlier is not None and (earlier.value or earlier.error):
+        return entry
+    is_withdrawal = answer == Answer(answer.request, answer.to)
+    return with_call_note(entry, answer=None if is_withdrawal else answer)
 
 
 def apply_signal(host: AgentHost, message: Envelope) -> Answer | None:
@@ -184,6 +188,8 @@ def apply_signal(host: AgentHost, message: Envelope) -> Answer | None:
     """
     if message.type == CANCEL_TYPE:
         apply_cancellation(host, message)
+        if host.agent.__cleancut_fallback__ and message.source != OUTSIDE:
+            mark_failed_child(host.dead_letters, message)
     if message.type != ANSWER_TYPE:
         return None
     answer = decode_answer(message.body)

@@ -49,6 +49,11 @@ class Send:
     id: bytes = b""
     """Assigned by `SendMatcher`."""
 
+    @property
+    def type(self) -> str:
+        """The type of its message, or the name of its sink."""
+        return self.request.name.partition(" ")[2]
+
 
 class SendMatcher:
     """Assigns ids to the sends of one run.

@@ -21,7 +21,7 @@ from protocol.calls import CALL
 from protocol.epochs.journal import EXCHANGES, REPLAY_HISTORY, ROUND
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Container, Mapping
 
     from participant.agents.steps.rules import StepCall
     from protocol.epochs.journal import FinishedStep, Position
@@ -44,14 +44,16 @@ def next_round(journal: dict[Position, FinishedStep], failed: FinishedStep) -> N
     journal[entry.position] = entry
 
 
-def reset_failed_steps(journal: dict[Position, FinishedStep], error: BaseException) -> None:
-    """Prepare the journal of a message for a retry, after its last attempt has raised this error."""
+def reset_failed_steps(
+    journal: dict[Position, FinishedStep], error: BaseException, final: Container[Position] = ()
+) -> None:
+    """Prepare the journal of a message for a retry, after its last attempt has raised. `final` failures stay."""
     if not _comes_from_step(error, _DEPTH_MAX):
         return
     for step in reversed(
         [step for step in journal.values() if not step.kind.startswith((ROUND, CALL, REPLAY_HISTORY, *EXCHANGES))]
     ):
-        if took_effect(step):
+        if took_effect(step) or step.position in final:
             return
         next_round(journal, step)
 

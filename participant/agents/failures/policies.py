@@ -181,6 +181,11 @@ def _outbox_full_in(error: BaseException | None) -> OutboxFull | None:
     return None
 
 
+def is_backpressure(error: BaseException) -> bool:
+    """Whether an attempt has failed only because an outbox is full, or a target has no host yet."""
+    return isinstance(error, NoHost) or _outbox_full_in(error) is not None
+
+
 class Unhandled(SnapshotError):
     """A handler cannot take its message now. It becomes a dead letter at once, whatever the failure policy."""
 

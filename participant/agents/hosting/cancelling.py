@@ -22,7 +22,7 @@ import msgspec
 
 from participant.agents.messaging.messages import RESERVED_PREFIX
 from participant.agents.scheduling.timers import is_tick
-from protocol.calls import CALL, UNDO_PREFIX, decode_note
+from protocol.calls import CALL, CHILD, UNDO_PREFIX, decode_note
 from protocol.envelope import OUTSIDE
 from protocol.epochs.journal import CANCEL, FinishedStep, Position
 from protocol.errors import Refused
@@ -32,6 +32,7 @@ from protocol.limits import CANCEL_COMMITS_MAX, EARLY_CANCELS_MAX
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator
 
+    from participant.agents.failures.dead_letters import DeadLetterQueue
     from participant.agents.hosting.interface import MailboxHost
     from protocol.envelope import Envelope
 
@@ -73,6 +74,15 @@ def apply_cancellation(host: MailboxHost, request: Envelope) -> None:
     for turn in early[:-EARLY_CANCELS_MAX]:
         del host.journals[turn]
     host.touch()
+
+
+def mark_failed_child(letters: DeadLetterQueue, request: Envelope) -> None:
+    """Mark a workflow that is a dead letter when its parent cancels it, so that a retry only cleans up."""
+    for identity, commits in _decode_request(request.body):
+        letter = letters.get(identity)
+        if letter is not None and not any(step.kind == CANCEL for step in letter.steps):
+            mark = new_mark(letter.message.turn_id, commits, request.source)
+            letters.replace(msgspec.structs.replace(letter, steps=(*letter.steps, mark)))
 
 
 def new_mark(turn: bytes, commits: int, by: str) -> FinishedStep:
@@ -128,7 +138,7 @@ def calls_to_cancel(entries: Iterable[FinishedStep], unreached: Container[bytes]
     follows_mark = False
     for entry in entries:
         follows_mark = follows_mark or entry.kind == CANCEL
-        if entry.kind != CALL:
+        if entry.kind != CALL or entry.shown == CHILD:  # a started child is a task of its own
             continue
         note = decode_note(entry.result)
         # Releases before 0.5.0 did not set the flag, so their cleanup shows only in the order of the journal.

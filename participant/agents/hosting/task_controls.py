@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from participant.agents.hosting.cancelling import mark_of, new_mark, put_mark
 from protocol.calls import UNDO_PREFIX
 from protocol.control.tasks import CANCELLED, PAUSED, RESUMED
-from protocol.envelope import OUTSIDE, task_of
+from protocol.envelope import task_of
 from protocol.headers import CLEANUP
 
 if TYPE_CHECKING:
@@ -94,7 +94,7 @@ class TaskControls:
             return ""
         if CLEANUP in message.headers:
             return ""
-        is_request = message.is_call and message.source != OUTSIDE
+        is_request = message.is_request
         if control.agent and (is_request or message.target != control.agent):
             return PAUSED if control.others == PAUSED else ""
         if is_request and not (control.ended_in or token in self._acknowledged):

@@ -33,7 +33,7 @@ from protocol.epochs.journal import REPLAY_HISTORY, FinishedStep, Position
 from protocol.history.records import Step, merge_step
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Collection, Iterable
 
     from participant.effects.entries import Entry
     from protocol.envelope import Envelope
@@ -375,6 +375,14 @@ class ReplayHistory:
         self.events[: self.at] = _without(self.events[: self.at], forget)
         self.at = 0
         self.failures = self.failures + 1
+        self._changed(0)
+
+    def forget(self, positions: Collection[Position]) -> None:
+        """Before the replay starts, drop the events at these positions."""
+        self.events = _without(self.events, lambda event: event.of in positions)
+        for position in positions:
+            self.ahead.pop(position, None)
+            self.errors.pop(position, None)
         self._changed(0)
 
     def replace_last(self, position: Position) -> None:

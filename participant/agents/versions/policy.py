@@ -220,7 +220,7 @@ class MessageVersions:
         A call is never retried automatically: its caller was told that it failed, and may have acted on that.
         """
         message = letter.message
-        if not letter.reason.startswith(_UNDONE) or message.is_call:
+        if not letter.reason.startswith(_UNDONE) or (message.is_call and not message.is_child_start):
             return False
         handled = self._handled_type((message.target.partition("/")[0], message.type, message.version))
         if handled is None or self.mismatch(message.target, message.type, message.version, message.body):

@@ -32,10 +32,10 @@ from participant.agents.replay.history import failed_calls_in
 from participant.runtime.base.backoff import Backoff
 from participant.runtime.base.part import Part
 from participant.runtime.base.threads import THREADS_MAX, DaemonThreads, in_thread
-from protocol.calls import ANSWER_TYPE, CALL, CANCELLED, decode_answer
+from protocol.calls import ANSWER_TYPE, CALL, CANCELLED, CHILD, decode_answer
 from protocol.control.alerts import INCOMPLETE_HISTORY, Alert, one_line
 from protocol.envelope import MIGRATION_TYPE, Envelope
-from protocol.epochs.journal import CANCEL, REPLAY_HISTORY
+from protocol.epochs.journal import CANCEL, FAILURE, REPLAY_HISTORY
 from protocol.errors import describe
 from protocol.history.names import TOMBSTONES, TURNS
 from protocol.history.records import (
@@ -372,7 +372,9 @@ class Recorder(Part):
         journal: Iterable[FinishedStep], failures: dict[Position, Step], answered: dict[bytes, int]
     ) -> list[Step]:
         steps = []
-        for entry in (record for record in journal if record.kind not in {REPLAY_HISTORY, CANCEL}):
+        for entry in (record for record in journal if record.kind not in {REPLAY_HISTORY, CANCEL, FAILURE}):
+            if entry.kind == CALL and entry.shown == CHILD:
+                continue  # the entry of its send shows it
             step = step_of(entry, answered)
             failure = failures.pop(entry.position, None)
             if failure is not None and step.kind == CALL and (step.state == "open" or step.state == failure.state):

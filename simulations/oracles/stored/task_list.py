@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
-from protocol.envelope import OUTSIDE
 from protocol.history.tasks import NO_END, TaskQuery, TaskReader
 from protocol.storage.listing import list_sizes
 from simulations.world.violations import Violation
@@ -38,9 +37,7 @@ def check_task_list(store: ObjectStore, links: Links, standing: list[Turn]) -> N
     }
     states: defaultdict[str, set[str]] = defaultdict(set)
     for record in last.values():
-        answered = (
-            record.outcome in {"cancelled", "rejected"} and record.message.is_call and record.message.source != OUTSIDE
-        )
+        answered = record.outcome in {"cancelled", "rejected"} and record.message.is_request
         states[record.message.origin].add("done" if answered else _STATE_OF[record.outcome])
     everything = sorted((task, min(turn_states, key=_RANKS.index)) for task, turn_states in states.items())
     waiting = sorted((task, "waiting") for task, turn_states in states.items() if "waiting" in turn_states)

@@ -118,30 +118,35 @@ def cancel(session: Session, *, token: str | None, **options: object) -> None:
 
 @click.command()
 @click.argument("token", required=False, callback=_not_empty)
+@click.option("--confirm", is_flag=True, help="Retry a workflow although it has acted on its error. Needs a TOKEN.")
 @bulk_options
 @pass_session
-def retry(session: Session, *, token: str | None, **options: object) -> None:
+def retry(session: Session, *, token: str | None, confirm: bool, **options: object) -> None:
     """Retry a task's dead letters, and resume the agents that it has stopped. Finished steps are not repeated.
 
     With filters instead of a TOKEN, retry every task that matches all of them.
     """
-    _act(session, "retry", token, options)
+    if confirm and token is None:
+        raise click.UsageError("--confirm needs a TOKEN: check each workflow by itself")
+    _act(session, "retry", token, options, {"confirm": "true"} if confirm else None)
 
 
-def _act(session: Session, action: str, token: str | None, options: dict[str, Any]) -> None:
+def _act(
+    session: Session, action: str, token: str | None, options: dict[str, Any], query: dict[str, object] | None = None
+) -> None:
     if (selection := selection_of(token, options)) is not None:
         act_on_many(session, action, selection, dry_run=options["dry_run"], yes=options["yes"])
         return
     assert token is not None, "there is no filter"
-    document = _post(session, token, action)
+    document = _post(session, token, action, query)
     if action == "retry" and not session.as_json:
         say(f"retried {plural(document['retried'], 'message')}")
     _print(session, document)
 
 
-def _post(session: Session, token: str, action: str) -> Any:  # noqa: ANN401 - JSON
+def _post(session: Session, token: str, action: str, query: dict[str, object] | None = None) -> Any:  # noqa: ANN401 - JSON
     return session.client.call(
-        "POST", "tasks", token, action, body={}, timeout=session.given.timeout or HISTORY_SECONDS
+        "POST", "tasks", token, action, query=query, body={}, timeout=session.given.timeout or HISTORY_SECONDS
     )
 
 

@@ -82,9 +82,14 @@ class TaskHandle:
         """Cancel all turns, messages and timers of the task. `wait` returns once its handlers have cleaned up."""
         return await self._act("cancel", timeout)
 
-    async def retry_failed(self, *, timeout: float | None = 60) -> int:
-        """Retry the task's dead letters, and resume the agents that it has stopped. Returns how many there were."""
-        status = await self._act("retry", timeout)
+    async def retry_failed(self, *, confirm: bool = False, timeout: float | None = 60) -> int:
+        """Retry the task's dead letters, and resume the agents that it has stopped. Returns how many there were.
+
+        Raises:
+            Refused: ``needs-confirmation``: a workflow has acted on its error, for example with a refund. With
+                `confirm`, it tries the failed call again, and continues as if it had not.
+        """
+        status = await self._act("retry-confirmed" if confirm else "retry", timeout)
         if status.unanswered:
             log.warning("the retry of task %a may be incomplete: %s", self.token, "; ".join(status.unanswered))
         return status.retried
@@ -121,6 +126,8 @@ def http_sender(link: ApiLink) -> Send:
             response = await poll(f"task-status/{name}", math.inf if seconds is None else seconds)
         elif action == "status":
             response = await link.ask("GET", f"task-status/{name}", seconds=None)
+        elif action == "retry-confirmed":
+            response = await link.ask("POST", f"tasks/{name}/retry", query={"confirm": "true"}, body={}, seconds=None)
         else:
             response = await link.ask("POST", f"tasks/{name}/{action}", body={}, seconds=None)
         return msgspec.convert(response, TaskStatus)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
+from participant.agents.exchanges.final_errors import confirmed, last_failure
 from participant.runtime.cluster.tasks.tally import stopped_by
 from protocol.calls import CALL, decode_note
 from protocol.control.task_reports import TaskReport
@@ -39,13 +40,22 @@ async def retry_failed(core: Core, failures: Failures, tokens: frozenset[str], p
     if phase.name == "list":
         messages = (letter.message for _, letter in letters)
         requests = [message.id for message in messages if message.is_call and message.source != OUTSIDE]
+        unconfirmed = {
+            letter.message.origin: f"{host.id} has acted on its error: {failure.actions}"
+            for host, letter in letters
+            if (failure := last_failure(letter.steps)).final
+        }
         return TaskReport(
-            failed_requests=requests[:_REQUESTS_MAX], failed_tasks=failed, retried=len(letters) + len(stopped)
+            failed_requests=requests[:_REQUESTS_MAX],
+            failed_tasks=failed,
+            unconfirmed=unconfirmed,
+            retried=len(letters) + len(stopped),
         )
     if phase.name == "reopen":
         reopened = frozenset(phase.requests)
         for host, letter in letters:
-            steps = tuple(_without_failure(step, reopened) for step in letter.steps)
+            steps = confirmed(letter.steps) if phase.confirmed else letter.steps
+            steps = tuple(_without_failure(step, reopened) for step in steps)
             if steps != letter.steps:
                 failures.amend(host, replace(letter, steps=steps))
         return TaskReport()
