@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import msgspec
 from msgspec.structs import replace
 
-from protocol.control.tasks import TaskFailure, TaskQuestion, UnsettledStep
+from protocol.control.tasks import TaskFailure, TaskQuestion, TaskWait, UnsettledStep
 from protocol.task_counts import TaskCounts, sum_counts
 
 if TYPE_CHECKING:
@@ -28,6 +28,12 @@ class LocalWork(msgspec.Struct, kw_only=True, omit_defaults=True):
     questions: list[TaskQuestion] = []
     unsettled: list[UnsettledStep] = []
     failures: list[TaskFailure] = []
+    waits: list[TaskWait] = []
+    awaits_message: bool = False
+    retrying: int = 0
+    """How many of its queued messages have failed, and wait for their next attempt."""
+    status: str = ""
+    """That of the workflow which has started the task."""
 
     @property
     def counts(self) -> TaskCounts:

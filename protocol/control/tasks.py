@@ -180,18 +180,31 @@ class LimitWait(JsonStruct, kw_only=True):
     """Why: ``concurrency``, ``rate``, ``tokens``, ``retry-after``, ``paused``, ``worker`` or ``recovery``."""
 
 
+class TaskWait(JsonStruct):
+    """Something that a turn of a task waits for."""
+
+    agent: str
+    """The agent that waits."""
+    kind: str
+    """``message``, ``sleep``, ``call``, or ``retry`` between two attempts."""
+    what: str
+    """The message types, the called agent, or the last attempt's error."""
+    until_ms: int | None = None
+    """When the turn continues at the latest, in milliseconds since 1970; null if that is not known."""
+
+
 class TaskStatus(JsonStruct, kw_only=True):
     """The state and progress of a task."""
 
     token: str
     """The task's token."""
     state: str
-    """The first that applies of ``cancelled``, ``paused``, ``failed``, ``waiting`` for a person, ``running``,
-    ``undone`` and ``done``. A failed or cancelled task may still have work: see ``finished``."""
+    """The first that applies of ``cancelled``, ``paused``, ``failed``, ``waiting`` for a person or a message,
+    ``running``, ``undone`` and ``done``. A failed or cancelled task may still have work: see ``finished``."""
     finished: bool = False
     """No message of the task is left in any mailbox, timer, turn or channel, and no crash can change that."""
     status: str = ""
-    """From a `WorkflowHandle`: the workflow's latest ``ctx.set_status``."""
+    """A workflow's latest ``ctx.set_status``. After its end, only a `WorkflowHandle` has it."""
     agent: str = ""
     """The agent that received its first message; empty if that is not known."""
     labels: dict[str, str] = {}
@@ -214,6 +227,8 @@ class TaskStatus(JsonStruct, kw_only=True):
     """Up to 100 of its open questions."""
     unsettled: list[UnsettledStep] = []
     """Up to 100 of its steps that wait for ``cleancut steps settle``."""
+    waits: list[TaskWait] = []
+    """Up to 100 of the messages, times, replies and retries for which it waits."""
     limits: list[LimitWait] = []
     """The limits for which it waits."""
     failures: list[TaskFailure] = []

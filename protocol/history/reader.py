@@ -62,6 +62,8 @@ class HistoryReader:
         self._tombstones = [turn for turn in unstored if turn.outcome == FORGOTTEN]
         self.line = Lineage(self._links)
         """The incarnation lineage, covering all rollbacks since the returned turns."""
+        self.first_note: list[Turn] = []
+        """Of the notes that searches have passed, the one whose turn began first."""
         self.damaged: dict[str, str] = {}
         """Key -> error, for corrupt segments whose turns may be missing from the result."""
 
@@ -211,12 +213,11 @@ class HistoryReader:
             self.line = Lineage(self._links)
             hidden = hidden_by(tombstones, self.line)
             for turn in turns:
-                if (
-                    wanted(turn)
-                    and turn.number in numbers
-                    and turn.outcome not in NOTES
-                    and not is_hidden(turn, hidden)
-                ):
+                if not wanted(turn) or turn.number not in numbers or is_hidden(turn, hidden):
+                    continue
+                if turn.outcome in NOTES:
+                    self.first_note = [min([*self.first_note, turn], key=lambda note: note.began)]
+                else:
                     matches[sign * turn.number, turn.message.target] = turn
             best = sorted(matches)[:most]
             turns = []

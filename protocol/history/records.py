@@ -11,14 +11,14 @@ from msgspec.structs import replace
 from protocol.calls import ANSWER_TYPE, CALL, LOOK_TYPE, decode_answer, decode_note
 from protocol.envelope import Envelope
 from protocol.epochs.course import IN_DOUBT, Course, course_in, without_course
-from protocol.epochs.journal import ROUND, FinishedStep
+from protocol.epochs.journal import RECEIVE, ROUND, FinishedStep
 from protocol.headers import LABEL
 
 COMMITTED: Final = "committed"
 WAITING: Final = "waiting"
 RUNNING: Final = "running"
 NOTES: Final = frozenset({WAITING, RUNNING})
-"""Outcomes of *notes*: progress records that show an unfinished turn in the task list. `WAITING` needs a person."""
+"""Outcomes of *notes*: progress records that show an unfinished turn in the task list. `WAITING` needs input."""
 RETRIED: Final = "retried"
 DROPPED: Final = "dropped"
 """Outcomes that record an operator's decision about a failed message, rather than a turn."""
@@ -151,6 +151,11 @@ def merge_step(before: Step | None, now: Step) -> Step:
     return replace(now, began=before.began or now.began, failed_with=failed_with, course=course)
 
 
+def open_receives(types: Iterable[str]) -> list[Step]:
+    """The steps that show for which message types a workflow waits."""
+    return [Step(RECEIVE, name, 0, "open", 0, 0, "", b"", "") for name in dict.fromkeys(types)]
+
+
 def note_of(turn: Turn, outcome: str, number: int, steps: list[Step]) -> Turn:
     """A note of an open turn. Of its message it keeps only what the list of tasks shows."""
     labels = tuple(header for header in turn.message.headers if header[0].startswith(LABEL))
@@ -161,7 +166,8 @@ def note_of(turn: Turn, outcome: str, number: int, steps: list[Step]) -> Turn:
 
 def as_note(turn: Turn) -> Turn:
     """Convert an ``open`` record to a note, numbered by the turn's start time so that the number is stable."""
-    needed = [step for step in turn.steps if step.state == "open" and (step.kind == "question" or step.in_doubt)]
+    open_steps = (step for step in turn.steps if step.state == "open")
+    needed = [step for step in open_steps if step.kind in {"question", RECEIVE} or step.in_doubt]
     return note_of(turn, WAITING if needed or turn.parked else RUNNING, turn.number - turn.took // 1000, needed[:1])
 
 

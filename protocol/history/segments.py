@@ -27,7 +27,7 @@ from protocol.epochs.layers import zstd  # type: ignore[attr-defined]  # the one
 from protocol.errors import ObjectConflict, ObjectCorrupt, UnsupportedVersion
 from protocol.history.names import ListedSegment, key_of
 from protocol.history.records import DROPPED, FILES, NOTES, REDONE, RETRIED, UNDONE, Links, Turn, decode_turns
-from protocol.history.summaries import ANY_STATE, Summary, decode_summary, summary_of
+from protocol.history.summaries import ANY_STATE, PARENT_FACET, Summary, decode_summary, is_child, summary_of
 from protocol.history.totals import encode_tallies
 from protocol.limits import KIB, MIB
 from protocol.ports import ObjectStore
@@ -128,6 +128,7 @@ class OpenBlock:
         turns = self.turns
         numbers = [turn.number for turn in self.turns]
         names = {*map(attrgetter("message.target"), turns), *map(attrgetter("message.origin"), turns)} - {""}
+        names.update(PARENT_FACET + turn.message.source for turn in turns if is_child(turn.message))
         data = _frame(b"".join((struct.pack(">BI", 0xDD, len(self.records)), *self.records)))  # a msgpack array
         summary = summary_of(turns)
         if self.bytes >= _TALLIED_BYTES:

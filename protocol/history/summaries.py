@@ -16,7 +16,7 @@ from zlib import crc32
 import msgspec
 
 from protocol.calls import CANCELLED, REJECTED
-from protocol.envelope import OUTSIDE, starts_task
+from protocol.envelope import OUTSIDE, Envelope, starts_task
 from protocol.epochs.course import SETTLED
 from protocol.headers import LABEL
 from protocol.history.records import COMMITTED, FILES, REDONE, RETRIED, RUNNING, UNDONE, WAITING, Turn
@@ -29,6 +29,8 @@ INPUT: Final = ""
 """The facet of the tasks whose input has a record in the block."""
 STATUS_FACET: Final = "status: "
 """The facet of the tasks whose first workflow sets a status in the block. Another facet appends that status."""
+PARENT_FACET: Final = "parent: "
+"""With a workflow's id appended: the facet of its children. The index of a segment has these too."""
 ANY_STATE: Final = -1
 """`Summary.states` of a block from a release that did not store them."""
 _WORKFLOW_UPKEEP: Final = frozenset({"workflow.SetSchedule", "workflow.Tick", "workflow.AwaitEnd"})
@@ -83,6 +85,11 @@ def turn_key(turn: Turn) -> int:
     return key ^ (turn.outcome in {UNDONE, REDONE})  # a separate key, so a redo restores the old state
 
 
+def is_child(message: Envelope) -> bool:
+    """Whether an agent has started a task that is named after its target, as ``ctx.start`` does."""
+    return message.token == message.target and message.source != OUTSIDE and starts_task(message)
+
+
 def state_of(turn: Turn) -> str:
     """Return the turn state that a record implies."""
     outcome = turn.outcome
@@ -117,6 +124,8 @@ def summary_of(turns: Iterable[Turn]) -> Summary:
         facets[message.target.partition("/")[0]].add(task)
         if starts_task(message):
             facets[INPUT].add(task)
+            if is_child(message):
+                facets[PARENT_FACET + message.source].add(task)
             if turn.status:
                 facets[STATUS_FACET].add(task)
                 facets[STATUS_FACET + turn.status].add(task)

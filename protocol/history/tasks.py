@@ -25,13 +25,14 @@ from protocol.envelope import OUTSIDE, starts_task
 from protocol.headers import RETRY_OF
 from protocol.history.names import ListedSegment
 from protocol.history.reader import HistoryReader, hidden_by, is_hidden
-from protocol.history.records import COMMITTED, WAITING, Lineage, Turn
+from protocol.history.records import COMMITTED, RUNNING, WAITING, Lineage, Turn
 from protocol.history.segments import Segment, hash_of
 from protocol.history.summaries import (
     ANY_STATE,
     DONE,
     FAILED,
     INPUT,
+    PARENT_FACET,
     STATES,
     STATUS_FACET,
     OpenTurnMark,
@@ -46,6 +47,9 @@ from protocol.history.summaries import (
 from protocol.history.totals import spreads
 
 NO_END: Final = 1 << 63
+OPEN: Final = "open"
+"""A filter for the tasks that still have work."""
+_OPEN_STATES: Final = frozenset({WAITING, RUNNING, "paused"})
 _LOOKED_UP_MAX: Final = 1_000
 """Above this many tasks, an index lookup would read the whole index and match most blocks anyway."""
 _TYPICAL_BLOCK_BYTES: Final = 16_384
@@ -65,6 +69,7 @@ class TaskQuery(msgspec.Struct, frozen=True, kw_only=True):
     kind: str = ""
     status: str = ""
     """Matches the tasks that have ever had this status. `TaskMatch.status` is the current one."""
+    parent: str = ""
     prefix: str = ""
     labels: dict[str, str] = {}
     since: int = 0
@@ -74,6 +79,11 @@ class TaskQuery(msgspec.Struct, frozen=True, kw_only=True):
     limit: int = 50
     overrides: dict[str, str] = {}
     """Token -> state, for paused and cancelled tasks. The ledger decides their state, whatever their turns say."""
+
+    @property
+    def states(self) -> frozenset[str]:
+        """The states that `state` stands for."""
+        return _OPEN_STATES if self.state == OPEN else frozenset({self.state})
 
 
 class TaskMatch(NamedTuple):
@@ -144,13 +154,35 @@ class TaskReader(HistoryReader):
         """
         return self._retried(lambda: self._page(wanted, _block_of([*present])))
 
-    def _page(self, wanted: TaskQuery, present: _Block) -> tuple[list[TaskMatch], bool]:
+    def children(self, parents: dict[str, int], present: Sequence[Turn]) -> dict[str, dict[str, str]]:
+        """Return the children of some workflows with their states. `parents` has the time at which each began."""
+        return self._retried(lambda: self._children(parents, _block_of([*present])))
+
+    def _children(self, parents: dict[str, int], present: _Block) -> dict[str, dict[str, str]]:
+        unstored = self._start()
+        children = {parent: self._children_of(parent, began, unstored, present) for parent, began in parents.items()}
+        starts = {child: parents[parent] - _SKEW_US for parent, tasks in children.items() for child in tasks}
+        marks = _marks([unstored, *self._blocks_since(starts)], present) if starts else []
+        states = {mark.task: STATES[mark.state] for mark in sorted(marks, key=lambda mark: -mark.state)}
+        return {parent: {child: states.get(child, DONE) for child in tasks} for parent, tasks in children.items()}
+
+    def _children_of(self, parent: str, began: int, unstored: _Block, present: _Block) -> set[str]:
+        facet = PARENT_FACET + parent
+        since = began - _SKEW_US
+        stored = (block for block in self._blocks_since({facet: since}) if block.last >= since)
+        return {task for block in (unstored, present, *stored) for task in block.having(facet)}
+
+    def _start(self) -> _Block:
+        """Open the newest segment, and return the records that are in none."""
         self._unopened, tombstone_segments = self._list()
         self._all_tombstones = [*self._tombstones, *self._read_parallel(self._all_of, tombstone_segments)]
         self._opened = {}
         self._open_next(1)
-        unstored = _block_of(self._live(self._unstored))
-        if wanted.state in {"", DONE}:
+        return _block_of(self._live(self._unstored))
+
+    def _page(self, wanted: TaskQuery, present: _Block) -> tuple[list[TaskMatch], bool]:
+        unstored = self._start()
+        if wanted.state in {"", DONE} and not wanted.parent:
             rows = self._recent(wanted, unstored, present)
             if len(rows) > wanted.limit:
                 return rows[: wanted.limit], True
@@ -237,18 +269,21 @@ class TaskReader(HistoryReader):
         never: set[str] = set()
         marks = _marks(everything, present) if wanted.state == DONE else []
         if wanted.state not in {"", DONE}:
-            possible = _ever_in_state([present, *everything], wanted.state)
+            possible = {task for state in wanted.states for task in _ever_in_state([present, *everything], state)}
             marks = [mark for mark in _marks(blocks_of(possible), present) if mark.task in possible]
         # A task that has failed in one place may still need a person in another.
         if wanted.state in STATES and wanted.state != WAITING:
             rank = STATES.index(wanted.state)
             never = {mark.task for mark in marks if mark.state < rank}
         if wanted.state and wanted.state != DONE:
-            only = {mark.task for mark in marks if STATES[mark.state] == wanted.state}
+            only = {mark.task for mark in marks if STATES[mark.state] in wanted.states}
         if wanted.state:
-            overridden = {task for task, state in wanted.overrides.items() if state == wanted.state}
+            overridden = {task for task, state in wanted.overrides.items() if state in wanted.states}
             never = never.union(wanted.overrides) - overridden
             only = None if only is None else only | overridden
+        if wanted.parent:
+            children = self._children_of(wanted.parent, wanted.since, unstored, present)
+            only = children if only is None else only & children
         candidates = blocks_of(only)
         for facet in _facets(wanted):
             having = chain.from_iterable(block.having(facet) for block in (present, *candidates))
@@ -261,7 +296,7 @@ class TaskReader(HistoryReader):
         sort_keys = dict(islice(matches.items(), wanted.limit))
         candidates = blocks_of(sort_keys) if candidates is everything else candidates
         marks = [mark for mark in (marks if wanted.state else _marks(candidates, present)) if mark.task in sort_keys]
-        marks = [mark for mark in marks if wanted.state in {"", STATES[mark.state]}]
+        marks = [mark for mark in marks if wanted.state in {"", OPEN, STATES[mark.state]}]
         return self._rows(sort_keys, marks, [*candidates, present]), len(matches) > wanted.limit
 
     def _live(self, turns: Iterable[Turn]) -> list[Turn]:

@@ -149,13 +149,13 @@ def tally_of(turns: Iterable[Turn]) -> Tally:
     for turn in turns:
         message = turn.message
         outcome = turn.outcome
-        if outcome in NOTES:
-            continue
         began = turn.began if turn.steps else turn.number * 1000 - turn.took
         if began < tally.began:
             tally.began = began
             if not tally.roots:
                 tally.labels = labels_in(message.headers)
+        if outcome in NOTES:
+            continue
         if starts_task(message) and message.target not in tally.roots:
             # Later messages may have more labels, which are not those of the task.
             if not tally.roots:

@@ -323,7 +323,7 @@ class Lookup:
         unfinished = [turn for turn in self.unstored if turn.outcome == "open" and turn.message.origin == token]
         reader = self._reader([turn for turn in self.unstored if turn.outcome != "open"])
         turns, more = reader.of_task(token, after=after, limit=limit)
-        tallies = reader.tallies(token) if more or after else [tally_of(turns)]
+        tallies = reader.tallies(token) if more or after else [tally_of([*reader.first_note, *turns])]
         totals = totals_of(tallies, unfinished, reader.line)
         missing = self.missing(reader)
         if not more:
@@ -354,11 +354,10 @@ class Lookup:
         tallies = reader.tallies(token)
         return totals_of(tallies, (), reader.line), self.missing(reader)
 
-    def counts_by_kind(self, tokens: Sequence[str]) -> dict[str, dict[str, TaskCounts]]:
-        """Count the finished messages of several tasks."""
+    def totals_by_task(self, tokens: Sequence[str]) -> dict[str, Totals]:
+        """Add up the finished turns of several tasks."""
         reader = self._reader(self.unstored)
-        by_task = reader.tallies_of(tokens)
-        return {token: totals_of(tallies, (), reader.line).counts_by_kind() for token, tallies in by_task.items()}
+        return {token: totals_of(tallies, (), reader.line) for token, tallies in reader.tallies_of(tokens).items()}
 
     def graph(self) -> Graph:
         """Return the message flow between agent kinds."""

@@ -3,24 +3,38 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Mapping
 from typing import Final
 
 import msgspec
 
+from protocol.epochs.journal import RECEIVE
 from protocol.errors import ConfigError, LimitExceeded
 from protocol.headers import label_headers, labels_in
-from protocol.history.records import DROPPED, WAITING, as_note
-from protocol.history.summaries import STATES
-from protocol.history.tasks import NO_END, TaskMatch, TaskQuery, TaskReader
+from protocol.history.records import DROPPED, NOTES, WAITING, Turn, as_note
+from protocol.history.summaries import STATES, turn_key
+from protocol.history.tasks import NO_END, OPEN, TaskMatch, TaskQuery, TaskReader
+from protocol.history.totals import spreads
 from protocol.limits import CONSULT_ROWS_MAX, TOKEN_CHARS_MAX
 from protocol.offline.history import Lookup, Unanswered, shown_turn
 from protocol.task_counts import TaskCounts
 from protocol.task_selection import TaskSelection
 
 _LABEL: Final = "label."
-_NAMES: Final = ("state", "workflow_status", "kind", "prefix", "since_ms", "until_ms", "before", "limit", "progress")
-_LISTED_STATES: Final = (*STATES, "paused")
+_NAMES: Final = (
+    "state",
+    "workflow_status",
+    "kind",
+    "parent",
+    "prefix",
+    "since_ms",
+    "until_ms",
+    "before",
+    "limit",
+    "progress",
+)
+_LISTED_STATES: Final = (*STATES, "paused", OPEN)
 _REASON_CHARS_MAX: Final = 500
 
 
@@ -30,7 +44,7 @@ class ListedTask(msgspec.Struct, kw_only=True):
     token: str
     """The input's token, or else its id."""
     state: str
-    """``failed``, ``waiting`` for a person, ``running``, ``paused``, ``cancelled``, ``undone`` or ``done``."""
+    """``failed``, ``waiting`` for input, ``running``, ``paused``, ``cancelled``, ``undone`` or ``done``."""
     agent: str
     """The agent that received the input."""
     type: str
@@ -44,13 +58,17 @@ class ListedTask(msgspec.Struct, kw_only=True):
     at: str
     """The agent whose turn gives it its state; empty: it is done."""
     reason: str
-    """The question or the error, cut after 500 characters."""
+    """The question, the awaited message or the error, cut after 500 characters."""
     status: str = ""
     """If the input has started a workflow: its latest ``ctx.set_status``."""
     kinds: dict[str, TaskCounts] = {}
     """With ``progress``: its messages, by the kind of the receiving agent."""
     retryable: int = 0
     """With ``progress``: how many of them have failed and can be retried."""
+    retrying: int = 0
+    """With ``progress``: how many of the queued ones have failed, and wait for their next attempt."""
+    children: dict[str, int] = {}
+    """With ``progress``: how many children of a workflow are in each state."""
     cursor: str
     """Its position in the list."""
 
@@ -66,6 +84,8 @@ class TaskList(msgspec.Struct, kw_only=True):
     """The cursor for the next page."""
     unanswered: list[Unanswered]
     """Empty if nothing is missing. Otherwise tasks may be missing, or have another state by now."""
+    children: dict[str, int] = {}
+    """With ``parent``: how many of its children, on all pages, are in each state."""
 
 
 def parse_task_query(query: Mapping[str, str]) -> TaskQuery:
@@ -102,6 +122,7 @@ def parse_task_query(query: Mapping[str, str]) -> TaskQuery:
         state=state,
         status=query.get("workflow_status", ""),
         kind=kind,
+        parent=query.get("parent", ""),
         prefix=query.get("prefix", ""),
         labels=labels_in(tuple(labels.items())),
         since=since,
@@ -140,16 +161,48 @@ def list_tasks(lookup: Lookup, wanted: TaskQuery, *, progress: bool = False) -> 
     present = [as_note(turn) for turn in lookup.unstored if turn.outcome == "open"]
     reader = TaskReader(*lookup.source, [turn for turn in lookup.unstored if turn.outcome != "open"])
     tasks, more = reader.page(wanted, present)
+    live = {turn_key(note): note for note in present}
+    tasks = [_with_live_cause(task, live) for task in tasks]
     rows = [_row(task._replace(state=wanted.overrides.get(task.token, task.state)), reader) for task in tasks]
     before = rows[-1].cursor if more and rows else None
     rows = [row for row in rows if wanted.status in {"", row.status}]
     # The index also has the labels that a send has added within its task.
     rows = [row for row in rows if wanted.labels.items() <= row.labels.items()]
+    parents = {wanted.parent: wanted.since} if wanted.parent else {}
+    starts = {task.token: task.first for task in tasks if progress and _may_have_children(task.first)}
+    parents |= {first.message.target: first.began // 1000 for first in starts.values()}
+    children = {
+        parent: dict(Counter(wanted.overrides.get(child, state) for child, state in sorted(states.items())))
+        for parent, states in (reader.children(parents, present) if parents else {}).items()
+    }
     if progress and rows:
-        counts = lookup.counts_by_kind([row.token for row in rows])
+        totals = lookup.totals_by_task([row.token for row in rows])
         for row in rows:
-            row.kinds = counts[row.token]
-    return TaskList(tasks=rows, more=before is not None, before=before, unanswered=lookup.missing(reader))
+            row.kinds = totals[row.token].counts_by_kind()
+            row.began_ms = min(totals[row.token].began_ms or row.began_ms, row.began_ms)  # as on the task's own page
+            row.children = children[row.agent] if row.token in starts else {}
+    return TaskList(
+        tasks=rows,
+        more=before is not None,
+        before=before,
+        unanswered=lookup.missing(reader),
+        children=children.get(wanted.parent, {}),
+    )
+
+
+def _may_have_children(first: Turn) -> bool:
+    """Children are found by their parent's id, which a message to that workflow has too."""
+    return first.outcome in NOTES or spreads(first)
+
+
+def _with_live_cause(task: TaskMatch, live: Mapping[int, Turn]) -> TaskMatch:
+    """Prefer a turn's present wait or error to that of a stored note with the same state."""
+    note = None if task.cause is None else live.get(turn_key(task.cause))
+    if note is None or note.outcome != task.state:
+        return task
+    has_failed = note.outcome != WAITING and bool(note.reason)
+    awaits_message = any(step.kind == RECEIVE for step in note.steps)
+    return task._replace(cause=note) if has_failed or awaits_message else task
 
 
 def _row(task: TaskMatch, reader: TaskReader) -> ListedTask:
@@ -162,6 +215,9 @@ def _row(task: TaskMatch, reader: TaskReader) -> ListedTask:
             reason = cause.outcome + (f" by {cause.decided_by}" if cause.decided_by else "")
         if task.state == WAITING:
             for step in cause.steps:
+                if step.kind == RECEIVE:
+                    reason = f"waits for {step.name}"
+                    continue
                 asked = f"step {step.name} is in doubt" if step.question is msgspec.UNSET else step.question
                 reason = asked if isinstance(asked, str) else msgspec.json.encode(asked).decode()
     return ListedTask(

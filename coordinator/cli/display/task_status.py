@@ -50,8 +50,10 @@ def _format_counts(counts: dict[str, int]) -> str:
 def progress_text(status: Any) -> str:
     """``1,200 of 2,001 messages done, 3 failed, 798 queued``. The total grows as turns send more."""
     progress = _format_counts(status["counts"])
-    # Only an operator can end these waits, so whoever watches the progress must learn of them.
+    # These waits may need an operator, so whoever watches the progress must learn of them.
     blockers = [f"limit {wait['limit']} is paused" for wait in status["limits"] if wait["blocked_by"] == "paused"]
+    if any(wait["kind"] == "retry" for wait in status.get("waits", ())):
+        blockers.append("failed attempts are being retried")
     if status["unsettled"]:
         blockers.append("steps wait for `cleancut steps settle`")
     return "; ".join((progress, *blockers))
@@ -71,6 +73,7 @@ def print_status(status: Any) -> None:
     say(f"task {status['token']}: {state}")
     kinds = status.get("kinds", {})
     pairs = {
+        "status": status.get("status"),
         "progress": progress_text(status),
         **{f"at {kind}": _format_counts(counts) for kind, counts in kinds.items() if len(kinds) > 1},
         "labels": format_labels(status["labels"]),
@@ -82,6 +85,11 @@ def print_status(status: Any) -> None:
     print_pairs((name, text) for name, text in pairs.items() if text)
     for wait in status["limits"]:
         say(format_limit_wait(wait))
+    waits = [
+        (row["agent"], f"{row['kind']} {row['what']}", format_time(row["until_ms"]) if row["until_ms"] else "")
+        for row in status.get("waits", ())
+    ]
+    _print_first(("WAITS AT", "FOR", "UNTIL"), waits, "task show")
     failures = [(row["agent"], row["type"], row["reason"]) for row in status["failures"]]
     _print_first(("FAILED AT", "MESSAGE", "REASON"), failures, "dead-letters list")
     questions = [(row["agent"], row["token"], value(row["question"])) for row in status["questions"]]

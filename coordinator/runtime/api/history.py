@@ -116,7 +116,9 @@ class HistoryRoutes:
         A client gets only the tasks that started at its agents, so a page may be short or empty before the last.
 
         Query:
-            state: ``running``, ``waiting`` for a person, ``paused``, ``failed``, ``cancelled`` or ``done``.
+            state: ``running``, ``waiting`` for a person or a message, ``paused``, ``failed``, ``cancelled`` or
+                ``done``. ``open`` stands for the first three.
+            parent: Only the children of this workflow, such as ``batch/7``.
             kind: Only those that have reached an agent of this kind.
             workflow_status: Only workflows whose latest status is this text.
             prefix: Only those whose token starts with this.
@@ -142,6 +144,8 @@ class HistoryRoutes:
         progress = request.query.get("progress") in {"1", "true"}
         tasks = await self._read(ReadRecords(tasks=True), lambda lookup: list_tasks(lookup, wanted, progress=progress))
         tasks.tasks = [task for task in tasks.tasks if may_reach(request, task.agent)]
+        if wanted.parent and not may_reach(request, wanted.parent):
+            tasks.children = {}
         for task in tasks.tasks:
             if task.at and not may_reach(request, task.at):
                 task.at = task.reason = ""
@@ -161,6 +165,7 @@ class HistoryRoutes:
         for task in page.tasks:
             parts = work_of(answers, task.token)
             task.kinds = counts_by_kind(task.kinds, parts)
+            task.retrying = sum(part.retrying for part in parts)
             task.retryable = sum(part.counts.failed for part in parts)
 
     async def graph(self, request: web.Request) -> web.Response:

@@ -188,6 +188,8 @@ class TaskRoutes:
             raise ApiError(_STATUS_OF.get(error.code, 503), error.code, str(error)) from None
         status.questions = [question for question in status.questions if may_reach(request, question.agent)]
         status.unsettled = [step for step in status.unsettled if may_reach(request, step.agent)]
+        status.waits = [wait for wait in status.waits if may_reach(request, wait.agent)]
+        status.waits = [wait for wait in status.waits if wait.kind != "call" or may_reach(request, wait.what)]
         status.failures = [failure for failure in status.failures if may_reach(request, failure.agent)]
         if is_scoped(request):
             status.deleted_timers = [timer for timer in status.deleted_timers if may_reach(request, timer.agent)]

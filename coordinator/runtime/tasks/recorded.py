@@ -114,7 +114,7 @@ def _add_cancellation(recorded: Recorded, lookup: Lookup, token: str) -> None:
 
 def _summarize(lookup: Lookup, totals: Totals, unanswered: list[str]) -> Recorded:
     if not totals.turns:
-        return Recorded(unanswered=unanswered)
+        return Recorded(labels=totals.labels, unanswered=unanswered)  # from the notes of its open turn
     return Recorded(
         turns=totals.turns,
         state=totals.state or "",

@@ -88,6 +88,8 @@ class TaskView:
             duration_ms=recorded.ended_ms - recorded.began_ms,
             questions=[question for part in parts for question in part.questions][:TASK_ITEMS_SHOWN_MAX],
             unsettled=[step for part in parts for step in part.unsettled][:TASK_ITEMS_SHOWN_MAX],
+            waits=[wait for part in parts for wait in part.waits][:TASK_ITEMS_SHOWN_MAX],
+            status=next((part.status for part in parts if part.status), ""),
             failures=self._failures()[:TASK_ITEMS_SHOWN_MAX],
             effects=recorded.effects[:TASK_ITEMS_SHOWN_MAX],
             effect_counts=dict(Counter(effect.name for effect in recorded.effects)),
@@ -101,7 +103,8 @@ class TaskView:
         """Prefer the labels of the first message, since later ones may have more."""
         if self.recorded.roots or not self.parts:
             return self.recorded.labels
-        return max(self.parts, key=lambda part: (bool(part.roots), bool(part.labels))).labels
+        held = max(self.parts, key=lambda part: (bool(part.roots), bool(part.labels))).labels
+        return held or self.recorded.labels  # a sleeping turn's messages are listed without headers
 
     def _failures(self) -> list[TaskFailure]:
         held = [failure for part in self.parts for failure in part.failures]
@@ -142,5 +145,6 @@ class TaskView:
         if self.retryable or in_epoch or self.recorded.state == FAILED:
             return FAILED
         if not self.finished:
-            return WAITING if any(part.questions or part.unsettled for part in self.parts) else RUNNING
+            needs_input = any(part.questions or part.unsettled or part.awaits_message for part in self.parts)
+            return WAITING if needs_input else RUNNING
         return self.recorded.state if self.recorded.state in {CANCELLED, UNDONE} else DONE

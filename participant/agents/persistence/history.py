@@ -70,8 +70,8 @@ class TurnRecorder(Protocol):
         """A running workflow has a new status."""
         ...
 
-    def sleeps(self, host: AgentHost) -> None:
-        """An agent's turn is suspended, so the agent and its messages may be evicted from memory."""
+    def sleeps(self, host: AgentHost, took: int = 0) -> None:
+        """An agent's turn is suspended after `took` ns, so the agent and its messages may be evicted from memory."""
         ...
 
     def answers(self, host: AgentHost, signals: Iterable[tuple[Envelope, bytes]]) -> None:

@@ -22,7 +22,7 @@ import os
 from collections import Counter
 from contextlib import suppress
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -32,6 +32,7 @@ from participant.agents.replay.history import failed_calls_in
 from participant.runtime.base.backoff import Backoff
 from participant.runtime.base.part import Part
 from participant.runtime.base.threads import THREADS_MAX, DaemonThreads, in_thread
+from participant.runtime.execution.turns.suspension import awaited_messages
 from protocol.calls import ANSWER_TYPE, CALL, CANCELLED, CHILD, decode_answer
 from protocol.control.alerts import INCOMPLETE_HISTORY, Alert, one_line
 from protocol.envelope import MIGRATION_TYPE, Envelope
@@ -50,6 +51,7 @@ from protocol.history.records import (
     encode_turn,
     merge_step,
     note_of,
+    open_receives,
     step_of,
 )
 from protocol.history.segments import Block, Edges, OpenBlock, encode_segment, hash_of, put_segment, turns_in
@@ -134,6 +136,31 @@ def _needs_a_person(host: AgentHost, message: Envelope) -> bool:
     if host.parked is not None and host.parked.message.id == message.id:
         return True
     return any(question.message_id == message.turn_id for question in host.questions.values())
+
+
+class _Unfinished(NamedTuple):
+    """What the list of tasks needs of an unhandled message."""
+
+    message: Envelope
+    first_name: str = ""
+    last_error: str = ""
+    took: int = 0
+    receives: Sequence[Step] = ()
+
+
+def _receives_of(host: AgentHost, message: Envelope) -> list[Step]:
+    """The open receives of a message's turn."""
+    if not host.mailbox or host.mailbox[0][0].id != message.id:
+        return []
+    return open_receives(awaited_messages(host) if host.suspended_turn is None else host.suspended_turn.receives)
+
+
+def _first_note(blocks: list[Block], task: str) -> list[Turn]:
+    """The note with a task's earliest start, if any. A turn's own record has only the start of its last replay."""
+    task_hash = hash_of(task)
+    turns = next((turns_in(block.data) for block in blocks if task_hash in block.hashes), [])
+    notes = [turn for turn in turns if turn.message.origin == task and turn.outcome in NOTES]
+    return [min(notes, key=lambda note: note.began)] if notes else []
 
 
 def _running_at(host: AgentHost) -> Iterator[Envelope]:
@@ -324,14 +351,18 @@ class Recorder(Part):
         note = self._note(
             message, WAITING if _needs_a_person(host, message) else RUNNING, self._next_number(self._now())
         )
+        note.took = 0 if host.turn is None else self._now() - host.turn.began
         note.status = status_of(host, message.turn_id)
         self._add(host, note)
 
-    def sleeps(self, host: AgentHost) -> None:
+    def sleeps(self, host: AgentHost, took: int = 0) -> None:
         for message in _running_at(host):
+            is_current = message.id == host.mailbox[0][0].id
             # A timer that has fired can still be cancelled, and no record would end its note then.
-            if message.timer is None or message.id == host.mailbox[0][0].id:
-                self._add(host, self._note(message, RUNNING, self._next_number(self._now())))
+            if message.timer is None or is_current:
+                receives = _receives_of(host, message)
+                note = self._note(message, WAITING if receives else RUNNING, self._next_number(self._now()))
+                self._add(host, replace(note, steps=receives, took=took if is_current else 0))
 
     def _note(self, message: Envelope, outcome: str, number: int) -> Turn:
         return note_of(Turn(number, 0, self._incarnation, self._after, message, outcome, "", 1), outcome, number, [])
@@ -666,6 +697,8 @@ class Recorder(Part):
                 if budget < 0 or (origin and count == limit):
                     cut_at = turn.number
                     break
+            if origin:
+                records.extend(map(encode_turn, _first_note(blocks, origin)))
             # A task can involve any agent. Beyond the limit, deleted agents stay visible until the next epoch.
             deletions = (
                 tombstone
@@ -709,10 +742,10 @@ class Recorder(Part):
             seen[key] += 1
             return seen[key] <= _QUEUED_PER_TASK
 
-        running = []
+        running: list[_Unfinished] = []
         for count, message in enumerate(chain(unrouted, self._core.roster.backlog.envelopes()), 1):
             if message.version and message.origin and is_needed(message):
-                running.append((message, "", "", 0))
+                running.append(_Unfinished(message))
                 if len(running) > RUNNING_LISTED_MAX:
                     break
             if count % _LISTED_AT_ONCE == 0:
@@ -730,9 +763,11 @@ class Recorder(Part):
         def encoded() -> tuple[list[Block], dict[bytes, int]]:
             blocks = _Buffer(TURNS)
             listed = {}
-            for message, first_name, reason, took in running[:RUNNING_LISTED_MAX]:
+            for message, first_name, reason, took, receives in running[:RUNNING_LISTED_MAX]:
                 number = listed[message.turn_id] = before.get(message.turn_id, now - took // 1000)
-                note = replace(self._note(message, "open", number), reason=reason, first_name=first_name)
+                note = replace(
+                    self._note(message, "open", number), reason=reason, first_name=first_name, steps=[*receives]
+                )
                 if blocks.open.add(note, encode_turn(note)):
                     blocks.seal()
             return blocks.all(), listed
@@ -740,10 +775,7 @@ class Recorder(Part):
         blocks, self._listed = await in_thread(encoded)
         return blocks, len(running) <= RUNNING_LISTED_MAX
 
-    def _running_with(
-        self, host: AgentHost, is_needed: Callable[[Envelope], bool]
-    ) -> Iterator[tuple[Envelope, str, str, int]]:
-        """Yield each running message with its agent's original name, its last error, and its turn's elapsed time."""
+    def _running_with(self, host: AgentHost, is_needed: Callable[[Envelope], bool]) -> Iterator[_Unfinished]:
         failed = {retry.message.id: retry.reason for retry in host.retrying()}
         turn = host.turn
         for message in _running_at(host):
@@ -753,7 +785,10 @@ class Recorder(Part):
             if reason := failed.get(message.id, ""):
                 reason = self._encoded(host, replace(self._note(message, "open", 0), reason=reason))[0].reason
             took = self._now() - turn.began if turn is not None and turn.envelope.id == message.id else 0
-            yield message, host.lineage, reason, took
+            # After a retry or a restart, only its first step shows how old the turn is.
+            if began := next((step.began for step in host.journals.get(message.turn_id, {}).values() if step.began), 0):
+                took = max(took, self._wall(self._now()) - began)
+            yield _Unfinished(message, host.lineage, reason, took, _receives_of(host, message))
 
     def _unfinished(self, origin: str, asleep: Iterable[AgentHost]) -> Iterator[bytes]:
         """Records for the turns of a task that run, or wait for their agent, an attempt or a decision."""
@@ -797,4 +832,6 @@ class Recorder(Part):
                     for question in host.questions.values()
                     if question.message_id == message.turn_id
                 ]
+                last_event = max((step.ended for step in turn.steps), default=0)
+                turn.steps += [replace(step, began=last_event) for step in _receives_of(host, message)]
                 yield self._encoded(host, turn)[1]

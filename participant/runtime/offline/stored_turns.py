@@ -37,7 +37,7 @@ from protocol.epochs.packs import ChunkReader
 from protocol.epochs.sleeper_files import record_in
 from protocol.epochs.stored import StoredEpoch, read_objects, read_outline, with_members
 from protocol.errors import StoreError
-from protocol.history.records import Step, Turn, encode_turn, step_of
+from protocol.history.records import Step, Turn, encode_turn, open_receives, step_of
 from protocol.offline.history import Unanswered
 from protocol.offline.reader import EpochReader
 from protocol.restore.last_program import read_last_program
@@ -129,6 +129,8 @@ class _OpenTurns:
         self._open: dict[bytes, bool] = {}
         """Whether each message is pending. Timers have no entry, because the log does not record when they fire."""
         self._failed: dict[bytes, tuple[int, str]] = {}
+        self._receives: dict[bytes, tuple[str, ...]] = {}
+        """The message types for which each sleeping workflow waits."""
         self._answers: dict[bytes, bytes] = {}
         self._journals: defaultdict[bytes, dict[Position, FinishedStep]] = defaultdict(dict)
         self._questions: defaultdict[bytes, list[OpenQuestion]] = defaultdict(list)
@@ -195,6 +197,8 @@ class _OpenTurns:
         known = len(self._messages)
         if agent.mailbox:
             self._add(contents.decode_mailbox(reader.read(agent.mailbox), agent.id))
+        if agent.waits is not None:
+            self._receives[agent.waits.messages[0].turn_id] = agent.waits.receives
         if agent.timers:
             timers = [message for _, message in contents.decode_timers(reader.read(agent.timers), agent.id)]
             self._add(timers, waiting=False)
@@ -224,6 +228,7 @@ class _OpenTurns:
                     self._messages[message.id] = replace(message, commits=message.commits + 1), record.at
             case logged.CallRecord() if record.entry is not None:
                 self._journals[record.entry.message_id][record.entry.position] = record.entry
+                self._receives.pop(record.entry.message_id, None)
                 if record.entry.kind == RECEIVE:
                     self._open[record.entry.key] = False
             case logged.FailedRecord():
@@ -254,7 +259,7 @@ class _OpenTurns:
             if show_values is False or not self._open.get(message.id, begun or message.turn_id in self._journals):
                 continue
             failed, reason = self._failed.get(message.id, (message.attempts, ""))
-            steps = self._steps(message.turn_id)
+            steps = self._steps(message.turn_id) + open_receives(self._receives.get(message.turn_id, ()))
             since = min((step.began for step in steps if step.began), default=since)  # noqa: PLW2901 - known better
             took = max(0, number * 1000 - since)
             turn = Turn(number, took, incarnation, epoch, message, "open", reason, failed + 1, steps=steps)

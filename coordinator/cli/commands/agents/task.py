@@ -47,7 +47,7 @@ def task() -> None:
 @click.option(
     "--state",
     type=STATES,
-    help="Only tasks in this state. `waiting` means that it needs an answer or a decision.",
+    help="Only tasks in this state. `waiting`: for a person or a message. `open`: running, waiting or paused.",
 )
 @click.option("--kind", metavar="KIND", help="Only tasks that have reached an agent of this kind.")
 @click.option("--workflow-status", metavar="TEXT", help="Only workflows whose latest `ctx.set_status` is this text.")

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from coordinator.cli.arguments.settings import Session
 
-STATES: Final = click.Choice(("running", "waiting", "paused", "failed", "cancelled", "undone", "done"))
+STATES: Final = click.Choice(("open", "running", "waiting", "paused", "failed", "cancelled", "undone", "done"))
 _OPTIONS: Final = (
     click.option("--label", "labels", multiple=True, metavar="NAME=VALUE", help="Tasks with this label. Repeatable."),
     click.option("--state", type=STATES, help="Tasks in this state."),

@@ -9,6 +9,10 @@ const PARTS = [
   ["failed", "failed", "bad"],
   ["cancelled", "cancelled", "warn"],
   ["running", "running", "busy"],
+  ["waiting", "waiting", "warn"],
+  ["retrying", "retrying", "warn"],
+  ["paused", "paused", "plain"],
+  ["undone", "undone", "plain"],
   ["queued", "queued", "plain"],
   ["timers", "in timers", "plain"],
 ];
@@ -17,8 +21,9 @@ const REASONS_MAX = 3;
 
 const sum = (values) => values.reduce((total, value) => total + (value ?? 0), 0);
 
-const totalOf = (counts) => sum(PARTS.map(([key]) => counts[key]));
-const pendingOf = (counts) => sum([counts.running, counts.queued, counts.timers]);
+export const totalOf = (counts) => sum(PARTS.map(([key]) => counts[key]));
+const pendingOf = (counts) =>
+  sum([counts.running, counts.waiting, counts.retrying, counts.paused, counts.queued, counts.timers]);
 const doneText = (kind, counts) => `${kind}: ${formatNumber(counts.done ?? 0)} of ${formatNumber(totalOf(counts))} done`;
 
 export const hasPending = (kinds) => Object.values(kinds).some(pendingOf);
@@ -33,11 +38,33 @@ export function recordedKinds(task) {
   return Object.fromEntries(kinds);
 }
 
+/** The API counts a turn that waits for input as running, and one between two attempts as queued. */
+export function liveKinds({ kinds, waits, questions }) {
+  const shown = structuredClone(kinds);
+  function move(agent, from, to) {
+    const counts = shown[agent.split("/")[0]];
+    if (counts?.[from]) {
+      counts[from] -= 1;
+      counts[to] = (counts[to] ?? 0) + 1;
+    }
+  }
+  const needInput = [...questions, ...waits.filter((wait) => wait.kind === "message")];
+  new Set(needInput.map((row) => row.agent)).forEach((agent) => move(agent, "running", "waiting"));
+  waits.filter((wait) => wait.kind === "retry").forEach((wait) => move(wait.agent, "queued", "retrying"));
+  return shown;
+}
+
+/** A workflow with children is as far as they are. */
+export const progressOf = (kinds, children = {}) => (totalOf(children) ? { children } : kinds);
+
 /** The API calls every unfinished task "running", even if none of its turns runs. */
-export function shownState(state, kinds = {}) {
+export function shownState(state, kinds = {}, isRetrying = false) {
   const all = Object.values(kinds);
   const isQueued = all.some((counts) => counts.queued) && !all.some((counts) => counts.running);
-  return state === "running" && isQueued ? "queued" : state;
+  if (state !== "running" || !isQueued) {
+    return state;
+  }
+  return isRetrying ? "retrying" : "queued";
 }
 
 /** Kinds with failures come first, then the largest. */
@@ -85,7 +112,7 @@ function Reasons({ failures }) {
 }
 
 export function Progress({ kinds, status }) {
-  const caveat = hasPending(kinds) && html`<span class="dim small">Of the messages known so far</span>`;
+  const caveat = hasPending(kinds) && !kinds.children && html`<span class="dim small">Of the messages known so far</span>`;
   return html`
     <${Card} title="Progress" tools=${caveat}>
       <div class="item">

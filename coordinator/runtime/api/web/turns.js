@@ -8,6 +8,12 @@ export function stepName(step) {
   if (step.kind === "call") {
     return `${step.name} to ${step.target}`;
   }
+  if (step.kind === "status") {
+    return `status: ${step.arguments}`;
+  }
+  if (step.kind === "send") {
+    return `${step.name} ${step.arguments}`;
+  }
   if (step.kind !== "question") {
     return step.name.replace(/ ?\(in step \w+\)$/, "");
   }
@@ -18,8 +24,12 @@ export function stepName(step) {
 }
 
 /** An open turn that has taken no time and has no steps has not started. */
-export const outcomeOf = (turn) =>
-  turn.outcome === "open" && !turn.took_ms && !turn.steps.length ? "queued" : turn.outcome;
+export function outcomeOf(turn) {
+  if (turn.outcome !== "open" || turn.took_ms || turn.steps.length) {
+    return turn.outcome;
+  }
+  return turn.reason ? "retrying" : "queued";
+}
 
 export const Outcome = ({ turn }) => html`
   ${turn.outcome !== "committed" && html`
@@ -50,7 +60,7 @@ export function stepOutcome({ kind, state, how }) {
     return kind === "step" && !how ? ["raised", "warn"] : ["failed", "bad"];
   }
   if (state === "open") {
-    return kind === "question" ? ["waiting", "warn"] : ["open", "busy"];
+    return ["question", "receive"].includes(kind) ? ["waiting", "warn"] : ["open", "busy"];
   }
   return state === "done" ? ["", { question: "warn", call: "plain" }[kind] ?? "good"] : [state, "plain"];
 }

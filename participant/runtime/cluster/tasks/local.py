@@ -116,7 +116,9 @@ class LocalTasks:
             report = TaskReport(sending=bool(self._core.machine.outgoing_bytes), undoable_kinds=self._undoable_kinds)
             report.tasks = dict((await self._scan(query)).found)
             if query.counts_only:
-                report.tasks = {token: LocalWork(kinds=work.kinds) for token, work in report.tasks.items()}
+                report.tasks = {
+                    token: LocalWork(kinds=work.kinds, retrying=work.retrying) for token, work in report.tasks.items()
+                }
             report.settled = bool(query.agent) and await self._is_settled(query.agent, query.tokens[0])
             self._require_running()
         return dict(msgspec.to_builtins(report))
@@ -133,7 +135,9 @@ class LocalTasks:
             raise Refused("not-running", "it is starting, shutting down or rolling back")
 
     async def _scan(self, query: ProbeTasks) -> Tally:
-        tally = Tally(query.tokens, details=query.details, admission=self._scheduler.admission)
+        tally = Tally(
+            query.tokens, details=query.details, admission=self._scheduler.admission, calls=self._scheduler.calls
+        )
         cancelled = [] if query.details else list(filter(self._controls.is_cancelled, query.tokens))
         if self._controls.acknowledge(query.acknowledged):
             self.update({})

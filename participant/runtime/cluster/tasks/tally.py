@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
+from participant.agents.exchanges.status import status_of
 from participant.runtime.cluster.operators.failures import stop_reason
+from participant.runtime.cluster.tasks.awaited import Awaited
 from participant.runtime.execution.turns.suspension import waits_for_limit
 from protocol.control.task_reports import LocalWork
-from protocol.control.tasks import TaskFailure, TaskQuestion, UnsettledStep
+from protocol.control.tasks import TaskFailure, TaskQuestion, TaskWait, UnsettledStep
 from protocol.envelope import starts_task, task_of
 from protocol.epochs.contents import decode_value
 from protocol.headers import labels_in
@@ -20,6 +22,7 @@ if TYPE_CHECKING:
 
     from participant.agents.admission.turn_queue import TurnQueue
     from participant.agents.hosting.host import AgentHost
+    from participant.runtime.execution.turns.calls import CallRunner
     from protocol.envelope import Envelope
     from protocol.epochs.sleeping_turns import SleepingTurn
 
@@ -38,7 +41,8 @@ def stopped_by(host: AgentHost) -> Envelope | None:
 class Tally:
     """The work found so far. Without `details`, the search for a task ends at its first pending message."""
 
-    def __init__(self, tokens: Iterable[str], *, details: bool, admission: TurnQueue) -> None:
+    def __init__(self, tokens: Iterable[str], *, details: bool, admission: TurnQueue, calls: CallRunner) -> None:
+        self._awaited = Awaited(calls)
         self.wanted = dict.fromkeys(tokens)
         self.found: defaultdict[str, LocalWork] = defaultdict(LocalWork)
         self._details = details
@@ -57,12 +61,18 @@ class Tally:
         if not self._details:
             return
         if current is not None and (work := self._work_for(current)) is not None:
+            _add_waits(work, current, status_of(host, current.turn_id), self._awaited.in_memory(host))
             parked = host.parked
             if parked is not None and len(work.unsettled) < TASK_ITEMS_SHOWN_MAX:
                 work.unsettled.append(UnsettledStep(parked.token, host.id, parked.step, parked.cause))
             for question in host.questions.values():
                 if question.message_id == current.turn_id and not question.unconfirmed:
                     _add_question(work, host.id, question.token, question.question)
+        for retry in host.retrying():
+            if (work := self._work_for(retry.message)) is not None:
+                work.retrying += 1
+                wait = self._awaited.retry(retry, retry.reason[:_REASON_CHARS_MAX])
+                _add_waits(work, retry.message, status_of(host, retry.message.turn_id), [wait])
         for letter in host.dead_letters.all():
             self._add_failure(host, letter.message, letter.reason)
         if (culprit := stopped_by(host)) is not None:
@@ -74,6 +84,7 @@ class Tally:
         running = None if agent in self._flows.throttle.line_of else current
         self.add_messages((message for message in turn.messages if message.origin == token), running)
         if self._details and current.origin == token:
+            _add_waits(self.found[token], current, turn.status, self._awaited.asleep(agent, turn))
             for question in turn.questions:
                 _add_question(self.found[token], agent, question.token, question.question)
 
@@ -128,6 +139,15 @@ class Tally:
             work.counts_at(message.target).failed += 1
             if len(work.failures) < TASK_ITEMS_SHOWN_MAX:
                 work.failures.append(TaskFailure(message.id.hex(), host.id, message.type, reason[:_REASON_CHARS_MAX]))
+
+
+def _add_waits(work: LocalWork, message: Envelope, status: str, waits: Iterable[TaskWait]) -> None:
+    if status and starts_task(message):
+        work.status = status
+    for wait in waits:
+        work.awaits_message |= wait.kind == "message"
+        if len(work.waits) < TASK_ITEMS_SHOWN_MAX:
+            work.waits.append(wait)
 
 
 def _add_question(work: LocalWork, agent: str, token: str, data: bytes) -> None:

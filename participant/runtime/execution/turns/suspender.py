@@ -79,8 +79,11 @@ class Suspender:
                 handlers_by_task = {handler.task: handler for handler in self._handlers.running}
             self._handlers.cancel(handlers_by_task[host.turn.task])
             host.state.rollback()  # the replay must start from the state that the first run saw
+            took = self._clock.now() - host.turn.began
             host.turn.abandon()
             self._keep_waiting(host, waits, throttled=throttled)
+            if host.history is not None:
+                host.history.sleeps(host, took)
         self._listener.wake()
 
     def resume(self, host: AgentHost) -> None:
@@ -103,5 +106,3 @@ class Suspender:
         self._queue.flag(host)  # heartbeats must still report its questions
         self._wake_ups.schedule(scheduled)
         self.count += 1
-        if host.history is not None:
-            host.history.sleeps(host)

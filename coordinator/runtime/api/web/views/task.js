@@ -19,9 +19,10 @@ import {
   Time,
   toneOf,
 } from "../parts.js";
-import { Controls, hasPending, Progress, recordedKinds, shownState } from "../progress.js";
+import { Controls, hasPending, liveKinds, Progress, progressOf, recordedKinds, shownState, totalOf } from "../progress.js";
 import { Outcome, outcomeOf, StepBadges, stepName, stepOutcome, TurnDetail } from "../turns.js";
 import { Waiting } from "../waiting.js";
+import { Children, Waits } from "../workflow.js";
 import { LimitWaits } from "./limits.js";
 import { Labels } from "./tasks.js";
 
@@ -29,6 +30,7 @@ export const path = "tasks/:token";
 export const under = "tasks";
 
 const TURNS = 100;
+const CHILDREN = 25;
 const ITEMS = 5;
 const STEPS = 20;
 const AGENTS = 5;
@@ -209,7 +211,7 @@ function Totals({ task, running, paged }) {
       of=${[
         [
           running ? "So far" : "Took",
-          formatDuration(task.ended_ms - task.began_ms),
+          formatDuration(Math.max(0, (running && !appState.status.stopped ? Date.now() : task.ended_ms) - task.began_ms)),
           !paged && plural(steps.length, "step"),
         ],
         [
@@ -250,10 +252,22 @@ export function View({ token, query }) {
   const task = history.data;
   const status = live.data;
   const paged = Boolean(task?.more || query.after);
-  const { state, labels } = status ?? task ?? {};
-  const kinds = status?.kinds ?? (task && recordedKinds(task));
+  const { state } = status ?? task ?? {};
+  const labels = { ...task?.labels, ...status?.labels };
+  const kinds = status ? liveKinds(status) : task && recordedKinds(task);
+  const isRetrying = status?.waits.some((wait) => wait.kind === "retry");
   const running = status ? !status.finished : hasPending(kinds ?? {});
   const first = !query.after && task?.turns[0];
+  const ownSteps = task?.turns.filter((turn) => !turn.depth && !turn.undone).flatMap((turn) => turn.steps) ?? [];
+  const statusText = status?.status || ownSteps.findLast((step) => step.kind === "status")?.arguments;
+  // Only a workflow has sends among its steps.
+  const parent = (paged || first?.left_out || ownSteps.some((step) => step.kind === "send")) && task?.roots[0];
+  const children = useApi(
+    parent &&
+      v1("tasks", { parent, since_ms: Math.floor(task.began_ms), limit: CHILDREN, before: query.children, progress: 1 }),
+    { every: 5000 },
+  );
+  const childCount = totalOf(children.data?.children ?? {});
   const about =
     first && html`${first.message.type} to <${AgentLink} id=${first.agent} />, <${Time} ms=${task.began_ms} exact />`;
   const undone = state === "undone";
@@ -262,7 +276,11 @@ export function View({ token, query }) {
       title="Task ${token}"
       up=${["Tasks", routeTo("tasks")]}
       about=${about}
-      badges=${state && html`<${Badge} word=${shownState(state, status?.kinds)} /><${Labels} of=${labels} />`}
+      badges=${state && html`
+        <${Badge} word=${shownState(state, status?.kinds, isRetrying)} />
+        ${statusText && html`<span>${statusText}</span>`}
+        <${Labels} of=${labels} />
+      `}
     >
       ${status && html`<${Controls} status=${status} />`}
       ${task && status?.undoable && isOperator() && html`
@@ -281,10 +299,12 @@ export function View({ token, query }) {
   return html`
     ${heading}
     ${live.error && live.error.status !== 404 && !history.error && html`<${ErrorNote} error=${live.error} />`}
-    ${kinds && html`<${Progress} kinds=${kinds} status=${status} />`}
+    ${kinds && html`<${Progress} kinds=${progressOf(kinds, children.data?.children)} status=${status} />`}
     ${task && html`<${Totals} task=${task} running=${running} paged=${paged} />`}
+    <${Waits} waits=${status?.waits} childIds=${children.data?.tasks.map((child) => child.token)} />
     <${LimitWaits} waits=${status?.limits} />
     <${Attention} token=${token} task=${task} status=${status} paged=${paged} />
+    ${(childCount > 0 || children.error) && html`<${Children} result=${children} count=${childCount} />`}
     ${!unrecorded && html`<${Loaded} from=${history}>${() => html`<${Turns} task=${task} chosen=${query.turn} />`}<//>`}
   `;
 }

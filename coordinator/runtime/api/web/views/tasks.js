@@ -20,7 +20,7 @@ import {
   Table,
   Time,
 } from "../parts.js";
-import { BriefProgress, hasPending, shownState } from "../progress.js";
+import { BriefProgress, hasPending, progressOf, shownState } from "../progress.js";
 import { useState } from "../vendor/hooks.js";
 import { KindSelect } from "./agents.js";
 
@@ -30,7 +30,8 @@ export const icon = "M10 6h10M10 12h10M10 18h10M3.5 6l1.2 1.2L7 5M3.5 12l1.2 1.2
 
 const STATES = {
   "": "All",
-  waiting: "Waiting for a person",
+  open: "Open",
+  waiting: "Waiting",
   running: "Running or queued",
   paused: "Paused",
   failed: "Failed",
@@ -124,14 +125,14 @@ export const TaskTable = ({ rows, empty, hrefFor, selected, onSelect }) => html`
           "State",
           (row) => html`
             <div class="row">
-              <${Badge} word=${shownState(row.state, row.kinds)} />
+              <${Badge} word=${shownState(row.state, row.kinds, row.retrying > 0)} />
               ${row.status && html`<span class="small">${row.status}</span>`}
               ${row.at && row.at !== row.agent && html`<span class="dim small">at <${AgentLink} id=${row.at} /></span>`}
             </div>
             ${row.reason && html`<div class="small brief"><${ApiText} text=${questionText(row.reason)} /></div>`}
           `,
         ],
-        ["Progress", (row) => html`<${BriefProgress} kinds=${row.kinds} />`, "wide"],
+        ["Progress", (row) => html`<${BriefProgress} kinds=${progressOf(row.kinds, row.children)} />`, "wide"],
         ["Labels", (row) => html`<div class="row"><${Labels} of=${row.labels} hrefFor=${hrefFor} /></div>`, "wide"],
         ["Duration", durationOf, "number wide"],
         ["Last change", (row) => html`<${Time} ms=${row.changed_ms} />`, "number dim"],

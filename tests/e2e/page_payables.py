@@ -1,0 +1,30 @@
+"""`examples/payables` with a batch of 14 invoices, of which 3 end and one keeps failing. Argument: FOLDER."""
+
+import asyncio
+import os
+import sys
+from pathlib import Path
+
+from cleancut import Participant
+
+
+async def main(folder):
+    import service
+
+    def send_mail(subject: str) -> None:
+        if subject.endswith("-14"):
+            raise ConnectionError("the mail server is down")
+
+    service.send_mail = send_mail
+    service.create_table()
+    scans = ["a coffee stain"] * 3 + [f"acme invoice {number}: 500 cents" for number in range(11)]
+    async with Participant(hosts=service.hosts, folder=folder, strict=True, idle_after=1) as worker:
+        await worker.client.start(service.batch, "may", scans, labels={"tenant": "north"})
+        print("ready", flush=True)
+        await asyncio.Event().wait()
+
+
+if __name__ == "__main__":
+    sys.path.insert(0, str(Path("examples/payables").resolve()))
+    os.chdir(Path(sys.argv[1]).parent)
+    asyncio.run(main(sys.argv[1]))
