@@ -165,6 +165,8 @@ class UnsettledStep(JsonStruct):
     """The step's name."""
     cause: str
     """``in-doubt`` or ``diverged``."""
+    unmatched: bool = False
+    """True if the replay does not reach this step. False if it does, as with other arguments."""
 
 
 class LimitWait(JsonStruct, kw_only=True):

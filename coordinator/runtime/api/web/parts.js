@@ -59,7 +59,7 @@ export const TaskLink = ({ token }) =>
 const TONES = {
   good: "committed done member up matched added answered resolved settled",
   busy: "started sealed running fencing restoring joining leaving open migrated",
-  warn: "in-doubt diverged cancelled expired undone missing changed waiting retrying paused superseded",
+  warn: "in-doubt diverged unmatched cancelled expired undone missing changed waiting retrying paused superseded",
   bad: "aborted failed lost down stopped dead-letter rejected refused unclaimed removed dropped",
 };
 

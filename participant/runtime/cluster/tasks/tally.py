@@ -64,7 +64,7 @@ class Tally:
             _add_waits(work, current, status_of(host, current.turn_id), self._awaited.in_memory(host))
             parked = host.parked
             if parked is not None and len(work.unsettled) < TASK_ITEMS_SHOWN_MAX:
-                work.unsettled.append(UnsettledStep(parked.token, host.id, parked.step, parked.cause))
+                work.unsettled.append(UnsettledStep(parked.token, host.id, parked.step, parked.cause, parked.unmatched))
             for question in host.questions.values():
                 if question.message_id == current.turn_id and not question.unconfirmed:
                     _add_question(work, host.id, question.token, question.question)
