@@ -260,6 +260,7 @@ class Questions:
         token = _last_wording(host, token)
         while True:
             calls.tokens[token] = None
+            _time_waited_ns(context, call, token)  # its start must be stored before anyone sees it
             await run_of(context).store.persist(durable=False)
             finished = await self._answer_of(host, context, calls, call, token)
             if finished.reason != WITHDRAWN:
@@ -348,12 +349,13 @@ class Questions:
             known.ordinal = call.ordinal
             self._asked_again.set()
             return known
+        waited_ns = _time_waited_ns(context, call, token)
         question = host.questions[token] = WaitingQuestion(
             token=token,
             message_id=context.turn_id,
             ordinal=call.ordinal,
             question=call.question,
-            deadline=None if call.timeout_ns is None else now + call.timeout_ns,
+            deadline=None if call.timeout_ns is None else now + max(0, call.timeout_ns - waited_ns),
             answer=call.result,
             at=now,
         )
@@ -447,6 +449,15 @@ def _inherit(host: AgentHost, original: str, token: str) -> None:
         question.token = token
         question.unconfirmed = True
         host.questions[token] = question
+
+
+def _time_waited_ns(context: Context, call: AskCall, token: str) -> int:
+    """How much of a workflow's timeout has passed. Otherwise only an epoch would keep a crash from restarting it."""
+    run = run_of(context)
+    if call.timeout_ns is None or run.receiver is None:
+        return 0
+    now = context.wall()
+    return max(0, now - run.history.time(("asked", token, 0, b""), now))
 
 
 def _last_wording(host: AgentHost, token: str) -> str:
