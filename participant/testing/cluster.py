@@ -603,6 +603,10 @@ class Cluster(UndoMethods):
             await self._idle()
             for participant in self.participants.values():
                 _driver(participant).sleepers.watch_if_changed()
+            if any(_driver(participant).machine.open_epochs for participant in self.participants.values()):
+                # Threads write an epoch. If the clock outruns them, it times out, and idle agents ask for another.
+                await asyncio.sleep(_STEP_SECONDS)
+                await self._idle()
             at = self.clock.next_at
             if at is None or at > end:
                 break
