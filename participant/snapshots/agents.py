@@ -11,7 +11,14 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from participant.snapshots.lists import SHIFTING_BYTES, array_chunks, lasting_chunks, shifting_chunks
+from participant.snapshots.lists import (
+    GROUP_ITEMS,
+    SHIFTING_BYTES,
+    array_chunks,
+    grouped_chunks,
+    lasting_chunks,
+    shifting_chunks,
+)
 from participant.snapshots.packing import PIECE_BYTES
 from participant.snapshots.segments import encode_carried, encode_cell
 from participant.snapshots.sleepers import turn_at_cut
@@ -125,6 +132,8 @@ class WrittenAgent(NamedTuple):
     frozen: FrozenAgent
     cells: dict[str, SavedCell]
     lists: dict[str, tuple[Chunk, ...]]
+    journal_groups: tuple[int, ...] = ()
+    """For a long journal: see `grouped_chunks`."""
 
 
 def write_agent(
@@ -149,10 +158,16 @@ def write_agent(
     if agent == old.frozen:
         return old if all(cells[name] is old.cells.get(name) for name in cells) else old._replace(cells=cells)
     lists: dict[str, tuple[Chunk, ...]] = {}
+    groups: tuple[int, ...] = ()
     for name in _LISTS:
-        if getattr(agent, name):
+        if name == "journal" and len(agent.journal) > GROUP_ITEMS:
+            # Encoding all of it in each epoch would make a long workflow quadratic.
+            lists[name], groups = yield from grouped_chunks(
+                agent.journal, old.frozen.journal, old.journal_groups, old.lists.get(name, ()), writer
+            )
+        elif getattr(agent, name):
             lists[name] = yield from _write_list(name, agent, old, writer)
-    return WrittenAgent(host, agent, cells, lists)
+    return WrittenAgent(host, agent, cells, lists, groups)
 
 
 def _write_list(

@@ -6,16 +6,18 @@ generators that yield after each small step, so that the event loop can run.
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
 from participant.snapshots.packing import PIECE_BYTES
+from participant.state.encoding.schema import ENCODER
 from participant.state.forms import container_header
 from protocol.errors import LimitExceeded
 from protocol.limits import CONTENT_BYTES_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterable
+    from collections.abc import Callable, Generator, Iterable, Sequence
     from typing import TypeAlias
 
     from participant.snapshots.packing import Chunk, ChunkWriter
@@ -25,6 +27,8 @@ if TYPE_CHECKING:
 
 PARTS_PER_STEP: Final = 512
 """Messages or timers encoded between two yields, which takes about 0.3 ms."""
+GROUP_ITEMS: Final = 256
+"""The size of a group in `grouped_chunks`. So many journal entries fill about one chunk."""
 SHIFTING_BYTES: Final = 16 * 1024
 """Mean chunk size of `shifting_chunks`. A change rewrites one chunk, plus the record that lists them all."""
 
@@ -44,8 +48,40 @@ def lasting_chunks(
     """Like `array_chunks`, for large, long-lived lists that grow at the end, such as dead letters and journals."""
     # The header has a chunk of its own, so that the other chunks stay the same when items are added.
     header = writer.put(container_header(count, is_map=False), {chunk.digest: chunk for chunk in before[:1]})
-    pieces = (part[start : start + PIECE_BYTES] for part in parts for start in range(0, len(part), PIECE_BYTES))
-    return (header, *(yield from joined_chunks(b"", pieces, before, writer)))
+    return (header, *(yield from joined_chunks(b"", _pieces(parts), before, writer)))
+
+
+def grouped_chunks(
+    items: Sequence[object], old_items: Sequence[object], old_groups: Sequence[int], before: Chunks, writer: ChunkWriter
+) -> Generator[None, None, tuple[Chunks, tuple[int, ...]]]:
+    """Like `lasting_chunks`, but encode only the groups of items that have changed.
+
+    Returns the chunks, and how many of them each group has. `old_groups` is that count for `before`, if it is known.
+    """
+    chunks = [writer.put(container_header(len(items), is_map=False), {chunk.digest: chunk for chunk in before[:1]})]
+    groups: list[int] = []
+    old_chunks = iter(before[1:])
+    for number, start in enumerate(range(0, len(items), GROUP_ITEMS)):
+        group = items[start : start + GROUP_ITEMS]
+        own = tuple(islice(old_chunks, old_groups[number])) if number < len(old_groups) else ()
+        if not own or group != old_items[start : start + GROUP_ITEMS]:
+            own = yield from joined_chunks(b"", _pieces(map(ENCODER.encode, group)), before, writer)
+        chunks += own
+        groups.append(len(own))
+    _check_size(sum(chunk.size for chunk in chunks))
+    return tuple(chunks), tuple(groups)
+
+
+def _pieces(parts: Iterable[bytes]) -> Iterable[bytes]:
+    return (part[start : start + PIECE_BYTES] for part in parts for start in range(0, len(part), PIECE_BYTES))
+
+
+def _check_size(total: int) -> None:
+    if total > CONTENT_BYTES_MAX:
+        raise LimitExceeded(
+            f"a queue of messages, timers or outputs holds more than {CONTENT_BYTES_MAX} bytes and could not be "
+            "restored; epochs will fail until it shrinks"
+        )
 
 
 def shifting_chunks(
@@ -77,12 +113,8 @@ def joined_chunks(
         waiting.append(part)
         size += len(part)
         total += len(part)
-        if total > CONTENT_BYTES_MAX:
-            raise LimitExceeded(
-                f"a queue of messages, timers or outputs holds more than {CONTENT_BYTES_MAX} bytes and could not be "
-                "restored; epochs will fail until it shrinks"
-            )
         if size >= piece_bytes or (ends is not None and ends(part)):
+            _check_size(total)
             chunks.append(writer.put(b"".join(waiting), known))
             waiting = []
             size = 0
@@ -90,6 +122,7 @@ def joined_chunks(
         elif len(waiting) % PARTS_PER_STEP == 0:
             yield
     if size:
+        _check_size(total)
         chunks.append(writer.put(b"".join(waiting), known))
         yield
     return tuple(chunks)

@@ -266,10 +266,11 @@ def _fsync_ms() -> float:
     return round(1000 * statistics.median(durations), 3)
 
 
-async def longest_gaps(until: asyncio.Future[Any]) -> tuple[float, float]:
-    """Longest gap between two ticks in seconds, and most CPU time of this thread in one gap."""
+async def longest_gaps(
+    until: asyncio.Future[Any], work_clock: Callable[[], float] = time.thread_time
+) -> tuple[float, float]:
+    """Longest gap between two ticks in seconds, and most CPU time in one gap."""
     clock = time.perf_counter
-    work_clock = time.thread_time
     gap = work = 0.0
     before = clock()
     cpu_before = work_clock()

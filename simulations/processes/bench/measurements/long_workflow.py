@@ -1,6 +1,6 @@
 """A workflow that polls every five minutes: how its CPU grows, and how long its replay blocks other agents.
 
-Measured: the CPU for 5,000 rounds of one step and one sleep, on a test clock, with an epoch every 50 rounds. And the
+Measured: the CPU for 5,000 rounds of one step and one sleep, on a test clock, with an epoch in each round. And the
 most CPU between two rounds of the event loop while such a workflow wakes and replays.
 
 Reference: 500 rounds. For the stall, 50 ms.
@@ -22,7 +22,6 @@ from simulations.processes.bench.programs.counter import Add
 
 NAME = "long-workflow"
 _PERIOD_SECONDS: Final = 300
-_ROUNDS_PER_EPOCH: Final = 50
 _STALL_MS_MAX: Final = 50
 
 
@@ -67,8 +66,8 @@ async def _measure(rounds: int) -> tuple[float, float]:
         gc.freeze()
         began = time.process_time()
         await cluster.client.start(poll, "1")
-        for done in range(0, rounds, _ROUNDS_PER_EPOCH):
-            await cluster.advance(min(_ROUNDS_PER_EPOCH, rounds - done) * _PERIOD_SECONDS)
+        for _ in range(rounds):
+            await cluster.advance(_PERIOD_SECONDS)
             await cluster.epoch()
         cpu = time.process_time() - began
 
@@ -76,6 +75,7 @@ async def _measure(rounds: int) -> tuple[float, float]:
         await cluster.epoch()
         await cluster.advance("1h")
         runs = 0
-        (_, stall), _ = await asyncio.gather(longest_gaps(replayed), cluster.send("poll/1", Add(1)))
+        # Other threads count too, since they can hold the GIL.
+        (_, stall), _ = await asyncio.gather(longest_gaps(replayed, time.process_time), cluster.send("poll/1", Add(1)))
         assert runs == 1, "it had left memory"
     return cpu, stall
