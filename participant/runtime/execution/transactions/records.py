@@ -67,7 +67,8 @@ class StepRecords:
         If this raises, the attempt has not committed.
         """
         is_committing = False
-        seen = None
+        table = None
+        seen = b""
 
         async def attempt(database: Database, table: Table, expected: bytes) -> bytes:
             nonlocal is_committing
@@ -90,7 +91,7 @@ class StepRecords:
         except Exception:
             # A commit may have succeeded although it raised. And the function may have failed only because another
             # attempt has committed, as with a unique key.
-            if seen is not None:
+            if table is not None:
                 stored = await self._settle(table, row, seen, must_know=is_committing)
                 if _is_result(stored):
                     return stored
