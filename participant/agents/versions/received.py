@@ -16,7 +16,7 @@ from participant.agents.messaging.message_types import MessageType, is_message_t
 from participant.agents.persistence.code_digest import is_application_module
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from participant.agents.agent import Agent
 
@@ -25,8 +25,7 @@ _CLASSES_MAX: Final = 256
 _UNIONS: Final = (UnionType, type(Union[int, str]))  # noqa: UP007 - the type of that spelling
 
 
-@lru_cache(1024)
-def received_types(workflow: type[Agent]) -> dict[tuple[str, int], list[MessageType]]:
+def _received_types(workflow: type[Agent]) -> dict[tuple[str, int], list[MessageType]]:
     """Return the classes by registered name and version, nearest first. Two modules may use the same name."""
     if workflow.__cleancut_fallback__ is None:
         return {}
@@ -48,6 +47,9 @@ def received_types(workflow: type[Agent]) -> dict[tuple[str, int], list[MessageT
             for name in (entry.name, *entry.old_names):
                 found.setdefault((name, entry.version), []).append(entry)
     return found
+
+
+received_types: Final[Callable[[Any], dict[tuple[str, int], list[MessageType]]]] = lru_cache(1024)(_received_types)
 
 
 def message_classes_in(values: Iterable[Any]) -> Iterator[type]:

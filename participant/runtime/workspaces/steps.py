@@ -374,7 +374,8 @@ class StepHooks:
         if note == UNATTRIBUTED:
             return False
         written = written_trees(note)
-        outputs = {name: given.outputs for name, given in file_inputs(inputs).items()}
+        # A step that never depends on files overwrites none that has changed: an operator decides instead.
+        outputs = {} if _is_external(call) else {name: given.outputs for name, given in file_inputs(inputs).items()}
 
         def changes(tracker: ChangeTracker) -> tuple[str, str]:
             before, after = written[tracker.name]
