@@ -800,7 +800,7 @@ class AgentHost:
     def frozen_journal(self, now: int) -> tuple[tuple[FinishedStep, ...], tuple[OpenQuestion, ...]]:
         """Finished steps and open questions of messages that are not handled yet, as a cut saves them."""
         if self.turn is not None and self.turn.context.run is not None:
-            self.turn.context.run.store.write_to_journal()
+            self.turn.context.run.write_to_journal()
         if not self.journals and not self.questions:
             return (), ()
         steps = tuple(step for journal in self.journals.values() for step in journal.values())
@@ -825,7 +825,7 @@ class AgentHost:
             context.run.ended_uncommitted = context.run.ended_uncommitted or not done
             context.run.close()
             if not done:
-                context.run.store.write_to_journal()
+                context.run.write_to_journal()
         if calls is not None and self.steps is not None:
             self.steps.turn_over(context, calls, done=done)
         if calls is not None and self.caller is not None:

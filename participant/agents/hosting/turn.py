@@ -374,7 +374,7 @@ class Turn(msgspec.Struct, eq=False):
         # steps, and then only that copy shows what was paid.
         if (run := self.context.run) is not None:
             run.failed(error, permanent=is_permanent)
-            run.store.write_to_journal()
+            run.write_to_journal()
         journal = host.journals.get(self.envelope.turn_id)
         if journal and (is_permanent or host.in_lifecycle_turn):
             reset_failed_steps(journal, error)  # or a retry would replay the failure after its cause was fixed

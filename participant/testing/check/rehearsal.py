@@ -19,7 +19,7 @@ from participant.effects.backend import MemoryEffects
 from participant.effects.entries import Kind, plain_name, step_around
 from participant.runtime.base.clock import LoopClock
 from participant.runtime.base.tasks import TaskSet
-from participant.runtime.execution.replay.omissions import CALL_OMITTED, unreached_after_edit
+from participant.runtime.execution.replay.omissions import CALL_OMITTED
 from participant.runtime.execution.replay.patches import recorded_answers
 from participant.runtime.execution.replay.run import run_of
 from participant.runtime.execution.steps.runner import StepRunner
@@ -235,11 +235,11 @@ class Rehearsal:
         for inner in run.step_runs:
             if unseen := self._unseen_records(host, inner.context):
                 return unseen
-        if effect := unreached_after_edit(run):
+        if effect := run.omissions.unreached_after_edit():
             return f"its open turn has not reached the recorded {effect}"
         for kind, name, *_ in run.records.matcher.unmatched:
             return f"its open turn has not reached the recorded {kind} {plain_name(name)}".rstrip()
-        return "the rest of its open turn's records" if run.records.is_behind() else ""
+        return "the rest of its open turn's records" if run.records.is_behind(run.sequencer.calls_started) else ""
 
     def _report_blocked(self, host: AgentHost, unseen: str, seconds: float) -> None:
         host.stopped = True
@@ -249,9 +249,9 @@ class Rehearsal:
                 self._report.patch_answered(host.id, name, is_new=is_new)
             run = host.turn.context.run
             if unseen and run is not None and run.sequencer.history is not None:
-                self._report.needs_patch |= any(run.matching.unmatched_steps())
+                self._report.needs_patch |= any(run.unreached.steps())
                 is_waiting = not (seconds or self._no_steps.reached.get(host.id))
-                if has_sends(run.context) and is_waiting and (effect := unreached_after_edit(run)):
+                if has_sends(run.context) and is_waiting and (effect := run.omissions.unreached_after_edit()):
                     self._report.needs_patch = True
                     problem = f"its open turn omits the recorded {effect}, and would stop before a send can repeat it"
                     self._report.add("problem", host.id, problem)

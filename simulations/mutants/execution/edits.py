@@ -11,9 +11,10 @@ from participant.agents.steps.fresh import Fresh
 from participant.agents.steps.identity import Match
 from participant.agents.steps.matching import Matcher, match_of
 from participant.agents.steps.rules import Call
-from participant.runtime.execution.replay import identities, omissions, patches
-from participant.runtime.execution.replay.call_matching import CallMatching
+from participant.runtime.execution.replay import identities, patches
+from participant.runtime.execution.replay.omissions import Omissions
 from participant.runtime.execution.replay.records import RunRecords
+from participant.runtime.execution.replay.unreached import UnreachedSteps
 from participant.runtime.execution.turns.outgoing_call import OutgoingCall
 
 if TYPE_CHECKING:
@@ -95,15 +96,15 @@ BUGS: Final[dict[str, tuple[str, Patch]]] = {
     ),
     "call-overtakes-step": (
         "a new agent call does not wait for the recorded steps",
-        _returns(CallMatching, "steps_before_request", result=[]),
+        _returns(UnreachedSteps, "steps_before_request", result=[]),
     ),
     "step-overtakes-call": (
         "a new step does not wait for the recorded agent calls",
-        _returns(omissions, "_omitted_request", result=None),
+        _returns(Omissions, "_omitted_request", result=None),
     ),
     "retry-forgets-payment": (
         "a strict retry commits without a step of its failed attempt",
-        _returns(omissions, "fail_if_branch_changed", result=None),
+        _returns(Omissions, "fail_if_branch_changed", result=None),
     ),
     "added-step-parks": ("a new harmless step waits for the recorded payments", _added_step_parks),
     "removed-step-parks": (

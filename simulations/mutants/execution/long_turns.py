@@ -60,7 +60,7 @@ def others_come_between(patcher: Patcher) -> None:
 
 def commit_made_again(patcher: Patcher) -> None:
     """A handler that starts from its top repeats the commit that began its turn."""
-    patcher.method(RunRecords, "is_behind", lambda _: lambda self: False)
+    patcher.method(RunRecords, "is_behind", lambda _: lambda self, calls_started: False)
     patcher.method(RestartedHandler, "skips_commit", lambda _: lambda self, run: False)
 
 

@@ -21,9 +21,9 @@ from participant.agents.steps.inputs import Inputs
 from participant.agents.steps.matching import Matcher
 from participant.effects.entries import State
 from participant.runtime.execution.replay import guesses
-from participant.runtime.execution.replay.call_matching import CallMatching
 from participant.runtime.execution.replay.records import RunRecords
 from participant.runtime.execution.replay.sequencer import Sequencer
+from participant.runtime.execution.replay.unreached import UnreachedSteps
 from participant.runtime.execution.steps import inner
 from participant.runtime.execution.steps.questions import Questions
 from participant.runtime.execution.steps.runner import StepRunner
@@ -77,7 +77,7 @@ def lanes_unnamed(patcher: Patcher) -> None:
 
 def left_over_ignored(patcher: Patcher) -> None:
     """A new step runs although a recorded one is unmatched."""
-    patcher.method(CallMatching, "passes_steps", lambda _: lambda self, call: False)
+    patcher.method(UnreachedSteps, "are_overtaken_by", lambda _: lambda self, call: False)
 
 
 def code_version_ignored(patcher: Patcher) -> None:
@@ -166,7 +166,7 @@ def known_by_place(patcher: Patcher) -> None:
 
 def known_by_input_alone(patcher: Patcher) -> None:
     """A reworded request counts as new although a payment depends on the old answer."""
-    patcher.method(guesses, "_may_have_acted", lambda _: lambda context: False)
+    patcher.method(guesses, "_may_have_acted", lambda _: lambda context, records: False)
 
 
 def borrows_without_decision(patcher: Patcher) -> None:

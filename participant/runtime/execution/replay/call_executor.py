@@ -18,8 +18,6 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
-import msgspec
-
 from participant.agents.calls.errors import CallFailed
 from participant.agents.replay.lanes import LANE, NO_LANE
 from participant.agents.steps.errors import encode_error
@@ -31,7 +29,6 @@ from participant.agents.steps.rules import (
     StepFailed,
 )
 from participant.effects.entries import plain_name
-from participant.runtime.execution.replay import failure_records
 from participant.runtime.execution.replay.sequencer import Sequencer
 from participant.runtime.execution.replay.supervision import watch_child
 from participant.runtime.shared.user_code.hooks import WAITS
@@ -42,32 +39,54 @@ from protocol.system.uptime import read_clocks
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
+    from participant.runtime.execution.replay.attempt import Attempt
+    from participant.runtime.execution.replay.call_matching import CallMatching
+    from participant.runtime.execution.replay.cancellation import RunCancelling
+    from participant.runtime.execution.replay.failure_records import FailureRecords
+    from participant.runtime.execution.replay.history_store import HistoryStore
     from participant.runtime.execution.replay.operation import Operation
-    from participant.runtime.execution.replay.run import HandlerRun  # noqa: TC004 - an executor is never decoded
+    from participant.runtime.execution.replay.records import RunRecords
+    from participant.runtime.execution.replay.state import RunState
     from participant.runtime.execution.turns.sending import Sender
 
     Work: TypeAlias = Callable[[], Coroutine[Any, Any, Any]]
 
 
-class CallExecutor(msgspec.Struct, eq=False):
+class CallExecutor:
     """Executes the calls of one run."""
 
-    _run: HandlerRun
-    _abandoned_tasks: set[asyncio.Task[Any]] = msgspec.field(default_factory=set)
-    """Tasks of abandoned steps and questions that have not finished yet."""
+    def __init__(
+        self,
+        state: RunState,
+        records: RunRecords,
+        store: HistoryStore,
+        matching: CallMatching,
+        cancelling: RunCancelling,
+        attempt: Attempt,
+        failures: FailureRecords,
+    ) -> None:
+        self._state = state
+        self._records = records
+        self._store = store
+        self._matching = matching
+        self._cancelling = cancelling
+        self._attempt = attempt
+        self._failures = failures
+        self._context = state.context
+        self._abandoned_tasks: set[asyncio.Task[Any]] = set()
+        """Tasks of abandoned steps and questions that have not finished yet."""
 
     async def execute(self, operation: Operation, work: Work) -> Any:  # noqa: ANN401 - the call's own
         """Execute a call, then return its result or raise its error when the sequencer delivers it.
 
         Every step passes through here, so the common case is written inline.
         """
-        run = self._run
-        host = run.context.host
-        sequencer = run.sequencer
+        host = self._context.host
+        sequencer = self._state.sequencer
         task = asyncio.current_task(sequencer.loop)
         if sequencer.closed:
             self._refuse_late_call()
-        if run.follows_commit and operation.number == 1 and run.cancelled:
+        if self._state.follows_commit and operation.number == 1 and self._cancelling.is_delivered:
             self._report_cleanup_after_commit()
         # The sequencer delivers once all of its tasks are idle. One that awaits a call need not be polled.
         sequencer.tasks.pop(task, None)  # type: ignore[arg-type]  # None is never there
@@ -79,29 +98,30 @@ class CallExecutor(msgspec.Struct, eq=False):
             # Stage 1: the position.
             if sequencer.history is None or operation.position_assigned is not None:
                 await self._wait_for_position(operation)
-                if run.matching.disputes is not None:
-                    work = await run.matching.disputes.place(operation, work)
+                if self._matching.disputes is not None:
+                    work = await self._matching.disputes.place(operation, work)
 
             # Stage 2: the work. Each wrapper encloses the earlier ones, so the user's hooks see the whole wait.
             sequencer.open(operation)
-            if run.sender is not None and run.sender.is_busy and not run.sender.waits_for_replay:
-                work = partial(_after_sends, run.sender, work)
-            if run.step is not None and not isinstance(operation.call, StepCall):
+            sender = self._state.sender
+            if sender is not None and sender.is_busy and not sender.waits_for_replay:
+                work = partial(_after_sends, sender, work)
+            if self._state.step is not None and not isinstance(operation.call, StepCall):
                 # What the enclosing step waits for may itself need that step's thread or permit.
-                release_threads(run.context)
+                release_threads(self._context)
                 if operation.call is not None or operation.request is not None:  # not a sleep
-                    work = without_permits(run.context, work)
+                    work = without_permits(self._context, work)
             operation.task = task
             if host.history is not None:
                 position = operation.position if operation.call is None else operation.call.position
-                run.records.start_times.setdefault(position, read_clocks().wall)
+                self._records.start_times.setdefault(position, read_clocks().wall)
             if host.files is not None and not isinstance(operation.call, StepCall):
-                work = partial(host.files.manager.steps.wait, run.context, operation.position, work)
+                work = partial(host.files.manager.steps.wait, self._context, operation.position, work)
             if (hooks := WAITS.get()) is not None:
-                work = partial(hooks.wait, host.id, operation, work, again=run.records.reached_before(operation))
+                work = partial(hooks.wait, host.id, operation, work, again=self._records.reached_before(operation))
             may_lose_race = sequencer.tasks or sequencer.timers
             try:
-                if may_lose_race and run.store.ledger is not None and run.store.ledger.remote:
+                if may_lose_race and self._store.ledger is not None and self._store.ledger.remote:
                     value = await self._in_own_task(operation, work)
                 else:
                     value = await work()
@@ -111,7 +131,7 @@ class CallExecutor(msgspec.Struct, eq=False):
 
             # Stage 3: the outcome. It counts from now on, even if the turn fails before it is delivered.
             if error is None and operation.call is not None:
-                run.attempt.pin(operation.number)
+                self._attempt.pin(operation.number)
             else:
                 self.note_possible_effect(operation, error)
             operation.task = None
@@ -132,58 +152,41 @@ class CallExecutor(msgspec.Struct, eq=False):
                 sequencer.add_task(task)
         if error is None:
             return value
-        run.attempt.raised.append((error, operation.position))
+        self._attempt.raised.append((error, operation.position))
         self._supervise(task)
         raise error
 
-    async def stall(self, operation: Operation | None, until: Callable[[], bool]) -> None:
-        """Block a call, or without one a send, until a condition holds, or the turn has nothing else to do."""
-        run = self._run
-        future: asyncio.Future[None] = run.sequencer.loop.create_future()
-        run.calls.futures.append(future)  # the end of the turn cancels these
-        run.sequencer.stalled[future] = until
-        if operation is not None:
-            operation.parks = True
-        run.sequencer.changed()
-        try:
-            await future
-        finally:
-            run.sequencer.stalled.pop(future, None)
-            if operation is not None:
-                operation.parks = False
-
     def note_possible_effect(self, operation: Operation, error: Exception | None) -> None:
         """Record whether the next attempt may omit a call that produced no step or question result."""
-        run = self._run
         call = operation.call
         if isinstance(call, StepCall):
-            call.has_steps = call.has_steps or call.position_id in run.nested.parent_ids
-            run.attempt.record_no_result(call, operation.position, operation.number, error)
+            call.has_steps = call.has_steps or call.position_id in self._records.nested.parent_ids
+            self._attempt.record_no_result(call, operation.position, operation.number, error)
         elif call is not None or operation.request is not None:
-            run.attempt.pin(operation.number)  # a person or another agent may have acted on it
+            self._attempt.pin(operation.number)  # a person or another agent may have acted on it
 
     def count_abandoned(self) -> int:
         """Count the steps and questions that are still in progress but no longer wanted."""
-        run = self._run
         count = len(self._abandoned_tasks)
-        for wait in run.sequencer.calls.values():
+        sequencer = self._state.sequencer
+        for wait in sequencer.calls.values():
             if cast("Operation", wait).call is None or wait.task is None:
                 continue
-            if wait.task.cancelling() or (run.cancelled and run.sequencer.children.is_unaware(wait.task)):
+            is_left_behind = self._cancelling.is_delivered and sequencer.children.is_unaware(wait.task)
+            if wait.task.cancelling() or is_left_behind:
                 count += 1
         return count
 
     def _refuse_late_call(self) -> None:
-        run = self._run
-        if run.context.run is not run:
+        if self._state.was_replaced:
             raise LocalProtocolError(
-                f"agent {run.context.host.id}: a step, question or call was made before ctx.commit() and awaited after "
-                "it. It belongs to the turn that has ended; make it after the commit, or await it before"
+                f"agent {self._context.host.id}: a step, question or call was made before ctx.commit() and "
+                "awaited after it. It belongs to the turn that has ended; make it after the commit, or await it before"
             )
-        run.raise_if_stopped()
+        self._state.raise_if_stopped()
 
     def _report_cleanup_after_commit(self) -> None:
-        context = self._run.context
+        context = self._context
         kind = context.host.id.partition("/")[0]
         mistake = (
             f"an agent of kind {kind} continues its cleanup after ctx.commit(). That "
@@ -196,19 +199,18 @@ class CallExecutor(msgspec.Struct, eq=False):
             context.fail_turn(mistake)  # without raising: that would skip the rest for certain
 
     async def _wait_for_position(self, operation: Operation) -> None:
-        run = self._run
-        await run.store.wait_until_loaded()
+        await self._store.wait_until_loaded()
         if operation.position_assigned is not None:
-            run.calls.futures.append(operation.position_assigned)
+            self._state.calls.futures.append(operation.position_assigned)
             await operation.position_assigned
-            run.cancel_if_over()  # the turn may have ended meanwhile, and must then start no work
+            self._state.cancel_if_over()  # the turn may have ended meanwhile, and must then start no work
 
     async def _in_own_task(self, operation: Operation, work: Work) -> Any:  # noqa: ANN401 - the call's own
         """Run a call in its own task.
 
         The ledger's network client may swallow a cancellation, which would keep a lost race alive.
         """
-        task = self._run.sequencer.loop.create_task(work())
+        task = self._state.sequencer.loop.create_task(work())
         try:
             return await asyncio.shield(task)
         finally:
@@ -218,11 +220,15 @@ class CallExecutor(msgspec.Struct, eq=False):
 
     def _record_error(self, operation: Operation, error: Exception) -> None:
         """Keep an error for replay, because a handler that catches it must take the same branch in the next run."""
-        if self._run.nested.undone_callers and isinstance(operation.call, StepCall) and not isinstance(error, Parking):
+        if (
+            self._records.nested.undone_callers
+            and isinstance(operation.call, StepCall)
+            and not isinstance(error, Parking)
+        ):
             self._fail_if_calls_stay_undone(operation.call)
         is_replayed = bool(operation.error)
         if is_replayed or _is_replayable(error):
-            failure_records.record_error(self._run, operation.call or operation.request, error, again=is_replayed)
+            self._failures.record_error(operation.call or operation.request, error, again=is_replayed)
             operation.error = operation.error or encode_error(error)
 
     def _fail_if_calls_stay_undone(self, step: StepCall) -> None:
@@ -230,18 +236,20 @@ class CallExecutor(msgspec.Struct, eq=False):
 
         The function cannot run again to repeat them: it might get past its error, and act beside a fallback.
         """
-        run = self._run.top
-        context = self._run.context
+        ledger = self._store.ledger
+        history = self._records.top.history
+        context = self._context
         has_run_again = step.has_steps
-        if has_run_again or step.position_id not in run.nested.undone_callers:
+        if has_run_again or step.position_id not in self._records.nested.undone_callers:
             return
-        if not context.strict or context.closed or run.cancelling.event is not None or run.store.ledger is None:
+        is_ending = context.closed or self._cancelling.is_requested
+        if not context.strict or is_ending or ledger is None:
             return
         # The mark lets an operator's retry pass, but not the run after another rollback.
         key = f"undone calls {step.position_id}".encode()
-        mark = str(run.store.ledger.incarnation()).encode()
-        if run.history.reads.get(key) != mark:
-            run.history.replace_read(key, mark)
+        mark = str(ledger.incarnation()).encode()
+        if history.reads.get(key) != mark:
+            history.replace_read(key, mark)
             context.fail_turn(
                 f"agent {context.self_id}: step {plain_name(step.name)} called other agents and then raised, and a "
                 "rollback has undone those calls. Check these agents, then retry the message. To have such calls "
@@ -249,29 +257,28 @@ class CallExecutor(msgspec.Struct, eq=False):
             )
 
     async def _wait_for_delivery(self, operation: Operation, error: Exception | None) -> None:
-        run = self._run
-        delivered: asyncio.Future[None] = run.sequencer.loop.create_future()
+        delivered: asyncio.Future[None] = self._state.sequencer.loop.create_future()
         # The closure must not capture the operation: the reference cycle would keep the call's arguments alive.
         call = operation.call
 
         def deliver() -> None:
             # Park only now: an event that is delivered earlier may still make the handler abandon this call.
-            if isinstance(error, Parking) and not run.context.closed:
-                failure_records.record_parked(run, call)
-                run.park(error)
+            if isinstance(error, Parking) and not self._context.closed:
+                self._failures.record_parked(call)
+                self._state.park(error)
             if not delivered.done():
                 delivered.set_result(None)
 
-        if run.sequencer.closed:
+        if self._state.sequencer.closed:
             deliver()
         else:
             operation.deliver = deliver
-            run.sequencer.ready(operation)
+            self._state.sequencer.ready(operation)
         await delivered
         # A closed sequencer records nothing, so the handler must not act on this outcome.
-        if run.sequencer.closed and error is not run.calls.parking:
-            run.raise_if_stopped()
-        if run.context.closed:
+        if self._state.sequencer.closed and error is not self._state.calls.parking:
+            self._state.raise_if_stopped()
+        if self._context.closed:
             raise asyncio.CancelledError
 
     def _abandon(self, operation: Operation, sequencer: Sequencer) -> None:
@@ -280,19 +287,19 @@ class CallExecutor(msgspec.Struct, eq=False):
         if was_working:
             self.note_possible_effect(operation, None)
         if was_working or operation.parks:
-            failure_records.record_abandoned(self._run, operation)
-        self._run.matching.give_back(operation)
+            self._failures.record_abandoned(operation)
+        self._matching.give_back(operation)
         sequencer.drop(operation)
         sequencer.changed()
 
     def _supervise(self, task: asyncio.Task[Any] | None) -> None:
         """Watch a child task that gets an error. If it dies unnoticed, the handler might wait for it forever."""
-        if task is not None and task is not self._run.handler_task():
+        if task is not None and task is not self._state.handler_task():
             task.remove_done_callback(self._child_ended)  # it may have caught an earlier error
             task.add_done_callback(self._child_ended)
 
     def _child_ended(self, task: asyncio.Task[Any]) -> None:
-        watch_child(self._run.context, self._run.handler_task(), task)
+        watch_child(self._context, self._state.handler_task(), task)
 
 
 async def _after_sends(sender: Sender, work: Work) -> object:

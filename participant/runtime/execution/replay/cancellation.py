@@ -14,9 +14,11 @@ the request can start that turn again. So the requests are sent again before the
 its cancellation. A step that made such a request is replayed for this purpose.
 """
 
+# ruff: noqa: SLF001 - the instances of nested runs form a tree, and consult each other
+
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, TypeGuard
+from typing import TYPE_CHECKING, Final, TypeGuard, cast
 
 from participant.agents.hosting.cancelling import CANCELLATION, later_turns
 from participant.agents.steps.rules import (
@@ -29,12 +31,14 @@ from protocol.calls import CALL
 
 if TYPE_CHECKING:
     import asyncio
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
-    from participant.agents.context import Context
     from participant.agents.steps.rules import Call
+    from participant.runtime.execution.replay.history_store import HistoryStore
     from participant.runtime.execution.replay.operation import Operation
-    from participant.runtime.execution.replay.run import HandlerRun
+    from participant.runtime.execution.replay.records import RunRecords
+    from participant.runtime.execution.replay.renames import Renames
+    from participant.runtime.execution.replay.state import RunState
     from protocol.epochs.journal import Position
 
 _COMMIT: Final[Position] = ("commit", "", 0, b"")
@@ -91,60 +95,94 @@ class Cancellation(Wait):
 class RunCancelling:
     """Decides when one run receives its turn's cancellation, and which calls are blocked by it."""
 
-    def __init__(self, run: HandlerRun, context: Context) -> None:
-        self._run = run
-        self._context = context
-        self._host = context.host
+    def __init__(
+        self,
+        state: RunState,
+        records: RunRecords,
+        store: HistoryStore,
+        renames: Renames,
+        outer: RunCancelling | None,
+        inner: Callable[[], list[RunCancelling]],
+    ) -> None:
+        self._state = state
+        self._records = records
+        self._store = store
+        self._renames = renames
+        self._outer = outer
+        self._inner = inner
+        """Returns the instances of the runs of unfinished steps."""
+        self._top: RunCancelling = self if outer is None else outer._top
+        self._context = state.context
+        self._host = state.context.host
         self.event: Cancellation | None = None
         """The requested cancellation, if any. Only the handler's run has one, not the runs of its steps."""
         self._has_later_turns: bool | None = None
+
+    @property
+    def is_requested(self) -> bool:
+        """Whether the turn is being cancelled. Its handler may not know that yet."""
+        return self._top.event is not None
+
+    @property
+    def is_delivered(self) -> bool:
+        """Whether the handler of this run has received a cancellation."""
+        return self.event is not None and self.event.seen
+
+    def _open_calls(self) -> Iterator[tuple[RunCancelling, Operation]]:
+        """Yield the calls in progress, including nested ones, each with the instance of its run."""
+        for operation in self._state.sequencer.calls.values():
+            if operation.task:
+                yield self, cast("Operation", operation)
+        for inner in self._inner():
+            yield from inner._open_calls()
 
     def request(self, *, seen: bool = False) -> None:
         """Queue the turn's cancellation. The handler receives it once replay has caught up."""
         caller = self._host.caller
         if self.event is None and caller is not None:
-            self.event = Cancellation(self._run.sequencer, self.interrupt, seen=seen)
-            self._run.sequencer.may_commit = self._may_commit
-            self._run.sequencer.unseen = self._unseen
-            self._run.sequencer.steps_are_behind = self._steps_are_behind
+            self.event = Cancellation(self._state.sequencer, self.interrupt, seen=seen)
+            self._state.sequencer.may_commit = self._may_commit
+            self._state.sequencer.unseen = self._unseen
+            self._state.sequencer.steps_are_behind = self._steps_are_behind
             if not seen:
-                self._run.store.load()
+                self._store.load()
 
     def interrupt(self) -> None:
         """Deliver the cancellation, and cancel the questions of all child tasks, which will never be answered."""
         assert self._host.caller is not None, "turns have a scheduler"
         self._host.caller.interrupt(self._context)
-        self._run.sequencer.children.cancelled()
-        for run, operation in list(self._run.open_calls()):
+        self._state.sequencer.children.cancelled()
+        for owner, operation in list(self._open_calls()):
             if isinstance(operation.call, StepCall):
                 operation.call.predates_cancellation = True
             is_question = operation.call is not None and operation.call.kind is Kind.QUESTION
-            if is_question and operation.task is not None and run.cancelling.is_unaware(operation):
+            if is_question and operation.task is not None and owner.is_unaware(operation):
                 operation.task.cancel()
         # The cancellation needs several loop iterations to reach step functions, which must start nothing meanwhile.
-        runs = [*self._run.step_runs]
+        runs = [*self._state.step_runs]
         for inner in runs:
             inner.sequencer.children.cancelled(*filter(None, [inner.handler]))
             runs += inner.step_runs
 
     def _unseen(self) -> set[Position]:
         """Return the recorded positions that replay must reach before the cancellation is delivered."""
-        history = self._run.history
+        history = self._records.history
         unreached = (
             record
-            for record in self._run.records.matcher.unmatched.values()
+            for record in self._records.matcher.unmatched.values()
             if record.traits.failed_attempts == history.failures
         )
-        unseen = {record.position for record in unreached if record.position in self._run.records.step_ids}
-        if self._run.records.earlier.ended:
-            unseen |= self._run.records.earlier.ended.difference(event.of for event in history.events[: history.at])
+        unseen = {record.position for record in unreached if record.position in self._records.step_ids}
+        if self._records.earlier.ended:
+            unseen |= self._records.earlier.ended.difference(event.of for event in history.events[: history.at])
         return unseen | {_COMMIT} if self._continued_after_commit() else unseen
 
     def _continued_after_commit(self) -> bool:
         """Whether an earlier run committed this turn and continued, possibly with its cleanup, before a rollback."""
         turn = self._host.turn
-        ledger = self._run.store.ledger
-        if CANCELLATION in self._run.history.ahead or ledger is None or turn is None or self._run.cancelled:
+        ledger = self._store.ledger
+        was_cancelled_here = CANCELLATION in self._records.history.ahead or self.is_delivered
+        if was_cancelled_here or ledger is None or turn is None:
             return False
         if self._has_later_turns is None:
             later = (ledger.earlier(self._host, turn_id) for turn_id in later_turns(self._host, turn.envelope))
@@ -153,12 +191,12 @@ class RunCancelling:
 
     def _may_commit(self) -> bool:
         if any(
-            event.of == CANCELLATION and event.begun <= self._run.sequencer.calls_started
-            for event in self._run.history.batch()
+            event.of == CANCELLATION and event.begun <= self._state.sequencer.calls_started
+            for event in self._records.history.batch()
         ):
             return False  # originally cancelled here, so the unreached steps belong to its cleanup
         # A run that is behind has restarted the handler and is still replaying.
-        return self._run.records.is_behind() or self._continued_after_commit()
+        return self._records.is_behind(self._state.sequencer.calls_started) or self._continued_after_commit()
 
     def is_unaware(self, operation: Operation) -> bool:
         """Whether the turn is cancelled, and the code that makes this call does not know that."""
@@ -169,11 +207,11 @@ class RunCancelling:
         if self.event is not None:
             return self.event.is_unaware(operation)
         enclosing = self._enclosing()
-        if enclosing is not None and (not self._context.cancelled or enclosing[0].cancelling.is_unaware(enclosing[1])):
+        if enclosing is not None and (not self._context.cancelled or enclosing[0].is_unaware(enclosing[1])):
             return True
         return (
             self._context.cancelled
-            and self._run.sequencer.children.is_unaware(operation.task)
+            and self._state.sequencer.children.is_unaware(operation.task)
             and not self._is_released()
         )
 
@@ -183,54 +221,61 @@ class RunCancelling:
         if enclosing is None:
             return False
         outer, operation = enclosing
-        return operation.released or outer.cancelling._is_released()  # noqa: SLF001 - same class
+        return operation.released or outer._is_released()
 
     def _stands_for_handler(self, call: Call | None) -> TypeGuard[StepCall]:
         """Whether a cancellation is pending, and this step's function must be replayed like a handler before it."""
-        cancellation = self._run.top.cancelling.event
+        cancellation = self._top.event
         if cancellation is None or cancellation.seen or not isinstance(call, StepCall):
             return False
-        return spec_of(call.function).catches_up or call.position_id in self._run.nested.undone_callers
+        return spec_of(call.function).catches_up or call.position_id in self._records.nested.undone_callers
 
     def _catches_up(self, call: Call | None) -> bool:
         """Whether a step is called again before a pending cancellation, to replay the results of its nested steps."""
-        if not self._stands_for_handler(call) or call.position_id not in self._run.nested.parent_ids:
+        if not self._stands_for_handler(call) or call.position_id not in self._records.nested.parent_ids:
             return False
         if call.idempotent or call.has_steps:
             return True
         return (
             call.with_steps is not None
-            and call.with_steps.again(self._run.nested.begun_inside(call.position_id)) is True
+            and call.with_steps.again(self._records.nested.begun_inside(call.position_id)) is True
         )
 
     def is_cancelled_in(self, operation: Operation) -> bool:
         """Whether a finished step must be replayed, because the history has the cancellation instead of its outcome."""
         return (
-            CANCELLATION in self._run.history.ahead
-            and operation.position not in self._run.history.ahead
+            CANCELLATION in self._records.history.ahead
+            and operation.position not in self._records.history.ahead
             and self._catches_up(operation.call)
         )
 
     def _steps_are_behind(self) -> bool:
         """Whether the cancellation must wait for a request to be sent again, or for a step to replay nested steps."""
-        for outer, operation in self._run.open_calls():
-            if outer.records.exist and self._is_being_sent(operation):
-                self._run.sequencer.reset_stuck_timer()  # it waits only for the effect ledger
+        for owner, operation in self._open_calls():
+            if owner._records.exist and self._is_being_sent(operation):
+                self._state.sequencer.reset_stuck_timer()  # it waits only for the effect ledger
                 return True
             if self._catches_up(operation.call):
-                run = next((inner for inner in outer.step_runs if inner.step is operation.call), None)
-                if run is None or run.sequencer.history is None or not run.sequencer.is_idle():
-                    return True
-                if run.sequencer.unmatched:  # the nested run's own timeout applies
-                    self._run.sequencer.reset_stuck_timer()
-                    return True
-                requests = {(CALL, "", 0, request_id) for request_id in run.history.requests}
-                if run.context.within in run.nested.undone_callers and not requests <= run.records.waits_reached:
-                    return True
-                is_past_records = run.sequencer.calls_started > len(run.records.matcher.earlier)
-                if not is_past_records and (run.records.matcher.unmatched or run.cancelling._unseen() - {_COMMIT}):  # noqa: SLF001 - same class
+                step = next((inner for inner in owner._inner() if inner._state.step is operation.call), None)
+                if step is None or step._is_replaying(self._state.sequencer):
                     return True
         return False
+
+    def _is_replaying(self, waiting: Sequencer) -> bool:
+        """Whether this step's run has records left to reach. `waiting` holds the cancellation meanwhile."""
+        sequencer = self._state.sequencer
+        records = self._records
+        if sequencer.history is None or not sequencer.is_idle():
+            return True
+        if sequencer.unmatched:
+            waiting.reset_stuck_timer()  # this run's own timeout applies
+            return True
+        requests = {(CALL, "", 0, request_id) for request_id in records.history.requests}
+        if self._context.within in records.nested.undone_callers and not requests <= records.waits_reached:
+            return True
+        if sequencer.calls_started > len(records.matcher.earlier):
+            return False
+        return bool(records.matcher.unmatched or self._unseen() - {_COMMIT})
 
     def _is_being_sent(self, operation: Operation) -> bool:
         request = operation.request
@@ -238,65 +283,66 @@ class RunCancelling:
             return False
         return (CALL, request.type, 0, request.id) not in self._host.journals.get(self._context.turn_id, ())
 
-    def _enclosing(self) -> tuple[HandlerRun, Operation] | None:
-        """In a step's run within a cancelled turn, return the enclosing run and its operation for that step."""
-        if self._run.step is None or not (self._context.cancelled or self._stands_for_handler(self._run.step)):
+    def _enclosing(self) -> tuple[RunCancelling, Operation] | None:
+        """In a step's run within a cancelled turn, return the enclosing instance and its operation for that step."""
+        step = self._state.step
+        outer = self._outer
+        if step is None or outer is None:
             return None
-        outer = self._run.outer
-        return next(
-            ((outer, operation) for run, operation in outer.open_calls() if operation.call is self._run.step), None
-        )
+        if not (self._context.cancelled or self._stands_for_handler(step)):
+            return None
+        return next(((outer, operation) for _, operation in outer._open_calls() if operation.call is step), None)
 
     def holds(self, operation: Operation) -> bool:
         """Whether a cancellation blocks this call."""
-        if not self.is_unaware(operation) or self._run.matching.has_ended(operation):
+        if not self.is_unaware(operation) or self._renames.has_ended(operation):
             return False
         # After a rollback an agent call is repeated, because finished steps may depend on its reply.
         return (
             operation.call is not None
             or self._context.cancelled
-            or CANCELLATION in self._run.history.ahead
-            or not self._run.sequencer.unseen()
+            or CANCELLATION in self._records.history.ahead
+            or not self._state.sequencer.unseen()
         )
 
     def outruns_cancellation(self, operation: Operation) -> bool:
         """Whether this new nested step would start between the request for a cancellation and its delivery."""
-        cancellation = self._run.top.cancelling.event
+        cancellation = self._top.event
         if cancellation is None or cancellation.seen or not self._context.within:
             return False
-        return not (
-            self.holds(operation) or self._run.matching.has_ended(operation) or self._catches_up(operation.call)
-        )
+        return not (self.holds(operation) or self._renames.has_ended(operation) or self._catches_up(operation.call))
 
     async def hold(self, operation: Operation) -> None:
         """Wait until the call is cancelled, or until the handler cannot continue without it."""
         if (enclosing := self._enclosing()) is not None:
-            await enclosing[0].cancelling.hold(enclosing[1])
+            await enclosing[0].hold(enclosing[1])
             return
-        future: asyncio.Future[None] = self._run.sequencer.loop.create_future()
-        self._run.calls.futures.append(future)
-        self._run.sequencer.held[future] = operation
+        future: asyncio.Future[None] = self._state.sequencer.loop.create_future()
+        self._state.calls.futures.append(future)
+        self._state.sequencer.held[future] = operation
         operation.parks = True
-        self._run.sequencer.changed()
+        self._state.sequencer.changed()
         try:
             await future
         finally:
-            self._run.sequencer.held.pop(future, None)
+            self._state.sequencer.held.pop(future, None)
         operation.parks = False
 
     def later_attempt_got_further(self) -> bool:
         """Whether a later attempt got further than this one, before a rollback undid both."""
-        history = self._run.sequencer.history
-        if history is None or self._run.cancelled:
+        history = self._state.sequencer.history
+        if history is None or self.is_delivered:
             return False
         return CANCELLATION in history.ahead or (
-            history.failures >= self._context.attempt and bool(self._run.sequencer.unseen())
+            history.failures >= self._context.attempt and bool(self._state.sequencer.unseen())
         )
 
     def cancel_earlier(self) -> bool:
         """Make the next run receive the cancellation at this run's last wait. Return False if that is not possible."""
-        history = self._run.sequencer.history
-        if history is None or not history.at or CANCELLATION in history.ahead or self._run.calls.parking is not None:
+        history = self._state.sequencer.history
+        if history is None or not history.at:
+            return False  # it has not waited yet
+        if CANCELLATION in history.ahead or self._state.calls.parking is not None:
             return False
         history.replace_last(CANCELLATION)
         return True

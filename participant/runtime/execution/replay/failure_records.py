@@ -29,8 +29,10 @@ if TYPE_CHECKING:
 
     from participant.agents.steps.rules import Call
     from participant.effects.ledger import Known
+    from participant.runtime.execution.replay.history_store import HistoryStore
     from participant.runtime.execution.replay.operation import Operation
-    from participant.runtime.execution.replay.run import HandlerRun
+    from participant.runtime.execution.replay.records import RunRecords
+    from participant.runtime.execution.replay.state import RunState
     from protocol.epochs.journal import Position
 
 _LATE_RESULT_BYTES_MAX: Final = 4_096
@@ -38,154 +40,155 @@ _LATE_RESULT_BYTES_MAX: Final = 4_096
 _ABANDONED_REASON: Final = "the turn has not waited for its end, so it may have happened"
 
 
-def course_so_far(run: HandlerRun, call: Call, token: str, *, begun: bool) -> Course:
-    """Return the attempt summary of a step that is about to be claimed. `begun` means an earlier run reached it."""
-    known = _find_record(run, call)
-    if known is None or (known.course is not None and known.course.token != token):
-        return Course(exact=not begun, token=token)
-    return Course(exact=False, token=token) if known.course is None else replace(known.course)
+class FailureRecords:
+    """Records the calls of one run in the history of the handler's run. `outer` belongs to the enclosing run."""
 
+    def __init__(self, state: RunState, records: RunRecords, store: HistoryStore, outer: FailureRecords | None) -> None:
+        self._state = state
+        self._records = records
+        self._turn: RunState = state if outer is None else outer._turn  # noqa: SLF001 - same class
+        self._turn_store: HistoryStore = store if outer is None else outer._turn_store  # noqa: SLF001 - same class
 
-def record_interrupted(run: HandlerRun, call: StepCall) -> None:
-    """Record that a step with nested steps was interrupted with its run. The next run calls its function again."""
-    if call.course is None or not call.claim:
-        return
-    history = run.top.sequencer.history
-    if history and call.turn_id == history.turn_id:
-        call.course.claim = call.claim
-        _record(run, call, "open", 0, "")
+    def course_so_far(self, call: Call, token: str, *, begun: bool) -> Course:
+        """Return the attempt summary of a step that is about to be claimed. `begun` means an earlier run reached it."""
+        known = self._find_record(call)
+        if known is None or (known.course is not None and known.course.token != token):
+            return Course(exact=not begun, token=token)
+        return Course(exact=False, token=token) if known.course is None else replace(known.course)
 
+    def record_interrupted(self, call: StepCall) -> None:
+        """Record that a step with nested steps was interrupted with its run. The next run calls its function again."""
+        if call.course is None or not call.claim:
+            return
+        history = self._turn.sequencer.history
+        if history and call.turn_id == history.turn_id:
+            call.course.claim = call.claim
+            self._record(call, "open", 0, "")
 
-def last_error(run: HandlerRun, call: Call, claim: bytes) -> str:
-    """Return the error of the last attempt under this claim, or "" if it is unknown."""
-    known = _find_record(run, call)
-    if known is None or known.course is None or (known.course.how, known.course.claim) != (IN_DOUBT, claim):
-        return ""
-    return known.failed_with if known.state == CANCELLED else known.reason
+    def last_error(self, call: Call, claim: bytes) -> str:
+        """Return the error of the last attempt under this claim, or "" if it is unknown."""
+        known = self._find_record(call)
+        if known is None or known.course is None or (known.course.how, known.course.claim) != (IN_DOUBT, claim):
+            return ""
+        return known.failed_with if known.state == CANCELLED else known.reason
 
+    def record_parked(self, call: Call | None) -> None:
+        """Record that this call is in doubt, and parks its turn until an operator decides."""
+        if call is not None and call.course is not None and call.course.how == IN_DOUBT:
+            known = self._find_record(call)
+            if known is None or (known.state, known.course) != ("open", call.course):
+                self._record(call, "open", 0, "" if known is None or known.state == CANCELLED else known.reason)
 
-def record_parked(run: HandlerRun, call: Call | None) -> None:
-    """Record that this call is in doubt, and parks its turn until an operator decides."""
-    if call is not None and call.course is not None and call.course.how == IN_DOUBT:
-        known = _find_record(run, call)
-        if known is None or (known.state, known.course) != ("open", call.course):
-            _record(run, call, "open", 0, "" if known is None or known.state == CANCELLED else known.reason)
+    def record_error(self, call: Call | Envelope | None, error: BaseException, *, again: bool = False) -> None:
+        """Record the error of a step attempt or agent call. `again`: it is replayed, and probably recorded."""
+        if call is not None and not (again and self._find_record(call)):
+            reason = one_line(describe(error), REASON_CHARS_MAX)
+            if isinstance(call, StepCall) and not again:  # a replayed error has lost its causes
+                is_failure = spec_of(call.function).is_failure
+                if is_failure is not None and is_failure(error):
+                    reason = reason[: REASON_CHARS_MAX - len(NO_EFFECT)] + NO_EFFECT
+            self._record(call, "failed", 0 if again else read_clocks().wall, reason)
 
+    def ended_late(self, call: Call, task: asyncio.Task[Known]) -> None:
+        """Record the outcome of a step that finished after the handler stopped waiting for it."""
+        if task.cancelled() or isinstance(error := task.exception(), Parking):
+            return
+        if error is not None:
+            self.record_error(call, error)
+        elif (entry := task.result().entry).ended:
+            outcome = step_of(finished_of(entry), {})
+            outcome.course = at_end(call.course, entry, entry.incarnation, own=entry.message_id == call.turn_id)
+            result = outcome.result if len(outcome.result) <= _LATE_RESULT_BYTES_MAX else left_out(outcome.result)
+            self._record(call, outcome.state, outcome.ended, outcome.reason, result, outcome.course)
 
-def record_error(run: HandlerRun, call: Call | Envelope | None, error: BaseException, *, again: bool = False) -> None:
-    """Record the error of a step attempt or agent call. `again` means it is replayed, and probably recorded already."""
-    if call is not None and not (again and _find_record(run, call)):
-        reason = one_line(describe(error), REASON_CHARS_MAX)
-        if isinstance(call, StepCall) and not again:  # a replayed error has lost its causes
-            is_failure = spec_of(call.function).is_failure
-            if is_failure is not None and is_failure(error):
-                reason = reason[: REASON_CHARS_MAX - len(NO_EFFECT)] + NO_EFFECT
-        _record(run, call, "failed", 0 if again else read_clocks().wall, reason)
-
-
-def ended_late(run: HandlerRun, call: Call, task: asyncio.Task[Known]) -> None:
-    """Record the outcome of a step that finished after the handler stopped waiting for it."""
-    if task.cancelled() or isinstance(error := task.exception(), Parking):
-        return
-    if error is not None:
-        record_error(run, call, error)
-    elif (entry := task.result().entry).ended:
-        outcome = step_of(finished_of(entry), {})
-        outcome.course = at_end(call.course, entry, entry.incarnation, own=entry.message_id == call.turn_id)
-        result = outcome.result if len(outcome.result) <= _LATE_RESULT_BYTES_MAX else left_out(outcome.result)
-        _record(run, call, outcome.state, outcome.ended, outcome.reason, result, outcome.course)
-
-
-def record_abandoned(run: HandlerRun, operation: Operation) -> None:
-    """Record that the handler has stopped waiting for a call."""
-    if (call := operation.call or operation.request) is None:
-        return
-    known = _find_record(run, call)
-    # A replay abandons the call again, but the history should keep the original time.
-    replayed = 0 < run.history.at <= run.records.earlier.event_count and (
-        known is not None or run.records.reached_before(operation)
-    )
-    if known is None or not (replayed or known.state == "done"):
-        keeps_running = (
-            operation.call is not None and operation.call.kind is Kind.STEP and not operation.call.repeatable
+    def record_abandoned(self, operation: Operation) -> None:
+        """Record that the handler has stopped waiting for a call."""
+        if (call := operation.call or operation.request) is None:
+            return
+        known = self._find_record(call)
+        # A replay abandons the call again, but the history should keep the original time.
+        replayed = 0 < self._records.history.at <= self._records.earlier.event_count and (
+            known is not None or self._records.reached_before(operation)
         )
-        course = None
-        step = operation.call
-        is_uncounted = known is None and step is not None and step.kind is Kind.STEP and step.course is None
-        if is_uncounted and run.records.reached_before(operation):
-            course = Course(exact=False)  # an earlier run may have called the function
-        reason = _ABANDONED_REASON if keeps_running else ""
-        _record(run, call, CANCELLED, 0 if replayed else read_clocks().wall, reason, course=course)
+        if known is None or not (replayed or known.state == "done"):
+            keeps_running = (
+                operation.call is not None and operation.call.kind is Kind.STEP and not operation.call.repeatable
+            )
+            course = None
+            step = operation.call
+            is_uncounted = known is None and step is not None and step.kind is Kind.STEP and step.course is None
+            if is_uncounted and self._records.reached_before(operation):
+                course = Course(exact=False)  # an earlier run may have called the function
+            reason = _ABANDONED_REASON if keeps_running else ""
+            self._record(call, CANCELLED, 0 if replayed else read_clocks().wall, reason, course=course)
 
-
-def collect_records(top: HandlerRun, *, over: bool) -> dict[Position, Step]:
-    """Return a turn's records by position. If the turn is `over`, its pending calls count as abandoned."""
-    if over and (top.sequencer.calls or top.step_runs):
-        for run, operation in top.open_calls():
-            record_abandoned(run, operation)
-    records = {} if top.sequencer.history is None else {**top.sequencer.history.failed_calls}
-    for entry in top.nested.entries:
-        if entry.ended and entry.reason != WITHDRAWN:
-            outcome = finished_of(entry)
-            records[outcome.position] = merge_step(records.get(outcome.position), step_of(outcome, {}))
-    if over:
+    def recorded(self) -> dict[Position, Step]:
+        """Return the turn's failures and the outcomes of its nested steps, by position."""
+        history = self._turn.sequencer.history
+        records = {} if history is None else {**history.failed_calls}
+        for entry in self._records.nested.entries:
+            if entry.ended and entry.reason != WITHDRAWN:
+                outcome = finished_of(entry)
+                records[outcome.position] = merge_step(records.get(outcome.position), step_of(outcome, {}))
         return records
-    for run, operation in top.open_calls():
+
+    def add_open(self, operation: Operation, records: dict[Position, Step]) -> None:
+        """Add a call that is in progress to these records."""
         if (call := operation.call or operation.request) is not None:
-            position, step = _new_record(run, call, "open")
+            position, step = self._new_record(call, "open")
             records[position] = merge_step(records.get(position), step)
-    return records
 
+    def _find_record(self, call: Call | Envelope) -> Step | None:
+        history = self._turn.sequencer.history
+        return (
+            None
+            if history is None or not history.failed_calls
+            else history.failed_calls.get(self._new_record(call, "")[0])
+        )
 
-def _find_record(run: HandlerRun, call: Call | Envelope) -> Step | None:
-    history = run.top.sequencer.history
-    return (
-        None if history is None or not history.failed_calls else history.failed_calls.get(_new_record(run, call, "")[0])
-    )
+    def _record(
+        self,
+        call: Call | Envelope,
+        state: str,
+        at: int,
+        reason: str,
+        result: bytes = b"",
+        course: Course | None = None,
+    ) -> None:
+        """Store a record in the handler's replay history. A step's own history is discarded when the step finishes."""
+        host = self._state.context.host
+        keeps_history = (host.history or host.undo) is not None
+        if keeps_history and not self._state.is_closed:
+            position, step = self._new_record(call, state)
+            step.ended = at
+            step.reason = reason
+            step.result = result
+            if course is not None:
+                step.course = replace(course, token=step.course.token if step.course else "")
+            if state == CANCELLED and not isinstance(call, Envelope):
+                known = self._find_record(call)
+                so_far = step.course or (known.course if known else None) or Course()
+                step.course = so_far if so_far.how == IN_DOUBT else replace(so_far, how=GIVEN_UP)
+            self._turn.history.record_failure(position, step)
+            self._turn_store.persist_soon(durable=False)
 
-
-def _record(
-    run: HandlerRun,
-    call: Call | Envelope,
-    state: str,
-    at: int,
-    reason: str,
-    result: bytes = b"",
-    course: Course | None = None,
-) -> None:
-    """Store a record in the handler's replay history. A step's own history is discarded when the step finishes."""
-    if run.keeps_history:
-        position, step = _new_record(run, call, state)
-        step.ended = at
-        step.reason = reason
-        step.result = result
-        if course is not None:
-            step.course = replace(course, token=step.course.token if step.course else "")
-        if state == CANCELLED and not isinstance(call, Envelope):
-            known = _find_record(run, call)
-            so_far = step.course or (known.course if known else None) or Course()
-            step.course = so_far if so_far.how == IN_DOUBT else replace(so_far, how=GIVEN_UP)
-        run.top.history.record_failure(position, step)
-        run.top.store.persist_soon(durable=False)
-
-
-def _new_record(run: HandlerRun, call: Call | Envelope, state: str) -> tuple[Position, Step]:
-    """Return a call's journal position, and a history record without an outcome."""
-    if isinstance(call, Envelope):
-        began = run.records.start_times.get((CALL, "", 0, call.id), 0)
-        step = Step(CALL, call.type, 0, state, began, 0, "", b"", "", call.target, call.id)
-        return (CALL, call.type, 0, call.id), step
-    position = call.position
-    course = None if call.course is None else replace(call.course)
-    return position, Step(
-        position[0],
-        call.name,
-        call.ordinal,
-        state,
-        run.records.start_times.get(position, 0),
-        0,
-        call.shown,
-        b"",
-        "",
-        course=course,
-    )
+    def _new_record(self, call: Call | Envelope, state: str) -> tuple[Position, Step]:
+        """Return a call's journal position, and a history record without an outcome."""
+        if isinstance(call, Envelope):
+            began = self._records.start_times.get((CALL, "", 0, call.id), 0)
+            step = Step(CALL, call.type, 0, state, began, 0, "", b"", "", call.target, call.id)
+            return (CALL, call.type, 0, call.id), step
+        position = call.position
+        course = None if call.course is None else replace(call.course)
+        return position, Step(
+            position[0],
+            call.name,
+            call.ordinal,
+            state,
+            self._records.start_times.get(position, 0),
+            0,
+            call.shown,
+            b"",
+            "",
+            course=course,
+        )

@@ -17,7 +17,7 @@ from participant.agents.replay.history import identity_in
 from participant.agents.steps.identity import Match
 from participant.agents.steps.legacy import legacy_encoding, legacy_intents
 from participant.agents.steps.matching import match_of
-from participant.agents.steps.nested import InnerContext
+from participant.agents.steps.nested import InnerContext, top_of
 from participant.agents.steps.rules import Parking, StepCall
 from participant.effects.entries import Entry, InputDecisions, plain_name
 from participant.state.warn_once import warn_once
@@ -28,23 +28,19 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
     from participant.agents.replay.history import RecordedCall
+    from participant.agents.steps.matching import Matcher
     from participant.agents.steps.rules import Call
     from participant.runtime.execution.replay.operation import Operation
-    from participant.runtime.execution.replay.run import HandlerRun
+    from participant.runtime.execution.replay.records import RunRecords
+    from participant.runtime.execution.replay.state import RunState
     from protocol.epochs.journal import Position
 
 log = logging.getLogger("cleancut.participant.turns")
 
 
-def _run_of(context: Context) -> HandlerRun:
-    assert context.run is not None, "it has begun a call"
-    return context.run
-
-
-def place_by_input(context: Context, call: Call) -> Rejected | None:
+def place_by_input(context: Context, records: RunRecords, call: Call) -> Rejected | None:
     """Assign a position to a call that equals no remaining record. Return an error if the call must not run."""
-    run = _run_of(context)
-    matcher = run.records.matcher
+    matcher = records.matcher
     scope = context.step_name if isinstance(context, InnerContext) else "a handler"
     label = f"`{plain_name(call.name)}` in {plain_name(scope)}"
     if matcher.inputs.was_lent(call) or matcher.lent_record(call):
@@ -55,11 +51,11 @@ def place_by_input(context: Context, call: Call) -> Rejected | None:
         )
         log.error("agent %s: %s", context.self_id, reason)
         return repairable(reason)
-    records = matcher.inputs.unclaimed(call)
-    for record in records:
-        if run.records.step_id_of(record) in run.top.nested.parent_ids:
+    unclaimed = matcher.inputs.unclaimed(call)
+    for record in unclaimed:
+        if records.step_id_of(record) in records.nested.parent_ids:
             matcher.inputs.has_steps(record)
-    match = matcher.match_by_position(call, has_acted=bool(records) and _may_have_acted(context))
+    match = matcher.match_by_position(call, has_acted=bool(unclaimed) and _may_have_acted(context, records))
     if call.has_borrowed_record:
         call.diverged = "refuse"
         # An acceptance stays valid if the input changes again, or a prompt with a random id could never continue.
@@ -67,7 +63,7 @@ def place_by_input(context: Context, call: Call) -> Rejected | None:
         call.intent = InputDecisions(decisions.same or call.intent, decisions.different).encode()
     elif match is not None and match.traits.objects_digest == call.objects_digest:
         return None
-    elif records and matcher.inputs.is_guess(call, match or records[0]):
+    elif unclaimed and matcher.inputs.is_guess(call, match or unclaimed[0]):
         kind = context.self_id.partition("/")[0]
         outcome = "It runs again" if match is None else "It gets that record"
         warn_once(
@@ -78,13 +74,12 @@ def place_by_input(context: Context, call: Call) -> Rejected | None:
     return None
 
 
-def is_contested(context: Context, call: Call) -> bool:
+def is_contested(context: Context, records: RunRecords, call: Call) -> bool:
     """Whether matching this call depends on an operator's decision."""
-    run = _run_of(context)
-    return bool(run.records.matcher.inputs.contested(call, has_acted=True)) and _may_have_acted(context)
+    return bool(records.matcher.inputs.contested(call, has_acted=True)) and _may_have_acted(context, records)
 
 
-def is_contested_step(context: Context, call: Call, disputes: Disputes | None) -> bool:
+def is_contested_step(matcher: Matcher, call: Call, disputes: Disputes | None) -> bool:
     """Whether a step with side effects would diverge. In a loop, it may be the next item's step."""
     if not isinstance(call, StepCall):
         return False
@@ -92,8 +87,7 @@ def is_contested_step(context: Context, call: Call, disputes: Disputes | None) -
         return False
     if disputes is not None and any(other.call and other.call.name == call.name for other in disputes.deferred):
         return True  # that call may hold this one's record
-    run = _run_of(context)
-    return any(run.records.matcher.candidates(call)) or any(run.records.matcher.disputed(call))
+    return any(matcher.candidates(call)) or any(matcher.disputed(call))
 
 
 class Disputes:
@@ -103,12 +97,15 @@ class Disputes:
     otherwise find no record and pay again.
 
     Args:
-        context: The context of the run.
+        state: The state of the run.
+        records: Its records.
         on_placed: Registers a call that has received its position.
     """
 
-    def __init__(self, context: Context, on_placed: Callable[[Operation], None]) -> None:
-        self._context = context
+    def __init__(self, state: RunState, records: RunRecords, on_placed: Callable[[Operation], None]) -> None:
+        self._state = state
+        self._context = state.context
+        self._records = records
         self._on_placed = on_placed
         self.deferred: list[Operation] = []
         """The calls that must go through `place`."""
@@ -123,13 +120,12 @@ class Disputes:
         """Give a deferred call its position, and return the function to run instead of `work`."""
         if not any(deferred is operation for deferred in self.deferred):
             return work
-        run = _run_of(self._context)
         call = operation.call
         assert call is not None, "only steps are deferred"
         ahead = list(self.queue)
         finished: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.queue.append(finished)
-        run.calls.futures.append(finished)  # the end of the turn cancels these
+        self._state.calls.futures.append(finished)  # the end of the turn cancels these
 
         def release() -> None:
             self.queue.remove(finished)
@@ -164,24 +160,24 @@ class Disputes:
 
     async def _read_decisions(self, records: list[RecordedCall]) -> dict[Position, Entry]:
         """Update `Inputs.decisions`, and return the ledger entries of these records."""
-        run = _run_of(self._context)
         steps = self._context.host.steps
         assert steps is not None, "calls have been recorded"
         entries = {}
         for record in records:
-            entry = await steps.entry(run.records.step_id_of(record))
+            entry = await steps.entry(self._records.step_id_of(record))
             if entry is not None:
                 entries[record.position] = entry
-                run.records.matcher.inputs.decisions[record.position] = InputDecisions.decode(entry.accepted)
-        run.cancel_if_over()
-        if run.top.calls.parking is not None or run.calls.parking is not None:
+                self._records.matcher.inputs.decisions[record.position] = InputDecisions.decode(entry.accepted)
+        self._state.cancel_if_over()
+        turn_calls = top_of(self._context).calls
+        is_turn_parked = turn_calls is not None and turn_calls.parking is not None
+        if is_turn_parked or self._state.calls.parking is not None:
             raise asyncio.CancelledError
         return entries
 
     async def _match_step(self, call: Call) -> None:
         """Match a step to the record that an operator has accepted for it, or else to the next one not ruled out."""
-        run = _run_of(self._context)
-        matcher = run.records.matcher
+        matcher = self._records.matcher
         # A record with a decision no longer parks new steps as an unmatched one, so it counts in every lane.
         records = [*matcher.candidates(call), *matcher.disputed(call)]
         entries = await self._read_decisions(records)
@@ -204,9 +200,8 @@ class Disputes:
             call.proposed_decision = InputDecisions(decided.same if accepted else exact, decided.different).encode()
 
     async def _match_by_input(self, call: Call) -> None:
-        run = _run_of(self._context)
-        await self._read_decisions(run.records.matcher.inputs.unclaimed(call))
-        error = place_by_input(self._context, call)
+        await self._read_decisions(self._records.matcher.inputs.unclaimed(call))
+        error = place_by_input(self._context, self._records, call)
         if error is not None:
             raise error
 
@@ -218,19 +213,18 @@ def _is_legacy_spelling(entry: Entry, call: Call, context: Context) -> bool:
     return not identity_in(entry.traits) and entry.intent in intents
 
 
-def _may_have_acted(context: Context) -> bool:
+def _may_have_acted(context: Context, records: RunRecords) -> bool:
     """Whether a side effect may depend on this run's records. Enclosing steps count only if they have finished."""
     if not isinstance(context, InnerContext):
-        run = _run_of(context)
-        has_nested_work = bool(run.nested.parent_ids - {""}) or any(
-            position[0] == CALL for position in run.records.earlier.ended
+        has_nested_work = bool(records.nested.parent_ids - {""}) or any(
+            position[0] == CALL for position in records.earlier.ended
         )
-        return has_nested_work or not all(record.traits.repeatable for record in run.records.matcher.earlier.values())
+        return has_nested_work or not all(record.traits.repeatable for record in records.matcher.earlier.values())
     if (before := context.before) is None:
         return True
     enclosing: set[str] = set()
     while isinstance(context, InnerContext):
-        step = _run_of(context).step
+        step = None if context.run is None else context.run.step
         if step is None or not step.claim:
             return True
         context = context.outer

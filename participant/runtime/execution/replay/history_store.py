@@ -30,7 +30,9 @@ if TYPE_CHECKING:
     from participant.agents.replay.history import ReplayEvent
     from participant.agents.steps.nested import InnerContext
     from participant.effects.entries import Entry
-    from participant.runtime.execution.replay.run import HandlerRun
+    from participant.runtime.execution.replay.records import RunRecords
+    from participant.runtime.execution.replay.state import RunState
+    from protocol.epochs.journal import FinishedStep, Position
 
 
 class HistoryLedger(Protocol):
@@ -67,31 +69,37 @@ class HistoryLedger(Protocol):
 class HistoryStore:
     """Moves one run's replay history between memory, the journal and the effect ledger."""
 
-    def __init__(self, run: HandlerRun, context: Context) -> None:
-        self._run = run
-        self._context = context
-        self._host = context.host
-        steps = context.host.steps
-        self.ledger: HistoryLedger | None = None if steps is None else steps.histories
+    def __init__(
+        self,
+        state: RunState,
+        records: RunRecords,
+        on_loaded: Callable[[dict[Position, FinishedStep], list[Entry]], None],
+    ) -> None:
+        self._state = state
+        self._records = records
+        self._on_loaded = on_loaded
+        self._context = state.context
+        self._host = state.context.host
+        self.ledger = records.ledger
         self._load_is_scheduled = False
 
     def load(self) -> ReplayHistory | None:
         """Load and return the replay history. Return None while the effect ledger is still loading."""
-        if self._run.sequencer.history is None:
+        if self._state.sequencer.history is None:
             context = self._context
             context.calls = context.calls or TurnSteps()
             entries = [] if self.ledger is None else self.ledger.earlier(self._host, context.turn_id)
             if entries is not None:
-                self._run.start_replay(self._host.journals.get(context.turn_id, {}), entries)
+                self._on_loaded(self._host.journals.get(context.turn_id, {}), entries)
             elif self.ledger is not None and not self._load_is_scheduled:
                 # Do not rely on waiting calls to finish the load: they may be abandoned, and timers need it too.
                 self._load_is_scheduled = True
                 self.ledger.when_read(self._host, context.turn_id, self._load_if_open)
-        return self._run.sequencer.history
+        return self._state.sequencer.history
 
     def _load_if_open(self) -> None:
         self._load_is_scheduled = False
-        if not self._run.sequencer.closed:
+        if not self._state.sequencer.closed:
             self.load()
 
     async def wait_until_loaded(self) -> None:
@@ -99,28 +107,28 @@ class HistoryStore:
         while self.load() is None:
             assert self.ledger is not None, "only a ledger takes time"
             await self.ledger.wait_earlier(self._host, self._context.turn_id)
-            self._run.cancel_if_over()
+            self._state.cancel_if_over()
 
     @property
     def in_ledger(self) -> bool:
         """Whether pages of the history have been, or must be, written to the effect ledger."""
-        history = self._run.sequencer.history
+        history = self._state.sequencer.history
         return self.ledger is not None and history is not None and (history.due or history.pages > 0)
 
     async def persist(self, *, durable: bool) -> None:
         """Persist the replay history before an external effect, so that replay after a crash reaches it again."""
-        self._run.cancel_if_over()
+        self._state.cancel_if_over()
         if self.ledger is None:
             return
         for context in self.contexts_to_persist():
             assert context.run is not None, "it has a history"
             await self.ledger.keep(context, context.run.history, durable=durable)
-            self._run.cancel_if_over()
+            self._state.cancel_if_over()
 
     def persist_soon(self, *, durable: bool) -> None:
         """Schedule a write of the replay history, without waiting for it."""
-        if self.ledger is not None and self._run.sequencer.history is not None:
-            self.ledger.keep_soon(self._context, self._run.sequencer.history, durable=durable)
+        if self.ledger is not None and self._state.sequencer.history is not None:
+            self.ledger.keep_soon(self._context, self._state.sequencer.history, durable=durable)
 
     def contexts_to_persist(self) -> list[Context]:
         """This run's context and the enclosing ones, if their replay histories belong in the effect ledger.
@@ -146,10 +154,10 @@ class HistoryStore:
         await self.wait_until_loaded()
         if self._context.within:
             # A cancelled turn calls an unfinished step again only if this page shows a request to send again.
-            self._run.history.due = True
+            self._records.history.due = True
             await self.persist(durable=not self._host.state.logged)
-        elif not self._run.calls.tokens:
-            self._run.history.due = self._run.history.due or not self._run.history.pages
+        elif not self._state.calls.tokens:
+            self._records.history.due = self._records.history.due or not self._records.history.pages
             # With logged turns, the message leaves only after a sync of the same log.
             await self.persist(durable=not self._host.state.logged)
 
@@ -159,13 +167,11 @@ class HistoryStore:
         self.persist_soon(durable=any(event.error or event.of[0] in {LIMIT, CALL, CANCEL} for event in events))
 
     def write_to_journal(self) -> None:
-        """Write the replay histories of this run and its nested runs to the journal."""
-        for inner in self._run.step_runs:
-            inner.store.write_to_journal()
-        history = self._run.sequencer.history
+        """Write the replay history to the journal."""
+        history = self._state.sequencer.history
         message = self._context.turn_id
         if history is None:
             return
-        has_events = history.events and (self._run.sequencer.calls_started or self._run.records.earlier.event_count)
+        has_events = history.events and (self._state.sequencer.calls_started or self._records.earlier.event_count)
         if history.calls or has_events or history.due or history.pages:
             history.write(self._host.journals.setdefault(message, {}), message)

@@ -31,34 +31,35 @@ if TYPE_CHECKING:
     from participant.agents.context import Context
     from participant.agents.replay.history import RecordedCall
     from participant.runtime.execution.replay.records import RunRecords
-    from participant.runtime.execution.replay.run import HandlerRun
 
 _LATER_TURNS_MAX: Final = 8
 """Each costs a lookup in the effect ledger, and a handler rarely commits this often without any step."""
 
 
-def is_patched(run: HandlerRun, name: str) -> bool:
-    """Return the answer for a name, and record it."""
-    committed = _committed(run.context)
-    if name in committed.patches:
-        return committed.patches[name]
-    run.history_or_postpone()
-    history = run.top.history
-    version = run.records.code_version
-    unreached = _UnreachedRecords(run)
+def committed_answer(context: Context, name: str) -> bool | None:
+    """Return the answer that the handler got before a commit, if any."""
+    return _committed(context).patches.get(name)
+
+
+def record_answer(context: Context, records: RunRecords, name: str, *, has_just_restarted: bool) -> bool:
+    """Return the answer for a name, and record it.
+
+    `has_just_restarted`: the handler has started from its top after a commit, and has made no call since.
+    """
+    history = records.top.history
+    version = records.code_version
+    unreached = _UnreachedRecords(context, records)
     answer = history.patches.get(name)
     if answer is None:
-        may_precede_commit = _has_just_restarted(run.top) and committed.code_version != version
+        may_precede_commit = has_just_restarted and _committed(context).code_version != version
         answer = PatchAnswer(is_new=not (may_precede_commit or unreached.show_older_code()), asked_by=version)
     elif answer.asked_by != version:
         # Several versions have this line, so a record's version no longer tells which branch made it.
         answer = PatchAnswer(is_new=answer.is_new)
     elif answer.was_bypassed:
         answer = PatchAnswer(is_new=not unreached.show_reverted_deploy(), asked_by=version)
-    run.top.records.patches_asked.add(name)
+    records.top.patches_asked.add(name)
     history.record_patch(name, answer)
-    if history.due:
-        run.top.store.persist_soon(durable=True)
     return answer.is_new
 
 
@@ -74,17 +75,11 @@ def _committed(context: Context) -> before_commit.BeforeCommit:
     return before_commit.from_entry(before_commit.entry_of(context.host, context.turn_id))
 
 
-def _has_just_restarted(run: HandlerRun) -> bool:
-    """Whether the handler has started from its top after a commit, and has made no call since."""
-    return run.context.commit_count > 0 and not run.follows_commit and not run.sequencer.calls_started
-
-
-def note_new_call(run: HandlerRun) -> None:
+def note_new_call(records: RunRecords) -> None:
     """Mark the true answers that this run has not asked for, although it has replayed all that was started."""
-    records = run.records
-    for name, answer in run.history.patches.items():
+    for name, answer in records.history.patches.items():
         if answer.is_new and answer.asked_by and name not in records.patches_asked and not _started(records):
-            run.history.record_patch(name, replace(answer, was_bypassed=True))
+            records.history.record_patch(name, replace(answer, was_bypassed=True))
 
 
 def _started(records: RunRecords) -> list[RecordedCall]:
@@ -99,10 +94,10 @@ def _started(records: RunRecords) -> list[RecordedCall]:
 class _UnreachedRecords:
     """What earlier runs did beyond the point at which the asking task is now."""
 
-    def __init__(self, run: HandlerRun) -> None:
-        self._run = run
-        self._records = run.records
-        self._lane = run.context.current_lane().name
+    def __init__(self, context: Context, records: RunRecords) -> None:
+        self._context = context
+        self._records = records
+        self._lane = context.current_lane().name
 
     def show_older_code(self) -> bool:
         """Whether an earlier run passed this point without asking."""
@@ -122,13 +117,13 @@ class _UnreachedRecords:
                 return True
         # The matcher does not know steps that were recorded without traits.
         known = self._records.earlier.ranks.keys() | self._records.step_ids.keys()
-        return bool(known - matcher.earlier.keys() - {record.position for record in self._run.history.calls})
+        return bool(known - matcher.earlier.keys() - {record.position for record in self._records.history.calls})
 
     def _was_removed(self, record: RecordedCall) -> bool:
         """Whether this is a harmless step from before the line, which the running code no longer makes."""
         matcher = self._records.matcher
         ranks = self._records.earlier.ranks
-        if not record.traits.harmless or record.position not in ranks or record.position in self._run.history.ahead:
+        if not record.traits.harmless or record.position not in ranks or record.position in self._records.history.ahead:
             return False
         if self._records.waits_reached:
             return True
@@ -140,17 +135,17 @@ class _UnreachedRecords:
         traits = record.traits
         if not self._is_in_sequence(traits.lane) or not self._records.has_same_input(traits):
             return False
-        if traits.failed_attempts == self._run.history.failures:
+        if traits.failed_attempts == self._records.history.failures:
             return True
         # A retry replays the errors that led to a side effect, so it takes the same branch up to there.
         earlier = self._records.earlier
         return not traits.harmless and record.position in earlier.ended and record.position not in earlier.failed
 
     def _has_agent_call(self) -> bool:
-        context = self._run.context
+        context = self._context
         # A rollback may have taken the journal. The history then has the requests, or in older data only replies.
-        lanes = {position: self._lane for position in self._run.history.ahead if position[0] == CALL}
-        for request_id, request in self._run.history.requests.items():
+        lanes = {position: self._lane for position in self._records.history.ahead if position[0] == CALL}
+        for request_id, request in self._records.history.requests.items():
             lanes[CALL, "", 0, request_id] = request.lane
         for entry in context.host.journals.get(context.turn_id, {}).values():
             if entry.kind == CALL and entry.shown == context.within:
@@ -159,7 +154,7 @@ class _UnreachedRecords:
         return any(position not in reached and self._is_in_sequence(lane) for position, lane in lanes.items())
 
     def _has_sleep(self) -> bool:
-        history = self._run.history
+        history = self._records.history
         if history.failures and all(self._records.is_current(record.traits) for record in history.calls):
             return False  # a failed attempt of this code may have slept on its error path
         reached = self._records.waits_reached
@@ -167,8 +162,8 @@ class _UnreachedRecords:
 
     def _has_later_turn(self) -> bool:
         """Whether an earlier run committed and continued, before a rollback undid that commit."""
-        host = self._run.context.host
-        ledger = self._run.store.ledger
+        host = self._context.host
+        ledger = self._records.ledger
         if ledger is None or host.turn is None:
             return False
         turn_ids = islice(later_turns(host, host.turn.envelope), _LATER_TURNS_MAX)

@@ -20,7 +20,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterator
 
     from participant.runtime.execution.replay.operation import Operation
+    from participant.runtime.execution.replay.records import RunRecords
     from participant.runtime.execution.replay.run import HandlerRun
+    from participant.runtime.execution.replay.state import RunState
     from protocol.epochs.journal import FinishedStep
 
 _REMEDY = (
@@ -149,7 +151,7 @@ class RestartedHandler:
         """Whether an earlier run continued from the commit with a call that this one has not reached."""
         records = run.records
         waits = cast("list[Operation]", list(run.sequencer.calls.values()))
-        if any(records.reached_before(wait) or wait.position in run.history.sleeps() for wait in waits):
+        if any(records.reached_before(wait) or wait.position in records.history.sleeps() for wait in waits):
             return False  # another task is replaying them
         matcher = records.matcher
         # An edit may have removed a harmless step, or reworded any call.
@@ -158,11 +160,11 @@ class RestartedHandler:
             return True
         if not all(map(records.is_harmless, matcher.unmatched.values())):
             return True
-        journal = run.context.host.journals.get(run.context.turn_id, {}).values()
+        journal = records.journal.values()
         requests = {
             entry.key for entry in journal if entry.kind == CALL and not entry.shown
-        } | run.history.requests.keys()
-        recorded = {*run.history.sleeps(), *((CALL, "", 0, request) for request in requests)}
+        } | records.history.requests.keys()
+        recorded = {*records.history.sleeps(), *((CALL, "", 0, request) for request in requests)}
         return self._passed_records or not recorded <= records.waits_reached
 
     def skips_commit(self, run: HandlerRun) -> bool:
@@ -179,17 +181,17 @@ class RestartedHandler:
         self.repeated = ""
 
 
-async def _until_idle(run: HandlerRun) -> None:
-    idle: asyncio.Future[None] = run.sequencer.loop.create_future()
-    run.calls.futures.append(idle)
-    run.sequencer.after_reaction(lambda: None if idle.done() else idle.set_result(None))
+async def _until_idle(state: RunState) -> None:
+    idle: asyncio.Future[None] = state.sequencer.loop.create_future()
+    state.calls.futures.append(idle)
+    state.sequencer.after_reaction(lambda: None if idle.done() else idle.set_result(None))
     await idle
-    run.cancel_if_over()
+    state.cancel_if_over()
 
 
 def entry_after_commit(run: HandlerRun, inherited: FinishedStep | None) -> FinishedStep | None:
     """Return the entry for the turn that follows this one. It is `inherited` itself if nothing has changed."""
-    effects = list(_side_effects(run))
+    effects = list(_side_effects(run.records))
     # A run that follows a commit has inherited its own code version.
     if run.follows_commit and not (effects or run.history.patches or run.restarted):
         return inherited
@@ -199,46 +201,46 @@ def entry_after_commit(run: HandlerRun, inherited: FinishedStep | None) -> Finis
     saves_progress = run.context.has_read_committed or has_changed(run.context.host.state)
     after = before.extended(effects, passed_records=passed_records, saves_progress=saves_progress)
     if effects:
-        after = replace(after, questions=(*before.questions, *_questions(run))[: before_commit.EFFECTS_MAX])
+        after = replace(after, questions=(*before.questions, *_questions(run.records))[: before_commit.EFFECTS_MAX])
     after = replace(after, patches=patches, code_version=run.records.code_version)
     if run.restarted is not None:
         loops = [effect for effect in after.effects if effect.in_loop]
-        unreached = [call for call in _unreached_calls(run) if not any(effect.match(call) for effect in loops)]
+        unreached = [call for call in _unreached_calls(run.records) if not any(effect.match(call) for effect in loops)]
         if unreached:
             after = replace(after.extended(unreached, passed_records=True, saves_progress=False), passed_records=True)
         run.restarted.committed(after, unreached)
     return inherited if after == before else before_commit.to_entry(after, run.context.turn_id)
 
 
-def _unreached_calls(run: HandlerRun) -> Iterator[SideEffect]:
+def _unreached_calls(records: RunRecords) -> Iterator[SideEffect]:
     """The calls to other agents that an earlier run made in this turn, and this run has not."""
-    calls = {key: (record.name, record.target, record.identity) for key, record in run.history.requests.items()}
-    for entry in run.context.host.journals.get(run.context.turn_id, {}).values():
+    calls = {key: (record.name, record.target, record.identity) for key, record in records.history.requests.items()}
+    for entry in records.journal.values():
         if entry.kind == CALL and not entry.shown and not (note := decode_note(entry.result)).read:
             calls[entry.key] = entry.name, note.target, entry.identity
     for request_id, (name, target, encoded) in calls.items():
-        if (CALL, "", 0, request_id) not in run.records.waits_reached and (identity := decode_identity(encoded)):
+        if (CALL, "", 0, request_id) not in records.waits_reached and (identity := decode_identity(encoded)):
             yield SideEffect(name, "", target, identity)
 
 
-def _questions(run: HandlerRun) -> Iterator[Identity]:
-    asked = (record for record in run.history.calls if record.position[0] == Kind.QUESTION)
+def _questions(records: RunRecords) -> Iterator[Identity]:
+    asked = (record for record in records.history.calls if record.position[0] == Kind.QUESTION)
     return filter(None, (decode_identity(record.traits.identity) for record in asked))
 
 
-def _side_effects(run: HandlerRun) -> Iterator[SideEffect]:
+def _side_effects(records: RunRecords) -> Iterator[SideEffect]:
     """The turn's finished calls that must not be made again. A step with a key finds its record in any turn."""
-    records = {record.position: record for record in run.history.calls}
-    for position, entry in run.context.host.journals.get(run.context.turn_id, {}).items():
+    by_position = {record.position: record for record in records.history.calls}
+    for position, entry in records.journal.items():
         owner = target = ""
         if entry.kind == CALL and not entry.shown:
             note = decode_note(entry.result)
             if note.answer is None or note.answer.read or not note.answer.value:
                 continue
             target = note.target
-        elif entry.kind == Kind.STEP and position in records and took_effect(entry) and not entry.key:
-            record = records[position]
-            if record.traits.repeatable or run.records.is_harmless(record):
+        elif entry.kind == Kind.STEP and position in by_position and took_effect(entry) and not entry.key:
+            record = by_position[position]
+            if record.traits.repeatable or records.is_harmless(record):
                 continue
             owner = record.traits.owner
         else:

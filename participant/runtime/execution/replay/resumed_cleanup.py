@@ -84,7 +84,7 @@ class ResumedCleanup(RestartedHandler):
 
         async def replay() -> object:
             await run.store.wait_until_loaded()
-            if run.sequencer.calls_started and not run.records.is_behind():
+            if run.sequencer.calls_started and not run.records.is_behind(run.sequencer.calls_started):
                 return await start()  # it is past its records, so this is a further call of the cleanup
             if committed.outcome is None:
                 raise self.stop(run, f"it has reached {effect.name} again, which was done before ctx.commit()")
@@ -117,7 +117,9 @@ def error_if_cleanup_missed(run: HandlerRun, error: BaseException) -> BaseExcept
         return error
     if run.follows_commit or run.sequencer.calls_started:
         return error
-    if run.store.load() is not None and not (run.records.is_behind() or run.history.requests):
+    if run.store.load() is not None and not (
+        run.records.is_behind(run.sequencer.calls_started) or run.history.requests
+    ):
         return error
     return LocalProtocolError(
         f"agent {run.context.self_id}: its cleanup had continued after ctx.commit(), and the restarted handler did not "

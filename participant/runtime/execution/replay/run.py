@@ -21,7 +21,9 @@ A step that makes calls itself has a run of its own. The runs of a turn thus for
 `HandlerRun` owns the life cycle. Its collaborators each own one other part of the state:
     * `HistoryStore` loads and saves the replay history.
     * `RunRecords` has what earlier runs recorded, and `NestedRecords` what they recorded inside steps.
-    * `CallMatching` gives each call its position.
+    * `CallMatching` gives each call its position, and `Renames` orders the steps that seem to have new names.
+    * `UnreachedSteps` and `Omissions` know the recorded side effects that a new one must not overtake.
+    * `FailureRecords` notes the calls without a result, for operators.
     * `CallExecutor` takes each call from there to its outcome.
     * `Sequencer` decides when the handler sees that outcome.
     * `RunCancelling` times a cancellation, and blocks the calls that it makes unwanted.
@@ -31,79 +33,71 @@ A step that makes calls itself has a run of its own. The runs of a turn thus for
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final, cast
+from functools import cached_property
+from typing import TYPE_CHECKING, cast
 
 from participant.agents.hosting.cancelling import CANCELLATION
 from participant.agents.replay.before_commit import entry_of
 from participant.agents.replay.history import RecordedCall, ReplayHistory, decode_traits
 from participant.agents.steps.nested import top_of
 from participant.agents.steps.rules import (
-    Parking,
     StepCall,
-    TurnSteps,
 )
 from participant.effects.entries import in_step
 from participant.runtime.base.asyncio_internals import awaited_future
-from participant.runtime.execution.replay import failure_records
+from participant.runtime.execution.replay import patches
 from participant.runtime.execution.replay.attempt import Attempt
 from participant.runtime.execution.replay.call_executor import CallExecutor
 from participant.runtime.execution.replay.call_matching import CallMatching
 from participant.runtime.execution.replay.cancellation import RunCancelling
 from participant.runtime.execution.replay.children import waits_for_io
+from participant.runtime.execution.replay.failure_records import FailureRecords
 from participant.runtime.execution.replay.history_store import HistoryStore
-from participant.runtime.execution.replay.nested_records import NestedRecords
+from participant.runtime.execution.replay.omissions import Omissions
 from participant.runtime.execution.replay.records import RunRecords
+from participant.runtime.execution.replay.renames import Renames
 from participant.runtime.execution.replay.repetitions import RestartedHandler
 from participant.runtime.execution.replay.sequencer import Sequencer
-from participant.runtime.execution.replay.supervision import end_parked
+from participant.runtime.execution.replay.state import RunState
+from participant.runtime.execution.replay.unreached import UnreachedSteps
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
 
     from participant.agents.context import Context
     from participant.agents.steps.nested import InnerContext
     from participant.agents.steps.rules import Call
     from participant.effects.entries import Entry
     from participant.runtime.execution.replay.operation import Operation
-    from participant.runtime.execution.turns.receiving import Receiver
-    from participant.runtime.execution.turns.sending import Sender
     from protocol.epochs.journal import FinishedStep, Position
     from protocol.history.records import Step
 
-_PARKINGS_CAUGHT_MAX: Final = 100
-"""A handler that catches `Parking` this often is cancelled, since its retry loop might never end."""
 
-
-class HandlerRun:
+class HandlerRun(RunState):
     """One execution of a handler or of a step's function. Created at its first task, timer or call."""
 
     def __init__(self, context: Context) -> None:
-        self.context = context
-        self._host = context.host
-        self.store = HistoryStore(self, context)
-        self.records = RunRecords(self, context)
-        self.matching = CallMatching(self, context)
-        self.executor = CallExecutor(self)
-        self.cancelling = RunCancelling(self, context)
+        super().__init__(context)
+        outer = self.outer if context.within else None
         self.attempt = Attempt()
-        if context.within:
-            top = self.top
-            self.nested: NestedRecords = top.nested
-            # A step's function may first need its run in a thread, which has no event loop or another one.
-            self.sequencer: Sequencer = Sequencer(self.store.on_race, top.sequencer.loop)
-        else:
-            self.nested = NestedRecords(context)
-            self.sequencer = Sequencer(self.store.on_race)
+        self.records: RunRecords = RunRecords(context, self.attempt, outer.records if outer else None)
+        self.nested = self.records.nested
+        self.store = HistoryStore(self, self.records, self._start_replay)
+        # A step's function may first need its run in a thread, which has no event loop or another one.
+        self.sequencer = Sequencer(self.store.on_race, outer.sequencer.loop if outer else None)
+        self.renames = Renames(self, self.records)
+        self.cancelling: RunCancelling = RunCancelling(
+            self, self.records, self.store, self.renames, outer.cancelling if outer else None, self._inner_cancelling
+        )
+        self.unreached = UnreachedSteps(self, self.records, self.renames, self.cancelling)
+        self.matching = CallMatching(self, self.records, self.store, self.renames, self.cancelling)
+        self.failures: FailureRecords = FailureRecords(
+            self, self.records, self.store, outer.failures if outer else None
+        )
+        self.executor = CallExecutor(
+            self, self.records, self.store, self.matching, self.cancelling, self.attempt, self.failures
+        )
 
-        self.step: StepCall | None = None
-        """In a step's run, the step."""
-        self.handler: asyncio.Task[Any] | None = None
-        """In a step's run, the task that calls the step's function."""
-        self.step_runs: dict[HandlerRun, Callable[[], None]] = {}
-        """The runs of this run's unfinished steps, each with a function that interrupts the step."""
-
-        self.follows_commit = False
-        """Whether this run continues from a commit, rather than from the start of the handler."""
         self.restarted: RestartedHandler | None = None
         """Set if the handler has restarted after a commit."""
         # A handler that continues from its commit still has the previous run in its context.
@@ -114,21 +108,11 @@ class HandlerRun:
         """Whether the turn is ending with `Context.commit`."""
         self.ended_uncommitted = False
         """Whether the run has failed or was abandoned."""
-        self.postponed = False
-        """Whether `postpone` has aborted the run."""
-        self._parkings_caught = 0
-        self._closed = False
 
         self.is_blocking = False
         """Under ``strict``: whether the handler itself runs in a thread."""
-        self.has_threads = False
-        """Whether calls also come from threads, whose order differs between runs."""
         self.last_request_id = b""
         """The id of the latest request to another agent, including requests sent inside steps."""
-        self.sender: Sender | None = None
-        """In a workflow's run, sends its messages."""
-        self.receiver: Receiver | None = None
-        """In a workflow's run, receives its messages."""
 
     @property
     def top(self) -> HandlerRun:
@@ -141,43 +125,26 @@ class HandlerRun:
         return run_of(cast("InnerContext", self.context).outer)
 
     @property
-    def calls(self) -> TurnSteps:
-        """The turn's steps."""
-        assert self.context.calls is not None, "a call was made"
-        return self.context.calls
-
-    @property
-    def history(self) -> ReplayHistory:
-        """The replay history, which must already be loaded."""
-        assert self.sequencer.history is not None, "a call waits until it is read"
-        return self.sequencer.history
-
-    @property
     def cancelled(self) -> bool:
         """Whether the handler has received a cancellation."""
-        return self.cancelling.event is not None and self.cancelling.event.seen
+        return self.cancelling.is_delivered
 
     @property
     def errors_seen(self) -> int:
         """How many calls have raised in the handler."""
         return len(self.attempt.raised)
 
-    @property
-    def keeps_history(self) -> bool:
-        """Whether failed and abandoned calls are still being recorded."""
-        return (self._host.history or self._host.undo) is not None and not self._closed
+    @cached_property
+    def omissions(self) -> Omissions:
+        """The checks of ``strict``. A first run rarely needs them."""
+        return Omissions(self, self.records, self.store, self.unreached, self.cancelling)
 
-    def handler_task(self) -> asyncio.Task[Any] | None:
-        """Return the task that runs the handler or, in a step's run, the step's function."""
-        turn = self._host.turn
-        if turn is not None and turn.context is self.context:
-            task: asyncio.Task[Any] | None = turn.task
-            return task
-        return self.handler
+    def _inner_cancelling(self) -> list[RunCancelling]:
+        return [inner.cancelling for inner in self.step_runs]
 
     # --- the life cycle, in order -------------------------------------------------------------------------------------
 
-    def start_replay(self, journal: dict[Position, FinishedStep], entries: list[Entry]) -> None:
+    def _start_replay(self, journal: dict[Position, FinishedStep], entries: list[Entry]) -> None:
         """Take the turn's records, now that they are loaded, and let the waiting calls proceed."""
         records = self.records
         sequencer = self.sequencer
@@ -193,7 +160,7 @@ class HandlerRun:
                 for record in history.calls
             )
             sequencer.unreached = records.matcher.unmatched
-            sequencer.has_steps_left = lambda: any(True for _ in self.matching.unmatched_steps())
+            sequencer.has_steps_left = lambda: any(True for _ in self.unreached.steps())
         if CANCELLATION in history.ahead:
             self.cancelling.request()  # the cancellation request may not have arrived again yet
             if self.cancelling.event is not None:
@@ -210,6 +177,19 @@ class HandlerRun:
             raise asyncio.CancelledError
         return history
 
+    def is_patched(self, name: str) -> bool:
+        """Answer `Context.patched`, and record the answer."""
+        if (committed := patches.committed_answer(self.context, name)) is not None:
+            return committed
+        self.history_or_postpone()
+        top = self.top
+        is_restart = top.context.commit_count > 0 and not top.follows_commit
+        has_just_restarted = is_restart and not top.sequencer.calls_started
+        is_new = patches.record_answer(self.context, self.records, name, has_just_restarted=has_just_restarted)
+        if top.history.due:
+            top.store.persist_soon(durable=True)
+        return is_new
+
     def time(self, position: Position, first: int) -> int:
         """Return the time recorded at this position, recording `first` if there is none."""
         history = self.history_or_postpone()
@@ -218,40 +198,11 @@ class HandlerRun:
             self.store.persist_soon(durable=True)
         return recorded
 
-    def postpone(self) -> None:
-        """Abort the run without a failure. The handler starts again once the effect ledger is loaded."""
-        self.postponed = True
-        self.sequencer.close()
-        for task in list(self.sequencer.tasks):
-            task.cancel()
-
-    def park(self, parking: Parking) -> None:
-        """Park the turn. No more events are delivered, so the history is intact for the run after the decision."""
-        calls = self.calls
-        if calls.parking is None:
-            calls.parking = parking
-            self.history.parked()
-            self.sequencer.close()
-            end_parked(self.context, self.handler_task())
-
-    def raise_if_stopped(self) -> None:
-        """Raise if the turn is parked or postponed. Both close the sequencer, so callers check that first."""
-        if (parking := self.calls.parking) is not None:
-            self._parkings_caught += 1
-            if self._parkings_caught > _PARKINGS_CAUGHT_MAX:
-                raise asyncio.CancelledError
-            raise parking
-        if self.postponed:
-            raise asyncio.CancelledError
-
-    def cancel_if_over(self) -> None:
-        """Raise if the turn is parked or over."""
-        if self.sequencer.closed:
-            if self.context.run is not self:  # a commit has ended this run
-                raise asyncio.CancelledError
-            self.raise_if_stopped()
-        if self.context.closed:
-            raise asyncio.CancelledError
+    def write_to_journal(self) -> None:
+        """Write the replay histories of this run and its nested runs to the journal."""
+        for inner in self.step_runs:
+            inner.write_to_journal()
+        self.store.write_to_journal()
 
     def failed(self, error: BaseException, *, permanent: bool) -> None:
         """Drop the replay events that would make the retry fail too. `permanent` means there is no automatic retry."""
@@ -267,7 +218,7 @@ class HandlerRun:
         made_no_progress = history.at <= self.records.earlier.event_count
         has_steps_left = any(
             self.records.matcher.may_reach(record, history.calls, self.records.is_current)
-            for record in self.matching.unmatched_steps(after_failures=True)
+            for record in self.unreached.steps(after_failures=True)
         )
         should_drop = self.attempt.drop_filter(
             error,
@@ -284,8 +235,8 @@ class HandlerRun:
         if self.ended_uncommitted and self.step_runs and not self.context.within:
             for run, operation in self.open_calls():
                 if isinstance(operation.call, StepCall) and operation.call.has_steps:
-                    failure_records.record_interrupted(run, operation.call)
-        self._closed = True
+                    run.failures.record_interrupted(operation.call)
+        self.is_closed = True
         for interrupt in list(self.step_runs.values()):
             interrupt()
         if self.is_committing:
@@ -340,14 +291,6 @@ class HandlerRun:
 
     # --- queries about the calls --------------------------------------------------------------------------------------
 
-    def open_calls(self) -> Iterator[tuple[HandlerRun, Operation]]:
-        """Yield the calls in progress with their runs, including calls nested in steps."""
-        for operation in self.sequencer.calls.values():
-            if operation.task:
-                yield self, cast("Operation", operation)
-        for step_run in self.step_runs:
-            yield from step_run.open_calls()
-
     def waits_for(self, call: Call) -> bool:
         """Whether a step is awaited. Thread-safe."""
         waits = cast("list[Operation]", [*self.sequencer.calls.values()])
@@ -370,7 +313,40 @@ class HandlerRun:
 
     def failed_calls(self, *, over: bool) -> dict[Position, Step]:
         """Return the recorded failures, plus pending calls: as cancelled if the turn is `over`, else as open."""
-        return failure_records.collect_records(self, over=over)
+        if over and (self.sequencer.calls or self.step_runs):
+            for run, operation in self.open_calls():
+                run.failures.record_abandoned(operation)
+        records = self.failures.recorded()
+        if not over:
+            for run, operation in self.open_calls():
+                run.failures.add_open(operation, records)
+        return records
+
+    def overtaking(self, call: Call) -> tuple[HandlerRun, Call] | None:
+        """Return the run whose unmatched steps this call would overtake, and the call of that run that does so.
+
+        An idempotent step may overtake them, but a side effect inside it may not: an edit can wrap an old payment in
+        a new step.
+        """
+        if call.may_overtake or call.position in self.records.earlier.ranks:
+            return None
+        run = self
+        while not run.unreached.are_overtaken_by(call):
+            if run.step is None or run.step.repeatable or not run.step.harmless:
+                return None
+            call = run.step
+            run = run.outer
+        return run, call
+
+    def runs_at_risk(self) -> Iterator[HandlerRun]:
+        """Yield the runs whose records a new side effect of this run may repeat. See `overtaking`."""
+        run = self
+        yield run
+        while (step := run.step) is not None and step.harmless and not step.repeatable:
+            run = run.outer
+            if step.position in run.records.earlier.ranks:
+                return
+            yield run
 
 
 def run_of(context: Context) -> HandlerRun:

@@ -68,7 +68,6 @@ from participant.agents.streaming import StepSource
 from participant.effects.entries import DONE_BUT, State, gap_claim_id, plain_name
 from participant.effects.ledger import Claimed, Known
 from participant.hooks import StepInfo
-from participant.runtime.execution.replay.failure_records import last_error, record_error, record_interrupted
 from participant.runtime.execution.replay.run import run_of
 from participant.runtime.execution.steps.enum_results import encode_with_note
 from participant.runtime.execution.steps.gate import StepGate, StepSuspended
@@ -222,7 +221,7 @@ class StepCaller:
             await lease.wait_for_other_leases(moved=moved or claim.participant != entry.participant)
         if facts is not None and facts.may_lack_calls():
             call.with_steps = call.with_steps and WithSteps(lambda _: False)  # a step inside it may be unknown here
-        error = last_error(run_of(context), call, claim.claim_id)
+        error = run_of(context).failures.last_error(call, claim.claim_id)
         outcome_or_claim = await self._reconcile(
             step, context, claim.claim_id, f"raised {error}" if error else verdict.doubt
         )
@@ -409,7 +408,7 @@ class StepCaller:
                     raise asyncio.CancelledError from None  # as `RunningSteps.stay` does with a step that has not begun
                 continue
             except Parking:
-                record_interrupted(run_of(context), call)
+                run_of(context).failures.record_interrupted(call)
                 raise  # a nested step has parked the turn
             except (StepFailed, Rejected) as error:
                 if not is_repairable(error) or (context.is_call and context.source == OUTSIDE):
@@ -458,7 +457,7 @@ class StepCaller:
                 raise failure
             log.info("agent %s: step %s failed, attempt %d: %s", step.agent, call.name, attempt, describe(failure))
             if call.turn_id == context.turn_id:  # otherwise the turn has committed without this step
-                record_error(run_of(context), call, failure)
+                run_of(context).failures.record_error(call, failure)
             self._gate.step_slots.release(call)
             jitter_seed = context.message_id + b"%d" % call.ordinal
             with self._gate.backing_off(context):

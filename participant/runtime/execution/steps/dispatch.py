@@ -57,8 +57,6 @@ from participant.effects.entries import (
     took_effect,
 )
 from participant.effects.ledger import Claimed, Known
-from participant.runtime.execution.replay import omissions
-from participant.runtime.execution.replay.failure_records import course_so_far, ended_late
 from participant.runtime.execution.replay.operation import Operation
 from participant.runtime.execution.replay.run import HandlerRun, run_of
 from participant.runtime.execution.steps.enum_results import refuse_lost_enum
@@ -152,7 +150,7 @@ class Dispatcher:
         if host.undo is not None:
             state.undone = host.undo.undone_step(call)
         may_be_known = run.records.exist or call.key or host.undone_effects or host.unreachable_ledgers or state.undone
-        may_overtake = context.within and run.top.records.exist and run.matching.overtaking(call)
+        may_overtake = context.within and run.top.records.exist and run.overtaking(call)
         if may_be_known or may_be_held or may_overtake or host.in_lifecycle_turn or self.gaps.open:
             self._enter(state)
         else:
@@ -168,8 +166,8 @@ class Dispatcher:
                 context.check_open()
                 state.facts = state.facts and self._facts(state)
             if context.strict and run.top.records.exist and _is_new_side_effect(run, call):
-                for behind in omissions.runs_at_risk(run):
-                    await omissions.require_earlier_calls(behind, operation, f"step {plain_name(call.name)}")
+                for behind in run.runs_at_risk():
+                    await behind.omissions.require_earlier_calls(operation, f"step {plain_name(call.name)}")
                 self._facts(state)
             verdict = decide(call, state.facts)
             while not isinstance(verdict, Recorded):
@@ -269,9 +267,9 @@ class Dispatcher:
                 facts.journal = state.host.journals.get(state.context.turn_id, _NO_JOURNAL)
                 facts.error = run.records.error_of(operation)
                 facts.shares_position = run.records.may_share_key(operation)
-                facts.has_ended = run.matching.has_ended(operation)
-                facts.passes_steps = run.matching.overtaking(state.call) is not None
-                facts.renamed = run.matching.is_renamed(operation)
+                facts.has_ended = run.renames.has_ended(operation)
+                facts.passes_steps = run.overtaking(state.call) is not None
+                facts.renamed = run.renames.is_renamed(operation)
         return facts
 
     async def _read(self, state: _CallState, facts: Facts, source: str | Source) -> None:
@@ -296,9 +294,9 @@ class Dispatcher:
             facts.reuse = await self._reuse(state)
             await run.store.persist(durable=False)  # the copied result depends on the replay history, like a claim
         elif source is Source.LEFT_OVER:
-            behind, step = run.matching.overtaking(call) or (run, call)
-            await behind.executor.stall(state.operation, lambda: not behind.matching.passes_steps(step))
-            unmatched = list(behind.matching.unmatched_steps(step))
+            behind, step = run.overtaking(call) or (run, call)
+            await behind.stall(state.operation, lambda: not behind.unreached.are_overtaken_by(step))
+            unmatched = list(behind.unreached.steps(step))
             facts.left_over = await self._unmatched_entries(host, behind.context, call, unmatched)
         elif not facts.token and call.position in run.records.step_ids:
             # Prefer what an earlier run started at this position to a result from another turn.
@@ -371,13 +369,13 @@ class Dispatcher:
         Raises:
             Parking: It does not reach one of them, so an operator has to decide first.
         """
-        if run.top.cancelling.event is not None or not run.matching.steps_before_request():
+        if run.top.cancelling.event is not None or not run.unreached.steps_before_request():
             return
-        await run.executor.stall(operation, lambda: not run.matching.steps_before_request())
+        await run.stall(operation, lambda: not run.unreached.steps_before_request())
         run.cancel_if_over()
         host = run.context.host
         request = _placeholder(host, "ctx.send" if operation is None else "ctx.call")
-        left_over = await self._unmatched_entries(host, run.context, request, run.matching.steps_before_request())
+        left_over = await self._unmatched_entries(host, run.context, request, run.unreached.steps_before_request())
         if (parking := before_request(host.id, request, wanted, left_over)) is not None:
             raise parking
 
@@ -468,7 +466,7 @@ class Dispatcher:
                         permit.release()
                     if too_early:
                         # A paused step leaves the gate so that its turn can be cancelled, not in order to start.
-                        await run.top.executor.stall(state.operation, lambda: context.cancelled)
+                        await run.top.stall(state.operation, lambda: context.cancelled)
                         run.cancel_if_over()
                     state.facts = state.facts or self._new_facts(state)
                     return
@@ -478,7 +476,7 @@ class Dispatcher:
             try:
                 await ended
             except asyncio.CancelledError:
-                step.task.add_done_callback(partial(ended_late, run, call))
+                step.task.add_done_callback(partial(run.failures.ended_late, call))
                 raise
             finally:
                 self._running.leave(step, ended)
@@ -523,7 +521,9 @@ class Dispatcher:
                 call.course = existing.call.course
             else:
                 call.course = (
-                    course_so_far(state.run, call, do.token, begun=begun) if state.facts else Course(token=do.token)
+                    state.run.failures.course_so_far(call, do.token, begun=begun)
+                    if state.facts
+                    else Course(token=do.token)
                 )
         if existing is not None and not (existing.unwanted or (existing.late and call.idempotent)):
             # The agent may have been renamed since the step began.

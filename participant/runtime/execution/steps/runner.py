@@ -241,7 +241,7 @@ class StepRunner(Part):
         self.histories.turn_over(context)
         run = context.run
         if done and run is not None and not calls.failed:
-            run.matching.warn_of_unreached_steps()
+            run.unreached.warn()
         if calls.parking is not None and not done and context.host.may_have_slept:
             self.spawn(self.questions.dormant_entries.use(context.self_id, calls.parking.token, ended_too=True))
         if not done or self._closed:

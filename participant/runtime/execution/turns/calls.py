@@ -49,7 +49,6 @@ from participant.agents.steps.identity import encode_identity
 from participant.agents.steps.nested import top_of
 from participant.effects.entries import intent_digest
 from participant.runtime.base.clock import Cancellable
-from participant.runtime.execution.replay.patches import is_patched
 from participant.runtime.execution.replay.pending import PendingResult
 from participant.runtime.execution.replay.run import HandlerRun, is_busy, run_of
 from participant.runtime.execution.turns.other_threads import ThreadBridge
@@ -342,7 +341,7 @@ class CallRunner:
         return run_of(context).time(("now", lane.name, lane.count("now"), b""), self.time_of_day())
 
     def patched(self, context: Context, name: str) -> bool:
-        is_new = is_patched(run_of(context), name)
+        is_new = run_of(context).is_patched(name)
         self.environment.patch_answered(context.self_id, name, is_new=is_new)
         return is_new
 

@@ -205,7 +205,9 @@ class Canceller:
             return False
         parked = context.calls is not None and context.calls.parking is not None
         # An earlier run may have started its cleanup, while this one is parked before the first cleanup call.
-        cleaning_up = cancellation.is_cleaning_up or (parked and cancellation.was_seen and run.records.is_behind())
+        cleaning_up = cancellation.is_cleaning_up or (
+            parked and cancellation.was_seen and run.records.is_behind(run.sequencer.calls_started)
+        )
         cleaning_up = cleaning_up or (isinstance(run.restarted, ResumedCleanup) and not run.follows_commit)
         if context.strict and cancellation.seen and isinstance(error, Exception) and rejection_in(error) is None:
             cleaning_up = True  # the error may have come just before a refund

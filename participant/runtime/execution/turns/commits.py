@@ -26,7 +26,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from participant.agents.steps.rules import Parking
-from participant.runtime.execution.replay import omissions
 from participant.runtime.execution.replay.run import run_of
 from participant.runtime.execution.turns.replacements import ReplacementGuard, has_sends
 from participant.runtime.shared.user_code.exits import contained
@@ -199,7 +198,7 @@ class Commits:
             run.restarted.repeated = ""
             return []
         restarted = context.commit_count > 0 and not run.follows_commit
-        behind = run.records.is_behind()
+        behind = run.records.is_behind(run.sequencer.calls_started)
         nothing_done = (behind or host.turn.failed_before or context.attempt > 1) and not _has_changes(
             host, context, run
         )
@@ -208,15 +207,13 @@ class Commits:
         if run.restarted is not None and not _has_pending_changes(host, context) and run.restarted.skips_commit(run):
             return []
         unmatched = [
-            record
-            for record in run.matching.unmatched_steps(after_failures=restarted)
-            if record.position not in pending.passed
+            record for record in run.unreached.steps(after_failures=restarted) if record.position not in pending.passed
         ]
         if not unmatched or self._steps is None:
             _check_other_tasks(context, run, pending.lanes)
             # An adapter's conversation keeps its own position, and also commits when it fails halfway.
             if context.strict and not context.is_conversation:
-                omissions.fail_if_branch_changed(run)
+                run.omissions.fail_if_branch_changed()
                 if restarted and not run.cancelled:
                     _check_restarted_changes(context)
             is_repeating = run.restarted is not None and run.restarted.has_passed_records(run)

@@ -24,7 +24,6 @@ from participant.agents.hosting.cancelling import CANCELLATION, cleaned_up_mark,
 from participant.agents.hosting.turn import Turn, begin_next
 from participant.agents.replay import before_commit
 from participant.logs.turns.writer import Committed
-from participant.runtime.execution.replay import omissions
 from participant.runtime.execution.replay.repetitions import entry_after_commit
 from participant.runtime.execution.replay.run import run_of
 from participant.runtime.execution.turns.guarded_tasks import LoopGuard
@@ -250,7 +249,7 @@ class TurnExecutor:
             # that has swallowed its cancellation must not commit that message a second time.
             return
         if turn.context.attempt > 1 and failure is None and turn.context.strict:
-            omissions.fail_if_branch_changed(run_of(turn.context))
+            run_of(turn.context).omissions.fail_if_branch_changed()
         if turn.context.calls is not None:
             failure = turn.context.calls.broken or failure
         if failure is not None:

@@ -92,7 +92,7 @@ class OutgoingCall:
         if run.context.cancelled or request_id in run.history.requests:
             return request_id
         if self._replaced() is not None:
-            await run.executor.stall(operation, lambda: self._replaced() is None)
+            await run.stall(operation, lambda: self._replaced() is None)
             run.cancel_if_over()
         replaced = self._replaced()
         if replaced is None:

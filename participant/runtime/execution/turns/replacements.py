@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from participant.agents.steps.rules import Parking
-from participant.runtime.execution.replay import omissions
 from participant.runtime.execution.replay.run import run_of
 from protocol.calls import ANSWER_TYPE
 
@@ -32,10 +31,10 @@ class ReplacementGuard:
 
     async def before_call(self, run: HandlerRun, operation: Operation | None, wanted: str) -> None:
         """Check the new call that `wanted` describes."""
-        for behind in omissions.runs_at_risk(run):
+        for behind in run.runs_at_risk():
             if self._steps is not None:
                 await self._steps.check_request(behind, operation, wanted)
-            await omissions.require_earlier_calls(behind, operation, wanted)
+            await behind.omissions.require_earlier_calls(operation, wanted)
 
     async def before_sends(self, context: Context) -> None:
         """Check that a turn may release messages and outputs."""
@@ -46,7 +45,7 @@ class ReplacementGuard:
         if run.sequencer.closed:
             return
         await run.store.wait_until_loaded()
-        if not omissions.unreached_after_edit(run):
+        if not run.omissions.unreached_after_edit():
             return
         try:
             await self.before_call(run, None, "to send a message or an output")

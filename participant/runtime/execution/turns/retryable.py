@@ -41,7 +41,7 @@ def _failed_journal(host: AgentHost, turn: Turn, error: BaseException) -> tuple[
         context.calls.failed = True
     if context.run is not None:
         context.run.failed(error, permanent=True)
-        context.run.store.write_to_journal()
+        context.run.write_to_journal()
     journal = dict(host.journals.get(turn.envelope.turn_id, {}))
     reset_failed_steps(journal, error)
     return tuple(journal.values())

@@ -22,7 +22,6 @@ from participant.agents.replay.history import RecordedRequest
 from participant.agents.steps.identify import identify_arguments
 from participant.agents.steps.identity import Identity, encode_identity
 from participant.agents.steps.rules import Parking
-from participant.runtime.execution.replay import omissions
 from participant.runtime.execution.replay.identities import TurnSurroundings
 from participant.runtime.execution.replay.supervision import end_parked
 from participant.state.strict import StrictError
@@ -75,7 +74,7 @@ class Sender:
     @property
     def waits_for_replay(self) -> bool:
         """Whether a new send is held back, because it may replace a side effect that the replay has not reached."""
-        if self._is_cleared or not omissions.unreached_after_edit(self._run):
+        if self._is_cleared or not self._run.omissions.unreached_after_edit():
             return False
         return any(send.id not in self._run.history.requests for send in self._queue)
 

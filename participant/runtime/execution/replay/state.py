@@ -1,0 +1,140 @@
+"""What all collaborators of a run share: its sequencer, and whether it may continue.
+
+`participant.runtime.execution.replay.run` describes runs. No collaborator can be reached from here, so each one's
+constructor shows all that it depends on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any, Final, Self, cast
+
+from participant.runtime.execution.replay.supervision import end_parked
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from participant.agents.context import Context
+    from participant.agents.replay.history import ReplayHistory
+    from participant.agents.steps.rules import Parking, StepCall, TurnSteps
+    from participant.runtime.execution.replay.operation import Operation
+    from participant.runtime.execution.replay.sequencer import Sequencer
+    from participant.runtime.execution.turns.receiving import Receiver
+    from participant.runtime.execution.turns.sending import Sender
+
+_PARKINGS_CAUGHT_MAX: Final = 100
+"""A handler that catches `Parking` this often is cancelled, since its retry loop might never end."""
+
+
+class RunState:
+    """The base of `participant.runtime.execution.replay.run.HandlerRun`."""
+
+    sequencer: Sequencer
+    """A commit replaces it, so do not keep it across an await."""
+
+    def __init__(self, context: Context) -> None:
+        self.context = context
+        self._host = context.host
+        self.step: StepCall | None = None
+        """In a step's run, the step."""
+        self.handler: asyncio.Task[Any] | None = None
+        """In a step's run, the task that calls the step's function."""
+        self.step_runs: dict[Self, Callable[[], None]] = {}
+        """The runs of this run's unfinished steps, each with a function that interrupts the step."""
+
+        self.follows_commit = False
+        """Whether this run continues from a commit, rather than from the start of the handler."""
+        self.has_threads = False
+        """Whether calls also come from threads, whose order differs between runs."""
+        self.sender: Sender | None = None
+        """In a workflow's run, sends its messages."""
+        self.receiver: Receiver | None = None
+        """In a workflow's run, receives its messages."""
+
+        self.postponed = False
+        """Whether `postpone` has aborted the run."""
+        self.is_closed = False
+        self._parkings_caught = 0
+
+    @property
+    def was_replaced(self) -> bool:
+        """Whether a commit has ended this run, and the handler continues in another."""
+        return self.context.run is not self
+
+    @property
+    def calls(self) -> TurnSteps:
+        """The turn's steps."""
+        assert self.context.calls is not None, "a call was made"
+        return self.context.calls
+
+    @property
+    def history(self) -> ReplayHistory:
+        """The replay history, which must already be loaded."""
+        assert self.sequencer.history is not None, "a call waits until it is read"
+        return self.sequencer.history
+
+    def handler_task(self) -> asyncio.Task[Any] | None:
+        """Return the task that runs the handler or, in a step's run, the step's function."""
+        turn = self._host.turn
+        if turn is not None and turn.context is self.context:
+            task: asyncio.Task[Any] | None = turn.task
+            return task
+        return self.handler
+
+    def postpone(self) -> None:
+        """Abort the run without a failure. The handler starts again once the effect ledger is loaded."""
+        self.postponed = True
+        self.sequencer.close()
+        for task in list(self.sequencer.tasks):
+            task.cancel()
+
+    def park(self, parking: Parking) -> None:
+        """Park the turn. No more events are delivered, so the history is intact for the run after the decision."""
+        calls = self.calls
+        if calls.parking is None:
+            calls.parking = parking
+            self.history.parked()
+            self.sequencer.close()
+            end_parked(self.context, self.handler_task())
+
+    def raise_if_stopped(self) -> None:
+        """Raise if the turn is parked or postponed. Both close the sequencer, so callers check that first."""
+        if (parking := self.calls.parking) is not None:
+            self._parkings_caught += 1
+            if self._parkings_caught > _PARKINGS_CAUGHT_MAX:
+                raise asyncio.CancelledError
+            raise parking
+        if self.postponed:
+            raise asyncio.CancelledError
+
+    def cancel_if_over(self) -> None:
+        """Raise if the turn is parked or over."""
+        if self.sequencer.closed:
+            if self.was_replaced:
+                raise asyncio.CancelledError
+            self.raise_if_stopped()
+        if self.context.closed:
+            raise asyncio.CancelledError
+
+    async def stall(self, operation: Operation | None, until: Callable[[], bool]) -> None:
+        """Block a call, or without one a send, until a condition holds, or the turn has nothing else to do."""
+        future: asyncio.Future[None] = self.sequencer.loop.create_future()
+        self.calls.futures.append(future)  # the end of the turn cancels these
+        self.sequencer.stalled[future] = until
+        if operation is not None:
+            operation.parks = True
+        self.sequencer.changed()
+        try:
+            await future
+        finally:
+            self.sequencer.stalled.pop(future, None)
+            if operation is not None:
+                operation.parks = False
+
+    def open_calls(self) -> Iterator[tuple[Self, Operation]]:
+        """Yield the calls in progress with their runs, including calls nested in steps."""
+        for operation in self.sequencer.calls.values():
+            if operation.task:
+                yield self, cast("Operation", operation)
+        for step_run in self.step_runs:
+            yield from step_run.open_calls()
