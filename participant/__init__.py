@@ -93,7 +93,9 @@ if TYPE_CHECKING:
         BlockingWorkflowHandle as BlockingWorkflowHandle,
     )
     from participant.clients.workflow_handle import WorkflowHandle as WorkflowHandle
-    from participant.workflows.context import ChildWorkflow as ChildWorkflow, WorkflowContext as WorkflowContext
+    from participant.workflows.children import ChildWorkflow as ChildWorkflow
+    from participant.workflows.context import WorkflowContext as WorkflowContext
+    from participant.workflows.late import LateMessage as LateMessage
     from participant.runtime.execution.transactions.decorator import transaction as transaction
     from participant.workflows.decorator import workflow as workflow
     from participant.clients.client import Client as Client
@@ -184,7 +186,9 @@ else:
                 "BlockingWorkflowHandle",
             ),
             "participant.clients.workflow_handle": ("WorkflowHandle",),
-            "participant.workflows.context": ("ChildWorkflow", "WorkflowContext"),
+            "participant.workflows.children": ("ChildWorkflow",),
+            "participant.workflows.context": ("WorkflowContext",),
+            "participant.workflows.late": ("LateMessage",),
             "participant.runtime.execution.transactions.decorator": ("transaction",),
             "participant.workflows.decorator": ("workflow",),
             "participant.clients.client": ("Client",),

@@ -106,6 +106,7 @@ GIVEN_TO_USERS: Final = {
     "WorkflowHandle",
     "WorkflowContext",
     "ChildWorkflow",
+    "LateMessage",
     "BlockingWorkflowHandle",
     "Context",
     "Cut",

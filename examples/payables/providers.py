@@ -33,8 +33,11 @@ async def read_invoice(scan: str) -> Invoice | None:
     return Invoice(found[1], found[2], int(found[3])) if found else None
 
 
-def send_mail(subject: str) -> None:
-    say(f"mail: {subject}")
+def send_mail(subject: str, *, token: str) -> None:
+    Path("mail").mkdir(exist_ok=True)
+    if not Path("mail", token).exists():  # a mail is idempotent only if its service takes a token
+        say(f"mail: {subject}")
+        Path("mail", token).write_text(subject)
 
 
 def transfer(reference: str, invoice: Invoice, *, token: str) -> None:

@@ -78,7 +78,7 @@ async def approve_and_pay(ctx: WorkflowContext, invoice: Invoice) -> str:
     return "paid" if settlement.paid else "returned"
 
 
-@workflow
+@workflow(keep="400d")  # its name guards a payment
 async def settle(ctx: WorkflowContext, scan: str) -> str:
     invoice = await ctx.step(extract, scan, repeatable=True)
     if invoice is None:

@@ -27,6 +27,7 @@ from participant.runtime.api.calling.task_handle import TaskHandle
 from participant.runtime.api.ingress.input_log import Taken
 from participant.runtime.execution.steps.settlement import AnswerResult, Question
 from participant.workflows.definition import Arguments, Workflow
+from participant.workflows.late import LateMessage
 from protocol.control.tasks import BulkResult, TaskStatus
 from protocol.errors import Refused
 from protocol.following import TranscriptUpdate
@@ -182,9 +183,9 @@ class BlockingTaskHandle:
         """See `TaskHandle.cancel`."""
         return self._thread().run(self._handle.cancel(timeout=timeout))
 
-    def retry_failed(self, *, timeout: float | None = 60) -> int:
+    def retry_failed(self, *, confirm: bool = False, timeout: float | None = 60) -> int:
         """See `TaskHandle.retry_failed`."""
-        return self._thread().run(self._handle.retry_failed(timeout=timeout))
+        return self._thread().run(self._handle.retry_failed(confirm=confirm, timeout=timeout))
 
 
 class BlockingWorkflowHandle(BlockingTaskHandle, Generic[T]):
@@ -201,6 +202,10 @@ class BlockingWorkflowHandle(BlockingTaskHandle, Generic[T]):
     def result(self, timeout: float | None = None) -> T:
         """See `WorkflowHandle.result`."""
         return self._thread().run(self._workflow.result(timeout))
+
+    def late_messages(self, *, timeout: float | None = 60) -> list[LateMessage]:
+        """See `WorkflowHandle.late_messages`."""
+        return self._thread().run(self._workflow.late_messages(timeout=timeout))
 
 
 class BlockingClient:

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import logging
 import os
 import secrets
@@ -20,6 +21,7 @@ from participant.agents.messaging.typed import AsyncHandler, M, PlainHandler, T,
 from participant.agents.steps.rules import nanoseconds
 from participant.clients.backend import Backend, InputOptions
 from participant.clients.workflow_handle import WorkflowHandle
+from participant.clients.workflow_start import start_run
 from participant.logs.inputs import check_token
 from participant.runtime.api.calling.api_link import NOT_REACHED, ApiLink
 from participant.runtime.api.calling.stream import Stream
@@ -462,7 +464,7 @@ class Client(UndoMethods):
         headers: Mapping[str, str] | None = None,
         timeout: float | None = 30,
     ) -> WorkflowHandle[T]:
-        """Start a workflow, unless it was started before under this name. It is durable when this returns.
+        """Start a workflow, unless its name is still in use. It is durable when this returns.
 
         Args:
             workflow: A function with `workflow`.
@@ -478,8 +480,11 @@ class Client(UndoMethods):
         definition = definition_of(workflow)
         agent = definition.agent_id(name)
         message = definition.input_message(arguments)
-        await self.ingest(agent, message, token=agent, call=True, labels=labels, headers=headers, timeout=timeout)
-        return WorkflowHandle(self, definition, agent, started_with=message)
+        ingest = functools.partial(
+            self.ingest, agent, message, call=True, labels=labels, headers=headers, timeout=timeout
+        )
+        token = await start_run(self, agent, ingest, timeout)
+        return WorkflowHandle(self, definition, agent, token=token, started_with=message)
 
     def workflow(self, workflow: type[Workflow[T, *Arguments]], name: str, /) -> WorkflowHandle[T]:
         """Return a handle for a workflow that any process has started."""

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from msgspec.structs import replace
 
+from participant.agents.calls.errors import CallFailed
 from participant.runtime.api.calling.task_handle import TaskHandle
 from participant.workflows.definition import Definition
-from participant.workflows.messages import FAILED, NOT_STARTED, RUNNING, AwaitEnd, Describe, Outcome
+from participant.workflows.late import LateMessage, read_late_message
+from participant.workflows.messages import FAILED, NOT_STARTED, RUNNING, AwaitEnd, Describe, ListLate, Outcome
 from protocol.control.tasks import TaskAction, TaskStatus
 from protocol.errors import Refused
 
@@ -21,6 +24,9 @@ else:
     Client = object  # it imports this module, but `typing.get_type_hints` must work on the handle
 
 R = TypeVar("R")
+
+_LOOKUP_SECONDS: Final = 2.0
+"""A task can be paused or cancelled while the workflow's host is down, so a handle asks that host only briefly."""
 
 
 class WorkflowHandle(TaskHandle, Generic[R]):
@@ -34,6 +40,7 @@ class WorkflowHandle(TaskHandle, Generic[R]):
         self._client = client
         self._definition = definition
         self._started_with = started_with
+        self._start_token = token
         self.id = agent
         """``kind/name``: the address for messages to the workflow."""
         self.name = agent.partition("/")[2]
@@ -61,10 +68,15 @@ class WorkflowHandle(TaskHandle, Generic[R]):
         """
         result: R
         if self._started_with is not None:
-            result = await self._client.call(self.id, self._started_with, token=self.id, timeout=timeout)
+            result = await self._client.call(self.id, self._started_with, token=self._start_token, timeout=timeout)
         else:
             result = self._definition.result_of(await self._await_end(timeout), self.id)
         return result
+
+    async def late_messages(self, *, timeout: float | None = 60) -> list[LateMessage]:
+        """Return the messages and second starts that it has ended without receiving. They expire with its name."""
+        envelopes = await self._client.call(self.id, ListLate(), answer=list[bytes], timeout=timeout)
+        return [read_late_message(data) for data in envelopes]
 
     async def wait(self, timeout: float | None = None) -> TaskStatus:
         """Wait until the workflow's task has finished, and return its status."""
@@ -74,16 +86,21 @@ class WorkflowHandle(TaskHandle, Generic[R]):
         return await self._on_own_task(partial(super()._act, action, seconds), seconds)
 
     async def _on_own_task(self, request: Callable[[], Awaitable[TaskStatus]], seconds: float | None) -> TaskStatus:
-        """Make a request of its task. After a start over HTTP or from a source, only the workflow knows that token."""
-        try:
-            return await request()
-        except Refused as error:
-            if error.code != "no-task":
-                raise
+        """Make a request of its task. Only the workflow knows that token, unless it is the first of its name."""
+        outcome = None
+        with suppress(TimeoutError, Refused, CallFailed):
+            outcome = await self._describe(_LOOKUP_SECONDS)
+        if outcome is None:
+            with suppress(Refused):
+                if not (await self._client.task(self.token).status(timeout=seconds)).finished:
+                    return await request()
             outcome = await self._describe(seconds)
-            if outcome.task in {"", self.token}:
-                raise
+        is_listed_run = bool(self._start_token) and self._started_with is None
+        if is_listed_run or outcome.task in {"", self.token}:
+            return await request()
         if not outcome.owns_task:
+            if self._started_with is not None:
+                return await request()  # this second start is a task too
             raise Refused(
                 "no-task", f"workflow {self.id} is a part of the task {outcome.task!r}: use that task's handle"
             )
@@ -99,7 +116,7 @@ class WorkflowHandle(TaskHandle, Generic[R]):
         # that has failed and was retried needs the next one.
         numbers = count(1)
         while outcome.state == RUNNING:
-            token = f"{self.id} result {next(numbers)}"
+            token = f"workflow {outcome.start_id} result {next(numbers)}"
             outcome = await self._client.call(self.id, AwaitEnd(), answer=Outcome, token=token, timeout=seconds)
             if outcome.state in {FAILED, NOT_STARTED}:
                 outcome = await self._describe(seconds)

@@ -688,6 +688,17 @@ class Cluster(UndoMethods):
         for name in back:
             await self.participants[name].wait_member()
         await self.coordinator.wait_members(*self.participants)
+        self._renew_deadlines(back)
+
+    def _renew_deadlines(self, restarted: Iterable[str]) -> None:
+        """Have sleeping workflows read their deadlines again. A restart misses the virtual time since their epoch."""
+        kinds = {cls.kind for cls in self._hosted if cls.__cleancut_fallback__}
+        for name in restarted if kinds else ():
+            driver = _driver(self.participants[name])
+            for agent, turn in list(driver.sleeping.all()):
+                has_deadline = turn.until is not None and agent.partition("/")[0] in kinds
+                if has_deadline and (host := driver.roster.get(agent) or driver.sleepers.wake(agent)):
+                    driver.scheduler.suspender.resume(host)
 
     async def restore(
         self,
@@ -721,6 +732,7 @@ class Cluster(UndoMethods):
             renames=tuple(sorted((renames or {}).items())),
         )
         await self.coordinator.wait_members(*self.participants)
+        self._renew_deadlines(self.participants)
         for participant in self.participants.values():
             for agent in _named(participant):
                 self._hosts[agent.id] = participant

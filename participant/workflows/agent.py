@@ -5,22 +5,24 @@ a message comes                        what happens
 =====================================  ===========================================================================
 before the start, or after a failure   It is kept in `early`, and the next run can receive it.
 while the function runs                It waits in the mailbox for a ``receive``.
-after the end, or is never received    It becomes a dead letter. An external caller gets `Rejected`.
-and starts the workflow again          It gets the saved outcome. With other arguments it is like a late message.
+after the end, or is never received    It is kept in `late`. A caller gets an error.
+and starts the workflow again          Likewise, but with the same arguments a caller gets the saved outcome.
 =====================================  ===========================================================================
 """
 
 from __future__ import annotations
 
+import logging
 from asyncio import CancelledError  # noqa: TID251 - a handler, like those of users
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn
+from typing import TYPE_CHECKING, Any, ClassVar, Final
+from zoneinfo import ZoneInfo
 
 from msgspec.structs import replace
 
 from participant.agents.agent import Handler, handler
-from participant.agents.calls.answers import rejection_in
-from participant.agents.calls.errors import Rejected, is_repairable
+from participant.agents.calls.answers import Refusal, rejection_in
+from participant.agents.calls.errors import CallCancelled, CallFailed, Rejected, is_repairable
 from participant.agents.context import Context
 from participant.agents.exchanges.status import status_in, status_of
 from participant.agents.failures.policies import Unhandled
@@ -31,8 +33,10 @@ from participant.agents.steps.errors import encode_error
 from participant.effects.entries import intent_digest
 from participant.state.encoding.canonical import canonical_encoding
 from participant.state.fields import value
+from participant.workflows.arguments import noting_mistakes
 from participant.workflows.context import WorkflowContext
 from participant.workflows.definition import Workflow
+from participant.workflows.late import LATE_BYTES_MAX
 from participant.workflows.messages import (
     CANCELLED,
     DONE,
@@ -43,13 +47,15 @@ from participant.workflows.messages import (
     AwaitEnd,
     Describe,
     Expire,
+    ListLate,
     Outcome,
     SetSchedule,
     Tick,
     Unreceived,
 )
-from protocol.envelope import OUTSIDE
+from protocol.envelope import OUTSIDE, starts_task
 from protocol.errors import describe
+from protocol.limits import KEYS_KEPT_SECONDS, TASK_CONTROL_KEPT_NS
 
 if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
@@ -57,6 +63,11 @@ if TYPE_CHECKING:
     from participant.runtime.execution.turns.receiving import Receiver
     from protocol.envelope import Envelope
 
+log = logging.getLogger("cleancut.participant.turns")
+
+_EXPIRY: Final = "expiry"
+_EXPIRY_CHECK_SECONDS_MAX: Final = 365 * 86_400
+"""Even a name that is kept forever is checked this often, since a deploy may shorten ``keep``."""
 _ROLLOUT_SECONDS: Final = 3_600
 """For this long after a worker has set a schedule, a worker without it may just be waiting to be replaced."""
 
@@ -69,9 +80,14 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
     outcome = value(Outcome | None, default=None)
     input_digest = value(bytes, default=b"")
     early = value(list[bytes], default=[])
+    late = value(list[bytes], default=[])
+    turns_used = value(int, default=0)
+    """How many turn ids earlier runs have derived from the key ``kind/name``. See `_forget_name`."""
+    last_run = value(str, default="")
+    """In the agent of a schedule: the id of the run that it has started last."""
     schedule = value(SetSchedule | None, default=None)
     changed_at = value(float, default=0.0)
-    """When it ended, or last got an early message or its schedule. Seconds since 1970."""
+    """When it was created or ended, or last got an early message or its schedule. Seconds since 1970."""
 
     def __init__(self, name: str, *arguments: object) -> None:
         if arguments or not isinstance(name, str):
@@ -92,15 +108,21 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
         if (failure := self._other_run(ctx)) is not None:
             # A second run would have other step ids, and would repeat the first one's payments.
             raise Unhandled(failure.problem(self.id))
+        while ctx.commit_count < self.turns_used and ctx.source == OUTSIDE:
+            await Context.commit(ctx)  # each commit gives the turn a new id
         assert ctx.host.caller is not None, "turns have a scheduler"
-        sender, receiver = await ctx.host.caller.exchanges().open(ctx, [*map(decode_envelope, self.early)])
+        sender, receiver, running = await ctx.host.caller.exchanges().open(ctx, [*map(decode_envelope, self.early)])
         try:
             result = await self.definition.function(ctx, *arguments)
+            await running.children.notice_cancellations()
             await sender.flush()
+            with noting_mistakes(ctx):
+                result_type, encoded = self.definition.encode_result(result, self.id, strict=ctx.strict)
         except (Exception, CancelledError) as error:
             if ctx.closed:
                 raise
             receiver.hold_if_patch_withdrawn(error)
+            await running.children.notice_cancellations()
             await sender.flush()
             if is_repairable(error):
                 # A start is a call, but its caller may be gone for days. A wrong setting must not end the workflow.
@@ -117,25 +139,36 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
             self._end(ctx, outcome, digest, receiver)
             await Context.commit(ctx)
             raise
-        result_type, encoded = self.definition.encode_result(result, self.id, strict=ctx.strict)
         self._end(ctx, Outcome(DONE, result_type=result_type, result=encoded), digest, receiver)
         return result
 
     def _end(self, ctx: Context, outcome: Outcome, digest: bytes, receiver: Receiver) -> None:
         self.outcome = _in_task_of(ctx.host.mailbox[0][0], replace(outcome, status=status_of(ctx.host, ctx.turn_id)))
         self.input_digest = digest
+        is_reused = self.turns_used > 0
+        if ctx.source == OUTSIDE and _key_lifetime(ctx) < KEYS_KEPT_SECONDS:
+            self.turns_used = ctx.commit_count + (1 if outcome.state == DONE else 2)  # an error commits once more
         self.changed_at = ctx.wall() / 1e9
-        self._give_up(ctx, receiver.left_over())
+        if is_reused:
+            # It replaces the distant timer of `_forget_name`, and must not keep this run's task from finishing.
+            Context.after(ctx, 0, Expire(), key=_EXPIRY, task=True)
+        self._give_up(ctx, self._keep_late(receiver.left_over()))
 
     def _repeat(self, ctx: Context, outcome: Outcome, digest: bytes) -> object:
         if ctx.cancelled:
             raise CancelledError  # this is the first run, restarted after it had saved its outcome
-        if digest != self.input_digest and not ctx.committed:
-            _refuse(ctx, f"workflow {self.id} has already run with other arguments. Give each run its own name")
-        if not (ctx.is_call or ctx.committed):
-            return None
+        start = ctx.host.mailbox[0][0]
+        if not ctx.committed:
+            if digest != self.input_digest:
+                reason = f"workflow {self.id} has already run with other arguments. Give each run its own name"
+                log.warning("%s", reason)
+                return self._turn_away(start, reason)
+            self._keep_late([start])  # it equals the first, so nothing is lost if there is no room
+            if not ctx.is_call:
+                return None
         if outcome.state == CANCELLED:
-            raise Rejected(f"workflow {self.id} was cancelled. Start it under a new name")
+            error_type = CallCancelled if start.is_child_start else Rejected
+            return Refusal(error_type(f"workflow {self.id} was cancelled. Start it under a new name"))
         return self.definition.result_of(outcome, self.id)
 
     def _other_run(self, ctx: Context) -> Outcome | None:
@@ -149,19 +182,46 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
 
     # --- other messages -----------------------------------------------------------------------------------------------
 
-    def on_message(self, ctx: Context, _body: bytes) -> None:
+    def on_message(self, ctx: Context, _body: bytes) -> object:
         """Handle any message that no running function has received."""
         message = ctx.host.mailbox[0][0]
         if self.outcome is not None:
-            _refuse(ctx, self._not_received(message))
+            return self._turn_away(message, self._not_received(message))
         self.early.append(encode_envelope(message))
         self.changed_at = ctx.wall() / 1e9
+        return None
 
     __cleancut_fallback__: ClassVar[Handler | None] = Handler("on_message", on_message)
 
     @handler
     def on_unreceived(self, ctx: Context, unreceived: Unreceived) -> None:
-        raise Unhandled(self._not_received(decode_envelope(unreceived.envelope)))
+        message = decode_envelope(unreceived.envelope)
+        if self.outcome is None:
+            raise Unhandled(self._not_received(message))
+        self._turn_away(message, self._not_received(message))
+
+    def _turn_away(self, message: Envelope, reason: str) -> Refusal:
+        """Keep a message that has come after the end, and return the answer for its caller."""
+        if self._keep_late([message]):
+            raise Unhandled(f"{reason}. Its late messages exceed {LATE_BYTES_MAX} bytes: check their sender")
+        return Refusal(Rejected(reason) if message.source == OUTSIDE else CallFailed(reason))
+
+    def _keep_late(self, messages: list[Envelope]) -> list[Envelope]:
+        """Add messages to `late`, and return those for which it has no room."""
+        room = LATE_BYTES_MAX - sum(map(len, self.late))
+        excess = []
+        for message in messages:
+            data = encode_envelope(message)
+            if len(data) <= room:
+                self.late.append(data)
+                room -= len(data)
+            else:
+                excess.append(message)
+        return excess
+
+    @handler(read_only=True)
+    def on_list_late(self, ctx: ReadContext, _list_late: ListLate) -> list[bytes]:
+        return list(self.late)
 
     def _give_up(self, ctx: Context, messages: list[Envelope]) -> None:
         for message in messages:
@@ -172,10 +232,7 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
     def _not_received(self, message: Envelope) -> str:
         if self.outcome is None:
             return f"workflow {self.id} was never started, so nothing has received this {message.type}. Check the name"
-        return (
-            f"workflow {self.id} has ended ({self.outcome.state}) without receiving this {message.type}. "
-            "If it is a duplicate, drop it, and send such messages with token="
-        )
+        return f"workflow {self.id} has ended ({self.outcome.state}) without receiving this {message.type}"
 
     @handler(read_only=True)
     def on_describe(self, ctx: ReadContext, _describe: Describe) -> Outcome:
@@ -185,7 +242,9 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
         host, sleeping_turn = ctx.open_work()
         if sleeping_turn is not None:
             return _in_task_of(sleeping_turn.messages[0], Outcome(RUNNING, sleeping_turn.status))
-        return Outcome() if host is None else self._progress(host)
+        outcome = Outcome() if host is None else self._progress(host)
+        has_no_purpose = bool(self.changed_at) and not (self.early or self.turns_used)
+        return replace(outcome, was_dropped=outcome.state == NOT_STARTED and has_no_purpose)
 
     def _progress(self, host: AgentHost) -> Outcome:
         for message, _ in host.unhandled():
@@ -208,19 +267,52 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
 
     async def on_start(self, ctx: Context) -> None:
         """Set the expiry timer. This turn belongs to no task, so the timer keeps none from finishing."""
-        Context.after(ctx, _lifetime(ctx), Expire())
+        self.changed_at = ctx.wall() / 1e9
+        self._check_expiry_soon(ctx)
+
+    def _check_expiry_soon(self, ctx: Context) -> None:
+        """Set the timer for the earliest time at which the agent may expire, whether or not it runs."""
+        default = _key_lifetime(ctx)
+        Context.after(ctx, min(default, self.definition.keep_seconds or default), Expire())
+
+    def _lifetime(self, ctx: Context) -> float:
+        keep = self.definition.keep_seconds
+        if keep is None or self.outcome is None:
+            return _key_lifetime(ctx)
+        if self.outcome.state == CANCELLED:
+            return max(keep, TASK_CONTROL_KEPT_NS / 1e9)  # its task's cancellation would end the next run too
+        return keep
 
     @handler
     def on_expire(self, ctx: Context, expire: Expire) -> None:
-        remaining = min(self.changed_at + _lifetime(ctx) - ctx.wall() / 1e9, _lifetime(ctx))
-        if remaining > 0:
-            Context.after(ctx, remaining, expire)
+        lifetime = self._lifetime(ctx)
+        remaining = min(self.changed_at + lifetime - ctx.wall() / 1e9, lifetime)
+        if remaining > 0 and self.outcome is None:
+            # It may start and end meanwhile.
+            Context.after(ctx, min(remaining, self.definition.keep_seconds or remaining), expire)
+        elif remaining > 0:
+            Context.after(ctx, min(remaining, _EXPIRY_CHECK_SECONDS_MAX), expire)
         elif self.schedule or self.early or ctx.host.dead_letters or len(ctx.host.mailbox) > 1:
             if self._progress(ctx.host).state == NOT_STARTED:
                 self._give_up(ctx, [*map(decode_envelope, self.early)])
-            Context.after(ctx, _lifetime(ctx), expire)
+            self._check_expiry_soon(ctx)
         else:
+            self._forget_name(ctx)
+
+    def _forget_name(self, ctx: Context) -> None:
+        """Free the name. With a short ``keep_tokens``, keep `turns_used` for the default lifetime of a key.
+
+        A start whose key has expired gets the same message id as before. Its steps would get the same ids too, which
+        the effect ledger and outside services may still know.
+        """
+        remaining = self.changed_at + KEYS_KEPT_SECONDS - ctx.wall() / 1e9
+        if not self.turns_used or remaining <= 0:
             Context.forget(ctx)
+            return
+        self.outcome = None
+        self.input_digest = b""
+        self.late = []
+        Context.after(ctx, remaining, Expire(), key=_EXPIRY)
 
     @handler
     def on_set_schedule(self, ctx: Context, schedule: SetSchedule) -> None:
@@ -230,7 +322,7 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
             Context.every(ctx, schedule.rule, Tick(), zone=schedule.zone, key="schedule")
 
     @handler
-    def on_tick(self, ctx: Context, _tick: Tick) -> None:
+    async def on_tick(self, ctx: Context, _tick: Tick) -> None:
         definition = self.definition
         if definition.schedule is None:
             if ctx.wall() / 1e9 > self.changed_at + _ROLLOUT_SECONDS:
@@ -238,24 +330,26 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
             return
         planned = ctx.planned or datetime.fromtimestamp(ctx.wall() / 1e9, UTC)
         agent = definition.agent_id(planned.isoformat().replace("+00:00", "Z"))
+        if definition.skips_overlap and self.last_run:
+            last = await ctx.call(self.last_run, Describe(), answer=Outcome, timeout=None)
+            if last.state == RUNNING:
+                log.info("workflow %s is skipped, because %s is still open", agent, self.last_run)
+                return
+        self.last_run = agent
+        if definition.schedule.zone != "UTC":
+            planned = planned.astimezone(ZoneInfo(definition.schedule.zone))
         arguments = (planned,) if definition.takes_time else ()
         Context.send(ctx, agent, definition.input_message(arguments), task=agent)
 
 
 def _in_task_of(start: Envelope, outcome: Outcome) -> Outcome:
     """Add the task of the message that has started the workflow."""
-    # Only the first message of a task has its token, apart from the calls that inherit it.
-    is_first = start.source == OUTSIDE or (bool(start.token) and not start.is_call)
-    return replace(outcome, task=start.origin, owns_task=is_first)
+    token = start.token if start.is_call and start.source == OUTSIDE else ""
+    return replace(
+        outcome, task=start.origin, owns_task=starts_task(start), start_id=start.turn_id.hex(), start_token=token
+    )
 
 
-def _lifetime(ctx: Context) -> float:
+def _key_lifetime(ctx: Context) -> float:
     assert ctx.host.caller is not None, "turns have a scheduler"
     return ctx.host.caller.key_lifetime()
-
-
-def _refuse(ctx: Context, reason: str) -> NoReturn:
-    """Tell an external caller, or else keep the message as a dead letter."""
-    if ctx.is_call and ctx.source == OUTSIDE:
-        raise Rejected(reason)
-    raise Unhandled(reason)

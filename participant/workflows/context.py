@@ -3,41 +3,53 @@
 from __future__ import annotations
 
 import types
-from collections.abc import Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from datetime import timedelta
+from functools import wraps
 from typing import (
     TYPE_CHECKING,
     Any,
     Final,
-    Generic,
     NoReturn,
     TypeVar,
     TypeVarTuple,
     Union,
+    cast,
     get_args,
     get_origin,
     overload,
 )
 
-from participant.agents.context import Context, SinkName
+from msgspec.structs import replace
+
+from participant.agents.context import CallSettings, Context, SinkName
 from participant.agents.messaging.message_types import is_message_type
 from participant.agents.scheduling.schedules import duration_ns
 from participant.agents.steps.rules import IN_STEP
+from participant.workflows.arguments import (
+    MISTAKES,
+    at_least_a_moment,
+    at_least_zero,
+    is_plain_function,
+    note_mistake,
+    noting_mistakes,
+    running_workflow,
+    status_line,
+)
+from participant.workflows.children import ChildWorkflow
 from participant.workflows.definition import Workflow, definition_of
-from participant.workflows.messages import AwaitEnd, Outcome
-from protocol.errors import LocalProtocolError
 from protocol.headers import labels_in
-from protocol.ids import is_visible_text
+from protocol.ids import agent_id
 
 if TYPE_CHECKING:
     from participant.runtime.execution.turns.receiving import Receiver
     from participant.runtime.execution.turns.sending import Sender
 
+F = TypeVar("F", bound=Callable[..., Any])
 M = TypeVar("M")
 R = TypeVar("R")
 Arguments = TypeVarTuple("Arguments")
 
-STATUS_CHARS_MAX: Final = 200
 _USE_A_WAIT: Final = "wait with `await ctx.sleep(...)` or `await ctx.receive(..., timeout=...)`"
 
 
@@ -51,23 +63,41 @@ class _Absent:
         self._name = name
 
     def __get__(self, instance: object, owner: type | None = None) -> NoReturn:
-        raise AttributeError(f"a workflow has no ctx.{self._name}: {self._remedy}")
+        error = AttributeError(f"a workflow has no ctx.{self._name}: {self._remedy}")
+        if isinstance(instance, Context):
+            note_mistake(instance, error)
+        raise error
 
 
-class ChildWorkflow(Generic[R]):
-    """What `WorkflowContext.start` returns."""
+def _checked(method: F) -> F:
+    """Keep a method's errors for wrong arguments from being retried, and report a missing ``await``."""
+    description = f"ctx.{method.__name__}(...)"
 
-    def __init__(self, context: Context, workflow: object, agent: str) -> None:
-        self._context = context
-        self._definition = definition_of(workflow)
-        self.id = agent
-        """``kind/name``: the address for messages, and the token of its task."""
-
-    async def result(self, timeout: float | str | timedelta | None = None) -> R:
-        """Wait for the child's return value. It raises as `Context.call` does."""
-        outcome = await self._context.call(self.id, AwaitEnd(), answer=Outcome, timeout=timeout)
-        result: R = self._definition.result_of(outcome, self.id)
+    @wraps(method)
+    def checked(self: Context, /, *arguments: object, **keywords: object) -> object:
+        try:
+            result = method(self, *arguments, **keywords)
+        except MISTAKES as error:
+            note_mistake(self, error)
+            raise
+        workflow = None if self.run is None else self.run.workflow
+        if workflow is not None and isinstance(result, types.CoroutineType):
+            return workflow.watch(result, description)
         return result
+
+    return cast("F", checked)
+
+
+def _with_any_timeout(method: F) -> F:
+    """Let a method take a ``timeout`` that has already passed."""
+
+    @wraps(method)
+    def with_timeout(self: Context, /, *arguments: object, **keywords: object) -> object:
+        if "timeout" in keywords:
+            keywords["timeout"] = at_least_a_moment(keywords["timeout"])
+        return method(self, *arguments, **keywords)
+
+    return cast("F", with_timeout)
 
 
 class WorkflowContext(Context):
@@ -90,16 +120,28 @@ class WorkflowContext(Context):
         """The name under which this workflow was started."""
         return self.self_id.partition("/")[2]
 
-    if not TYPE_CHECKING:  # type checkers keep the overloads of `Context.send`
+    if not TYPE_CHECKING:  # type checkers keep the signatures of `Context`
+        step = _checked(Context.step)
+        patched = _checked(Context.patched)
+        ask = _checked(_with_any_timeout(Context.ask))
+        call = _checked(_with_any_timeout(Context.call))
+        wait_task = _checked(_with_any_timeout(Context.wait_task))
 
+        @_checked
         def send(self, target: object, message: object, *typed: object, **options: object) -> str | None:
             """As `Context.send`, but the message leaves now. A replay does not send it again."""
             sender, _ = self._exchange("send")
             token = super().send(target, message, *typed, **options)
             envelope, _ = self.sends.pop()
-            message_id = sender.send(envelope, typed[0] if typed else message)
+            message_id = sender.send(envelope, typed[0] if typed else message).id
             return message_id.hex() if token == envelope.id.hex() else token
 
+    @_checked
+    def sleep(self, duration: float | str | timedelta) -> Coroutine[Any, Any, None]:
+        """As `Context.sleep`, but a negative duration counts as zero. So ``when - ctx.now()`` is always valid."""
+        return super().sleep(at_least_zero(duration))
+
+    @_checked
     def emit(self, sink: SinkName | str, payload: object) -> None:
         """As `Context.emit`, but the output does not wait for the end of the workflow."""
         sender, _ = self._exchange("emit")
@@ -111,31 +153,44 @@ class WorkflowContext(Context):
     def set_status(self, status: str) -> None:
         """Publish a short text, such as ``"waiting for approval"``. Clients read it, and list workflows by it.
 
-        Raises:
-            ValueError: It is not one line of 1 to 200 characters.
+        Any text is accepted. It is joined into one line, and cut to 200 characters.
         """
         sender, _ = self._exchange("set_status")
-        if not _is_status(status):
-            raise ValueError(f"a status must be one line of 1 to {STATUS_CHARS_MAX} characters, got {status!a:.60}")
-        sender.set_status(str.__str__(status))  # the value, if it is a member of an enum
+        sender.set_status(status_line(status))
 
     @overload
-    def receive(self, message_type: type[M], *, timeout: None = None) -> Coroutine[Any, Any, M]: ...
+    def receive(
+        self, message_type: type[M], *, where: Callable[[M], object] | None = None, timeout: None = None
+    ) -> Coroutine[Any, Any, M]: ...
     @overload
     def receive(
-        self, message_type: type[M], *, timeout: float | str | timedelta | None
+        self,
+        message_type: type[M],
+        *,
+        where: Callable[[M], object] | None = None,
+        timeout: float | str | timedelta | None,
     ) -> Coroutine[Any, Any, M | None]: ...
     @overload
     def receive(
-        self, message_type: types.UnionType, *, timeout: float | str | timedelta | None = None
+        self,
+        message_type: types.UnionType,
+        *,
+        where: Callable[[Any], object] | None = None,
+        timeout: float | str | timedelta | None = None,
     ) -> Coroutine[Any, Any, Any]: ...
+    @_checked
     def receive(
-        self, message_type: object, *, timeout: float | str | timedelta | None = None
+        self,
+        message_type: object,
+        *,
+        where: Callable[[Any], object] | None = None,
+        timeout: float | str | timedelta | None = None,
     ) -> Coroutine[Any, Any, Any]:
         """Wait for the next message of this type. One that came earlier is returned at once.
 
         Args:
             message_type: A message class, or a union such as ``Approval | Refusal``. Subclasses count too.
+            where: Take only a message for which this returns true. The others stay for another `receive`.
             timeout: Written as for `sleep`; None: no limit. The deadline survives restarts.
 
         Returns:
@@ -146,16 +201,30 @@ class WorkflowContext(Context):
         classes: tuple[Any, ...] = get_args(message_type) if is_union else (message_type,)
         if not all(map(is_message_type, classes)):
             raise TypeError(f"ctx.receive takes a message class, such as a dataclass, not {message_type!r:.80}")
-        return receiver.receive(classes, None if timeout is None else duration_ns("receive", timeout))
+        if where is not None and not is_plain_function(where):
+            raise TypeError(f"where= takes a plain function, such as lambda m: m.parcel == 7, not {where!r:.80}")
+        timeout_ns = None if timeout is None else duration_ns("receive", at_least_zero(timeout))
+        return receiver.receive(classes, timeout_ns, where)
 
+    @_checked
     def call_workflow(
         self, workflow: type[Workflow[R, *Arguments]], name: str, /, *arguments: *Arguments
     ) -> Coroutine[Any, Any, R]:
-        """Run a child workflow as a part of this task, and await its result. It raises as `Context.call` does."""
+        """Run a child workflow as a part of this task, and await its result. It raises as `Context.call` does.
+
+        Cancelling this wait, as ``asyncio.timeout`` does, cancels the child.
+        """
         definition = definition_of(workflow)
         message = definition.input_message(arguments)
-        return self.call(definition.agent_id(name), message, timeout=None)
+        agent = agent_id(definition.agent_id(name))
+        caller = self._caller_for("call_workflow()", remedy="call it in the workflow")
+        if IN_STEP.get() or caller.threads.is_other():
+            return self.call(agent, message, timeout=None)
+        self._check_target(agent, message)
+        reply = caller.call(self, agent, message, CallSettings(None, None, "refuse", ends_with_wait=True))
+        return cast("Coroutine[Any, Any, R]", reply)
 
+    @_checked
     async def start(
         self,
         workflow: type[Workflow[R, *Arguments]],
@@ -165,24 +234,18 @@ class WorkflowContext(Context):
         labels: Mapping[str, str] | None = None,
     ) -> ChildWorkflow[R]:
         """Start a child workflow as a task of its own. It has this workflow's labels and `labels`."""
-        definition = definition_of(workflow)
-        agent = definition.agent_id(name)
-        all_labels = {**labels_in(self.carried), **(labels or {})}
-        self.send(agent, definition.input_message(arguments), task=agent, labels=all_labels)
-        return ChildWorkflow(self, workflow, agent)
+        sender, _ = self._exchange("start")
+        with noting_mistakes(self):
+            definition = definition_of(workflow)
+            agent = definition.agent_id(name)
+            message = definition.input_message(arguments)
+            Context.send(self, agent, message, task=agent, labels={**labels_in(self.carried), **(labels or {})})
+        envelope, _ = self.sends.pop()
+        start = replace(envelope, version=-envelope.version, begun_by="")  # see `Envelope.is_child_start`
+        return ChildWorkflow(self, workflow, agent, sender.send(start, message))
 
     def _exchange(self, method: str) -> tuple[Sender, Receiver]:
-        self.check_open()
-        caller = self.host.caller
-        if IN_STEP.get() or (caller is not None and caller.threads.is_other()):
-            raise LocalProtocolError(
-                f"workflow {self.self_id}: ctx.{method} was called in a step or a thread, which a replay may skip. "
-                "Return what is needed, and call it in the workflow"
-            )
+        running_workflow(self, f"ctx.{method}")
         run = self.run
         assert run is not None and run.sender is not None and run.receiver is not None, "it has started"  # noqa: PT018
         return run.sender, run.receiver
-
-
-def _is_status(text: object) -> bool:
-    return isinstance(text, str) and 0 < len(text) <= STATUS_CHARS_MAX and is_visible_text(text)

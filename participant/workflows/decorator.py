@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import inspect
+import math
 import operator
 import sys
 from collections.abc import Callable, Coroutine
 from datetime import timedelta, tzinfo
 from functools import reduce
-from typing import Any, Protocol, TypeVar, TypeVarTuple, overload
+from typing import Any, Literal, Protocol, TypeVar, TypeVarTuple, overload
 
 from msgspec.structs import replace
 
 from participant.agents.agent import handler
 from participant.agents.context import Context
 from participant.agents.failures.policies import DEFAULT_RETRY, FailurePolicy, Retry
-from participant.agents.scheduling.schedules import read_schedule
+from participant.agents.scheduling.schedules import NS_PER_SECOND, duration_ns, read_schedule
 from participant.agents.versions.received import message_classes_in
 from participant.workflows.agent import WorkflowAgent
 from participant.workflows.context import WorkflowContext
@@ -42,6 +43,8 @@ def workflow(
     kind: str | None = None,
     schedule: float | str | timedelta | None = None,
     zone: str | tzinfo = "UTC",
+    overlap: Literal["allow", "skip"] = "allow",
+    keep: float | str | timedelta | None = None,
     failure: FailurePolicy = DEFAULT_RETRY,
     priority: int = 0,
     history: bool | Callable[[str], str] = True,
@@ -53,6 +56,8 @@ def workflow(
     kind: str | None = None,
     schedule: float | str | timedelta | None = None,
     zone: str | tzinfo = "UTC",
+    overlap: Literal["allow", "skip"] = "allow",
+    keep: float | str | timedelta | None = None,
     failure: FailurePolicy = DEFAULT_RETRY,
     priority: int = 0,
     history: bool | Callable[[str], str] = True,
@@ -64,20 +69,26 @@ def workflow(
         kind: The first half of each run's id; default: the function's name. Set it when you rename the function.
         schedule: Starts a run at each time of a cron expression, or after each period. The function then takes no
             argument, or the planned `datetime`.
-        zone: The time zone of a cron expression.
+        zone: The time zone of a cron expression, and of the planned `datetime`.
+        overlap: ``skip`` leaves out a scheduled run while the last one is still open.
+        keep: How long a name and its outcome last after the end, such as ``"90d"``, or ``"forever"``. Until then the
+            name cannot run again. Default: the participant's ``keep_tokens``, or 7 days.
         failure: What happens when the function raises, as for an `Agent`.
         priority: As for an `Agent`.
         history: As for an `Agent`.
 
     Raises:
         TypeError: The function is not an ``async def``, or its parameters cannot be saved.
-        ValueError: The schedule is invalid.
+        ValueError: The schedule, `overlap` or `keep` is invalid.
     """
     names = sys._getframe(1).f_locals  # noqa: SLF001 - to resolve annotations, as `Agent` does
     declared = None
     if schedule is not None:
         rule, zone_name = read_schedule(schedule, zone)
         declared = SetSchedule(rule / 1e9 if isinstance(rule, int) else rule, zone_name or "UTC")
+    if overlap not in {"allow", "skip"}:
+        raise ValueError(f"@workflow: overlap= must be 'allow' or 'skip', got {overlap!r}")
+    keep_seconds = _read_keep(keep)
     if isinstance(failure, Retry):
         # Other messages must wait during a backoff. A second start would otherwise run beside the first.
         failure = replace(failure, order="agent")
@@ -85,7 +96,14 @@ def workflow(
     def decorate(function: Callable[..., Coroutine[Any, Any, Any]]) -> type:
         if not inspect.iscoroutinefunction(function):
             raise TypeError(f"@workflow needs an async def, and its options are keywords. Got {function!r:.80}")
-        definition = Definition(function, kind or function.__name__, declared, names)
+        definition = Definition(
+            function,
+            kind or function.__name__,
+            declared,
+            names,
+            keep_seconds=keep_seconds,
+            skips_overlap=overlap == "skip",
+        )
         members = {
             "__module__": function.__module__,
             "__qualname__": function.__qualname__,
@@ -101,6 +119,15 @@ def workflow(
         )
 
     return decorate if function is None else decorate(function)
+
+
+def _read_keep(keep: float | str | timedelta | None) -> float | None:
+    if keep is None:
+        return None
+    seconds = math.inf if keep == "forever" else duration_ns("@workflow: keep", keep) / NS_PER_SECOND
+    if seconds < 1:
+        raise ValueError(f'@workflow: keep= must be at least a second, such as "90d", or "forever". Got {keep!r}')
+    return seconds
 
 
 def _start_handler(definition: Definition) -> Callable[..., Any]:

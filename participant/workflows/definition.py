@@ -32,10 +32,16 @@ class Definition:
         kind: str,
         schedule: SetSchedule | None,
         names: Mapping[str, Any],
+        *,
+        keep_seconds: float | None = None,
+        skips_overlap: bool = False,
     ) -> None:
         self.function = function
         self.kind = kind
         self.schedule = schedule
+        self.keep_seconds = keep_seconds
+        """How long a name lasts after the end. It may be infinite. None: as long as an idempotency key."""
+        self.skips_overlap = skips_overlap
         parameters = list(inspect.signature(function).parameters.values())
         if not parameters or any(parameter.kind not in _POSITIONAL for parameter in parameters):
             raise TypeError(f"workflow {kind} must take ctx and then positional parameters, without * or **")

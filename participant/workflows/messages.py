@@ -19,6 +19,7 @@ DONE: Final = "done"
 REJECTED: Final = "rejected"
 CANCELLED: Final = "cancelled"
 
+AWAIT_END: Final = "workflow.AwaitEnd"
 SCHEDULE_NAME: Final = "schedule"
 """The name of the agent that starts the scheduled runs of its kind."""
 
@@ -37,6 +38,12 @@ class Outcome(msgspec.Struct, frozen=True):
     """Why it has failed."""
     owns_task: bool = False
     """Whether its start began that task. Otherwise the task has other work too, such as a parent's."""
+    start_id: str = ""
+    """The id of its turn. It tells the runs of one name apart."""
+    start_token: str = ""
+    """That message's idempotency key, if it was an external call."""
+    was_dropped: bool = False
+    """Its agent exists without a run or a message, as after a start that was cancelled before it ran."""
 
     def value(self, agent: str, result_type: object) -> Any:  # noqa: ANN401 - the workflow's own type
         """Return the result, or raise the error with which the workflow has ended."""
@@ -62,9 +69,14 @@ class Describe(msgspec.Struct):
     """Reads the `Outcome`."""
 
 
-@message("workflow.AwaitEnd")
+@message(AWAIT_END)
 class AwaitEnd(msgspec.Struct):
     """Queues behind the workflow's turn, and is answered with the `Outcome`."""
+
+
+@message("workflow.ListLate")
+class ListLate(msgspec.Struct):
+    """Reads the envelopes of the late messages."""
 
 
 @message("workflow.Expire")
@@ -74,7 +86,7 @@ class Expire(msgspec.Struct):
 
 @message("workflow.Unreceived")
 class Unreceived(msgspec.Struct):
-    """A message that was kept for a workflow and never received. It becomes a dead letter."""
+    """A message that was kept for a workflow and never received."""
 
     envelope: bytes
 

@@ -33,7 +33,7 @@ PARENT_FACET: Final = "parent: "
 """With a workflow's id appended: the facet of its children. The index of a segment has these too."""
 ANY_STATE: Final = -1
 """`Summary.states` of a block from a release that did not store them."""
-_WORKFLOW_UPKEEP: Final = frozenset({"workflow.SetSchedule", "workflow.Tick", "workflow.AwaitEnd"})
+_WORKFLOW_UPKEEP: Final = frozenset({"workflow.SetSchedule", "workflow.Tick", "workflow.Expire", "workflow.AwaitEnd"})
 """Messages that Cleancut sends to workflows. One that has its own token is not listed as a task."""
 
 Order: TypeAlias = tuple[int, int, int]

@@ -14,6 +14,7 @@ from participant.agents.hosting.host import AgentHost
 from participant.agents.scheduling.schedules import duration_ns
 from participant.testing.moment import create_agent
 from participant.testing.stand_ins import StandIns
+from participant.workflows.arguments import at_least_zero
 from participant.workflows.context import WorkflowContext
 from protocol.errors import ConfigError
 from protocol.keys import ClusterKeys
@@ -128,11 +129,13 @@ class MomentPlan(HostingPlan):
             return sleeps
 
         def with_deadline(receive: Callable[..., object]) -> Callable[..., object]:
-            def receives(context: Context, message_type: object, *, timeout: float | str | None = None) -> object:
+            def receives(
+                context: Context, message_type: object, *, where: object = None, timeout: float | str | None = None
+            ) -> object:
                 if timeout is not None:
-                    end = self.story.cluster.world.now + duration_ns("receive", timeout)
+                    end = self.story.cluster.world.now + duration_ns("receive", at_least_zero(timeout))
                     self.leaps.sleeps[of_kind(RECEIVE, context.self_id)].append(end)
-                return receive(context, message_type, timeout=timeout)
+                return receive(context, message_type, where=where, timeout=timeout)
 
             return receives
 

@@ -43,6 +43,7 @@ from participant.agents.failures.policies import (
     RESOLVER_BACKOFF,
     DeadLettered,
     FailureOutcome,
+    FailurePolicy,
     Retry,
     RetryAfter,
     Stopped,
@@ -59,9 +60,11 @@ from participant.effects.parked import Parked
 from participant.state.held import commit_and_keep
 from participant.state.strict import StrictError
 from protocol.calls import UNDO_FIELD
+from protocol.control.alerts import one_line
 from protocol.envelope import Envelope
 from protocol.epochs.journal import REPLAY_HISTORY, FinishedStep
 from protocol.errors import LocalProtocolError, describe
+from protocol.limits import REASON_CHARS_MAX
 from protocol.plain import Plain
 
 if TYPE_CHECKING:
@@ -140,6 +143,10 @@ class Turn(msgspec.Struct, eq=False):
     """A possibly transient error for which an adapter will reject the call (`participant.agents.calls.retry_point`)."""
     stays_awake: bool = False
     """The turn must not sleep, because a replay would lose or repeat something that it does outside its steps."""
+    policy: FailurePolicy | None = None
+    """Replaces the agent's failure policy for the error that is ending this turn."""
+    failure_note: str = ""
+    """What an operator must know besides that error."""
 
     @property
     def may_await(self) -> bool:
@@ -337,6 +344,10 @@ class Turn(msgspec.Struct, eq=False):
         self._settle_message(outcome)
         return outcome
 
+    def restart_count(self) -> None:
+        """Count the attempt that is failing as the first, because it has made progress."""
+        self.failed_before = 1 - self.context.attempt
+
     def abandon(self) -> None:
         """End the turn without an outcome, as when the participant stops. The message stays at the head."""
         host = self._host
@@ -356,15 +367,20 @@ class Turn(msgspec.Struct, eq=False):
 
     def _consult_policy(self, error: BaseException, now: int) -> FailureOutcome:
         host = self._host
-        policy = host.agent.failure
+        policy = self.policy or host.agent.failure
         if host.must_succeed:
             policy = until_it_succeeds(policy, self.context.attempt)
         elif isinstance(policy, Retry) and (is_repairable(error) or isinstance(error, StrictError)):
             policy = policy.then  # it would fail in the same way until somebody fixes the cause
         attempt = self.context.attempt + self.failed_before
-        return decide(
+        outcome = decide(
             policy, agent=host.id, message=self.envelope, data=self.data, error=error, attempt=attempt, now=now
         )
+        if not self.failure_note:
+            return outcome
+        # Views cut a long reason, and must not lose the note.
+        cause = one_line(outcome.reason, REASON_CHARS_MAX // 2).rstrip(".")
+        return msgspec.structs.replace(outcome, reason=f"{cause}. {self.failure_note}")
 
     def _close_journal(self, error: BaseException, outcome: FailureOutcome) -> FailureOutcome:
         """Prepare the journal for the next attempt. Return the outcome, with the journal if it is a dead letter."""
@@ -377,7 +393,8 @@ class Turn(msgspec.Struct, eq=False):
             run.write_to_journal()
         journal = host.journals.get(self.envelope.turn_id)
         if journal and (is_permanent or host.in_lifecycle_turn):
-            reset_failed_steps(journal, error)  # or a retry would replay the failure after its cause was fixed
+            # Otherwise a retry would replay the failure after its cause was fixed.
+            reset_failed_steps(journal, error, () if run is None else run.attempt.final)
             if type(outcome) is DeadLettered:
                 outcome = msgspec.structs.replace(outcome, steps=tuple(journal.values()))
         host.end_calls(self.context, done=type(outcome) is DeadLettered)

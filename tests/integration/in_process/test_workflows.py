@@ -179,7 +179,7 @@ async def test_a_waiting_workflow_leaves_memory_and_a_message_wakes_it(office_wi
         assert await run.result(timeout=1) == "paid 5 for ann"
 
 
-async def test_the_deadline_survives_a_restart_and_a_late_message_is_a_dead_letter(office_with):
+async def test_the_deadline_survives_a_restart_and_a_late_message_is_kept(office_with):
     async with office_with(approve_and_pay) as office:
         run = await office.start()
         await office.cluster.advance("2d")
@@ -187,18 +187,19 @@ async def test_the_deadline_survives_a_restart_and_a_late_message_is_a_dead_lett
         await office.cluster.advance("1d")
         assert await run.result(timeout=1) == "expired"
         await office.send(Approval("ann"))
-        (reason,) = office.dead_letters
-        assert "has ended (done) without receiving this Approval" in reason
+        (late,) = await run.late_messages()
+        assert (late.type, late.body, office.dead_letters) == ("Approval", {"by": "ann"}, [])
         with pytest.raises(Rejected, match="has ended"):
             await office.team.call("settle/7", Approval("bob"))
 
 
-async def test_an_early_message_waits_and_a_second_one_is_a_dead_letter(office_with):
+async def test_an_early_message_waits_and_a_second_one_is_kept(office_with):
     async with office_with(approve_and_pay) as office:
         await office.send(Approval("ann"), Approval("ann"), token="event-1")
         await office.send(Approval("bob"))
         assert await (await office.start()).result() == "paid 5 for ann"
-        assert len(office.dead_letters) == 1
+        (late,) = await office.team.workflow(settle, "7").late_messages()
+        assert (late.body, office.dead_letters) == ({"by": "bob"}, [])
 
 
 async def test_a_message_for_a_name_that_never_starts_becomes_a_dead_letter(office_with):

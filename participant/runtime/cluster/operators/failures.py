@@ -366,6 +366,7 @@ class Failures(Part):
         delivery = dead_letters.retry(host, identity)
         assert delivery is not None, "it was found just now"
         if delivery[0].target == host.id:
+            self._scheduler.calls.retrying(delivery[0])
             # Bypass the router, which would drop input with an idempotency key as a duplicate.
             self._scheduler.mailboxes.deliver((delivery,))
         else:

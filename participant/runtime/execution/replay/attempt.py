@@ -20,7 +20,7 @@ from participant.agents.steps.rules import NotDone, StepFailed
 from protocol.calls import CALL
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Container, Iterator
 
     from participant.agents.replay.history import ReplayEvent, ReplayHistory
     from participant.agents.steps.rules import StepCall
@@ -35,6 +35,8 @@ class Attempt:
     def __init__(self) -> None:
         self.raised: list[tuple[Exception, Position]] = []
         """The errors delivered to the handler, with the positions of their calls."""
+        self.final: Container[Position] = ()
+        """In a workflow, the errors that every retry replays (`participant.agents.exchanges.final_errors`)."""
         self.task_waits: dict[Position, int] = {}
         """The calls of ``ctx.wait_task``, with their numbers."""
         self.saw_failed_task = False
@@ -58,6 +60,20 @@ class Attempt:
         if step.idempotent or step.resolve is not None or isinstance(error, NotDone):
             self._may_retry.add(position)
 
+    def fatal_events(self, error: BaseException, history: ReplayHistory) -> set[Position]:
+        """Return the calls and the timeout that have caused the error which ends the attempt."""
+        raised = {id(exception): position for exception, position in self.raised}
+        causes = list(_causes(error, raised, _CAUSES_MAX))
+        fatal = {raised[id(cause)] for cause in causes if id(cause) in raised}
+        if any(isinstance(cause, TimeoutError) and id(cause) not in raised for cause in causes):
+            fatal.update([event.of for event in history.events[: history.at] if event.of[0] == LIMIT][-1:])
+        return fatal
+
+    def is_caused_by(self, error: BaseException, suspect: BaseException | None) -> bool:
+        """Whether an error is this one, or follows from it without a call in between."""
+        raised = {id(exception): position for exception, position in self.raised}
+        return any(cause is suspect for cause in _causes(error, raised, _CAUSES_MAX))
+
     def drop_filter(
         self, error: BaseException, history: ReplayHistory, calls: int, *, is_stuck: bool, has_steps_left: bool
     ) -> Callable[[ReplayEvent], bool]:
@@ -71,11 +87,7 @@ class Attempt:
                 converted a caught error into its own, so all errors after its last call are dropped.
             has_steps_left: The run has not reached all steps of an earlier run, which depend on the events so far.
         """
-        raised = {id(exception): position for exception, position in self.raised}
-        causes = list(_causes(error, raised, _CAUSES_MAX))
-        fatal = {raised[id(cause)] for cause in causes if id(cause) in raised}
-        if any(isinstance(cause, TimeoutError) and id(cause) not in raised for cause in causes):
-            fatal.update([event.of for event in history.events[: history.at] if event.of[0] == LIMIT][-1:])
+        fatal = self.fatal_events(error, history)
         # A failed step also pins earlier events, except the one that ended this attempt: it would end the next too.
         pinned = max([self._pinned, *(number for position, number in self._failed.items() if position not in fatal)])
         waits_again = self.saw_failed_task or any(

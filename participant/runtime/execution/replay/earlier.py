@@ -20,7 +20,7 @@ from participant.agents.steps.identity import Match, compare, decode_identity
 from participant.agents.steps.matching import Matcher
 from participant.agents.steps.nested import EarlierNestedCalls
 from participant.effects.entries import WITHDRAWN, Kind, State, plain_name, step_around, took_effect
-from protocol.calls import CALL, CANCELLED, decode_note
+from protocol.calls import CALL, CANCELLED, CHILD, decode_note
 from protocol.epochs.journal import REPLAY_HISTORY, Position
 
 if TYPE_CHECKING:
@@ -147,7 +147,7 @@ def begun_in(journal: Collection[FinishedStep], entries: Collection[Entry]) -> E
 
 def _has_answer(step: FinishedStep) -> bool:
     """Whether this is a finished agent call. A cancelled one does not count: its own turn may have cancelled it."""
-    if step.kind != CALL or step.state == "open":
+    if step.kind != CALL or step.state == "open" or step.shown == CHILD:
         return False
     answer = decode_note(step.result).answer
     return answer is None or answer.reason != CANCELLED

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from participant.runtime.execution.replay.sequencer import Sequencer
+    from participant.runtime.execution.turns.workflow_timeouts import Timeouts
 
 _ANYIO: Final = "anyio._backends._asyncio"
 _KINDS: Final = {"asyncio.futures": PAUSE, "asyncio.tasks": LIMIT, "asyncio.timeouts": LIMIT, _ANYIO: LIMIT}
@@ -204,8 +205,13 @@ class _TimerHook:
         sequencer = run.sequencer
         while (position := (kind, lane.name, lane.count(kind), b"")) in sequencer.timers:
             pass  # a timer from before a commit keeps its number
-        timer = _Timer(sequencer, Wait(position, when - self._now()), callback, arguments)
+        seconds = when - self._now()
+        timer = _Timer(sequencer, Wait(position, seconds), callback, arguments)
         timer.handle = self.original(when, timer.expire, context=context)
+        if kind == LIMIT and run.workflow is not None:
+            timer.durable_in = run.workflow.timeouts
+            timer.durable_in.start(position, seconds, timer.expire)
+            run.store.persist_soon(durable=True)
         if (task := asyncio.current_task()) is not None:
             sequencer.add_task(task)
         if len(sequencer.timers) > 1:
@@ -229,7 +235,7 @@ def _expire_scope(check: Callable[[], object]) -> None:
 class _Timer:
     """The handle of a handler's timer. Of `asyncio.TimerHandle`'s methods, asyncio and anyio use only `cancel`."""
 
-    __slots__ = ("_arguments", "_callback", "_sequencer", "_wait", "handle")
+    __slots__ = ("_arguments", "_callback", "_sequencer", "_wait", "durable_in", "handle")
     _source_traceback = None
     """Read by ``call_later``."""
 
@@ -241,26 +247,30 @@ class _Timer:
         self._callback = callback
         self._arguments = arguments
         self.handle: asyncio.TimerHandle
+        self.durable_in: Timeouts | None = None
         wait.deliver = self._fire
         sequencer.timers[wait.position] = wait
 
     def expire(self) -> None:
         # Before the turn's first call, a timer can only race against another timer.
         sequencer = self._sequencer
-        if self._wait is not None and (sequencer.calls_started or len(sequencer.timers) > 1) and not sequencer.closed:
+        may_race = sequencer.calls_started or len(sequencer.timers) > 1 or self.durable_in is not None
+        if self._wait is not None and may_race and not sequencer.closed:
             sequencer.ready(self._wait)
         else:
             self._fire()
 
-    def cancel(self) -> None:
+    def cancel(self, *, has_expired: bool = False) -> None:
         if self._wait is not None:
+            if self.durable_in is not None:
+                self.durable_in.end(self._wait.position, has_expired=has_expired)
             self._sequencer.drop(self._wait)
             self._wait = None
             self.handle.cancel()
 
     def _fire(self) -> None:
         if self._wait is not None:
-            self.cancel()
+            self.cancel(has_expired=True)
             self._callback(*self._arguments)
 
 

@@ -104,6 +104,33 @@ class PendingResult(Coroutine[Any, Any, Any]):
         self._coroutine = _guarded(self._context, calls, self._coroutine, earlier)
 
 
+class WatchedResult(PendingResult):
+    """In a workflow, also reports an operation that is dropped without ``await``. Closing it counts as intended."""
+
+    __slots__ = ()
+
+    @classmethod
+    def of(cls, context: Context, pending: Coroutine[Any, Any, Any], description: str) -> WatchedResult:
+        """Take over what a method of ``ctx`` has just returned."""
+        if type(pending) is PendingResult:
+            return cls(pending._context, pending._coroutine, pending._operation)  # noqa: SLF001 - its base class
+        return pending if isinstance(pending, cls) else cls(context, pending, description)
+
+    def __del__(self) -> None:
+        context = self._context
+        if self._earlier_tests is None or context.closed or context.calls is None:
+            return
+        if inspect.getcoroutinestate(self._coroutine) != inspect.CORO_CREATED:
+            return
+        if any(test.coroutine is self._coroutine for test in context.calls.truth_tests):
+            return  # that fails the turn
+        self._coroutine.close()  # Python's own warning would name one of our functions
+        kind = context.self_id.partition("/")[0]
+        mistake = f"workflow {kind}: {_describe(self._operation)} was never awaited, so it has not run. Add `await`"
+        warn_once(mistake)
+        context.host.state.mistakes.report(kind, "never awaited", mistake)
+
+
 async def _guarded(
     context: Context, calls: TurnSteps, coroutine: Coroutine[Any, Any, Any], earlier: list[Any]
 ) -> object:

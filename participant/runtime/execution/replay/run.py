@@ -69,6 +69,7 @@ if TYPE_CHECKING:
     from participant.agents.steps.rules import Call
     from participant.effects.entries import Entry
     from participant.runtime.execution.replay.operation import Operation
+    from participant.runtime.execution.turns.workflow_run import WorkflowRun
     from protocol.epochs.journal import FinishedStep, Position
     from protocol.history.records import Step
 
@@ -109,6 +110,8 @@ class HandlerRun(RunState):
         self.ended_uncommitted = False
         """Whether the run has failed or was abandoned."""
 
+        self.workflow: WorkflowRun | None = None
+        """In a workflow's run: its errors, timeouts and children."""
         self.is_blocking = False
         """Under ``strict``: whether the handler itself runs in a thread."""
         self.last_request_id = b""
@@ -227,7 +230,10 @@ class HandlerRun(RunState):
             is_stuck=permanent or made_no_progress,
             has_steps_left=has_steps_left,
         )
-        history.failed(should_drop)
+        if self.workflow is None:
+            history.failed(should_drop)
+        else:
+            self.workflow.drop_events(should_drop, permanent=permanent)
 
     def close(self) -> None:
         """End the run, and interrupt its unfinished calls and nested runs."""

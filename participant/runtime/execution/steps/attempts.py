@@ -37,6 +37,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from participant.agents.calls.errors import Rejected, is_repairable
+from participant.agents.exchanges.deadlines import last_backoff, record_backoff
 from participant.agents.hosting.host import files_of
 from participant.agents.hosting.in_threads import call_hooked, renew_for_async
 from participant.agents.hosting.running import watched
@@ -339,6 +340,9 @@ class StepCaller:
         call = step.call
         token = step.token
         attempt = 1
+        if call.retry.attempts > 1 and (failed_attempts := await self._resume_backoff(step, context)):
+            attempt += failed_attempts
+            asked_at = _LONG_AGO
         lease = None if call.idempotent else self._lease
         check = partial(self._before_call, lease, step)
         while True:
@@ -458,11 +462,9 @@ class StepCaller:
             log.info("agent %s: step %s failed, attempt %d: %s", step.agent, call.name, attempt, describe(failure))
             if call.turn_id == context.turn_id:  # otherwise the turn has committed without this step
                 run_of(context).failures.record_error(call, failure)
-            self._gate.step_slots.release(call)
-            jitter_seed = context.message_id + b"%d" % call.ordinal
-            with self._gate.backing_off(context):
-                await self._running.pause(step, call.retry.backoff.wait_ns(attempt, jitter_seed))
-            await self._gate.readmit(step, context)
+            wait_ns = call.retry.backoff.wait_ns(attempt, context.message_id + b"%d" % call.ordinal)
+            await _record_backoff(step, attempt, wait_ns)
+            await self._back_off(step, context, wait_ns)
             if self._gate.stops_retries(step):
                 if not doubtful:
                     # Only this process knows that nothing has happened under the claim.
@@ -477,6 +479,33 @@ class StepCaller:
                 if not isinstance(outcome_or_claim, bytes):
                     return outcome_or_claim
                 claim_id = outcome_or_claim
+
+    async def _back_off(self, step: RunningStep, context: Context, wait_ns: int) -> None:
+        self._gate.step_slots.release(step.call)
+        with self._gate.backing_off(context):
+            await self._running.pause(step, wait_ns)
+        await self._gate.readmit(step, context)
+
+    async def _resume_backoff(self, step: RunningStep, context: Context) -> int:
+        """In a workflow, finish the backoff that an earlier run began. Return how many attempts have failed.
+
+        Raises:
+            StepSuspended: A drain has ended the wait.
+        """
+        run = run_of(context).top
+        if run.workflow is None:
+            return 0
+        failed_attempts, next_at = last_backoff(run.history, step.token)
+        wait_ns = min(next_at - context.wall(), step.call.retry.backoff.wait_ns(failed_attempts))
+        if wait_ns > 0:
+            if step.permit is not None:
+                step.permit.release()
+            if step.slot is not None:
+                step.slot.release()
+            await self._back_off(step, context, wait_ns)
+            if self._gate.stops_retries(step):
+                raise StepSuspended
+        return failed_attempts
 
     async def _renew_or_release(self, step: RunningStep, lease: LeaseManager | None, claim_id: bytes) -> None:
         """Wait briefly for a lease that has expired since the claim. A crash in a long wait would leave it in doubt.
@@ -828,6 +857,16 @@ class StepCaller:
         doubt = cause if cause.startswith("may ") else f"{cause.rstrip('.')}, so it may or may not have happened"
         undecided = StepUndecided(agent, call.name, token, call.intent, call.result)
         return undecided.saying(f"`{plain_name(call.name)}` {doubt}{detail and '; '}{detail}")
+
+
+async def _record_backoff(step: RunningStep, failed_attempts: int, wait_ns: int) -> None:
+    """In a workflow, make a step's count and its next time durable."""
+    # A step outlives a rollback, so the run that waits for it may not be the one that started it.
+    for context, _ in list(step.waiters.values()):
+        run = run_of(context).top
+        if run.workflow is not None and run.store.ledger is not None:
+            record_backoff(run.history, step.token, failed_attempts, context.wall() + wait_ns)
+            await run.store.ledger.keep(run.context, run.history, durable=True)
 
 
 def _may_call(step: RunningStep, lease: LeaseManager | None) -> bool:

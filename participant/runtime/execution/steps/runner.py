@@ -23,7 +23,16 @@ from participant.agents.hosting.host import files_of
 from participant.agents.replay.history import decode_page, is_dormant
 from participant.agents.steps.drain import is_portable
 from participant.agents.steps.rules import DoubtfulStep, check_given_enums, encode_given, finished_of
-from participant.effects.entries import Kind, State, declined, effect_token, intent_digest, round_token, step_around
+from participant.effects.entries import (
+    Kind,
+    State,
+    declined,
+    effect_token,
+    intent_digest,
+    round_token,
+    shown_call,
+    step_around,
+)
 from participant.effects.recovery_history import RecoveryHistory
 from participant.runtime.base.part import Part
 from participant.runtime.execution.replay import clocks
@@ -215,6 +224,9 @@ class StepRunner(Part):
         return PendingResult(context, run.restarted.guard_step(run, call, start), call)
 
     def _start(self, run: HandlerRun, calls: TurnSteps, call: Call) -> Coroutine[Any, Any, Any]:
+        workflow = run.top.workflow if run.context.within else run.workflow
+        if workflow is not None and call.kind is Kind.STEP and not call.repeatable:
+            workflow.note_call(f"ran {shown_call(call.name, call.shown):.100}")
         operation = run.matching.begin(call)
         return run.executor.execute(
             operation, functools.partial(self.dispatcher.dispatch, run.context, calls, run, operation, call)

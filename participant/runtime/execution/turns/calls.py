@@ -72,7 +72,7 @@ from protocol.calls import (
 )
 from protocol.control.alerts import DEADLOCK, Alert, one_line
 from protocol.envelope import OUTSIDE, Envelope
-from protocol.epochs.journal import REPLAY_HISTORY, FinishedStep, with_call_note
+from protocol.epochs.journal import FAILURE, REPLAY_HISTORY, STATUS, FinishedStep, with_call_note
 from protocol.errors import LimitExceeded, LocalProtocolError
 from protocol.headers import with_priority
 from protocol.ids import AgentId
@@ -202,7 +202,10 @@ class _Caller(msgspec.Struct):
 
     @property
     def entries(self) -> int:
-        return sum(position[0] != REPLAY_HISTORY for position in self.host.journals[self.context.turn_id])
+        return sum(
+            position[0] not in {REPLAY_HISTORY, STATUS, FAILURE}
+            for position in self.host.journals[self.context.turn_id]
+        )
 
     @property
     def waits_for_turns(self) -> list[Wait]:
@@ -280,9 +283,7 @@ class CallRunner:
         host = context.host
         if settings.answer is not None:
             schema_of(settings.answer)
-        caller = self._callers.get(host.id)
-        if caller is None:
-            caller = self._callers[host.id] = _Caller(host, top_of(context), Prober(host))
+        caller = self._caller_of(context)
         if (positions := caller.positions.get(context)) is None:
             positions = caller.positions[context] = RequestIds(host, context.turn_id, context.within)
         caller.count += 1
@@ -295,6 +296,7 @@ class CallRunner:
             positions.include_cleanup()
             lane += CLEANUP_SUFFIX
         call = OutgoingCall(run, positions, target, message, lane, settings.diverged, placed=self._in_handler())
+        call.ends_with_wait = settings.ends_with_wait
         if run.restarted is None:
             return PendingResult(context, self._start(caller, run, call, settings), "ctx.call(...)")
 
@@ -308,6 +310,13 @@ class CallRunner:
         start = partial(self._start, caller, run, call, settings)
         guarded = run.restarted.guard(run, effect, has_record=call.has_record, start=start, result_of=result_of)
         return PendingResult(context, guarded, "ctx.call(...)")
+
+    def _caller_of(self, context: Context) -> _Caller:
+        host = context.host
+        caller = self._callers.get(host.id)
+        if caller is None:
+            caller = self._callers[host.id] = _Caller(host, top_of(context), Prober(host))
+        return caller
 
     def _start(
         self, caller: _Caller, run: HandlerRun, call: OutgoingCall, settings: CallSettings
@@ -333,7 +342,15 @@ class CallRunner:
         operation.request = envelope
         operation.sent = call.is_sent
         operation.limited = settings.timeout_ns is not None and settings.timeout_ns < _CALL_NS
-        return run.executor.execute(operation, partial(self._await_reply, caller, context, operation, call, settings))
+        work = partial(self._await_reply, caller, context, operation, call, settings)
+        workflow = run.top.workflow if context.within else run.workflow
+        if workflow is not None:
+            workflow.note_call(f"called {envelope.target} with {envelope.type}")
+            if settings.ends_with_wait:
+                send_request = partial(self._send_request, caller, call, "", envelope, read=False)
+                reply = partial(run.executor.execute, operation, work)
+                return workflow.children.cancel_with_wait(operation, reply, send_request)
+        return run.executor.execute(operation, work)
 
     def now(self, context: Context) -> int:
         """Return the wall-clock time, or the recorded time during replay."""
@@ -429,6 +446,7 @@ class CallRunner:
                 lane=call.lane,
                 read=read,
                 after_cancel=caller.context.cancelled,
+                ends_with_wait=call.ends_with_wait,
             )
         )
         entry = FinishedStep(
@@ -535,6 +553,19 @@ class CallRunner:
         caller.raised.append((error, name, request_id))
         raise error
 
+    async def wait_for_answer(self, context: Context, entry: FinishedStep, since: int, timeout_ns: int | None) -> None:
+        """Wait until a child's entry gets an answer. A timeout or a deadlock ends only this wait, and not the call."""
+        caller = self._caller_of(context)
+        target = decode_note(entry.result).target
+        if target == context.self_id:
+            raise CallDeadlock(f"{target} waits for its own result: give the child another name")
+        await self._wait(caller, Wait(since, entry.key, context.self_id, target, entry.name), timeout_ns)
+        note = decode_note(caller.entry(entry.name, entry.key).result)
+        if note.error:
+            self._update_entry(caller, entry.name, entry.key, error="", sentence="", entries=0)
+            if note.answer is None:
+                raise _ERRORS[note.error](note.sentence)
+
     async def _wait(self, caller: _Caller, wait: Wait, timeout_ns: int | None) -> None:
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         caller.waits[wait.request] = wait, future
@@ -547,12 +578,12 @@ class CallRunner:
                 nonlocal timer
                 extra_ns = self._extension(caller, timeout_ns)
                 if extra_ns:
-                    timer = self._later(extra_ns, expire)
+                    timer = self.later(extra_ns, expire)
                     caller.deadlines[wait.request] = self._clock.now() + extra_ns
                 else:
                     self._fail(caller, wait, CallTimeout, description)
 
-            timer = self._later(remaining_ns, expire)
+            timer = self.later(remaining_ns, expire)
             caller.deadlines[wait.request] = self._clock.now() + remaining_ns
         caller.probed = 0
         if caller.probe_timer is None:
@@ -599,7 +630,8 @@ class CallRunner:
         for _, name, request_id in caller.raised[first_fatal:]:
             note = decode_note(caller.entry(name, request_id).result)
             # A handler that has since compensated for the error, say with a refund, must not succeed later.
-            if caller.entries <= note.entries:
+            is_final = (CALL, "", 0, request_id) in run_of(caller.context).attempt.final
+            if caller.entries <= note.entries and not is_final:
                 # The callee does not retry a failed read, so the caller has to request it again.
                 read_failed = note.answer and note.answer.read and not note.answer.value
                 reread = {"answer": None, "read": True} if read_failed else {}
@@ -702,7 +734,7 @@ class CallRunner:
             failed = decode_answer(message.body)
             caller.failing[failed.request] = failed.reason
         elif caller is not None and message.type == PROBE_TYPE:
-            self._later(0, partial(self._probed, caller, decode_probe(message.body)))
+            self.later(0, partial(self._probed, caller, decode_probe(message.body)))
 
     def to_retry(self, request: Envelope, reason: str) -> None:
         """Report a failed attempt to the caller, so that a later `CallTimeout` can name the cause."""
@@ -715,6 +747,11 @@ class CallRunner:
             self.send_signal(
                 request.target, request.source, FAILING_TYPE, Answer(request.id, request.type, reason=reason)
             )
+
+    def retrying(self, request: Envelope) -> None:
+        """Tell a parent that its failed child is being retried, so that its next wait lasts until the new outcome."""
+        if request.is_child_start:
+            self.send_signal(request.target, request.source, ANSWER_TYPE, Answer(request.id, request.type))
 
     def send_signal(self, agent: str, target: str, name: str, body: object) -> None:
         """Send a signal that belongs to no turn."""
@@ -742,7 +779,7 @@ class CallRunner:
     def detect_deadlocks(self) -> None:
         """Have all waiting turns send probes soon."""
         for caller in self._callers.values():
-            self._later(0, partial(self._probe, caller))
+            self.later(0, partial(self._probe, caller))
 
     def _probe_after(self, caller: _Caller, delay_ns: int) -> None:
         def due() -> None:
@@ -753,7 +790,7 @@ class CallRunner:
                 all_reachable = all(self.environment.is_reachable(wait.target) for wait in caller.waits_for_turns)
                 caller.probed = caller.probed + 1 if all_reachable else 0
 
-        caller.probe_timer = self._later(delay_ns, due)
+        caller.probe_timer = self.later(delay_ns, due)
 
     def _probe(self, caller: _Caller) -> None:
         self._ask_for_reads(caller.host, [read for read in caller.reads.values() if read.id in caller.waits])
@@ -785,7 +822,7 @@ class CallRunner:
             # Its own probes may have been lost at the agent that is probing now, and a suspended turn does not resend.
             newer = (wait for wait in oldest_by_target(waits) if wait.rank > probe.path[0].rank)
             probes = [*Prober(host).forward(probe, waits), *(Probe(self.environment.wall(), (wait,)) for wait in newer)]
-            self._later(0, lambda: self._send_probes(host, probes) if self._may_send(host) else None)
+            self.later(0, lambda: self._send_probes(host, probes) if self._may_send(host) else None)
 
     def _send_probes(self, host: AgentHost, probes: list[Probe]) -> None:
         # Probes for an agent that is unavailable would pile up.
@@ -807,7 +844,8 @@ class CallRunner:
 
     # --- internals ----------------------------------------------------------------------------------------------------
 
-    def _later(self, delay_ns: int, callback: Callable[[], None]) -> Cancellable:
+    def later(self, delay_ns: int, callback: Callable[[], None]) -> Cancellable:
+        """Set a timer on the participant's clock."""
         return self._clock.call_at(self._clock.now() + delay_ns, callback)
 
     def _update_entry(self, caller: _Caller, name: str, request_id: bytes, **changes: object) -> CallNote:

@@ -15,6 +15,7 @@ from participant.agents.failures.policies import DeadLettered
 from participant.runtime.execution.replay.run import run_of
 from participant.runtime.execution.turns.receiving import Receiver
 from participant.runtime.execution.turns.sending import Sender
+from participant.runtime.execution.turns.workflow_run import WorkflowRun
 from protocol.calls import ANSWER_TYPE, Answer
 from protocol.control.alerts import one_line
 from protocol.envelope import OUTSIDE
@@ -67,13 +68,14 @@ class Exchanges:
         self._tasks = tasks
         self._variables = variables
 
-    async def open(self, context: Context, early: Sequence[Envelope]) -> tuple[Sender, Receiver]:
+    async def open(self, context: Context, early: Sequence[Envelope]) -> tuple[Sender, Receiver, WorkflowRun]:
         """Load a turn's records, and enable its exchanges."""
         run = run_of(context)
         await run.store.wait_until_loaded()
         run.sender = Sender(run, self)
         run.receiver = Receiver(run, self, early)
-        return run.sender, run.receiver
+        run.workflow = WorkflowRun(run, run.sender, self)
+        return run.sender, run.receiver, run.workflow
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Start a task that does not count as one of the handler's."""

@@ -93,6 +93,9 @@ class FailedTurns:
         self.count += 1
         size = len(turn.data)
         now = self._clock.now()
+        run = turn.context.run
+        if run is not None and run.workflow is not None and run.calls.parking is None:
+            run.workflow.attempt_failed(turn, error)
         self._calls.attempt_failed(scheduled.host, error)
         flow = self._admission.flows.of_turn(scheduled.host)  # the rollback may take the message out of the mailbox
         outcome = turn.rollback(error, now)

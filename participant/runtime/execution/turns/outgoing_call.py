@@ -54,6 +54,8 @@ class OutgoingCall:
         if YEAR.search(self.body):
             variables = identify_arguments(message, self.body, TurnSurroundings(run.context))[0].variables
         self.identity = Identity(Fingerprint((self.request.intent, intent_digest(self.body)), variables))
+        self.ends_with_wait = False
+        """See `CallNote.ends_with_wait`."""
         self.is_sent = False
         """Whether the journal has its entry."""
 

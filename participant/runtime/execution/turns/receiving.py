@@ -25,7 +25,7 @@ from protocol.errors import LimitExceeded, describe
 from protocol.limits import CALL_SECONDS, CALLS_PER_TURN_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine, Iterator, Sequence
+    from collections.abc import Callable, Coroutine, Iterator, Sequence
 
     from participant.agents.messaging.message_types import MessageType
     from participant.agents.versions.policy import Mismatch
@@ -77,14 +77,20 @@ class Receiver:
         self._versions = exchanges.holds.versions
         self._early = self._receipts.still_waiting(early)
         self._reserved: dict[str, bytes] = {}
+        self._filters: dict[str, Callable[[Any], object]] = {}
+        """The ``where`` of each open slot that has one."""
+        self._decoded: dict[tuple[bytes, str], object] = {}
+        """The messages that a filter has seen, by id and types, so that each is decoded once for all filters."""
         self._held_waits = 0
         self._count = 0
-        self._last_timeout = "", 0
-        """The slot that timed out last, and the number of calls that the run had started by then."""
+        self._last_timeout = "", (0, 0)
+        """The slot that timed out last, and `_activity` at that time."""
         self.waits: dict[asyncio.Future[None], str] = {}
         """Each pending wait, with the name of its types."""
 
-    def receive(self, classes: tuple[type, ...], timeout_ns: int | None) -> Coroutine[Any, Any, Any]:
+    def receive(
+        self, classes: tuple[type, ...], timeout_ns: int | None, where: Callable[[Any], object] | None
+    ) -> Coroutine[Any, Any, Any]:
         """Start a ``receive``. The result is the decoded message, or None after the timeout."""
         types = _types_of(classes)
         self._count += 1
@@ -97,6 +103,8 @@ class Receiver:
         number = lane.count(f"receive {types.name}")
         operation = self._run.matching.begin_other(("sleep", lane.name, number, f"receive {types.name}".encode()))
         slot = f"{lane.name} {types.name} {number}"
+        if where is not None:
+            self._filters[slot] = where
         return PendingResult(self._context, self._receive(operation, slot, types, timeout_ns), "ctx.receive(...)")
 
     async def _receive(self, operation: Operation, slot: str, types: _Types, timeout_ns: int | None) -> object:
@@ -105,13 +113,15 @@ class Receiver:
                 operation, partial(self._wait, operation, slot, types, timeout_ns)
             )
         finally:
+            self._filters.pop(slot, None)
             if self._reserved.pop(slot, None) is not None:
                 self.notify()  # if this wait was cancelled, another may take its message
         if message is None:
             self._receipts.record(Receipt(slot, timed_out=True))
-            self._last_timeout = slot, self._run.sequencer.calls_started
+            self._last_timeout = slot, self._activity()
         elif message.id not in self._receipts.consumed:
             entry = self._receipts.consume(slot, message, self._context.turn_id, self._exchanges.wall())
+            self._decoded.pop((message.id, types.name), None)
             self._early.pop(message.id, None)
             self._exchanges.consume(self._host, entry, message)
         if self._run.history.due:
@@ -151,7 +161,7 @@ class Receiver:
         """Whether an earlier run got further than this one has."""
         history = self._run.history
         records = self._run.records
-        if history.ahead or records.is_behind():
+        if history.ahead or records.is_behind(self._run.sequencer.calls_started):
             return True
         return not records.waits_reached.issuperset(history.sleeps())
 
@@ -172,7 +182,7 @@ class Receiver:
         began = run.history.time(operation.position, exchanges.wall())
         if self._receipts.has_timed_out(slot):
             return None
-        if (replayed := self._receipts.replayed(slot, types.accepts)) is not None:
+        if (replayed := self._receipts.replayed(slot, partial(self._is_wanted, slot, types))) is not None:
             return replayed
         deadline = None
         if timeout_ns is not None:
@@ -192,7 +202,7 @@ class Receiver:
             # Once the replay is over, a receipt that no slot has reached must not block its message forever.
             message = self._receipts.choose(
                 slot,
-                self._candidates(types, with_cancelled=is_owed),
+                filter(partial(self._is_wanted, slot, types), self._candidates(types, with_cancelled=is_owed)),
                 respects_owners=is_owed or bool(run.history.ahead),
             )
             if message is not None and why_left_out(message):
@@ -216,6 +226,20 @@ class Receiver:
                 continue
             if with_cancelled or not (why_left_out(message) or mark_of(self._host, message)):
                 yield message
+
+    def _is_wanted(self, slot: str, types: _Types, message: Envelope) -> bool:
+        if not types.accepts(message):
+            return False
+        where = self._filters.get(slot)
+        if where is None:
+            return True
+        key = message.id, types.name
+        if key not in self._decoded:
+            try:
+                self._decoded[key] = self._versions.decode(message, types.type_of(message))
+            except Exception:  # noqa: BLE001 - a message class's own validation may raise anything
+                return True  # so that `_admit` holds or refuses it
+        return bool(where(self._decoded[key]))
 
     async def _admit(self, message: Envelope, types: _Types) -> bool:
         """Whether a new message can be received. If not, it was held for a while, or is now a dead letter."""
@@ -269,9 +293,14 @@ class Receiver:
 
     def attempt_failed(self) -> None:
         """If a timeout has ended the attempt, let the next one take a message that has come since."""
-        slot, calls_started = self._last_timeout
-        if slot and calls_started == self._run.sequencer.calls_started and not self._run.history.ahead:
+        slot, activity = self._last_timeout
+        if slot and activity == self._activity() and not self._run.history.ahead:
             self._receipts.record(Receipt(slot))
+
+    def _activity(self) -> tuple[int, int]:
+        """Count the run's calls and its actions."""
+        assert self._run.workflow is not None, "only a workflow has a receiver"
+        return self._run.sequencer.calls_started, self._run.workflow.errors.action_count
 
     def left_over(self) -> list[Envelope]:
         """The messages that have left the mailbox, and that this run has not received."""

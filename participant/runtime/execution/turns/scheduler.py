@@ -117,7 +117,7 @@ class TurnScheduler(Part):
         self.workflow_holds: Callable[[], WorkflowHolds]
         """`HeldMessages` sets it before any turn runs."""
         self.queue = ReadyQueue()
-        self.admission = TurnQueue(self._flows, Backlog() if backlog is None else backlog)
+        self.admission: TurnQueue = TurnQueue(self._flows, Backlog() if backlog is None else backlog)
         self._wake_ups = WakeUps(clock, self.queue, listener)
         self.blocker = Blocker(
             queue=self.queue,

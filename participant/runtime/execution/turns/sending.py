@@ -25,12 +25,14 @@ from participant.agents.steps.rules import Parking
 from participant.runtime.execution.replay.identities import TurnSurroundings
 from participant.runtime.execution.replay.supervision import end_parked
 from participant.state.strict import StrictError
-from protocol.calls import CALL, encode
+from protocol.calls import CALL, CHILD, CallNote, encode
 from protocol.envelope import Envelope
 from protocol.epochs.journal import OUTPUT, SEND, FinishedStep
 from protocol.errors import SnapshotError
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.turns.exchanges import Exchanges
 
@@ -56,7 +58,7 @@ class Sender:
         )
         self._contents: dict[Send, Envelope | bytes] = {}
         """The message or payload of each send that this run has not released."""
-        self._queue: dict[Send, None] = {}
+        self._queue: dict[Send | Callable[[], None], None] = {}
         self._task: asyncio.Task[None] | None = None
         self._trailing: list[Send] = []
         """The sends since the run last started a call."""
@@ -76,17 +78,30 @@ class Sender:
         """Whether a new send is held back, because it may replace a side effect that the replay has not reached."""
         if self._is_cleared or not self._run.omissions.unreached_after_edit():
             return False
-        return any(send.id not in self._run.history.requests for send in self._queue)
+        return any(isinstance(send, Send) and send.id not in self._run.history.requests for send in self._queue)
 
-    def send(self, message: Envelope, value: object) -> bytes:
-        """Queue a message unless it has left before, and return its id. `value` is what its body encodes."""
+    def send(self, message: Envelope, value: object) -> Send:
+        """Queue a message unless it has left before. `value` is what its body encodes."""
+        self._note_action(
+            f"started {message.target}" if message.is_child_start else f"sent {message.type} to {message.target}"
+        )
         return self._add(f"{SEND} {message.type}", message.target, value, message.body, message)
 
     def emit(self, sink: str, payload: bytes, value: object) -> None:
         """Queue an output unless it has left before."""
+        self._note_action(f"emitted to {sink}")
         self._add(f"{OUTPUT} {sink}", sink, value, payload, payload)
 
-    def _add(self, name: str, target: str, value: object, encoded: bytes, content: Envelope | bytes) -> bytes:
+    def in_order(self, send_signal: Callable[[], None]) -> None:
+        """Queue a signal, which has no record."""
+        self._queue[send_signal] = None
+        self._release_soon()
+
+    def _note_action(self, description: str) -> None:
+        assert self._run.workflow is not None, "only a workflow has a sender"
+        self._run.workflow.errors.note_action(description)
+
+    def _add(self, name: str, target: str, value: object, encoded: bytes, content: Envelope | bytes) -> Send:
         run = self._run
         records = run.records
         identity = Identity(identify_arguments(value, encoded, TurnSurroundings(self._context))[0])
@@ -111,9 +126,12 @@ class Sender:
             self._calls_started = run.sequencer.calls_started
             self._trailing.clear()
         self._trailing.append(send)
+        self._release_soon()
+        return send
+
+    def _release_soon(self) -> None:
         if self._queue and self._task is None:
             self._task = self._exchanges.spawn(self._release_all())
-        return send.id
 
     def _count_waits(self) -> int:
         history = self._run.history
@@ -132,12 +150,17 @@ class Sender:
                         await self._wait_for_replay()
                     batch = list(self._queue)
                     for send in batch:
-                        run.history.requests.setdefault(send.id, send.request)
+                        if isinstance(send, Send):
+                            run.history.requests.setdefault(send.id, send.request)
                     run.history.due = True
                     # With logged turns, a message leaves only after a sync of the same log.
                     await run.store.persist(durable=not self._host.state.logged)
                     for send in batch:
-                        self._release(send)
+                        del self._queue[send]
+                        if isinstance(send, Send):
+                            self._release(send)
+                        else:
+                            send()
         finally:
             self._task = None
 
@@ -153,7 +176,6 @@ class Sender:
         self._is_cleared = True
 
     def _release(self, send: Send) -> None:
-        del self._queue[send]
         content = self._contents.pop(send, None)
         if content is None:
             return  # it left under a borrowed id
@@ -180,6 +202,11 @@ class Sender:
         message = replace(content, id=send.id)
         if content.token == content.id.hex():  # an unnamed task has the id of its first message as its token
             message = replace(message, token=send.id.hex(), begun_by=send.id.hex())
+        if message.is_child_start:
+            # This entry comes first: a send without it would look like a start by release 0.5.0.
+            note = encode(CallNote(message.target, now, placed=False))
+            call = FinishedStep(entry.message_id, CALL, name, 0, "open", note, "", b"", CHILD, send.id)
+            self._exchanges.write(self._host, call)
         self._exchanges.write(self._host, entry, sends=[(message, encode(message))])
 
     async def flush(self) -> None:

@@ -5,7 +5,7 @@ That is safe if replay loses nothing and repeats nothing that must happen only o
     * It awaits only questions, agent calls, messages, ``ctx.sleep``, or steps that themselves await only these.
     * Such a step is harmless to repeat, even under a new step id. Any other would be in doubt afterwards.
     * None of its other steps is running, and no task or thread is doing its own work.
-    * No asyncio timer or step timeout is pending, since replay would restart it.
+    * No asyncio timer or step timeout is pending, since replay would restart it. A workflow's timeouts are durable.
     * No adapter has asked to keep it awake.
     * It is not still replaying, and none of the agent's messages is cancelled.
 
@@ -98,6 +98,7 @@ def waits_of(
     if steps is not None and steps.questions.has_updates(host, tokens):
         return None
     sleeps = [end for context in contexts for end in calls.sleep_deadlines(context) if end is not None]
+    sleeps += _durable_timeouts(host.turn.context)
     receives = awaited_messages(host)
     if throttled and (waits or sleeps or receives or host.questions):
         return None
@@ -130,6 +131,11 @@ def awaited_messages(host: AgentHost) -> tuple[str, ...]:
     """Return the names of the message types for which a running workflow waits."""
     run = None if host.turn is None else host.turn.context.run
     return () if run is None or run.receiver is None else tuple(run.receiver.waits.values())
+
+
+def _durable_timeouts(context: Context) -> list[int]:
+    workflow = run_of(context).workflow
+    return [] if workflow is None else list(workflow.timeouts.pending.values())
 
 
 def may_be_interrupted(step: StepCall) -> bool:
@@ -172,7 +178,7 @@ def _is_idle(context: Context, calls: CallRunner, *, throttled: bool) -> bool:
         return False
     if (
         is_busy(context)
-        or sequencer.timers
+        or len(sequencer.timers) > len(_durable_timeouts(context))
         or sequencer.stalled
         or sequencer.unmatched
         or sequencer.on_idle

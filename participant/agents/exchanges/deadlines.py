@@ -1,0 +1,76 @@
+"""Keeps a workflow's asyncio timeouts, and the backoffs of its steps, in its replay history. No I/O.
+
+Times are nanoseconds since 1970.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from protocol.calls import encode
+
+if TYPE_CHECKING:
+    from participant.agents.replay.history import ReplayHistory
+    from protocol.epochs.journal import Position
+
+_STARTED: Final = b"cleancut timeout\0"
+_LEFT: Final = b"cleancut timeout left\0"
+_BACKOFF: Final = b"cleancut backoff\0"
+_BACKOFFS_EXACT_MAX: Final = 2_000
+"""Each record takes a page in the effect ledger. This many cover a day with an attempt each minute."""
+_BACKOFFS_STRIDE: Final = 100
+"""Beyond that, one attempt in this many is recorded."""
+
+
+class Deadlines:
+    """The timeouts of one run, by the positions of their timers."""
+
+    def __init__(self, history: ReplayHistory) -> None:
+        self._history = history
+
+    def remaining(self, timer: Position, duration: int, now: int) -> int | None:
+        """Return how long a timeout has left, or None if an earlier run has left its block in time."""
+        if self._history.reads.get(_LEFT + encode(timer)):
+            return None
+        key = _STARTED + encode(timer)
+        if not self._history.reads.get(key):
+            self._history.replace_read(key, encode((now, duration)))
+        began, first_duration = msgspec.msgpack.decode(self._history.reads[key], type=tuple[int, int])
+        # A deploy may extend it. A shorter duration may be the same deadline, computed from a later clock reading.
+        deadline = began + max(duration, first_duration)
+        return max(0, min(duration, deadline - now))
+
+    def set_left(self, timer: Position, *, is_left: bool) -> None:
+        """Record whether a block has ended in time. Its replay must then not expire, however late that is."""
+        key = _LEFT + encode(timer)
+        if bool(self._history.reads.get(key)) != is_left:
+            self._history.replace_read(key, b"left" if is_left else b"")
+
+    def restart(self, timer: Position) -> None:
+        """Give a timeout its whole duration in the next run."""
+        self._history.replace_read(_STARTED + encode(timer), b"")
+
+
+def record_backoff(history: ReplayHistory, step_id: str, failed_attempts: int, next_at: int) -> None:
+    """Record how many attempts of a step have failed, and when the next is due."""
+    if failed_attempts <= _BACKOFFS_EXACT_MAX or failed_attempts % _BACKOFFS_STRIDE == 0:
+        history.record_read(_backoff_key(history, step_id, failed_attempts), encode(next_at))
+
+
+def last_backoff(history: ReplayHistory, step_id: str) -> tuple[int, int]:
+    """Return the last two values given to `record_backoff`, or zeros."""
+    failed_attempts = next_at = 0
+    while True:
+        following = failed_attempts + (1 if failed_attempts < _BACKOFFS_EXACT_MAX else _BACKOFFS_STRIDE)
+        recorded = history.reads.get(_backoff_key(history, step_id, following))
+        if recorded is None:
+            return failed_attempts, next_at
+        failed_attempts = following
+        next_at = msgspec.msgpack.decode(recorded, type=int)
+
+
+def _backoff_key(history: ReplayHistory, step_id: str, failed_attempts: int) -> bytes:
+    # Each attempt of the workflow gives the step all its attempts.
+    return _BACKOFF + encode((step_id, history.failures, failed_attempts))

@@ -1,0 +1,185 @@
+"""Waits for a workflow's children, and cancels them.
+
+``ctx.start`` is matched and released like a send, but its message is a call. The child's answer is stored in the
+parent's journal when it arrives, so the parent can read it after the child is forgotten.
+
+Rules:
+    * Each wait for that answer is an event of its own, and a replay repeats its error. A later wait sees a later
+      answer, such as that of a dead letter's retry.
+    * A cancellation names the parent's own request. So it never ends a run that somebody else has started.
+    * It leaves in order with the parent's sends. It is idempotent, so each replay repeats it until the child answers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from participant.agents.calls.answers import failure_message
+from participant.agents.calls.errors import CallCancelled, CallFailed, CallTimeout
+from participant.agents.steps.errors import decode_error
+from participant.effects.entries import intent_digest
+from protocol.calls import CALL, CANCEL_TYPE, CANCELLED, decode_note, encode
+from protocol.epochs.journal import SEND
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine
+
+    from participant.agents.exchanges.final_errors import FinalErrors
+    from participant.agents.exchanges.sends import Send
+    from participant.runtime.execution.replay.operation import Operation
+    from participant.runtime.execution.replay.run import HandlerRun
+    from participant.runtime.execution.turns.calls import CallRunner
+    from participant.runtime.execution.turns.sending import Sender
+    from protocol.calls import Answer
+    from protocol.epochs.journal import FinishedStep, Position
+
+_TOO_LATE: Final = b"cleancut child had ended\0"
+_CANCEL_ITERATIONS: Final = 8
+"""Loop iterations in which ``task.cancel()`` reaches a call, also through ``wait_for`` and ``gather``."""
+
+
+class ChildCalls:
+    """The children of one run."""
+
+    def __init__(self, run: HandlerRun, sender: Sender, calls: CallRunner, errors: FinalErrors) -> None:
+        self._run = run
+        self._context = run.context
+        self._sender = sender
+        self._calls = calls
+        self._errors = errors
+        self._awaited: dict[bytes, list[asyncio.Future[None]]] = {}
+        """The requests that a task waits for, each with the other tasks' waits."""
+        self._open_calls = 0
+
+    def _entry(self, kind: str, name: str, request_id: bytes) -> FinishedStep | None:
+        return self._context.host.journals.get(self._context.turn_id, {}).get((kind, name, 0, request_id))
+
+    # --- waiting ------------------------------------------------------------------------------------------------------
+
+    def must_ask(self, start: Send, request_type: str) -> bool:
+        """Whether release 0.5.0 has started this child, or has asked it for its outcome with this type of request."""
+        if (request_type, start.request.target) in self._run.records.requests:
+            return True
+        has_left = self._entry(SEND, start.type, start.id) is not None
+        return has_left and self._entry(CALL, start.type, start.id) is None
+
+    async def answer(self, start: Send, timeout_ns: int | None) -> Answer:
+        """Return the answer that has the child's result, or raise as `Context.call` does."""
+        lane = self._context.current_lane()
+        # For `Context.patched`, a wait that has begun is like a sleep.
+        wait = ("sleep", lane.name, lane.count(f"child {start.id.hex()}"), start.id)
+        self._run.records.waits_reached.add(wait)
+        operation = self._run.matching.begin_other((CALL, "", 0, intent_digest(encode(wait))))
+        work = partial(self._recorded_answer, operation, wait, start, timeout_ns)
+        answer: Answer = await self._run.executor.execute(operation, work)
+        self._run.records.record_reply(answer.value)
+        return answer
+
+    async def _recorded_answer(
+        self, operation: Operation, wait: Position, start: Send, timeout_ns: int | None
+    ) -> Answer:
+        run = self._run
+        if (error := run.records.error_of(operation)) is not None:
+            operation.error = error
+            raise decode_error(error)
+        now = self._calls.time_of_day()
+        since = run.time(wait, now)
+        if run.records.was_answered(operation):
+            timeout_ns = None  # after a rollback the child may take longer
+        elif run.history.failures:
+            since = run.time((f"wait after {run.history.failures} failures", *wait[1:]), now)
+        answer = await self._arrival(start, since, timeout_ns)
+        if answer.error:
+            raise decode_error(answer.error)
+        if not answer.value:
+            error_type = CallCancelled if answer.reason == CANCELLED else CallFailed
+            raise error_type(failure_message(start.request.target, start.id, answer.reason))
+        return answer
+
+    async def _arrival(self, start: Send, since: int, timeout_ns: int | None) -> Answer:
+        while True:
+            self._run.cancel_if_over()
+            entry = self._entry(CALL, start.type, start.id)
+            if entry is None:
+                assert self._sender.is_busy, "a start is queued until it has its entry"
+                await self._sender.flush()
+            elif (answer := decode_note(entry.result).answer) is not None:
+                return answer
+            elif self._run.history.due and self._run.store.ledger is not None:
+                await self._run.store.persist(durable=not self._context.host.state.logged)
+            elif start.id in self._awaited:
+                await self._wait_behind(start, since, timeout_ns)
+            else:
+                await self._wait_first(entry, since, timeout_ns)
+
+    async def _wait_first(self, entry: FinishedStep, since: int, timeout_ns: int | None) -> None:
+        self._awaited[entry.key] = []
+        try:
+            await self._calls.wait_for_answer(self._context, entry, since, timeout_ns)
+        finally:
+            for other in self._awaited.pop(entry.key):
+                if not other.done():
+                    other.set_result(None)
+
+    async def _wait_behind(self, start: Send, since: int, timeout_ns: int | None) -> None:
+        deadline = None
+        if timeout_ns is not None:
+            remaining = since + timeout_ns - self._calls.time_of_day()
+            if remaining <= 0:
+                raise CallTimeout(f"{start.request.target} has not ended within {timeout_ns / 1e9:g} s")
+            deadline = self._calls.instant() + remaining
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._awaited[start.id].append(future)
+        await self._calls.wait_until(self._context, future, deadline)
+
+    # --- cancelling ---------------------------------------------------------------------------------------------------
+
+    def cancel(self, target: str, name: str, request_id: bytes) -> None:
+        """Cancel the child that this request has started, unless it has ended."""
+        self._errors.note_action(f"cancelled {target}")
+        history = self._run.history
+        entry = self._entry(CALL, name, request_id)
+        answer = None if entry is None else decode_note(entry.result).answer
+        if answer is not None and (answer.value or answer.error):
+            # After a rollback, the parent may get here before the child has ended again.
+            history.record_read(_TOO_LATE + request_id, b"")
+        is_cancelled = answer is not None and answer.reason == CANCELLED
+        if not is_cancelled and _TOO_LATE + request_id not in history.reads:
+            send = partial(self._calls.send_signal, self._context.self_id, target, CANCEL_TYPE, [(request_id, 0)])
+            self._sender.in_order(send)
+
+    async def cancel_with_wait(
+        self, operation: Operation, reply: Callable[[], Coroutine[Any, Any, Any]], send_request: Callable[[], None]
+    ) -> object:
+        """Await the reply to a ``call_workflow``. If the function cancels this wait, cancel the child."""
+        self._open_calls += 1
+        try:
+            return await reply()
+        except asyncio.CancelledError:
+            # An eviction, a shutdown and a failed attempt cancel the wait too, but the next run resumes it.
+            if not (self._context.closed or self._run.sequencer.closed):
+                self._wait_cancelled(operation, send_request)
+            raise
+        finally:
+            self._open_calls -= 1
+
+    def _wait_cancelled(self, operation: Operation, send_request: Callable[[], None]) -> None:
+        request = operation.request
+        assert request is not None, "it is a call"
+        entry = self._entry(CALL, request.type, request.id)
+        if entry is None:
+            if request.id not in self._run.records.requests.get((request.type, request.target), ()):
+                return
+            # A rollback has erased the request, and only the request lets the child clean up.
+            self._sender.in_order(send_request)
+        elif not decode_note(entry.result).ends_with_wait:
+            return  # release 0.5.0 made the call, and its workflow may since have relied on the child
+        self.cancel(request.target, request.type, request.id)
+
+    async def notice_cancellations(self) -> None:
+        """Let a ``task.cancel()`` just before the function's end reach its child."""
+        for _ in range(_CANCEL_ITERATIONS):
+            if self._open_calls:
+                await asyncio.sleep(0)

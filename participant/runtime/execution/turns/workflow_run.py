@@ -1,0 +1,126 @@
+"""Decides what a workflow's failed attempt means. `participant.agents.exchanges.final_errors` defines the terms.
+
+=============================================  ===================================================================
+the function raises                            what happens
+=============================================  ===================================================================
+a final error, or another because of it        A dead letter at once. Retrying its task needs a confirmation.
+a call's error that is not final               The failure policy applies. So a compensation is retried.
+an error of its own, after any final error     A dead letter at once. A retry sees the final errors again.
+an error of ``ctx`` for wrong arguments        It skips its remaining attempts.
+anything else                                  The failure policy applies.
+=============================================  ===================================================================
+
+An attempt that gets further than all before it counts as the first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+from typing import TYPE_CHECKING, Any
+
+from participant.agents.exchanges.final_errors import FinalErrors, LastFailure, last_failure
+from participant.agents.failures.policies import DeadLetter, Retry, is_backpressure
+from participant.agents.replay.history import LIMIT, PAUSE
+from participant.runtime.execution.replay.pending import WatchedResult
+from participant.runtime.execution.turns.child_calls import ChildCalls
+from participant.runtime.execution.turns.workflow_timeouts import Timeouts
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine
+
+    from participant.agents.hosting.turn import Turn
+    from participant.agents.replay.history import ReplayEvent
+    from participant.runtime.execution.replay.run import HandlerRun
+    from participant.runtime.execution.turns.exchanges import Exchanges
+    from participant.runtime.execution.turns.sending import Sender
+    from protocol.epochs.journal import Position
+
+
+class WorkflowRun:
+    """The errors, timeouts and children of one run. Its replay history must be loaded, and not yet replayed."""
+
+    def __init__(self, run: HandlerRun, sender: Sender, exchanges: Exchanges) -> None:
+        self._context = context = run.context
+        self._history = run.history
+        self._attempt = run.attempt
+        self._handler_task = run.handler_task
+        self._exchanges = exchanges
+        self.errors = FinalErrors(run.history, run.attempt.raised)
+        run.attempt.final = self.errors
+        self.timeouts = Timeouts(run.history, run.sequencer, exchanges.calls)
+        self.children = ChildCalls(run, sender, exchanges.calls, self.errors)
+        self.mistake: Exception | None = None
+        """The latest error of ``ctx`` for wrong arguments."""
+        self._last_failure = last_failure(context.host.journals.get(context.turn_id, {}).values())
+        if self._last_failure.is_confirmed:
+            self._reopen(self._last_failure)
+
+    def _reopen(self, failure: LastFailure) -> None:
+        # The confirmation stays in the journal, and must not apply to an error that the retry gets.
+        key = b"cleancut confirmed %d" % failure.number
+        if key in self._history.reads:
+            return
+        self._history.record_read(key, b"")
+        self._history.forget(failure.final)
+        for position in failure.final:
+            self.errors.reopen(position)
+            if position[0] == LIMIT:
+                self.timeouts.deadlines.restart(position)
+
+    def note_call(self, description: str) -> None:
+        """Note that the running task starts a step or a call that is an action."""
+        self.errors.note_action(description, is_in_branch=asyncio.current_task() is not self._handler_task())
+
+    def watch(self, coroutine: Coroutine[Any, Any, Any], description: str) -> Coroutine[Any, Any, Any]:
+        """Have what a method of ``ctx`` returns reported if it is never awaited."""
+        return WatchedResult.of(self._context, coroutine, description)
+
+    def attempt_failed(self, turn: Turn, error: BaseException) -> None:
+        """Apply the table above, before the failure policy is consulted."""
+        history = self._history
+        self.timeouts.attempt_failed()
+        progress = sum(map(_is_result, history.events[: history.at]))
+        if progress > self._last_failure.progress:
+            turn.restart_count()
+        final = [] if is_backpressure(error) else self._choose_policy(turn, error)
+        actions = self.errors.actions_after(final) if final else ""
+        failure = LastFailure(max(progress, self._last_failure.progress))
+        if actions:
+            failure = LastFailure(failure.progress, tuple(final), actions, history.failures)
+            command = f"cleancut task retry {shlex.quote(self._context.origin)} --confirm"
+            turn.failure_note = f"After this error: {actions}. To try what failed again all the same: `{command}`"
+        if failure != self._last_failure:
+            self._exchanges.write(self._context.host, failure.to_entry(self._context.turn_id))
+
+    def _choose_policy(self, turn: Turn, error: BaseException) -> list[Position]:
+        """Override the turn's failure policy if a retry cannot help. Return the final errors that have ended it."""
+        fatal = self._attempt.fatal_events(error, self._history)
+        final = self.errors.among(fatal)
+        handled = [position for _, position in self._attempt.raised if position in self.errors]
+        policy = self._context.host.agent.failure
+        if final:
+            turn.policy = DeadLetter()
+        elif handled and not fatal:
+            turn.policy = DeadLetter()
+            if actions := self.errors.actions_after(handled):
+                turn.failure_note = f"A retry sees an earlier error again, because after that error: {actions}"
+        elif isinstance(policy, Retry) and self._attempt.is_caused_by(error, self.mistake):
+            turn.policy = policy.then
+        return final
+
+    def drop_events(self, should_drop: Callable[[ReplayEvent], bool], *, permanent: bool) -> None:
+        """Record a failed attempt. Of the events that an agent would drop, keep those that must happen again."""
+
+        def drops(event: ReplayEvent) -> bool:
+            is_passed_deadline = event.of in self.timeouts.passed and not permanent
+            return should_drop(event) and event.of not in self.errors and not is_passed_deadline
+
+        for event in self._history.events[: self._history.at]:
+            if event.of[0] == LIMIT and drops(event):
+                self.timeouts.deadlines.restart(event.of)
+        self._history.failed(drops)
+
+
+def _is_result(event: ReplayEvent) -> bool:
+    return not event.error and event.of[0] not in {PAUSE, LIMIT}

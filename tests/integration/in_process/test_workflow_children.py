@@ -1,0 +1,168 @@
+"""The outcomes and the cancellation of child workflows."""
+
+import asyncio
+import contextlib
+
+import pytest
+
+from cleancut import CallDeadlock, CallFailed, CallTimeout
+from tests.integration.in_process.workflow_shop import Note, World, act, attempt, both_modes, shipment, shop
+
+
+async def reserve_and_ship(ctx, what):
+    await ctx.step(act, "reserve")
+    try:
+        await ctx.sleep("1h")
+    except asyncio.CancelledError:
+        if ctx.cancelled:
+            await ctx.step(act, "release")
+        raise
+    return await ctx.step(act, what)
+
+
+async def by_handle(ctx):
+    child = await ctx.start(shipment, "1")
+    await ctx.sleep("10m")
+    child.cancel()
+
+
+async def by_awaited_handle(ctx):
+    child = await ctx.start(shipment, "1")
+    await ctx.sleep("10m")
+    assert await child.cancel()
+    assert "release" in World.done
+
+
+async def by_task(ctx):
+    task = asyncio.create_task(ctx.call_workflow(shipment, "1"))
+    await ctx.sleep("10m")
+    task.cancel()
+
+
+async def by_timeout(ctx):
+    with contextlib.suppress(TimeoutError):
+        await asyncio.wait_for(ctx.call_workflow(shipment, "1"), 600)
+
+
+@both_modes
+@pytest.mark.parametrize("body", [by_handle, by_awaited_handle, by_task, by_timeout])
+async def test_a_cancelled_child_cleans_up_and_does_not_ship(body, durability):
+    async with shop(body, durability, child=reserve_and_ship, idle_after=60) as it:
+        await it.advance("5m")
+        await it.restart()
+        assert World.done == ["reserve"]
+        await it.advance("6m")
+        assert World.done == ["reserve", "release"]
+        await it.restart()
+        await it.advance("2h")
+        await it.result()
+        assert (World.done, it.cluster.dead_letters) == (["reserve", "release"], ())
+
+
+async def test_a_failed_attempt_does_not_cancel_a_child():
+    async def body(ctx):
+        return await asyncio.gather(ctx.call_workflow(shipment, "1"), attempt(ctx, "bill"))
+
+    async with shop(body, outages={"bill": 2}) as it:
+        await it.advance("2h")
+        assert await it.result() == ["ship", "bill"]
+
+
+async def start_and_wait(ctx):
+    return await (await ctx.start(shipment, "1")).result()
+
+
+async def test_a_started_child_is_a_task_that_outlives_its_cancelled_parent():
+    async with shop(start_and_wait) as it:
+        await it.order.cancel()
+        assert (await it.order.wait()).state == "cancelled"
+        await it.advance("2h")
+        assert [run.name async for run in it.team.workflows(shipment, state="done")] == ["1"]
+        assert World.done == ["ship"]
+
+
+@both_modes
+async def test_an_outcome_outlasts_the_name_of_its_child(durability):
+    async def body(ctx):
+        child = await ctx.start(shipment, "1")
+        await ctx.sleep("20d")
+        return [await child.cancel(), await child.result()]
+
+    async with shop(body, durability) as it:
+        await it.advance("19d")
+        with pytest.raises(CallFailed, match="forgotten"):
+            await it.team.workflow(shipment, "1").result()
+        await it.cluster.epoch()
+        await it.restart()
+        await it.advance("2d")
+        assert await it.result() == [False, "ship"]
+
+
+@both_modes
+async def test_each_wait_for_a_result_has_its_own_outcome(durability):
+    async def body(ctx):
+        child = await ctx.start(shipment, "1")
+        waits = [child.result(timeout) for timeout in ("20m", "10m", None, "2h")]
+        outcomes = await asyncio.gather(*waits, return_exceptions=True)
+        await ctx.receive(Note)
+        return [isinstance(outcome, CallTimeout) or outcome for outcome in outcomes]
+
+    async with shop(body, durability) as it:
+        await it.advance("3h")
+        await it.restart()
+        await it.send("end")
+        assert await it.result() == [True, True, "ship", "ship"]
+
+
+async def test_a_used_name_gives_its_result_only_for_the_same_arguments():
+    async def body(ctx):
+        first, same, other = [await ctx.start(shipment, "1", what) for what in ("ann", "ann", "bob")]
+        with pytest.raises(CallFailed, match="other arguments"):
+            await other.result()
+        return [await first.result(), await same.result()]
+
+    async with shop(body) as it:
+        await it.advance("2h")
+        assert (await it.result(), World.done) == (["ann", "ann"], ["ann"])
+        child = it.team.workflow(shipment, "1")
+        assert (await child.status()).state == "done"
+        assert [late.body["what"] for late in await child.late_messages()] == ["ann", "bob"]
+
+
+async def pack_and_ship(ctx, what):
+    await attempt(ctx, "pack")
+    await ctx.sleep("1h")
+    return await ctx.step(act, what)
+
+
+async def test_a_retried_parent_waits_for_its_retried_child():
+    async with shop(start_and_wait, child=pack_and_ship, outages={"pack": 1}) as it:
+        await it.advance("20m")
+        assert "pack is unreachable" in it.reasons[0]
+        await it.team.workflow(shipment, "1").retry_failed()
+        await it.order.retry_failed()
+        await it.advance("2h")
+        assert await it.result() == "ship"
+
+
+async def test_a_child_that_is_cancelled_as_a_dead_letter_does_not_ship_on_a_retry():
+    async with shop(by_handle, child=pack_and_ship, outages={"pack": 1}) as it:
+        await it.advance("20m")
+        await it.restart()
+        await it.cluster.retry_dead_letters()
+        await it.advance("2h")
+        assert (World.done, it.cluster.dead_letters) == ([], ())
+
+
+async def test_a_cycle_through_a_result_is_detected():
+    async def body(ctx):
+        child = await ctx.start(shipment, "1")
+        await ctx.sleep(5)
+        with pytest.raises(CallDeadlock):
+            await child.result()
+        await ctx.receive(Note)
+        return await child.result()
+
+    async with shop(body, child=lambda ctx, _: ctx.call("purchase/7", Note())) as it:
+        await it.advance("1m")
+        assert await it.result() is None
