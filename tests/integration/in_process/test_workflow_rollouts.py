@@ -302,3 +302,16 @@ def test_a_large_module_displaces_neither_the_start_nor_an_imported_class(monkey
     assert shapes["order"][0].fields
     assert shapes["M59"][0].fields
     assert "M58" not in shapes
+
+
+async def test_a_consumed_message_is_not_held_when_a_restore_delivers_it_again(shop_with):
+    deposit = {"edit": 'await ctx.step(pay, "deposit")'}
+    async with shop_with("receive", PLAIN | deposit) as shop:
+        await shop.deploy(NOTE | deposit)
+        await shop.start()
+        before_the_message = await shop.cluster.epoch()
+        await shop.send(shop.app.SAMPLE)
+        await shop.deploy(PLAIN | deposit)
+        await shop.cluster.restore(before_the_message)
+        assert await shop.finish() == {"cents": 5}
+        assert shop.paid == ["deposit", 5]

@@ -208,7 +208,8 @@ class Receiver:
             if message is not None and why_left_out(message):
                 return None
             if message is not None:
-                if await self._admit(message, types):
+                # An owed message was consumed before a rollback, so it is neither held nor refused.
+                if is_owed or await self._admit(message, types):
                     self._reserved[slot] = message.id
                     return message
             elif deadline is not None and self._exchanges.now() >= deadline:
