@@ -11,6 +11,7 @@ import aiohttp
 
 from protocol.control import alerts
 from protocol.errors import StoreError
+from simulations.processes.chaos.routine.claimants import INSURED
 from simulations.processes.demo.cluster import ClusterFailed
 
 if TYPE_CHECKING:
@@ -39,6 +40,8 @@ def pages_in(status: dict[str, Any]) -> dict[str, str]:
     """What needs an operator according to one status: a description for each subject."""
     pages = {}
     for waiting in (status["waiting"] or {}).get("agents", ()):
+        if waiting["agent"].startswith(INSURED) and waiting["step"] == "premium":
+            continue  # it must continue by itself when the new release returns, which the end of the run checks
         pages[waiting["agent"]] = f"{waiting['agent']} has a step that needs a decision"
     for alert in (status["alerts"] or {}).get("listed", ()):
         if alert["kind"] in _NEED_AN_OPERATOR:

@@ -18,6 +18,7 @@ import aiohttp
 from protocol.errors import SnapshotError
 from simulations.processes.chaos import database
 from simulations.processes.chaos.fleet import kill
+from simulations.processes.chaos.routine.claimants import Claimants
 from simulations.processes.chaos.routine.customers import Customers, differences
 from simulations.processes.chaos.routine.pager import Pager
 from simulations.processes.chaos.routine.setups import start_setup
@@ -123,6 +124,8 @@ class RoutineRun:
         self._pager = Pager(self._setup.find_api, await stack.enter_async_context(aiohttp.ClientSession()))
         self._customers = Customers(self._setup.client, self._outcome.seed)
         stack.push_async_callback(self._customers.cancel)
+        self._claimants = Claimants(self._setup.client, self._outcome.seed, self._bank)
+        stack.push_async_callback(self._claimants.cancel)
 
     async def _work(self, seconds: float) -> None:
         try:
@@ -146,6 +149,7 @@ class RoutineRun:
         for _ in range(outcome.participants):
             await self._workers.start(self._release)
         self._customers.start()
+        self._claimants.start()
         self._say(f"{outcome.participants} workers; {seconds:.0f} s of routine operations with seed {outcome.seed}")
         started = time.monotonic()
         await self._sleep(_BETWEEN_OPERATIONS_MS)
@@ -165,8 +169,9 @@ class RoutineRun:
         if self._release == "old":
             self._say("a last deploy of the new release")
             await self._deploy()
-        await self._customers.finish()
+        await asyncio.gather(self._claimants.finish(), self._customers.finish())
         expected = self._customers.expected
+        expected.payments += await self._claimants.expected_payments()
         for kind, due in expected.records.items():
             found = await self._customers.wait_for_records(kind)
             self._outcome.problems += differences(f"records of {kind}", due, found)
@@ -270,10 +275,12 @@ class RoutineRun:
         canary = await self._workers.start("new")
         await asyncio.sleep(_TRIAL_SECONDS)
         # A crash during a step rightly leaves that step in doubt, so the load stops first.
+        await self._claimants.finish()
         await self._customers.finish()
         await self._customers.wait_for_records("till")
         await self._workers.crash(canary)
         self._customers.start()
+        self._claimants.start()
 
     async def _join_unreachable(self) -> None:
         """Start a worker that advertises a port which never answers. It must get no work, so killing it is harmless."""

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from participant import Agent, Context, Participant, handler, keyed, message, value
+from simulations.processes.chaos.routine.workflows import release_of
 
 FULL_REFUND: Final = 900
 PARTIAL_REFUND: Final = 5
@@ -235,7 +236,9 @@ async def serve(settings: dict[str, Any], bank: str, release: str, style: str) -
     With the style ``run``, Cleancut handles the signal. With ``block``, the program leaves its ``async with`` block, as
     a web server does.
     """
-    worker = Participant(hosts={cls: partial(cls, bank=Path(bank)) for cls in _RELEASES[release]}, **settings)
+    hosts: dict[type[Agent], Any] = {cls: partial(cls, bank=Path(bank)) for cls in _RELEASES[release]}
+    hosts.update((kind, kind) for kind in release_of(Path(bank), is_new=release == "new").kinds)
+    worker = Participant(hosts=hosts, **settings)
     async with worker:
         await worker.wait_member()
         sys.stdout.write(f"{worker.id}\n")
