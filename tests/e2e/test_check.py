@@ -49,8 +49,13 @@ OF_WORK = {
     "no-handler": (1, "desk/a: a waiting message would become a dead letter", "desk/a: a timer would", "'Remind'"),
     "message-type": (1, "desk/a: a timer would become a dead letter", "$.text"),
     "message-field": (0, "warning: a Remind", "dropped: text", "no problems in the checked parts"),
-    "step": (1, "desk/a: its open turn would wait for a decision: step charge(Order(name='book'), 1)", "wants bill("),
-    "arguments": (1, "desk/b: its open turn would wait", "now wants (Order(name='lamp'), 5)\n"),
+    "step": (
+        1,
+        "desk/a: its open turn would wait for a decision: step charge(Order(name='book'), 1)",
+        "wants bill(",
+        'name="charge"',
+    ),
+    "arguments": (1, "desk/b: its open turn would wait", "now wants (Order(name='lamp'), 5). Put the edit"),
     "last-step": (1, "desk/b: its open turn would wait", "step ship", "by air"),
     "no-step": (6, "not tried: desk/a", "has not reached the recorded step charge"),
     "returns,no-step": (0, "warning: agent desk/a: an earlier run of this turn executed 1 steps"),
@@ -232,6 +237,13 @@ def test_check_fully_covers_a_gracefully_stopped_cluster(shop):
         shop.start("ends")
         cluster.end("c1")
     shop.check(some("", "last-step"), "--dir", shop.folder)
+
+
+def test_check_knows_that_a_cluster_is_strict(shop):
+    with closing(cluster_of(shop)) as cluster:
+        shop.start("ends", "strict=1")
+        cluster.end("c1")
+    shop.check({"": FITS, "message-field": (1, "looks like a rename")}, "--dir", shop.folder)
 
 
 def check_with_ledger(shop: Shop, setting: str, url: str) -> None:

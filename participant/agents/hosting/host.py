@@ -339,8 +339,10 @@ class AgentHost:
         if entry.blocking:
             entry = _thread_handler(self, entry)
             self.hasher = blake3()
+        # A workflow decodes its start again in each replay, so `WorkflowHolds` checks it only before the first run.
+        read = registered.schema.read if self.agent.__cleancut_fallback__ else self.registry.reader(registered)
         for name in (registered.name, *registered.old_names):
-            self._dispatch[name, registered.version] = (self.registry.reader(registered), entry)
+            self._dispatch[name, registered.version] = (read, entry)
 
     def _first_of_type(self, envelope: Envelope) -> tuple[Callable[[bytes], Any], Handler] | None:
         """Find decoder and handler for a subclass, or for a call. None: the agent has no handler."""

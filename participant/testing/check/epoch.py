@@ -1,4 +1,4 @@
-"""Checks new code against each agent of an epoch: its state, queued messages, timers and open turns.
+"""Checks new code against each agent of an epoch: its state, queued messages, timers, open turns and dead letters.
 
 An open turn had started but not committed. `Rehearsal` replays it against its recorded steps.
 
@@ -11,12 +11,13 @@ from __future__ import annotations
 import re
 from collections import defaultdict, deque
 from functools import partial
-from itertools import chain
-from typing import TYPE_CHECKING, Final
+from itertools import chain, zip_longest
+from typing import TYPE_CHECKING, Final, Literal, cast
 
 import msgspec
 
 from participant.agents.agent import Agent
+from participant.agents.failures.dead_letters import retry_rejected
 from participant.agents.failures.policies import DeadLettered
 from participant.agents.hosting.host import START_TYPE, AgentHost, decode_envelope
 from participant.agents.hosting.placeholder import NO_STATE
@@ -35,13 +36,14 @@ from participant.state.fields import CutClock
 from participant.testing.check.rehearsal import Rehearsal
 from protocol.calls import UNDO_PREFIX
 from protocol.envelope import MIGRATION_TYPE
+from protocol.epochs.journal import RECEIVE
 from protocol.epochs.stored import StoredEpoch
 from protocol.errors import describe
 from protocol.offline.reader import EpochReader
 from protocol.restore.ancestry import Ancestry, identity_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
     from participant.effects.entries import Entry
     from participant.runtime.shared.program import Program
@@ -49,12 +51,16 @@ if TYPE_CHECKING:
     from participant.state.encoding.serializers import PickleAllowed
     from participant.testing.check.report import Report
     from participant.testing.recorded import Ledger
+    from participant.workflows.agent import WorkflowAgent
     from protocol.envelope import Envelope
+    from protocol.epochs.dead_letters import Letter
     from protocol.epochs.manifest import AgentSnapshot, Manifest
     from protocol.ports import ObjectStore
 
 _BATCH_SIZE: Final = 256
 """Number of agents whose turns are replayed concurrently."""
+_LETTERS_MAX: Final = 16
+"""The dead letters of one agent are replayed one after the other, so only this many are."""
 
 
 class EpochTrial:
@@ -103,6 +109,8 @@ class EpochTrial:
         )
         self._turns: set[bytes] = set()
         """Ids of the turns that were tried."""
+        self._retries: list[list[Callable[[], AgentHost | None]]] = []
+        """For each agent of the batch, functions that load it with one of its dead letters."""
         self._readers: dict[type[Agent], AgentHost] = {}
         self._begun: set[object] = set()
         """State layouts (`form_of`) for which one agent has already run `on_restored`."""
@@ -125,7 +133,7 @@ class EpochTrial:
                     self._report.add("warning" if allow_unclaimed else "problem", record.id, f"--app lacks it: {hint}")
                 elif (host := self._try(record, name, on_demand=on_demand)) is not None:
                     hosts.append(host)
-                if len(hosts) == _BATCH_SIZE:
+                if len(hosts) + len(self._retries) >= _BATCH_SIZE:
                     await self._rehearse(hosts, seconds, run_nodes=run_nodes)
             for message in self._in_flight(name):
                 self._try_message(message, "an in-flight message")
@@ -158,7 +166,12 @@ class EpochTrial:
         if any(letter.steps or letter.message.commits for letter in saved.letters):
             report.with_dead_letters.add(record.id)
         mailbox = [decode_envelope(data) for data in saved.mailbox]
-        readable = [self._try_message(message, "a waiting message") for message in mailbox]
+        self._note_if_unread(record, participant, mailbox)
+        open_turns = self._open_turns(record, saved, mailbox)
+        for message in mailbox:
+            is_open = message.id in open_turns
+            if not self._try_message(message, "a waiting message", is_open=is_open) and is_open:
+                open_turns = set()
         for _, data in saved.timers:
             self._try_message(decode_envelope(data), "a timer", "timers")
         migrates = False
@@ -169,33 +182,61 @@ class EpochTrial:
                 report.failed(record.id, tried.why, refused)
                 return None
             migrates = tried.outcome == "untried"
-        # The effect ledgers that may have its steps. A local one is named "participant/id" or "participant@session".
-        names = self._stored.without_sleepers(participant).ledger or participant, *record.ledgers
-        if (
-            mailbox
-            and {"" if is_shared(name) else re.split("[/@]", name)[0] for name in names} - self._available_ledgers
-        ):
-            self._unread.add(record.id)
-        open_turns = self._open_turns(record, saved, mailbox) if all(readable) else set()
+        load = partial(self._loaded, record, saved, participant, on_demand=on_demand)
+        if letters := self._letters_to_replay(record, saved):
+            self._retries.append([partial(load, set(), letter) for letter in letters])
         first = not on_demand or form_of(record) not in self._begun
-        if not (open_turns or migrates or first):
+        is_workflow = kind in self._program.versions.workflows
+        has_turns = bool(open_turns or migrates or first)
+        if not (has_turns or is_workflow) or (host := load(open_turns, None)) is None:
             return None
+        if is_workflow:
+            self._try_early(cast("WorkflowAgent", host.agent), saved)
         self._begun.add(form_of(record))
-        try:
-            host = self._program.make(record.id) if on_demand else self._declared(record.id)
-            self._load(host, record, saved, participant, open_turns)
-        except Exception as error:  # noqa: BLE001 - an agent's own restore() may raise anything
-            report.failed(record.id, describe(error), refused)
-            return None
         report.tried["turns"] += len(open_turns)
         self._turns.update(message.turn_id for message in mailbox if message.id in open_turns)
-        return host
+        return host if has_turns else None
 
-    def _try_message(self, message: Envelope, what: str, counter: str = "messages") -> bool:
+    def _note_if_unread(self, record: AgentSnapshot, participant: str, mailbox: list[Envelope]) -> None:
+        # The effect ledgers that may have its steps. A local one is named "participant/id" or "participant@session".
+        names = self._stored.without_sleepers(participant).ledger or participant, *record.ledgers
+        ledgers = {"" if is_shared(name) else re.split("[/@]", name)[0] for name in names}
+        if mailbox and ledgers - self._available_ledgers:
+            self._unread.add(record.id)
+
+    def _try_early(self, workflow: WorkflowAgent, saved: SavedAgent) -> None:
+        """Try the messages that came before a workflow's start, and that it has not received yet."""
+        entries = chain(saved.journal, *(letter.steps for letter in saved.letters))
+        received = {entry.key for entry in entries if entry.kind == RECEIVE}
+        for message in map(decode_envelope, workflow.early):
+            if message.id not in received:
+                self._try_message(message, "an early message")
+
+    def _letters_to_replay(self, record: AgentSnapshot, saved: SavedAgent) -> list[Letter]:
+        """Decode an agent's dead letters, and return those whose retry would replay recorded work."""
+        letters = []
+        for letter in saved.letters:
+            self._report.tried["dead_letters"] += 1
+            message = letter.message
+            if message.target != record.id or _is_internal(message):
+                continue
+            if problem := self._problem_with(message, is_open=bool(letter.steps)):
+                # Without an attempt, the old code could not read it either.
+                level: Literal["problem", "warning"] = "problem" if letter.attempts else "warning"
+                self._report.add(level, record.id, f"after a retry, its dead letter {problem}")
+            elif letter.steps:
+                letters.append(letter)
+        if len(letters) > _LETTERS_MAX:
+            self._report.add("warning", record.id, f"only its oldest {_LETTERS_MAX} dead letters were replayed")
+        return letters[:_LETTERS_MAX]
+
+    def _class_of(self, agent: str) -> type[Agent] | None:
+        return self._program.declared_classes.get(agent) or self._classes.get(agent.partition("/")[0])
+
+    def _try_message(self, message: Envelope, what: str, counter: str = "messages", *, is_open: bool = False) -> bool:
         """Whether its target finds a handler for it, and can decode it. No handler runs."""
-        cls = self._program.declared_classes.get(message.target) or self._classes.get(message.target.partition("/")[0])
-        # Version 0 marks internal messages, such as the answers to calls.
-        if not message.version or message.type.startswith((RESERVED_PREFIX, UNDO_PREFIX)):
+        cls = self._class_of(message.target)
+        if _is_internal(message):
             return True
         if cls is None:
             # Its target may not have existed with the old code either.
@@ -203,6 +244,24 @@ class EpochTrial:
             return False
         if is_replaced(message, cls.__cleancut_schedules__):
             return True
+        self._report.tried[counter] += 1
+        if problem := self._problem_with(message, is_open=is_open):
+            self._report.add("problem", message.target, f"{what} {problem}")
+        return not problem
+
+    def _problem_with(self, message: Envelope, *, is_open: bool) -> str:
+        """Say what would happen to a message instead of being handled, or return ""."""
+        cls = self._class_of(message.target)
+        assert cls is not None, "the callers have checked it"
+        versions = self._program.versions
+        if cls.__cleancut_fallback__ and is_open:
+            return ""  # the rehearsal decodes it as a replay does
+        if mismatch := versions.mismatch(message.target, message.type, message.version, message.body):
+            return f"would wait for other code: {mismatch.problem}"
+        reason = versions.why_unreadable(message) if cls.__cleancut_fallback__ else self._why_unhandled(cls, message)
+        return reason and f"would become a dead letter: {reason}"
+
+    def _why_unhandled(self, cls: type[Agent], message: Envelope) -> str:
         if cls not in self._readers:
             agent = Agent.__new__(cls)
             Agent.__init__(agent, message.target)
@@ -211,13 +270,11 @@ class EpochTrial:
         host = self._readers[cls]
         host.id = message.target
         host.mailbox = deque([(msgspec.structs.replace(message, timer=None), b"")])
-        self._report.tried[counter] += 1
         turn = host.begin_turn(0)
         if isinstance(turn, DeadLettered):
-            self._report.add("problem", message.target, f"{what} would become a dead letter: {turn.reason}")
-            return False
+            return turn.reason
         turn.abandon()
-        return True
+        return ""
 
     def _open_turns(self, record: AgentSnapshot, saved: SavedAgent, mailbox: list[Envelope]) -> set[bytes]:
         """Return message ids up to the last one with recorded work.
@@ -227,11 +284,7 @@ class EpochTrial:
         entries = [entry.assignments[-1] for entry in self._entries.get(record.id, ())]
         begun = {item.message_id for item in saved.journal} | {item.message_id for item in saved.questions}
         begun.update(position.message_id for position in entries if position.after < self._manifest.epoch)
-        messages = [
-            message
-            for message in mailbox
-            if message.version and not message.type.startswith((RESERVED_PREFIX, UNDO_PREFIX))
-        ]
+        messages = [message for message in mailbox if not _is_internal(message)]
         count = max(
             (n for n, message in enumerate(messages, 1) if message.turn_id in begun or message.commits), default=0
         )
@@ -242,6 +295,30 @@ class EpochTrial:
 
     def _declared(self, agent: str) -> AgentHost:
         return next(host for host in self._program.roster.declared if host.id == agent)
+
+    def _loaded(
+        self,
+        record: AgentSnapshot,
+        saved: SavedAgent,
+        participant: str,
+        open_turns: set[bytes],
+        letter: Letter | None,
+        *,
+        on_demand: bool,
+    ) -> AgentHost | None:
+        """Load an agent with its open turns, or with a dead letter as after its retry. None if that fails."""
+        refused = self._report.refused
+        if letter is not None:
+            saved = saved._replace(journal=[], questions=[])
+        try:
+            host = self._program.make(record.id) if on_demand else self._declared(record.id)
+            self._load(host, record, saved, participant, open_turns)
+        except Exception as error:  # noqa: BLE001 - an agent's own restore() may raise anything
+            self._report.failed(record.id, describe(error), refused)
+            return None
+        if letter is not None:
+            host.deliver(*retry_rejected(host, letter))
+        return host
 
     def _load(
         self, host: AgentHost, record: AgentSnapshot, saved: SavedAgent, participant: str, open_turns: set[bytes]
@@ -274,12 +351,32 @@ class EpochTrial:
         host.timer_keys = None
 
     async def _rehearse(self, hosts: list[AgentHost], seconds: float, *, run_nodes: bool) -> None:
-        """Replay the agents' open turns, release their workspaces, and clear `hosts`."""
+        """Replay the open turns of a batch and then its dead letters, and clear the batch."""
+        await self._replay(hosts, seconds, run_nodes=run_nodes, of_dead_letters=False)
+        for loaders in zip_longest(*self._retries):
+            retried = [host for load in loaders if load and (host := load())]
+            await self._replay(retried, seconds, run_nodes=run_nodes, of_dead_letters=True)
+        hosts.clear()
+        self._retries.clear()
+
+    async def _replay(self, hosts: list[AgentHost], seconds: float, *, run_nodes: bool, of_dead_letters: bool) -> None:
         entries = [entry for host in hosts for entry in self._entries.get(host.id, ())]
         rehearsal = Rehearsal(
-            list(hosts), entries, self._unread, self._manifest, self._ancestry, self._report, run_nodes=run_nodes
+            list(hosts),
+            entries,
+            self._unread,
+            self._manifest,
+            self._ancestry,
+            self._report,
+            program=self._program,
+            of_dead_letters=of_dead_letters,
+            run_nodes=run_nodes,
         )
         await rehearsal.run(seconds)
         for files in filter(None, (host.files for host in hosts)):
             files.manager.release()
-        hosts.clear()
+
+
+def _is_internal(message: Envelope) -> bool:
+    """Version 0 marks signals, such as the answers to calls."""
+    return not message.version or message.type.startswith((RESERVED_PREFIX, UNDO_PREFIX))

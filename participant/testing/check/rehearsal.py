@@ -1,15 +1,15 @@
 """Replays open turns against their records for ``cleancut check``, with the real scheduler and step runner.
 
 There is no participant, so no message or output is sent, and the effect ledger is an in-memory copy. A step without a
-recorded outcome blocks forever instead of running, because nothing beyond it can be checked.
+recorded outcome never runs (`participant.testing.check.assumptions`).
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextvars
-from collections import defaultdict
-from typing import TYPE_CHECKING, Any, Final, cast
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Literal, cast
 
 from participant.agents.messaging.messages import RESERVED_PREFIX
 from participant.agents.steps.interrupted import GRAPH_BEGINS
@@ -24,22 +24,25 @@ from participant.runtime.execution.replay.patches import recorded_answers
 from participant.runtime.execution.replay.run import run_of
 from participant.runtime.execution.steps.runner import StepRunner
 from participant.runtime.execution.turns.calls import CallEnvironment
+from participant.runtime.execution.turns.held_messages import HeldMessages
 from participant.runtime.execution.turns.outgoing_call import CALL_DIVERGED
 from participant.runtime.execution.turns.replacements import has_sends
 from participant.runtime.execution.turns.scheduler import TurnScheduler
 from participant.runtime.shared.user_code.hooks import Hooks
+from participant.testing.check.assumptions import Assumptions, NoSteps
 from protocol.envelope import MIGRATION_TYPE
 from protocol.outputs.output import FencingToken
 from protocol.restore.ancestry import identity_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterable, Sequence
+    from collections.abc import Container, Iterable, Sequence
 
     from participant.agents.context import Context
     from participant.agents.failures.policies import DeadLettered, RetryAfter, Stopped
     from participant.agents.hosting.host import AgentHost
     from participant.effects.entries import Entry
     from participant.effects.parked import Parked
+    from participant.runtime.shared.program import Program
     from participant.testing.check.report import Report
     from protocol.envelope import Envelope
     from protocol.epochs.manifest import Manifest
@@ -50,28 +53,6 @@ _IDLE_POLLS: Final = 5
 """A turn that is idle for this many consecutive polls is considered blocked."""
 _EXTRA_POLLS: Final = 100
 """Polls for which to watch a turn that is past its records and still running its own code."""
-
-
-class NoSteps:
-    """A hook with which no step acts, and no resolver is called. With `run_nodes`, the nodes of graphs do run."""
-
-    def __init__(self, *, run_nodes: bool = False) -> None:
-        self._run_nodes = run_nodes
-        self.reached: defaultdict[str, list[StepCall]] = defaultdict(list)
-        """The steps that were reached and not called, by agent."""
-
-    def __cleancut_instead__(
-        self, function: Callable[..., Any], call: StepCall, agent: str, _token: str
-    ) -> Callable[..., Any]:
-        spec = spec_of(function)
-        if spec.only_delegates or (spec.is_node and self._run_nodes):
-            return function
-        self.reached[agent].append(call)
-        return _never
-
-
-async def _never(*_arguments: object, **_keywords: object) -> None:
-    await asyncio.get_running_loop().create_future()
 
 
 class _AnySink:
@@ -101,13 +82,26 @@ class _NoOtherAgents:
 class _AtTheCut(CallEnvironment):
     """Continues wall time from the epoch's cut. Otherwise all open calls of an old epoch would time out."""
 
-    def __init__(self, clock: LoopClock, cut: int, report: Report) -> None:
+    def __init__(self, clock: LoopClock, cut: int, report: Report, assumptions: Assumptions) -> None:
         super().__init__(clock)
+        self._assumptions = assumptions
         self._cut = cut
         self._report = report
 
     def patch_answered(self, agent: str, name: str, *, is_new: bool) -> None:
         self._report.patch_answered(agent, name, is_new=is_new)
+
+    def step_edited(self, agent: str, step: str) -> None:
+        self._report.add(
+            "warning",
+            agent,
+            f"step {plain_name(step)} has other arguments now. It keeps its recorded result, and does not run again. "
+            "If it is another action, such as another payment, put it under ctx.patched",
+        )
+
+    def is_read(self, request: Envelope, message: type) -> bool:
+        handler = self._assumptions.note_request(request, message)
+        return handler is not None and handler.read_only
 
     def wall(self) -> int:
         return self._cut + self._clock.now()
@@ -125,6 +119,8 @@ class Rehearsal:
         ancestry: Ancestry,
         report: Report,
         *,
+        program: Program,
+        of_dead_letters: bool,
         run_nodes: bool,
     ) -> None:
         self._unread = unread
@@ -139,6 +135,9 @@ class Rehearsal:
         self._report = report
         self._refused = report.refused
         self._no_steps = NoSteps(run_nodes=run_nodes)
+        self._assumptions = Assumptions(self._no_steps, program.classes)
+        self._of_dead_letters = of_dead_letters
+        self._reported: set[str] = set()
         self._crash = cast("BaseException | None", None)
         self._context = contextvars.copy_context()
         self._tasks = TaskSet(self.effects_failed)
@@ -159,10 +158,11 @@ class Rehearsal:
             clock=clock,
             listener=self,
             loader=_NoOtherAgents(),
-            environment=_AtTheCut(clock, manifest.started_at, report),
+            environment=_AtTheCut(clock, manifest.started_at, report, self._assumptions),
             tasks=self._tasks,
             steps=self._steps,
         )
+        HeldMessages(program.versions, self._scheduler, clock, self._pass)
         for host in hosts:
             host.sinks = _AnySink()
             host.emit_refusal = ""
@@ -191,17 +191,47 @@ class Rehearsal:
                     next_idle = idle_polls + 1 if idle else 0
                     next_extra = 0 if unseen else extra_polls + 1
                     pending[host] = next_idle, next_extra
-                    if host.stopped or not any(message.id in self._attempts for message, _ in host.unhandled()):
+                    if host.hold_reason:
+                        self._add("problem", host.id, f"it would wait for other code: {host.hold_reason}")
                         del pending[host]
+                    elif host.stopped or not any(message.id in self._attempts for message, _ in host.unhandled()):
+                        del pending[host]
+                    elif idle and idle_polls and not late and self._assume_results(host):
+                        pending[host] = 0, 0
                     elif late or (idle and idle_polls >= _IDLE_POLLS) or (not unseen and extra_polls >= _EXTRA_POLLS):
                         self._report_blocked(host, unseen, seconds if late else 0)
                         del pending[host]
+            for agent in self._hosts.keys() - self._reported:
+                if assumed := self._assumptions.of(agent):
+                    advice = "If the real result can change the later steps, use ctx.patched"
+                    self._add("warning", agent, f"its turn was replayed as if {assumed}. {advice}")
         finally:
             scheduler.stop()
             self._steps.stop()
             await self._tasks.close()
             await scheduler.close()
             await self._steps.close()
+
+    def _assume_results(self, host: AgentHost) -> bool:
+        """Let a turn get past added calls if records lie behind them. Return whether it continues."""
+        if host.turn is None or host.in_lifecycle_turn:
+            return False
+        context = host.turn.context
+        history = None if context.run is None else context.run.sequencer.history
+        if history is None or not (history.ahead or self._unseen_records(host, context)):
+            return False
+        return self._assumptions.unblock(host.id, self._scheduler, partial(_hides_records, context))
+
+    def _add(self, level: Literal["problem", "untried", "warning"], agent: str, text: str) -> None:
+        self._reported.add(agent)
+        if level != "warning" and (assumed := self._assumptions.of(agent)):
+            level = "untried"  # the real result may lead elsewhere
+            text = f"if {assumed}, {text}"
+        if self._of_dead_letters:
+            # A deploy does not run a dead letter, so only a certain conflict with its records counts against it.
+            level = "problem" if level == "problem" else "warning"
+            text = f"after a retry of its dead letter, {text}"
+        self._report.add(level, agent, text)
 
     def _unseen(self, host: AgentHost) -> str:
         """Describe what is still unchecked for an agent, or return "" if its turn has reached all its records."""
@@ -237,9 +267,15 @@ class Rehearsal:
                 return unseen
         if effect := run.omissions.unreached_after_edit():
             return f"its open turn has not reached the recorded {effect}"
-        for kind, name, *_ in run.records.matcher.unmatched:
-            return f"its open turn has not reached the recorded {kind} {plain_name(name)}".rstrip()
-        return "the rest of its open turn's records" if run.records.is_behind(run.sequencer.calls_started) else ""
+        unmatched = run.records.matcher.unmatched
+        is_at_new_step = host.id in self._no_steps.reached
+        for (kind, name, *_), record in unmatched.items():
+            # A deploy may remove a harmless step. A framework's steps depend on each other, so there they count.
+            is_optional = kind == Kind.STEP and run.records.is_harmless(record)
+            if not is_optional or (is_at_new_step and context.is_conversation):
+                return f"its open turn has not reached the recorded {kind} {plain_name(name)}".rstrip()
+        has_started = bool(run.sequencer.calls_started)
+        return "the rest of its open turn's records" if not has_started and run.records.is_behind(0) else ""
 
     def _report_blocked(self, host: AgentHost, unseen: str, seconds: float) -> None:
         host.stopped = True
@@ -254,12 +290,12 @@ class Rehearsal:
                 if has_sends(run.context) and is_waiting and (effect := run.omissions.unreached_after_edit()):
                     self._report.needs_patch = True
                     problem = f"its open turn omits the recorded {effect}, and would stop before a send can repeat it"
-                    self._report.add("problem", host.id, problem)
+                    self._add("problem", host.id, problem)
                     return
         reached = self._no_steps.reached.get(host.id)
         if reached and not unseen and host.id in self._unread:
             what = f"what is recorded of the step {plain_name(reached[-1].name)}"
-            self._report.add("untried", host.id, f"{what}: its effect ledger is not available; see --effects")
+            self._add("untried", host.id, f"{what}: its effect ledger is not available; see --effects")
         if not unseen:
             return
         if reached:
@@ -274,7 +310,7 @@ class Rehearsal:
                 if seconds
                 else "waits for another agent, a person or a timer"
             )
-        self._report.add("untried", host.id, f"{unseen}: {host.turn.handler_name if host.turn else 'it'} {why}")
+        self._add("untried", host.id, f"{unseen}: {host.turn.handler_name if host.turn else 'it'} {why}")
 
     def _ended(self, agent: str, message: Envelope) -> bool:
         """Stop an agent whose turn did not commit, and return whether to report that."""
@@ -290,20 +326,23 @@ class Rehearsal:
         if _is_own(message):
             what = "its migration" if message.type == MIGRATION_TYPE else message.type.replace(RESERVED_PREFIX, "on_")
         elif self._attempts[message.id]:
-            self._report.add("untried", agent, f"{what} fails, as it has with the old code: {reason}")
+            self._add("untried", agent, f"{what} fails, as it has with the old code: {reason}")
             return
-        self._report.needs_patch |= CALL_DIVERGED in reason or CALL_OMITTED in reason
-        self._report.failed(agent, f"{what} fails: {reason}", self._refused)
+        has_diverged = CALL_DIVERGED in reason or CALL_OMITTED in reason
+        self._report.needs_patch |= has_diverged
+        was_blocked = self._report.refused != self._refused
+        is_inconclusive = was_blocked or (self._of_dead_letters and not has_diverged)
+        self._add("untried" if is_inconclusive else "problem", agent, f"{what} fails: {reason}")
 
     # --- listening ----------------------------------------------------------------------------------------------------
 
     def turn_parked(self, outcome: Parked) -> None:
         """Report a diverged turn. A step in doubt is not a finding, since it would be in doubt with any code."""
         if self._ended(outcome.agent, outcome.message) and outcome.cause == "diverged":
-            # Drop the advice on settling, because the real turn is not parked yet.
-            reason = outcome.reason.partition(outcome.token)[0].rpartition(". ")[0] or outcome.reason
+            # The advice on settling is left out, because the real turn is not parked yet.
+            reason = ". ".join(filter(None, (outcome.why, outcome.edit)))
             self._report.needs_patch = True
-            self._report.add("problem", outcome.agent, f"its open turn would wait for a decision: {reason}")
+            self._add("problem", outcome.agent, f"its open turn would wait for a decision: {reason}")
 
     def turn_failed(self, outcome: DeadLettered | Stopped) -> None:
         self._raised(outcome.agent, outcome.message, outcome.reason)

@@ -48,7 +48,7 @@ class Report(logging.Handler):
         super().__init__(logging.WARNING)
         self._agents_found: dict[tuple[str, str, str], set[str]] = {}
         self._found: dict[tuple[str, str, str], Finding] = {}
-        self.tried = {"agents": 0, "messages": 0, "timers": 0, "turns": 0}
+        self.tried = {"agents": 0, "messages": 0, "timers": 0, "turns": 0, "dead_letters": 0}
         self.versions: dict[str, tuple[int, int]] = {}
         """Kinds that the code migrates -> their oldest stored version, and that of the code."""
         self.patches: dict[str, set[str]] = {}

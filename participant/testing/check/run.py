@@ -18,10 +18,11 @@ from participant.runtime.shared.program import Program
 from participant.sinks.memory import MemorySink
 from participant.sources import Source, idle_readers
 from participant.state.encoding.serializers import allow_own_pickle
+from participant.testing.check.assumptions import NoSteps
 from participant.testing.check.epoch import EpochTrial
-from participant.testing.check.rehearsal import NoSteps
 from participant.testing.check.report import Report
 from participant.testing.recorded import at_server, in_folder
+from protocol.control.catalogs import Catalog, CatalogStatus
 from protocol.epochs.contents import decode_outputs
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.stored import StoredEpoch, read_outline
@@ -33,7 +34,7 @@ from protocol.storage import open_store
 from protocol.system.folder import LOCAL_NAME, local_root, read_description
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Collection, Iterable, Iterator
 
     from participant.agents.steps.interruptions import Interruptions
     from protocol.ports import ObjectStore
@@ -61,11 +62,33 @@ class Check(NamedTuple):
         listings = {cls.kind: cls.__cleancut_interruptions__() for cls in classes}
         return {kind: listing for kind, listing in listings.items() if listing is not None and listing.items}
 
-    def of_epoch(self, store: ObjectStore, epoch: int, local: Path | None) -> Report:
-        """Check an epoch, using the effect ledgers in the participant folders under `local`. Raises `SnapshotError`."""
+    def of_epoch(
+        self,
+        store: ObjectStore,
+        epoch: int,
+        local: Path | None,
+        *,
+        strict_kinds: Collection[str] = (),
+        catalogs: Iterable[Catalog] = (),
+    ) -> Report:
+        """Check an epoch. Raises `SnapshotError`.
+
+        Args:
+            store: Has the epoch.
+            epoch: Its number.
+            local: Has the participants' folders, with their effect ledgers.
+            strict_kinds: The kinds that the cluster runs under ``strict``.
+            catalogs: Those of the cluster's earlier versions, oldest first.
+        """
         report = Report()
         agents, hosts = self._app(store, epoch, None, report)
         program = Program(agents, hosts=hosts, messages=(), takes=(), sinks=(), allow_cloudpickle=True)
+        kinds = (cls.__cleancut_kinds__ for cls in program.classes)
+        program.mistakes.strict = bool(strict_kinds) and all(
+            any(kind in strict_kinds for kind in names) for names in kinds
+        )
+        # This is the situation after the deploy, when no worker has another version.
+        program.versions.update([CatalogStatus(catalog, live=False) for catalog in catalogs], 0)
         self._try(program, store, epoch, local, report)
         return report
 

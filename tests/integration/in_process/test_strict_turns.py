@@ -26,6 +26,7 @@ from cleancut.testing import Cluster
 from participant.agents.agent import NotSaved
 from participant.runtime.execution.replay import records
 from participant.runtime.execution.steps.interrupted_questions import InterruptedQuestions
+from participant.state.warn_once import warn_once
 from protocol.limits import HELD_VALUES_MAX
 from tests.redeployed import BOOK, pay
 
@@ -319,6 +320,22 @@ async def test_a_change_before_a_commit_is_not_applied_twice(run):
         assert "if not ctx.committed:" in failure_of(cluster)
         await retry_with(cluster, corrected)
         assert (cluster["desk/main"].total, cluster["desk/main"].notes) == (1, ["done"])
+
+
+@pytest.mark.parametrize("is_guarded", [False, True])
+async def test_without_strict_a_change_that_is_committed_twice_is_reported(run, caplog, is_guarded):
+    async def script(desk, ctx):
+        if not (is_guarded and ctx.committed):
+            desk.total += 1
+        await ctx.commit()
+        if failures:
+            raise failures.pop()
+
+    failures = [ConnectionError()]
+    warn_once.cache_clear()
+    async with run(script, strict=False) as cluster:
+        assert cluster["desk/main"].total == (1 if is_guarded else 2)
+    assert ("if not ctx.committed:" in caplog.text) != is_guarded
 
 
 @pytest.mark.parametrize("options", [{}, {"key": "card"}])

@@ -28,6 +28,7 @@ from protocol.system import folder as names
 
 if TYPE_CHECKING:
     from coordinator.cli.arguments.settings import Session
+    from coordinator.ledger.ledger import Ledger
     from protocol.epochs.manifest import Manifest
     from protocol.ports import ObjectStore
 
@@ -78,7 +79,7 @@ def check(
     store: str | None,
     cluster: str | None,
 ) -> None:
-    """Test new code against stored state, queued messages, timers and open turns. Nothing is changed.
+    """Test new code against stored state, queued messages, timers, open turns and dead letters. Nothing is changed.
 
     EPOCH may also be a file from `cleancut epoch export`. The default is everything in a program's folder, or a
     cluster's newest epoch. No step function is called, and no sink is written to. --timeout applies to each turn. Exit
@@ -131,12 +132,14 @@ def check(
             )
             epoch = manifest.epoch
             source = f"epoch {manifest.epoch}"
-            report = trial.of_epoch(opened, epoch, local)
+            ledger = None if isinstance(number, Path) else _ledger_copy(session, opened, manifest)
+            catalogs = () if ledger is None else ledger.state.catalogs.values()
+            report = trial.of_epoch(opened, epoch, local, strict_kinds=_strict_kinds(ledger), catalogs=catalogs)
             since = ""
             if running := [row.participant for row in manifest.members if not row.left]:
                 since = f"what has happened since {format_time(manifest.started_at // 1_000_000)} is not in {source}"
                 why = _logs_behind(session, running) if number is None and (folder or database) else ""
-                if why and folder and not database and _all_have_left(session, opened, manifest):
+                if why and folder and not database and _all_have_left(session, ledger, manifest):
                     since = ""
                 elif why:
                     report.add("untried", "", f"what was logged after {source}: {why}; `latest` tries the epoch alone")
@@ -189,17 +192,34 @@ def _logs_behind(session: Session, running: list[str]) -> str:
     return next((f"{name} is lost" for name in lost if name in running), "")
 
 
-def _all_have_left(session: Session, store: ObjectStore, manifest: Manifest) -> bool:
-    """Whether the ledger of stopped coordinators shows that every participant shut down gracefully with this epoch."""
-    from coordinator.ledger.records import LEFT
+def _ledger_copy(session: Session, store: ObjectStore, manifest: Manifest) -> Ledger | None:
+    """The store's copy of the coordinators' ledger, if it has a readable one."""
     from coordinator.runtime.disasters.recovery import newest_ledger
     from protocol.epochs.ledger_copy import read_copy
 
-    if session.one_folder is not None:
-        return False
     try:
-        ledger = newest_ledger(manifest.cluster, [], read_copy(store, session.keys))
+        return newest_ledger(manifest.cluster, [], read_copy(store, session.keys))
     except (SnapshotError, ValueError):
+        return None
+
+
+def _strict_kinds(ledger: Ledger | None) -> set[str]:
+    """The kinds whose newest worker has registered with ``strict=True``."""
+    records = [] if ledger is None else sorted(ledger.participants.listed(), key=lambda record: record.session)
+    is_strict = {
+        name.partition("/")[0]: record.strict
+        for record in records
+        if record.catalog  # a recovery worker has none, and runs no code
+        for name in (*record.hosts, *record.declared)
+    }
+    return {kind for kind, strict in is_strict.items() if strict}
+
+
+def _all_have_left(session: Session, ledger: Ledger | None, manifest: Manifest) -> bool:
+    """Whether the ledger of stopped coordinators shows that every participant shut down gracefully with this epoch."""
+    from coordinator.ledger.records import LEFT
+
+    if session.one_folder is not None:
         return False
     if ledger is None or ledger.state.committed != manifest.epoch:
         return False
@@ -237,7 +257,13 @@ def _print_report(report: Any, by_level: dict[str, list[Any]], since: str) -> No
     if report.with_dead_letters:
         agent = min(report.with_dead_letters)
         say(f"patched: keep all old branches until the dead letters are retried or dropped, as at {agent}")
-    nouns = {"agents": "agent", "messages": "waiting message", "timers": "timer", "turns": "open turn"}
+    nouns = {
+        "agents": "agent",
+        "messages": "waiting message",
+        "timers": "timer",
+        "turns": "open turn",
+        "dead_letters": "dead letter",
+    }
     say(f"tried {', '.join(plural(count, nouns[counter]) for counter, count in report.tried.items())}")
     if since:
         say(f"note: {since}")

@@ -164,6 +164,9 @@ class CallEnvironment:
         del request, message
         return False
 
+    def step_edited(self, agent: str, step: str) -> None:
+        """A workflow's step has other arguments since a deploy, and has taken its finished record."""
+
     def was_read(self, request: Envelope) -> None:
         """A read-only handler has answered this request."""
 

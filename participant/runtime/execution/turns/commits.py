@@ -10,7 +10,7 @@ Rules:
     * Any other commit that would leave an *unmatched* step (one that an earlier run finished and this run has not
       reached) parks the turn for an operator, since the next turn could repeat that step.
     * Under ``strict``, a commit fails the turn if it may apply a change twice, or forget a step that a crash would
-      repeat.
+      repeat. Without ``strict`` it warns.
     * During a handover the handler stays blocked in its commit, so that no step is interrupted. A cancelled handler
       runs to completion, since it would not run again.
 
@@ -214,8 +214,8 @@ class Commits:
             # An adapter's conversation keeps its own position, and also commits when it fails halfway.
             if context.strict and not context.is_conversation:
                 run.omissions.fail_if_branch_changed()
-                if restarted and not run.cancelled:
-                    _check_restarted_changes(context)
+            if restarted and not (run.cancelled or context.is_conversation):
+                _check_restarted_changes(context)
             is_repeating = run.restarted is not None and run.restarted.has_passed_records(run)
             commit = partial(self._scheduler.commit_so_far, host, progress=not (behind or nothing_done or is_repeating))
             if host.files is None:
@@ -236,12 +236,15 @@ def _has_pending_changes(host: AgentHost, context: Context) -> bool:
 
 
 def _check_restarted_changes(context: Context) -> None:
-    """Fail a restarted handler that may have made a committed change again. A loop's next round looks the same."""
+    """Report a restarted handler that may have made a committed change again. A loop's next round looks the same."""
     if not context.has_read_committed and _has_pending_changes(context.host, context):
-        raise context.fail_turn(
-            f"agent {context.self_id} has restarted from the top of its handler, and ctx.commit() may apply its "
+        # A warning names the kind, so that it is logged once for all its agents.
+        who = f"agent {context.self_id}" if context.strict else f"an agent of kind {context.host.agent.kind}"
+        retry = ". Then retry the message" if context.strict else ""
+        context.warn_or_fail(
+            f"{who} has restarted from the top of its handler, and ctx.commit() may apply its "
             "changes a second time. Put what happens once under `if not ctx.committed:`. If the state holds the "
-            "position of a loop, read ctx.committed once to say so. Then retry the message"
+            f"position of a loop, read ctx.committed once to say so{retry}"
         )
 
 

@@ -1,0 +1,151 @@
+"""``cleancut check`` passes the edits with which stored work continues, and refuses those that stop it."""
+
+import asyncio
+import shutil
+import sys
+from types import ModuleType
+
+import pytest
+
+from cleancut import Participant, Say
+from participant.testing.check.run import Check
+from protocol.restore.last_program import read_last_program
+from tests.waiting import until
+
+PROGRAM = """
+from dataclasses import dataclass
+from cleancut import Agent, Context, DeadLetter, Say, WorkflowContext, handler, workflow
+
+@dataclass
+class Paid:
+    cents: int
+    note: str = ""
+
+@dataclass
+class Score:
+    risk: float
+
+async def classify(prompt: str) -> str:
+    return "goods"
+
+def screen(prompt: str) -> Score:
+    return Score(0.1)
+
+async def send_mail(text: str) -> None:
+    book("mail")
+
+async def pay(cents: float) -> None:
+    book("pay")
+
+async def ship() -> None:
+    book("ship")
+
+class Stock(Agent, kind="stock"):
+    @handler(read_only=True)
+    def on_say(self, ctx: Context, say: Say) -> int:
+        return 3
+
+@workflow(failure=DeadLetter())
+async def order(ctx: WorkflowContext, cents: int) -> None:
+    await ctx.call("stock/main", Say("lamps"))
+    await ctx.step(classify, "What is this?", repeatable=True)
+    await ctx.step(send_mail, "Thanks")
+    await ctx.step(pay, cents, intent=cents)
+    assert cents > 0
+    await ctx.receive(Say)
+    await ctx.receive(Paid)
+    await ctx.step(ship)
+"""
+CLASSIFY = 'await ctx.step(classify, "What is this?", repeatable=True)'
+SCREEN = '(await ctx.step(screen, "Fraud?", repeatable=True)).risk'
+RENAMED = {"send_mail": "email_customer"}
+MORE_CENTS = {"pay, cents, intent=cents": "pay, cents + 1, intent=cents + 1"}
+NEW_REQUIRED_FIELD = {'note: str = ""': "bank: str"}
+FIXED = {"cents > 0": "True"}
+EDITS = {
+    "added repeatable step": ({CLASSIFY: f"{CLASSIFY}; {SCREEN}"}, "warning", "as if the new step screen returns"),
+    "removed repeatable step": ({CLASSIFY: "pass"}, None, ""),
+    "added read": (
+        {CLASSIFY: f'await ctx.call("stock/main", Say("desks"), diverged="anew"); {CLASSIFY}'},
+        "warning",
+        "as if the new call with Say returns",
+    ),
+    "reworded step": ({"Thanks": "Thank you"}, "warning", "step send_mail"),
+    "removed field": ({'note: str = ""': ""}, "warning", "dropped: note"),
+    "renamed step": (RENAMED, "problem", 'name="send_mail"'),
+    "renamed step with that edit": (RENAMED | {'"Thanks"': '"Thanks", name="send_mail"'}, None, ""),
+    "other payment": (MORE_CENTS, "problem", "step pay was done"),
+    "payment that uses an added step": ({CLASSIFY: f"cents += {SCREEN}"}, "untried", "if the new step screen returns"),
+    "unreadable queued message": (NEW_REQUIRED_FIELD, "problem", "a waiting message would become a dead letter"),
+}
+
+
+class Shop:
+    def __init__(self, root, monkeypatch):
+        self._root = root
+        self._monkeypatch = monkeypatch
+        self.done = []
+        self.load({})
+
+    def load(self, edits):
+        source = PROGRAM
+        for old, new in edits.items():
+            assert old in source
+            source = source.replace(old, new)
+        self.app = ModuleType("checked_shop")
+        self.app.book = self.done.append
+        self._monkeypatch.setitem(sys.modules, "checked_shop", self.app)
+        exec(source, vars(self.app))
+
+    def running(self):
+        return Participant(hosts=[self.app.order, self.app.Stock], folder=self._root / "data", strict=True)
+
+    async def check(self, edits):
+        """Return the findings for the edited program, by level."""
+        self.load(edits)
+        copy = shutil.copytree(self._root / "data", self._root / "copy")
+        options = {"allow_unclaimed": False, "allow_cloudpickle": False, "seconds": 30, "run_nodes": False}
+        check = Check([self.app.order, self.app.Stock], effects=None, **options)
+        report = await asyncio.to_thread(check.of_copy, copy, read_last_program(copy))
+        return {finding.level: finding.text for finding in report.findings}
+
+    async def ships(self, team):
+        await team.ingest("order/1", Say("go"))
+        await until(lambda: "ship" in self.done or team.parked or team.dead_letters)
+        assert [line for line in self.done if line != "ship"] == ["mail", "pay"]
+        return "ship" in self.done
+
+
+@pytest.fixture
+def shop(tmp_path, monkeypatch):
+    return Shop(tmp_path, monkeypatch)
+
+
+@pytest.mark.parametrize(("edits", "level", "words"), EDITS.values(), ids=EDITS)
+async def test_check_predicts_what_a_waiting_workflow_does(shop, edits, level, words):
+    async with shop.running() as team:
+        await team.client.start(shop.app.order, "1", 5)
+        await team.ingest("order/1", shop.app.Paid(5, "thanks"))
+        await until(lambda: "pay" in shop.done)
+    findings = await shop.check(edits)
+    assert list(findings) == ([level] if level else []), findings
+    assert words in findings.get(level, "")
+    async with shop.running() as team:
+        assert await shop.ships(team) == (level in {None, "warning"})
+
+
+@pytest.mark.parametrize(
+    ("edits", "levels"),
+    [(FIXED, []), ({}, ["warning"]), (FIXED | MORE_CENTS, ["problem"]), (FIXED | NEW_REQUIRED_FIELD, ["problem"])],
+    ids=["fixed", "not fixed", "other payment", "unreadable early message"],
+)
+async def test_check_predicts_the_retry_of_a_dead_letter(shop, edits, levels):
+    async with shop.running() as team:
+        await team.ingest("order/1", shop.app.Paid(5))
+        await team.client.start(shop.app.order, "1", -5)
+        await until(lambda: team.dead_letters)
+    findings = await shop.check(edits)
+    assert list(findings) == levels, findings
+    async with shop.running() as team:
+        await team.retry_dead_letters()
+        assert await shop.ships(team) == (not levels)
