@@ -530,6 +530,10 @@ REPLY_WAITING_MAX: Final = 768
 connection."""
 STEPS_PER_TURN_MAX: Final = 10_000
 """Steps and questions per turn, so that an infinite loop fails with an error."""
+SPLIT_THE_TURN: Final = (
+    "Split the work: in a workflow, ctx.start children or a successor; in an agent, call ctx.commit() now and then"
+)
+"""The remedy at a limit of one turn."""
 PAUSES_RECORDED_MAX: Final = 64
 """Timers per task that the replay history keeps between two outcomes. Hours of polling must not fill the journal."""
 REPLAY_EVENTS_MAX: Final = 50_000

@@ -13,7 +13,7 @@ Two orderings keep a payment from being repeated:
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol, cast
+from typing import TYPE_CHECKING, Final, Protocol, cast
 
 from participant.agents.replay.history import LIMIT, ReplayHistory
 from participant.agents.steps.rules import (
@@ -33,6 +33,9 @@ if TYPE_CHECKING:
     from participant.runtime.execution.replay.records import RunRecords
     from participant.runtime.execution.replay.state import RunState
     from protocol.epochs.journal import FinishedStep, Position
+
+_PARSED_INLINE_MAX: Final = 300
+"""Parsing this many records takes about 10 ms."""
 
 
 class HistoryLedger(Protocol):
@@ -101,6 +104,19 @@ class HistoryStore:
         self._load_is_scheduled = False
         if not self._state.sequencer.closed:
             self.load()
+
+    async def load_in_advance(self) -> None:
+        """Like `wait_until_loaded`, before the handler's first call. A long history does not block other agents."""
+        turn_id = self._context.turn_id
+        if self.ledger is not None and self._state.sequencer.history is None:
+            while (entries := self.ledger.earlier(self._host, turn_id)) is None:
+                await self.ledger.wait_earlier(self._host, turn_id)
+                self._state.cancel_if_over()
+            journal = self._host.journals.get(turn_id, {})
+            if len(journal) + len(entries) > _PARSED_INLINE_MAX:
+                await self._records.parse_ahead(journal, entries)
+                self._state.cancel_if_over()
+        await self.wait_until_loaded()
 
     async def wait_until_loaded(self) -> None:
         """Wait until `load` has a result. Raises if the turn ends meanwhile."""

@@ -17,7 +17,7 @@ Rules:
     * A cancellation is delivered after all recorded outcomes and before any new one.
     * Calls from tasks and threads that have not received the cancellation are *held*. They proceed only if the handler
       has nothing else to wait for.
-    * A sequential handler gets its outcomes immediately.
+    * A sequential handler gets its outcomes immediately, but a long replay yields to other agents.
 """
 
 from __future__ import annotations
@@ -50,6 +50,8 @@ _TASKS_POLLED_MAX: Final = 256
 _IDLE_TASKS_MAX: Final = 64
 _RANKED_MAX: Final = 64
 """If more recorded outcomes than this have no order in the history, they are not a race and form one batch."""
+_REPLAYED_AT_ONCE: Final = 32
+"""Calls that a replay makes without yielding to the event loop: a few milliseconds."""
 _POLL_SECONDS: Final = 0.02
 _POLL_GAP_SECONDS_MAX: Final = 0.05
 """A longer gap between polls means the process was frozen or overloaded. The excess does not count as stuck time."""
@@ -237,6 +239,8 @@ class Sequencer:
             return False
         if self.tasks and not all(task.done() for task in self.tasks):
             return False
+        if not self.calls_started % _REPLAYED_AT_ONCE and self._is_plain_replay(history, wait):
+            return False  # recorded outcomes never wait, so only the slow path lets other agents run
         if not history.ahead:
             self._record([wait])
         elif len(batch := history.batch()) == 1 and batch[0].of == wait.position:
@@ -247,6 +251,12 @@ class Sequencer:
         self._ranked.clear()
         self.tasks.clear()
         return True
+
+    def _is_plain_replay(self, history: ReplayHistory, wait: Wait) -> bool:
+        """Whether an outcome is a recorded one that the slow path would deliver without waiting for other calls."""
+        if history.ahead:
+            return self.calls_started >= history.batch()[0].begun
+        return wait.rank is not None
 
     def ready(self, wait: Wait) -> None:
         """Queue a finished call or an expired timer for delivery."""

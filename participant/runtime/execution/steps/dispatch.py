@@ -68,7 +68,7 @@ from protocol.control.gaps import NO_GAPS
 from protocol.epochs.course import IN_DOUBT, RAN, Course, without_course
 from protocol.epochs.journal import CHANGED_STATE, LOST_ENUM
 from protocol.errors import LimitExceeded
-from protocol.limits import TURN_RESULTS_BYTES_MAX
+from protocol.limits import SPLIT_THE_TURN, TURN_RESULTS_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable
@@ -717,7 +717,7 @@ class Dispatcher:
             if calls.result_bytes > TURN_RESULTS_BYTES_MAX:
                 raise LimitExceeded(
                     f"agent {host.id}: with step {call.name} the results of this turn have more than "
-                    f"{TURN_RESULTS_BYTES_MAX} bytes; spread the work over several turns"
+                    f"{TURN_RESULTS_BYTES_MAX} bytes. {SPLIT_THE_TURN}"
                 )
         if facts is not None and outcome is facts.alike and not state.context.closed:
             host.journals[state.context.turn_id].pop(outcome.position, None)  # it has another position from now on

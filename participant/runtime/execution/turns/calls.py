@@ -85,6 +85,7 @@ from protocol.limits import (
     PROBE_FIRST_NS,
     PROBE_PAUSE_NS_MAX,
     REASON_CHARS_MAX,
+    SPLIT_THE_TURN,
 )
 
 if TYPE_CHECKING:
@@ -291,7 +292,7 @@ class CallRunner:
             positions = caller.positions[context] = RequestIds(host, context.turn_id, context.within)
         caller.count += 1
         if caller.count > CALLS_PER_TURN_MAX:
-            raise LimitExceeded(f"agent {host.id}: more than {CALLS_PER_TURN_MAX} calls in one turn")
+            raise LimitExceeded(f"agent {host.id}: more than {CALLS_PER_TURN_MAX} calls in one turn. {SPLIT_THE_TURN}")
         lane = context.current_lane().name
         run = run_of(context)
         cancellation = run.cancelling.event

@@ -71,7 +71,7 @@ class Exchanges:
     async def open(self, context: Context, early: Sequence[Envelope]) -> tuple[Sender, Receiver, WorkflowRun]:
         """Load a turn's records, and enable its exchanges."""
         run = run_of(context)
-        await run.store.wait_until_loaded()
+        await run.store.load_in_advance()
         run.sender = Sender(run, self)
         run.receiver = Receiver(run, self, early)
         run.workflow = WorkflowRun(run, run.sender, self)
