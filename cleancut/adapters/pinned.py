@@ -21,6 +21,7 @@ from typing import Any, Final
 
 from cleancut.adapters.values import is_user_defined
 from participant.agents.persistence.code_digest import OBJECT_READERS
+from participant.agents.steps.heuristics.library_types import RUN_CREDENTIALS
 
 _ATTRIBUTES: Final = {
     "agents": "instructions tools handoffs on_invoke_tool _invoke_tool_impl",
@@ -54,10 +55,8 @@ _RUN_STATE: Final = {
     "RunResultBase": "final_output",
 }
 """Classes that hold the bookkeeping of a run, and their only attribute that is input."""
-CREDENTIALS: Final = ("api_key", "token", "secret", "password")
-"""Suffixes of attributes that may differ in each process."""
 _NOT_INPUT: Final = (
-    *CREDENTIALS,
+    *RUN_CREDENTIALS,
     *("client", "provider", "api_base", "api_url", "base_url", "endpoint", "proxy", "headers", "timeout"),
     *("run_id", "trace_id", "group_id", "trace_metadata", "usage", "callbacks", "run_manager"),
     *("profile", "cache"),

@@ -68,7 +68,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection
 
     from participant.agents.hosting.host import AgentHost
-    from participant.agents.steps.fresh import Now
+    from participant.agents.steps.heuristics.fresh import Now
     from participant.agents.steps.nested import InnerContext
     from participant.agents.steps.rules import Call
     from participant.agents.streaming import Streamer, TurnSource

@@ -38,7 +38,7 @@ import protocol.history.compaction as history_compaction
 import protocol.history.segments as segments
 from coordinator.retention import Retention
 from coordinator.runtime.logs import refusals
-from participant.agents.steps.fresh import Now
+from participant.agents.steps.heuristics.fresh import Now
 from participant.machine.machine import ParticipantMachine
 from participant.machine.peers import ChannelLimits
 from participant.runtime.execution.replay import call_executor

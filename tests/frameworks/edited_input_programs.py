@@ -11,7 +11,7 @@ from langchain_core.utils.function_calling import convert_to_openai_tool
 from langchain_openai import ChatOpenAI
 
 from cleancut import Agent, Context, Say, handler, once, record_model_calls
-from participant.agents.steps.fresh import Now
+from participant.agents.steps.heuristics.fresh import Now
 from participant.runtime.execution.replay import clocks
 from tests.frameworks.any_order_programs import desk, run_clerk, without_operator
 from tests.frameworks.edited_programs import converse, refund

@@ -31,7 +31,7 @@ from cleancut.adapters.identity.scope import Inherited, Scope
 from cleancut.adapters.identity.tables import ROWS_MIN, table_texts
 from cleancut.adapters.identity.watches import Watch
 from cleancut.adapters.values import is_user_defined, unpacked
-from participant.agents.steps.fresh import split_variables
+from participant.agents.steps.heuristics.fresh import split_variables
 
 _CONTAINERS: Final = (Shape.SEQUENCE, Shape.SET, Shape.MAPPING)
 _DATA: Final = (*_CONTAINERS, Shape.MESSAGE, Shape.RECORD, Shape.BINARY)

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Final
 from blake3 import blake3
 
 from cleancut.adapters.identity.digest import Digest, ToolDigest, combine
-from participant.agents.steps.fresh import Fresh, find_variables
+from participant.agents.steps.heuristics.fresh import Fresh, find_variables
 from participant.agents.steps.identity import Fingerprint, Identity, OfferedTool, OfferedTools
 
 if TYPE_CHECKING:
-    from participant.agents.steps.fresh import Now
+    from participant.agents.steps.heuristics.fresh import Now
 
 _TOOL_DIGEST_BYTES: Final = 4
 """Each request records three for each tool. They only distinguish calls whose other input is equal."""

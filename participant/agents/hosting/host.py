@@ -83,7 +83,7 @@ if TYPE_CHECKING:
     from participant.agents.messaging.messages import MessageRegistry
     from participant.agents.persistence.history import TurnRecorder
     from participant.agents.persistence.migrations import SavedField
-    from participant.agents.steps.step_changes import StepChanges
+    from participant.agents.steps.heuristics.step_changes import StepChanges
     from participant.agents.undo.manager import UndoManager
     from participant.agents.versions.policy import Hold
     from participant.effects.undone import UndoneEffects

@@ -19,7 +19,7 @@ import msgspec
 from blake3 import blake3
 
 from participant.agents.steps.arguments import replace_text
-from participant.agents.steps.forms import bound_values
+from participant.agents.steps.heuristics.forms import bound_values
 from participant.agents.steps.legacy import values_bound_to
 from participant.agents.steps.nested import InnerContext, top_of
 from participant.agents.steps.rules import NotDone, StepCall, finished_of

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 from participant.agents.replay import before_commit
 from participant.agents.replay.history import ReplayHistory
 from participant.agents.steps import identify, table
-from participant.agents.steps.fresh import Fresh
+from participant.agents.steps.heuristics.fresh import Fresh
 from participant.agents.steps.identity import Match
 from participant.agents.steps.matching import Matcher, match_of
 from participant.agents.steps.rules import Call

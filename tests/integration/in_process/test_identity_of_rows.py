@@ -12,7 +12,7 @@ import httpx
 import pytest
 
 from cleancut import DidNotHappen
-from participant.agents.steps.forms import FormReader, without_defaults
+from participant.agents.steps.heuristics.forms import FormReader, without_defaults
 from tests.redeployed import BOOK, pay, redeployed
 
 

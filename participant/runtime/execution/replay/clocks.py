@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING
 
-from participant.agents.steps.fresh import Now
+from participant.agents.steps.heuristics.fresh import Now
 
 if TYPE_CHECKING:
     from participant.agents.context import Context

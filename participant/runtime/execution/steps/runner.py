@@ -73,7 +73,7 @@ if TYPE_CHECKING:
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
     from participant.agents.replay.history import ReplayHistory
-    from participant.agents.steps.fresh import Now
+    from participant.agents.steps.heuristics.fresh import Now
     from participant.agents.steps.rules import Call, TurnSteps
     from participant.effects.backend import EffectBackend
     from participant.effects.entries import Entry

@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta, timezone
 
 import pytest
 
-from participant.agents.steps.fresh import Fresh, Now, find_variables
+from participant.agents.steps.heuristics.fresh import Fresh, Now, find_variables
 from participant.agents.steps.identity import Fingerprint, Match, compare_values
 
 FIRST = datetime(2030, 12, 31, 14, 5, 9, 123456, UTC)

@@ -1,7 +1,7 @@
 """A request that tells the time still finds its record after another request has taken its slot."""
 
 from participant.agents.replay.history import RecordedCall, Traits
-from participant.agents.steps.fresh import Fresh, Now, find_variables
+from participant.agents.steps.heuristics.fresh import Fresh, Now, find_variables
 from participant.agents.steps.identity import Fingerprint, Identity, encode_identity
 from participant.agents.steps.matching import Matcher
 from tests.unit.participant.agents.steps.test_matching import call, pay

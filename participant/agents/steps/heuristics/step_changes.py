@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Hashable
 
-    from participant.agents.steps.forms import Form
+    from participant.agents.steps.heuristics.forms import Form
 
 _ABSENT: Final = object()
 

@@ -39,7 +39,7 @@ from uuid import UUID  # noqa: TID251 - only its class
 import msgspec
 from blake3 import blake3
 
-from participant.agents.steps.library_values import content_reader
+from participant.agents.steps.heuristics.library_types import STEP_CREDENTIALS, content_reader
 from participant.agents.steps.objects import attributes_of, has_only_attributes
 from participant.state.encoding.canonical import field_defaults
 from participant.state.encoding.exact import difference
@@ -70,7 +70,6 @@ _CONTAINERS: Final = (*_MAPPINGS, *_SEQUENCES, set, frozenset)
 _FUNCTIONS: Final = (FunctionType, MethodType, BuiltinFunctionType, functools.partial)
 _OWN_PACKAGES: Final = frozenset({"cleancut", "coordinator", "participant", "protocol"})
 _ID_NAMES: Final = ("id", "number", "name")
-_CREDENTIALS: Final = ("key", "token", "secret", "password")
 
 
 @functools.lru_cache(1024)
@@ -378,7 +377,7 @@ def _scalars_in(attributes: Mapping[str, object]) -> dict[str, object]:
 
 
 def _may_be_session_state(name: str, part: object) -> bool:
-    return name.endswith(_CREDENTIALS) or isinstance(part, (*_MAPPINGS, set))
+    return name.endswith(STEP_CREDENTIALS) or isinstance(part, (*_MAPPINGS, set))
 
 
 def ids_of(value: Any) -> str:
@@ -396,7 +395,7 @@ def _labels_in(attributes: Mapping[str, object]) -> dict[str, object]:
     return {
         name: part
         for name, part in _scalars_in(attributes).items()
-        if not name.startswith("_") and not name.endswith(_CREDENTIALS)
+        if not name.startswith("_") and not name.endswith(STEP_CREDENTIALS)
         if isinstance(part, str | UUID) or f"_{name}".endswith(("_id", "_number"))
     }
 

@@ -1,0 +1,119 @@
+"""The table of library types whose attributes do not show what a call is about, and the names of credentials."""
+
+# ruff: noqa: ANN401 - these libraries are not imported
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Any, Final
+
+import msgspec
+
+STEP_CREDENTIALS: Final = ("key", "token", "secret", "password")
+RUN_CREDENTIALS: Final = ("api_key", "token", "secret", "password")
+"""Suffixes of a client's attributes that identify neither a step nor a nested run. Stored digests depend on both."""
+_VOLATILE_HEADERS: Final = (
+    *("user-agent", "accept-encoding"),
+    *("request-id", "correlation-id", "trace-id", "traceparent", "tracestate"),
+)
+"""Suffixes of the headers that change with a library's version, or with each attempt."""
+
+
+def _http_client(client: Any) -> dict[str, object]:
+    """A client for one tenant often differs from the next only in a header."""
+    headers = sorted((name.lower(), text) for name, text in client.headers.items())
+    return {
+        "headers": repr([header for header in headers if not header[0].endswith(_VOLATILE_HEADERS)]),
+        "params": str(getattr(client, "params", "")),
+    }
+
+
+def _http_response(response: Any) -> dict[str, object]:
+    return {"content": vars(response).get("_content")}  # the public property may read from the network
+
+
+def _mail(mail: Any) -> dict[str, object]:
+    return {"headers": repr(list(mail.raw_items())), "payload": mail.get_payload()}
+
+
+def _xml(root: Any) -> dict[str, object]:
+    return {"elements": repr([(node.tag, node.items(), node.text, node.tail, len(node)) for node in root.iter()])}
+
+
+def _match(match: Any) -> dict[str, object]:
+    return {"groups": repr((match.group(), *match.groups()))}
+
+
+def _file(file: Any) -> dict[str, object]:
+    name = getattr(file, "name", None)
+    return {} if isinstance(name, int) else {"name": name}  # a descriptor differs in each process
+
+
+def _secret(secret: Any) -> dict[str, object]:
+    return {"value": str(secret)}
+
+
+def _request(request: Any, body: object) -> object:
+    # Headers have credentials, and a multipart body has a random boundary.
+    if "multipart/" in str(request.headers.get("content-type")):
+        body = None
+    if isinstance(body, bytes):
+        body = body.decode("latin-1")  # fresh values are found only in text
+    return [request.method, str(request.url), body]
+
+
+def _row(row: Any) -> object:
+    return [item for item in zip(row.keys(), row, strict=True) if item[1] is not None]
+
+
+def _recipients(mail: Any) -> object:
+    return [str(mail[header]) for header in ("To", "Cc", "Bcc", "Subject")]
+
+
+class _Readers(msgspec.Struct, frozen=True):
+    content: Callable[[Any], object] | None = None
+    """What a step compares."""
+    strict_content: Callable[[Any], object] | None = None
+    """What a step compares only under ``strict``, because a correct program may put a nonce into it."""
+    details: Callable[[Any], dict[str, object]] | None = None
+    """What a nested run compares. For a step, these are only clues."""
+
+
+_TYPES: Final = {
+    "_io._IOBase": _Readers(details=_file),
+    "aiohttp.ClientSession": _Readers(details=_http_client),
+    "email.Message": _Readers(strict_content=_recipients, details=_mail),
+    "httpx.BaseClient": _Readers(details=_http_client),
+    "httpx.Request": _Readers(strict_content=lambda request: _request(request, getattr(request, "_content", None))),
+    "httpx.Response": _Readers(details=_http_response),
+    "httpx2.BaseClient": _Readers(details=_http_client),
+    "httpx2.Response": _Readers(details=_http_response),
+    "re.Match": _Readers(content=lambda match: [match[0], *match.groups()], details=_match),
+    "requests.PreparedRequest": _Readers(strict_content=lambda request: _request(request, request.body)),
+    "requests.Response": _Readers(details=_http_response),
+    "requests.Session": _Readers(details=_http_client),
+    "sqlite3.Row": _Readers(content=_row),
+    "starlette.Secret": _Readers(details=_secret),
+    "xml.Element": _Readers(details=_xml),
+}
+"""By the package and the name of a base class."""
+
+
+@lru_cache(1024)
+def _readers_of(cls: Any) -> _Readers:
+    names = (f"{str(base.__module__).partition('.')[0]}.{base.__name__}" for base in cls.__mro__)
+    return next((_TYPES[name] for name in names if name in _TYPES), _Readers())
+
+
+def content_reader(cls: Any, *, strict: bool) -> Callable[[Any], object] | None:
+    """Return the function that reads the content of this class's instances, if there is one."""
+    readers = _readers_of(cls)
+    return readers.content or (readers.strict_content if strict else None)
+
+
+def details_of(value: object) -> dict[str, object]:
+    """Return what distinguishes an object from others of its class, or nothing if the class is unknown."""
+    cls: Any = type(value)
+    read = _readers_of(cls).details
+    return {} if read is None else read(value)
