@@ -26,7 +26,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass
 from functools import lru_cache, partial
-from itertools import islice
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -805,7 +805,7 @@ class AgentHost:
             self.turn.context.run.write_to_journal()
         if not self.journals and not self.questions:
             return (), ()
-        steps = tuple(step for journal in self.journals.values() for step in journal.values())
+        steps = tuple(chain.from_iterable(journal.values() for journal in self.journals.values()))
         questions = tuple(
             OpenQuestion(
                 message_id=question.message_id,
