@@ -7,7 +7,7 @@ A step was *given* the files that it reads, and the whole workspace if it starts
 if an argument points into the workspace, or it asks a `Workspace`. It was then also given the files that it edits,
 moves or removes. A file that it only *saves*, by overwriting it or appending to it, is its output, as a receipt is. It
 was given the whole workspace if its reads are hidden: it starts any program, imports from there, or is seen neither to
-read nor to save a file.
+read nor to save a file. C code may read unseen, so a step that saves was also given the other paths in its arguments.
 
 Python's audit events report programs and files, however their paths were obtained. What another process does for the
 step, such as an MCP server, is not seen.
@@ -59,6 +59,8 @@ class FileAccess:
         self._roots = {field: bytes(claim.path) + b"/" for field, claim in claims.items()}
         self._real_directories: dict[bytes, bytes] = {}
         self._has_path_of: set[str] = set()
+        self._named: set[tuple[str, bytes]] = set()
+        """The fields and paths that its arguments point to."""
         self._has_hidden_reads = False
         self.inputs: dict[str, set[bytes]] = {}
         """By field, the paths that it was given."""
@@ -88,8 +90,17 @@ class FileAccess:
             is_explained = field in self.inputs or bool(written - edited)
             if self._has_hidden_reads or not is_explained or len(written) > _READS_MAX:
                 self.give(field)
+            elif field not in self.inputs:
+                self._give_named(field, written)
             for path in edited:
                 self.give(field, path)
+
+    def _give_named(self, field: str, written: set[bytes]) -> None:
+        """Give the step the paths in its arguments, except those to which it has saved."""
+        for named_field, named in self._named:
+            is_destination = named == WHOLE or any((path + b"/").startswith(named + b"/") for path in written)
+            if named_field == field and not is_destination:
+                self.give(field, named)
 
     def only_saves(self, field: str) -> bool:
         """Whether the step has used the path of a workspace for nothing but its output. It must have ended."""
@@ -124,7 +135,8 @@ class FileAccess:
                 items = argument
             for item in islice(items, _ITEMS_MAX):
                 if isinstance(item, Workspace | PurePath) or (type(item) is str and os.path.isabs(item)):
-                    self._has_path_of.update(field for field, _ in self._locate(item))
+                    self._named.update(self._locate(item))
+        self._has_path_of.update(field for field, _ in self._named)
 
     def _give_workspace_of(self, path: str | bytes | os.PathLike[str]) -> None:
         for field, _ in self._locate(path):

@@ -85,6 +85,11 @@ def save_atomically(folder: Path) -> int:
     return count(Path(file.name).replace(folder / "receipt"))
 
 
+def convert(source: Path, folder: Path) -> int:
+    """Use a file in a way that Python does not report, as pyarrow does."""
+    return count((folder / "size").write_text(str(source.stat().st_size)))
+
+
 def move(folder: Path) -> int:
     return count((folder / "code").replace(folder / "moved"))
 
@@ -124,6 +129,7 @@ async def beside_a_write(ctx, files):
 
 
 GIVEN = {
+    "convert": lambda ctx, files: ctx.step(convert, files / "code", files.path),
     "edit": lambda ctx, files: ctx.step(save, files.path, "code", "r+"),
     "move": lambda ctx, files: ctx.step(move, files.path),
     "path": lambda ctx, files: ctx.step(count, files.path),
