@@ -5,7 +5,27 @@ import os
 import sys
 from pathlib import Path
 
-from cleancut import Participant
+from cleancut import Participant, WorkflowContext, workflow
+
+SEATS = []
+
+
+@workflow
+async def trip(ctx: WorkflowContext) -> str:
+    """A saga whose flight fails once."""
+    try:
+        return await ctx.step(book_flight, idempotent=True)
+    except IndexError:
+        await ctx.step(cancel_car)
+        raise
+
+
+def book_flight() -> str:
+    return SEATS.pop()
+
+
+def cancel_car() -> None:
+    SEATS.append("12A")
 
 
 async def main(folder):
@@ -18,8 +38,9 @@ async def main(folder):
     service.send_mail = send_mail
     service.create_table()
     scans = ["a coffee stain"] * 3 + [f"acme invoice {number}: 500 cents" for number in range(11)]
-    async with Participant(hosts=service.hosts, folder=folder, strict=True, idle_after=1) as worker:
+    async with Participant(hosts=[*service.hosts, trip], folder=folder, strict=True, idle_after=1) as worker:
         await worker.client.start(service.batch, "may", scans, labels={"tenant": "north"})
+        await worker.client.start(trip, "ann")
         print("ready", flush=True)
         await asyncio.Event().wait()
 

@@ -20,6 +20,18 @@ def shop(tmp_path_factory):
 
 
 @pytest.mark.timeout(300)
+def test_the_retry_of_a_saga_names_its_compensation_and_needs_a_confirmation(shop, tab):
+    dialog = tab.page.locator("dialog")
+    tab.open("tasks/trip%2Fann")
+    tab.press("Retry failed")
+    tab.confirm("Retry failed")
+    tab.shows("ran cancel_car", dialog)
+    dialog.get_by_label("It is safe to continue").check()
+    tab.confirm("Retry failed")
+    tab.shows("done", tab.page.locator(".heading"))
+
+
+@pytest.mark.timeout(300)
 def test_staff_follow_a_batch_to_an_invoice_that_waits_and_one_that_keeps_failing(shop, tab):
     def row(token):
         return tab.page.locator("tr", has=tab.page.get_by_role("link", name=token, exact=True))

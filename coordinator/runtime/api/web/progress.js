@@ -2,6 +2,7 @@
 import { request, v1 } from "./api.js";
 import { formatNumber, plural } from "./format.js";
 import { ActionButton, AgentLink, ApiText, Card, html, Note } from "./parts.js";
+import { useState } from "./vendor/hooks.js";
 
 /** Each count with its text and tone, in the order of the bar. */
 const PARTS = [
@@ -140,24 +141,40 @@ export function Progress({ kinds, status }) {
   `;
 }
 
+/** If a workflow has acted on its error, the refusal says how, and the dialog then asks for a confirmation. */
+function RetryButton({ token }) {
+  const [needsConfirmation, setNeedsConfirmation] = useState(false);
+  async function retry({ confirm }) {
+    try {
+      const { retried } = await request(v1(["tasks", token, "retry"], { confirm }), { body: {} });
+      setNeedsConfirmation(false);
+      return `Retried ${plural(retried, "message")}.`;
+    } catch (error) {
+      setNeedsConfirmation(error.code === "needs-confirmation");
+      throw error;
+    }
+  }
+  return html`
+    <${ActionButton} label="Retry failed" prompt="Retry all failed messages of this task?" action=${retry}>
+      <p>Their agents will handle them again. Finished steps are not repeated.</p>
+      ${needsConfirmation && html`
+        <label class="check">
+          <input type="checkbox" name="confirm" value="true" required />
+          It is safe to continue, despite what was done after the error
+        </label>
+      `}
+    <//>
+  `;
+}
+
 export function Controls({ status: { token, state, finished, failures } }) {
   if (state === "cancelled") {
     return null;
   }
   const post = (action) => request(v1(["tasks", token, action]), { body: {} });
   const change = (action) => async () => `The task is ${(await post(action)).state}.`;
-  const retry = async () => `Retried ${plural((await post("retry")).retried, "message")}.`;
   return html`
-    ${failures.some((failure) => failure.retryable) && html`
-      <${ActionButton}
-        key="retry"
-        label="Retry failed"
-        prompt="Retry all failed messages of this task?"
-        action=${retry}
-      >
-        <p>Their agents will handle them again. Finished steps are not repeated.</p>
-      <//>
-    `}
+    ${failures.some((failure) => failure.retryable) && html`<${RetryButton} key="retry ${token}" token=${token} />`}
     ${state === "paused" && html`
       <${ActionButton} key="resume" label="Resume" kind="primary" action=${change("resume")} />
     `}
