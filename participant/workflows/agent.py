@@ -68,6 +68,8 @@ log = logging.getLogger("cleancut.participant.turns")
 _EXPIRY: Final = "expiry"
 _EXPIRY_CHECK_SECONDS_MAX: Final = 365 * 86_400
 """Even a name that is kept forever is checked this often, since a deploy may shorten ``keep``."""
+_EPOCHS_MARGIN: Final = 2
+"""The steps of a run are closed by an epoch that begins after its end, and one may be open at that time."""
 _ROLLOUT_SECONDS: Final = 3_600
 """For this long after a worker has set a schedule, a worker without it may just be waiting to be replaced."""
 
@@ -83,6 +85,8 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
     late = value(list[bytes], default=[])
     turns_used = value(int, default=0)
     """How many turn ids earlier runs have derived from the key ``kind/name``. See `_forget_name`."""
+    used_in_epoch = value(int, default=0)
+    """The newest epoch when the last of those runs ended."""
     last_run = value(str, default="")
     """In the agent of a schedule: the id of the run that it has started last."""
     schedule = value(SetSchedule | None, default=None)
@@ -108,7 +112,7 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
         if (failure := self._other_run(ctx)) is not None:
             # A second run would have other step ids, and would repeat the first one's payments.
             raise Unhandled(failure.problem(self.id))
-        while ctx.commit_count < self.turns_used and ctx.source == OUTSIDE:
+        while ctx.committed < self.turns_used and self._is_keyed_by_name(ctx):
             await Context.commit(ctx)  # each commit gives the turn a new id
         assert ctx.host.caller is not None, "turns have a scheduler"
         sender, receiver, running = await ctx.host.caller.exchanges().open(ctx, [*map(decode_envelope, self.early)])
@@ -146,13 +150,16 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
         self.outcome = _in_task_of(ctx.host.mailbox[0][0], replace(outcome, status=status_of(ctx.host, ctx.turn_id)))
         self.input_digest = digest
         is_reused = self.turns_used > 0
-        if ctx.source == OUTSIDE and _key_lifetime(ctx) < KEYS_KEPT_SECONDS:
+        if self._is_keyed_by_name(ctx):
+            self.used_in_epoch = _kept_epochs(ctx)[1]
             self.turns_used = ctx.commit_count + (1 if outcome.state == DONE else 2)  # an error commits once more
         self.changed_at = ctx.wall() / 1e9
         if is_reused:
-            # It replaces the distant timer of `_forget_name`, and must not keep this run's task from finishing.
-            Context.after(ctx, 0, Expire(), key=_EXPIRY, task=True)
+            self._replace_distant_timer(ctx)
         self._give_up(ctx, self._keep_late(receiver.left_over()))
+
+    def _is_keyed_by_name(self, ctx: Context) -> bool:
+        return ctx.source == OUTSIDE and ctx.origin == self.id
 
     def _repeat(self, ctx: Context, outcome: Outcome, digest: bytes) -> object:
         if ctx.cancelled:
@@ -189,6 +196,8 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
             return self._turn_away(message, self._not_received(message))
         self.early.append(encode_envelope(message))
         self.changed_at = ctx.wall() / 1e9
+        if self.turns_used:
+            self._replace_distant_timer(ctx)
         return None
 
     __cleancut_fallback__: ClassVar[Handler | None] = Handler("on_message", on_message)
@@ -273,7 +282,19 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
     def _check_expiry_soon(self, ctx: Context) -> None:
         """Set the timer for the earliest time at which the agent may expire, whether or not it runs."""
         default = _key_lifetime(ctx)
-        Context.after(ctx, min(default, self.definition.keep_seconds or default), Expire())
+        self._check_expiry_in(ctx, min(default, self.definition.keep_seconds or default))
+
+    def _check_expiry_in(self, ctx: Context, seconds: float) -> None:
+        key = _EXPIRY if self.turns_used else None
+        Context.after(ctx, min(seconds, _EXPIRY_CHECK_SECONDS_MAX), Expire(), key=key)
+
+    def _replace_distant_timer(self, ctx: Context) -> None:
+        """Replace the timer of `_forget_name`, because the name is in use again."""
+        self._check_expiry_soon(ctx)
+        assert ctx.timers, "it has just been added"
+        delay, timer, _ = ctx.timers.pop()
+        timer = replace(timer, begun_by="", headers=())  # or it would keep this turn's task from finishing
+        ctx.timers.append((delay, timer, encode_envelope(timer)))
 
     def _lifetime(self, ctx: Context) -> float:
         keep = self.definition.keep_seconds
@@ -284,14 +305,14 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
         return keep
 
     @handler
-    def on_expire(self, ctx: Context, expire: Expire) -> None:
+    def on_expire(self, ctx: Context, _expire: Expire) -> None:
         lifetime = self._lifetime(ctx)
         remaining = min(self.changed_at + lifetime - ctx.wall() / 1e9, lifetime)
         if remaining > 0 and self.outcome is None:
             # It may start and end meanwhile.
-            Context.after(ctx, min(remaining, self.definition.keep_seconds or remaining), expire)
+            self._check_expiry_in(ctx, min(remaining, self.definition.keep_seconds or remaining))
         elif remaining > 0:
-            Context.after(ctx, min(remaining, _EXPIRY_CHECK_SECONDS_MAX), expire)
+            self._check_expiry_in(ctx, remaining)
         elif self.schedule or self.early or ctx.host.dead_letters or len(ctx.host.mailbox) > 1:
             if self._progress(ctx.host).state == NOT_STARTED:
                 self._give_up(ctx, [*map(decode_envelope, self.early)])
@@ -300,19 +321,26 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
             self._forget_name(ctx)
 
     def _forget_name(self, ctx: Context) -> None:
-        """Free the name. With a short ``keep_tokens``, keep `turns_used` for the default lifetime of a key.
+        """Free the name, but keep `turns_used` for as long as its step ids may be known.
 
-        A start whose key has expired gets the same message id as before. Its steps would get the same ids too, which
-        the effect ledger and outside services may still know.
+        A start whose key has expired gets the same message id as before, and its steps would get the same ids too. The
+        effect ledger and the sinks know those until retention has removed the run's epochs. Outside services get the
+        default lifetime of a key. A random id is no alternative: a start that is sent twice must have the same steps.
         """
-        remaining = self.changed_at + KEYS_KEPT_SECONDS - ctx.wall() / 1e9
-        if not self.turns_used or remaining <= 0:
+        oldest_epoch, newest_epoch = _kept_epochs(ctx)
+        if self.outcome is not None and not self.outcome.start_id:  # release 0.5.0 did not count its turns
+            self.turns_used = 2
+            self.used_in_epoch = newest_epoch
+        age = ctx.wall() / 1e9 - self.changed_at
+        may_be_recorded = oldest_epoch <= self.used_in_epoch + _EPOCHS_MARGIN
+        may_be_known = may_be_recorded or age < KEYS_KEPT_SECONDS
+        if not (self.turns_used and may_be_known):
             Context.forget(ctx)
             return
         self.outcome = None
         self.input_digest = b""
         self.late = []
-        Context.after(ctx, remaining, Expire(), key=_EXPIRY)
+        self._check_expiry_in(ctx, max(age, KEYS_KEPT_SECONDS - age))  # the pauses double, as under an old savepoint
 
     @handler
     def on_set_schedule(self, ctx: Context, schedule: SetSchedule) -> None:
@@ -348,6 +376,11 @@ def _in_task_of(start: Envelope, outcome: Outcome) -> Outcome:
     return replace(
         outcome, task=start.origin, owns_task=starts_task(start), start_id=start.turn_id.hex(), start_token=token
     )
+
+
+def _kept_epochs(ctx: Context) -> tuple[int, int]:
+    assert ctx.host.caller is not None, "turns have a scheduler"
+    return ctx.host.caller.exchanges().kept_epochs()
 
 
 def _key_lifetime(ctx: Context) -> float:

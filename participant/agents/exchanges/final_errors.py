@@ -6,12 +6,15 @@ Rules:
     * An *action* is a step that is not repeatable, a send, an output, a call, or a child's start or cancellation.
     * An error or an expired ``asyncio.timeout`` is *final* once an action has followed it. The replay history says so
       before that action takes effect.
+    * The function's own error cannot be replayed, and a deploy may fix it. If an action starts while it is being
+      handled, the retry needs a confirmation all the same.
     * An error needs a moment to leave a ``gather``. What the other branches start in that moment is no reaction to it.
     * Only an operator's confirmation reopens a final error, and only if the workflow has failed with it.
 """
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
@@ -24,7 +27,7 @@ from protocol.calls import CALL, encode
 from protocol.epochs.journal import FAILURE, FinishedStep, Position, with_call_note
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Sequence
+    from collections.abc import Callable, Collection, Iterable, Sequence
 
     from participant.agents.replay.history import ReplayHistory
 
@@ -41,7 +44,7 @@ class LastFailure(msgspec.Struct, frozen=True, omit_defaults=True):
     final: tuple[Position, ...] = ()
     """The final errors with which it has failed."""
     actions: str = ""
-    """What it has done after them."""
+    """What it has done after them, or after an error of its own. If there is any, a retry needs a confirmation."""
     number: int = 0
     """How many attempts had failed before."""
     is_confirmed: bool = False
@@ -92,6 +95,10 @@ class FinalErrors:
         """Those since the first error."""
         self._first_action: dict[Position, int] = {}
         """For each error, the index of the action that followed it."""
+        self._handled: dict[int, tuple[BaseException, int]] = {}
+        """By their ids, the exceptions in whose ``except`` or ``finally`` an action began, each with its index."""
+        self._outer_exception = sys.exception()
+        """Set if the event loop itself runs in an ``except`` block."""
         self.action_count = 0
 
     def __contains__(self, position: object) -> bool:
@@ -109,8 +116,15 @@ class FinalErrors:
             self._first_action.setdefault(position, len(self._actions))
             if position not in self:
                 history.replace_read(_key(position), b"final")
-        if self._first_action:
+        exception = sys.exception()
+        if isinstance(exception, Exception) and exception is not self._outer_exception:
+            self._handled.setdefault(id(exception), (exception, len(self._actions)))
+        if self._first_action or self._handled:
             self._actions.append(_Action(description, history.at, is_in_branch))
+
+    def seen(self) -> list[Position]:
+        """Return the final errors that this run has acted on."""
+        return [position for position in self._first_action if position in self]
 
     def among(self, fatal: Iterable[Position]) -> list[Position]:
         """Return which of the errors that have ended the attempt are final."""
@@ -136,6 +150,14 @@ class FinalErrors:
     def actions_after(self, errors: Collection[Position]) -> str:
         """Describe what this run has done since the first of these errors."""
         first = min(self._first_action.get(position, len(self._actions)) for position in errors)
+        return self._describe_from(first)
+
+    def actions_after_own(self, is_fatal: Callable[[BaseException], bool]) -> str:
+        """Describe what this run has done since it began to handle the exception that ends it, or return ""."""
+        indexes = (index for exception, index in self._handled.values() if is_fatal(exception))
+        return self._describe_from(min(indexes, default=len(self._actions)))
+
+    def _describe_from(self, first: int) -> str:
         names = [action.description for action in self._actions[first:]]
         if len(names) > _ACTIONS_NAMED_MAX:
             names[_ACTIONS_NAMED_MAX:] = [f"and {len(names) - _ACTIONS_NAMED_MAX} more"]

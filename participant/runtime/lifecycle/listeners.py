@@ -133,6 +133,9 @@ class DriverCallEnvironment(_Listener, CallEnvironment):
     def key_lifetime(self) -> float:
         return self._parts.config.keep_tokens or super().key_lifetime()
 
+    def kept_epochs(self) -> tuple[int, int]:
+        return self._parts.retention.horizon, self._core.machine.newest_epoch
+
     def is_reachable(self, agent: str) -> bool:
         return self._core.machine.router.reaches(agent)
 

@@ -5,7 +5,7 @@ import contextlib
 
 import pytest
 
-from cleancut import CallDeadlock, CallFailed, CallTimeout
+from cleancut import Backoff, CallDeadlock, CallFailed, CallTimeout, Retry
 from tests.integration.in_process.workflow_shop import Note, World, act, attempt, both_modes, shipment, shop
 
 
@@ -57,6 +57,40 @@ async def test_a_cancelled_child_cleans_up_and_does_not_ship(body, durability):
         await it.advance("2h")
         await it.result()
         assert (World.done, it.cluster.dead_letters) == (["reserve", "release"], ())
+
+
+@pytest.mark.parametrize("is_started", [True, False])
+async def test_a_child_that_was_cancelled_before_it_ran_does_not_run_after_a_rollback(monkeypatch, is_started):
+    async def body(ctx):
+        child = await ctx.start(shipment, "1") if is_started else asyncio.create_task(ctx.call_workflow(shipment, "1"))
+        await ctx.sleep(1)
+        await ctx.call("desk/1", Note("ask"))
+        child.cancel()
+        await ctx.step(act, "refund")
+
+    async def is_slow_once(self, ctx):
+        if not World.done:
+            raise ConnectionError("its worker is not ready")
+
+    monkeypatch.setattr(shipment, "on_start", is_slow_once)
+    monkeypatch.setattr(shipment, "failure", Retry(backoff=Backoff(first=60, maximum=60)))
+    async with shop(body, "epoch", child=attempt) as it:
+        await it.advance("5m")
+        assert World.done == ["ask", "refund"]
+        await it.restart()
+        await it.advance("5m")
+        await it.result()
+        assert World.done == ["ask", "refund"]
+
+
+@both_modes
+async def test_a_child_that_is_cancelled_at_once_does_nothing(durability):
+    async def body(ctx):
+        return await (await ctx.start(shipment, "1")).cancel()
+
+    async with shop(body, durability, child=attempt) as it:
+        await it.restart()
+        assert (await it.result(), World.done) == (True, [])
 
 
 async def test_a_failed_attempt_does_not_cancel_a_child():

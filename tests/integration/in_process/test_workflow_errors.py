@@ -111,6 +111,80 @@ async def test_an_own_error_after_a_fallback_is_a_dead_letter_whose_retry_keeps_
         assert await it.result() == "by train"
 
 
+async def test_a_saga_that_has_compensated_for_its_own_error_needs_a_confirmation():
+    async def has_a_bug(ctx):
+        await World.bodies["fix"](ctx)
+
+    async with shop(saga(has_a_bug)) as it:
+        World.bodies["fix"] = FAILURES["step"]
+        await it.advance("20m")
+        with pytest.raises(Refused, match="ran undo"):
+            await it.order.retry_failed()
+        assert World.done == ["car", "undo"]
+        await it.order.retry_failed(confirm=True)
+        assert await it.result() == "booked"
+
+
+async def with_exit_stack(ctx):
+    async with contextlib.AsyncExitStack() as undo:
+        undo.push_async_callback(attempt, ctx, "undo")
+        await attempt(ctx, "fly")
+        undo.pop_all()
+
+
+async def with_collected_errors(ctx):
+    (error,) = await asyncio.gather(attempt(ctx, "fly"), return_exceptions=True)
+    if isinstance(error, Exception):
+        await attempt(ctx, "undo")
+        raise error
+
+
+async def with_task_group(ctx):
+    try:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(attempt(ctx, "fly"))
+            group.create_task(ctx.sleep("1h"))
+    except* ConnectionError:
+        await asyncio.shield(attempt(ctx, "undo"))
+        raise
+
+
+async def with_a_flag(ctx):
+    with contextlib.suppress(TimeoutError):
+        return await too_slow(ctx)
+    await attempt(ctx, "undo")
+    raise LookupError("no approval")
+
+
+async def in_a_branch(ctx):
+    await asyncio.gather(with_exit_stack(ctx), ctx.sleep("1h"))
+
+
+@pytest.mark.parametrize("body", [with_exit_stack, with_collected_errors, with_task_group, with_a_flag, in_a_branch])
+async def test_a_saga_is_a_dead_letter_at_once_however_it_is_spelled(body):
+    async with shop(body, outages={"fly": 1}) as it:
+        await it.advance(61)
+        assert World.done == ["undo"]
+        assert "ran undo" in it.reasons[0]
+
+
+async def test_a_retry_keeps_a_repeatable_result_that_has_led_to_a_compensation():
+    async def has_seat():
+        return "undo" in World.done
+
+    async def body(ctx):
+        if not await ctx.step(has_seat, repeatable=True):
+            await send_undo(ctx)
+            raise LookupError("no seat")
+        await attempt(ctx, "booked")
+
+    async with shop(body) as it:
+        await it.advance("20m")
+        await it.order.retry_failed()
+        await it.advance("20m")
+        assert World.done == ["undo"]
+
+
 async def reports_the_error(ctx):
     try:
         await attempt(ctx, "fly")

@@ -7,10 +7,10 @@ from functools import partial
 
 import pytest
 
-from cleancut import CallFailed, Participant, Refused, WorkflowContext, workflow
+from cleancut import CallFailed, Context, Participant, Refused, Rejected, WorkflowContext, workflow
 from cleancut.testing import Cluster
 from participant.workflows import agent
-from tests.integration.in_process.workflow_shop import Note, World, act, attempt, both_modes, shipment, shop
+from tests.integration.in_process.workflow_shop import Note, World, act, attempt, both_modes, shipment, shop, shop_order
 
 
 async def sign_and_pay(ctx):
@@ -183,8 +183,9 @@ async def test_a_later_run_has_its_own_arguments_and_can_be_cancelled_by_name():
     assert len(tokens) == 1
 
 
-async def test_a_name_whose_key_has_expired_too_runs_with_new_step_ids(monkeypatch):
-    monkeypatch.setattr("participant.testing.cluster.Participant", partial(Participant, keep_tokens="1h"))
+@pytest.mark.parametrize(("keep_tokens", "pause"), [("1h", "1h"), ("1h", "9d"), ("8d", "9d")])
+async def test_a_name_whose_key_has_expired_too_runs_with_new_step_ids(monkeypatch, keep_tokens, pause):
+    monkeypatch.setattr("participant.testing.cluster.Participant", partial(Participant, keep_tokens=keep_tokens))
     remind = reminder(set())
     async with Cluster(hosts=[remind], strict=True, durability="turn") as cluster:
         for number in (1, 2, 3):
@@ -194,9 +195,43 @@ async def test_a_name_whose_key_has_expired_too_runs_with_new_step_ids(monkeypat
             await cluster.resume()
             await cluster.advance("2m")
             assert (run.token, await run.result()) == ("remind/ann", number)
+            assert (await run.status()).state == "done"
+            assert not [other async for other in cluster.client.workflows(remind, state="open")]
             for _ in range(4):
-                await cluster.advance("1h")
+                await cluster.advance(pause)
                 await cluster.epoch()
+
+
+async def test_nothing_stays_of_a_name_once_retention_has_removed_its_epochs(monkeypatch):
+    forgotten = []
+    forget = Context.forget
+    monkeypatch.setattr(Context, "forget", lambda ctx: (forgotten.append(ctx.self_id), forget(ctx)))
+    async with shop(lambda ctx: attempt(ctx, "pay")) as it:
+        await it.advance("30d")
+        assert not forgotten
+        monkeypatch.setattr(agent, "_kept_epochs", lambda _: (10, 20))  # a test cluster keeps all epochs
+        await it.advance("30d")
+        assert forgotten == ["purchase/7"]
+
+
+async def test_a_later_run_can_reject_after_a_restart(monkeypatch):
+    async def body(ctx):
+        await ctx.step(act, "check")
+        await ctx.sleep("1m")
+        raise Rejected("no")
+
+    monkeypatch.setattr("participant.testing.cluster.Participant", partial(Participant, keep_tokens="1h"))
+    async with shop(body) as it:
+        for _ in range(4):
+            await it.advance("1h")
+            await it.cluster.epoch()
+        await it.team.start(shop_order, "7")
+        await it.advance(1)
+        await it.restart()
+        await it.advance("2m")
+        with pytest.raises(Rejected, match="no"):
+            await it.result()
+        assert (World.done, it.reasons) == (["check", "check"], [])
 
 
 @pytest.mark.parametrize("options", [{"keep": "always"}, {"keep": 0}, {"overlap": "queue"}])

@@ -43,7 +43,7 @@ async def retry_failed(core: Core, failures: Failures, tokens: frozenset[str], p
         unconfirmed = {
             letter.message.origin: f"{host.id} has acted on its error: {failure.actions}"
             for host, letter in letters
-            if (failure := last_failure(letter.steps)).final
+            if (failure := last_failure(letter.steps)).actions
         }
         return TaskReport(
             failed_requests=requests[:_REQUESTS_MAX],

@@ -130,6 +130,10 @@ class CallEnvironment:
         """Return how many seconds an idempotency key is kept."""
         return KEYS_KEPT_SECONDS
 
+    def kept_epochs(self) -> tuple[int, int]:
+        """Return the oldest epoch that retention keeps, and the newest one. Each is 0 if it is not known."""
+        return 0, 0
+
     def is_reachable(self, agent: str) -> bool:
         """Whether a message to this agent can be routed now."""
         del agent
@@ -503,6 +507,8 @@ class CallRunner:
             if context.cancelled and run.cancelling.holds(operation):
                 await run.cancelling.hold(operation)
             self._send_request(caller, call, context.within, envelope, read=read)
+            if run.workflow is not None:
+                run.workflow.children.request_sent(envelope)
         if run.history.reads and (recorded_reply := run.history.reads.get(_read_key(envelope))):
             self._update_entry(caller, name, request_id, answer=decode_answer(recorded_reply))
         if not context.cancelled and run.cancelling.holds(operation):

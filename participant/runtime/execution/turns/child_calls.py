@@ -8,6 +8,8 @@ Rules:
       answer, such as that of a dead letter's retry.
     * A cancellation names the parent's own request. So it never ends a run that somebody else has started.
     * It leaves in order with the parent's sends. It is idempotent, so each replay repeats it until the child answers.
+    * After a rollback it leaves together with the request. A child that was cancelled before it ran has no record of
+      that, and would run until the parent's replay had caught up.
 """
 
 from __future__ import annotations
@@ -33,8 +35,10 @@ if TYPE_CHECKING:
     from participant.runtime.execution.turns.calls import CallRunner
     from participant.runtime.execution.turns.sending import Sender
     from protocol.calls import Answer
+    from protocol.envelope import Envelope
     from protocol.epochs.journal import FinishedStep, Position
 
+_CANCEL_SENT: Final = b"cleancut child cancelled\0"
 _TOO_LATE: Final = b"cleancut child had ended\0"
 _CANCEL_ITERATIONS: Final = 8
 """Loop iterations in which ``task.cancel()`` reaches a call, also through ``wait_for`` and ``gather``."""
@@ -91,6 +95,8 @@ class ChildCalls:
         elif run.history.failures:
             since = run.time((f"wait after {run.history.failures} failures", *wait[1:]), now)
         answer = await self._arrival(start, since, timeout_ns)
+        if _CANCEL_SENT + start.id in run.history.reads:
+            self._note_if_ended(start.id, answer)
         if answer.error:
             raise decode_error(answer.error)
         if not answer.value:
@@ -142,13 +148,26 @@ class ChildCalls:
         history = self._run.history
         entry = self._entry(CALL, name, request_id)
         answer = None if entry is None else decode_note(entry.result).answer
-        if answer is not None and (answer.value or answer.error):
-            # After a rollback, the parent may get here before the child has ended again.
-            history.record_read(_TOO_LATE + request_id, b"")
+        if answer is not None:
+            self._note_if_ended(request_id, answer)
         is_cancelled = answer is not None and answer.reason == CANCELLED
         if not is_cancelled and _TOO_LATE + request_id not in history.reads:
-            send = partial(self._calls.send_signal, self._context.self_id, target, CANCEL_TYPE, [(request_id, 0)])
-            self._sender.in_order(send)
+            history.record_read(_CANCEL_SENT + request_id, b"")
+            self._sender.in_order(partial(self._send_cancellation, target, request_id))
+
+    def request_sent(self, request: Envelope) -> None:
+        """Repeat the cancellation of a request that a rollback has erased."""
+        reads = self._run.history.reads
+        if _CANCEL_SENT + request.id in reads and _TOO_LATE + request.id not in reads:
+            self._send_cancellation(request.target, request.id)
+
+    def _send_cancellation(self, target: str, request_id: bytes) -> None:
+        self._calls.send_signal(self._context.self_id, target, CANCEL_TYPE, [(request_id, 0)])
+
+    def _note_if_ended(self, request_id: bytes, answer: Answer) -> None:
+        """Record that a cancellation came too late. After a rollback it might come in time, and change the outcome."""
+        if answer.value or answer.error:
+            self._run.history.record_read(_TOO_LATE + request_id, b"")
 
     async def cancel_with_wait(
         self, operation: Operation, reply: Callable[[], Coroutine[Any, Any, Any]], send_request: Callable[[], None]

@@ -61,6 +61,7 @@ class Exchanges:
         self.calls = calls
         self.now = calls.instant
         self.wall = calls.time_of_day
+        self.kept_epochs = calls.environment.kept_epochs
         self._queue = queue
         self._batch = batch
         self._failures = failures

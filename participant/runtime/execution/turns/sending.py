@@ -208,6 +208,8 @@ class Sender:
             call = FinishedStep(entry.message_id, CALL, name, 0, "open", note, "", b"", CHILD, send.id)
             self._exchanges.write(self._host, call)
         self._exchanges.write(self._host, entry, sends=[(message, encode(message))])
+        if message.is_child_start and self._run.workflow is not None:
+            self._run.workflow.children.request_sent(message)
 
     async def flush(self) -> None:
         """Wait until the queued sends have left. Raises if the turn ends or is parked first."""

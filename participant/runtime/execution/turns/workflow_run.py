@@ -4,6 +4,7 @@
 the function raises                            what happens
 =============================================  ===================================================================
 a final error, or another because of it        A dead letter at once. Retrying its task needs a confirmation.
+an error of its own that it has acted on       Likewise.
 a call's error that is not final               The failure policy applies. So a compensation is retried.
 an error of its own, after any final error     A dead letter at once. A retry sees the final errors again.
 an error of ``ctx`` for wrong arguments        It skips its remaining attempts.
@@ -17,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import shlex
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from participant.agents.exchanges.final_errors import FinalErrors, LastFailure, last_failure
@@ -83,8 +85,7 @@ class WorkflowRun:
         progress = sum(map(_is_result, history.events[: history.at]))
         if progress > self._last_failure.progress:
             turn.restart_count()
-        final = [] if is_backpressure(error) else self._choose_policy(turn, error)
-        actions = self.errors.actions_after(final) if final else ""
+        final, actions = ([], "") if is_backpressure(error) else self._choose_policy(turn, error)
         failure = LastFailure(max(progress, self._last_failure.progress))
         if actions:
             failure = LastFailure(failure.progress, tuple(final), actions, history.failures)
@@ -93,21 +94,29 @@ class WorkflowRun:
         if failure != self._last_failure:
             self._exchanges.write(self._context.host, failure.to_entry(self._context.turn_id))
 
-    def _choose_policy(self, turn: Turn, error: BaseException) -> list[Position]:
-        """Override the turn's failure policy if a retry cannot help. Return the final errors that have ended it."""
+    def _choose_policy(self, turn: Turn, error: BaseException) -> tuple[list[Position], str]:
+        """Override the turn's failure policy if a retry cannot help, or may do harm.
+
+        Returns:
+            The final errors that have ended the attempt, and the actions for which a retry needs a confirmation.
+        """
         fatal = self._attempt.fatal_events(error, self._history)
-        final = self.errors.among(fatal)
-        handled = [position for _, position in self._attempt.raised if position in self.errors]
+        is_cause = partial(self._attempt.is_caused_by, error)
+        if final := self.errors.among(fatal):
+            turn.policy = DeadLetter()
+            return final, self.errors.actions_after(final)
+        is_own = not fatal
+        if is_own and (actions := self.errors.actions_after_own(is_cause)):
+            turn.policy = DeadLetter()
+            return [], actions
         policy = self._context.host.agent.failure
-        if final:
+        if is_own and (handled := self.errors.seen()):
             turn.policy = DeadLetter()
-        elif handled and not fatal:
-            turn.policy = DeadLetter()
-            if actions := self.errors.actions_after(handled):
-                turn.failure_note = f"A retry sees an earlier error again, because after that error: {actions}"
-        elif isinstance(policy, Retry) and self._attempt.is_caused_by(error, self.mistake):
+            actions = self.errors.actions_after(handled)
+            turn.failure_note = f"A retry sees an earlier error again, because after that error: {actions}"
+        elif isinstance(policy, Retry) and is_cause(self.mistake):
             turn.policy = policy.then
-        return final
+        return [], ""
 
     def drop_events(self, should_drop: Callable[[ReplayEvent], bool], *, permanent: bool) -> None:
         """Record a failed attempt. Of the events that an agent would drop, keep those that must happen again."""
