@@ -75,6 +75,7 @@ if TYPE_CHECKING:
     from participant.effects.entries import Entry
     from participant.runtime.execution.replay.history_store import HistoryLedger
     from participant.runtime.execution.replay.run import HandlerRun
+    from participant.runtime.execution.turns.calls import CallEnvironment
     from participant.runtime.execution.turns.exchanges import Exchanges
     from protocol.epochs.journal import Position
 
@@ -136,6 +137,7 @@ class Caller(Protocol):
     """The runtime services behind a context: calls to other agents, time, commits and cancellation."""
 
     streams: Streamer | None
+    environment: CallEnvironment
 
     @property
     def threads(self) -> Threads:
@@ -268,6 +270,9 @@ def _from_anywhere(method: F) -> F:
 
 class Context:
     """What a handler gets as ``ctx``. It cannot be used after the handler has returned."""
+
+    is_workflow = False
+    """Internal: whether it is a `WorkflowContext`."""
 
     __slots__ = (
         "_blocking",
@@ -613,7 +618,7 @@ class Context:
         *,
         answer: type[T],
         timeout: float | str | timedelta | None = CALL_SECONDS,
-        diverged: Literal["refuse", "replay", "anew"] = "refuse",
+        diverged: Literal["refuse", "replay", "anew"] = REFUSE,
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def call(
@@ -623,7 +628,7 @@ class Context:
         *,
         answer: object = None,
         timeout: float | str | timedelta | None = CALL_SECONDS,
-        diverged: Literal["refuse", "replay", "anew"] = "refuse",
+        diverged: Literal["refuse", "replay", "anew"] = REFUSE,
     ) -> Coroutine[Any, Any, Any]: ...
     @overload
     def call(
@@ -634,7 +639,7 @@ class Context:
         /,
         *,
         timeout: float | str | timedelta | None = CALL_SECONDS,
-        diverged: Literal["refuse", "replay", "anew"] = "refuse",
+        diverged: Literal["refuse", "replay", "anew"] = REFUSE,
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def call(
@@ -645,7 +650,7 @@ class Context:
         /,
         *,
         timeout: float | str | timedelta | None = CALL_SECONDS,
-        diverged: Literal["refuse", "replay", "anew"] = "refuse",
+        diverged: Literal["refuse", "replay", "anew"] = REFUSE,
     ) -> Coroutine[Any, Any, T]: ...
     @_from_anywhere
     def call(
@@ -655,7 +660,7 @@ class Context:
         *typed: object,
         answer: object = None,
         timeout: float | str | timedelta | None = CALL_SECONDS,
-        diverged: Literal["refuse", "replay", "anew"] = "refuse",
+        diverged: Literal["refuse", "replay", "anew"] = REFUSE,
     ) -> Awaitable[Any]:
         """Send a message to another agent, and await what its handler returns.
 
@@ -976,7 +981,7 @@ class Context:
         key: object = BY_PLACE,
         timeout: float | str | timedelta | None = None,
         intent: object = EVERYTHING,
-        diverged: OnDiverged = "refuse",
+        diverged: OnDiverged = REFUSE,
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def ask(
@@ -987,7 +992,7 @@ class Context:
         key: object = BY_PLACE,
         timeout: float | str | timedelta | None = None,
         intent: object = EVERYTHING,
-        diverged: OnDiverged = "refuse",
+        diverged: OnDiverged = REFUSE,
     ) -> Coroutine[Any, Any, Any]: ...
     @_from_anywhere
     def ask(
@@ -998,7 +1003,7 @@ class Context:
         key: object = BY_PLACE,
         timeout: float | str | timedelta | None = None,
         intent: object = EVERYTHING,
-        diverged: OnDiverged = "refuse",
+        diverged: OnDiverged = REFUSE,
     ) -> Awaitable[Any]:
         """Ask a person or an external system a question. Await the answer.
 

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from participant.agents.context import CallSettings, Context, SinkName
 from participant.agents.messaging.message_types import is_message_type
 from participant.agents.scheduling.schedules import duration_ns
-from participant.agents.steps.rules import IN_STEP
+from participant.agents.steps.rules import IN_STEP, REFUSE
 from participant.workflows.arguments import (
     MISTAKES,
     at_least_a_moment,
@@ -108,6 +108,7 @@ class WorkflowContext(Context):
 
     __slots__ = ()
 
+    is_workflow = True
     commit = _Absent("its sends leave at once, and its local variables are rebuilt by replay")
     after = _Absent(_USE_A_WAIT)
     at = _Absent(_USE_A_WAIT)
@@ -221,7 +222,7 @@ class WorkflowContext(Context):
         if IN_STEP.get() or caller.threads.is_other():
             return self.call(agent, message, timeout=None)
         self._check_target(agent, message)
-        reply = caller.call(self, agent, message, CallSettings(None, None, "refuse", ends_with_wait=True))
+        reply = caller.call(self, agent, message, CallSettings(None, None, REFUSE, ends_with_wait=True))
         return cast("Coroutine[Any, Any, R]", reply)
 
     @_checked

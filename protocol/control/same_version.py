@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-PROTOCOL_VERSION: Final = 3
+PROTOCOL_VERSION: Final = 4
 REMEDY: Final = "stop all processes of the cluster, install the same version of Cleancut for each, and start them again"
 
 

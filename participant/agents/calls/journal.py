@@ -24,6 +24,7 @@ from protocol.epochs.journal import with_call_note
 from protocol.ids import MESSAGE_ID_BYTES
 
 if TYPE_CHECKING:
+    from participant.agents.calls.edits import CallEdits
     from participant.agents.hosting.host import AgentHost
     from protocol.calls import CallNote
     from protocol.envelope import Envelope
@@ -60,11 +61,16 @@ class RequestIds:
         """The calls that may have side effects, by name and target."""
         self.identities: dict[bytes, bytes] = {}
         """The encoded identities of the calls of earlier attempts."""
+        self.recorded: dict[bytes, tuple[Request, str]] = {}
+        """All calls of earlier attempts, with their lanes."""
+        self.edits: CallEdits | None = None
+        """Set at a workflow's first changed call."""
         self._cleanup: list[tuple[bytes, CallNote]] = []
         for entry in host.journals.get(message, {}).values():
             if entry.kind == CALL and entry.shown == within:
                 note = decode_note(entry.result)
                 self.unclaimed[entry.key] = Request(note.target, entry.name, entry.intent)
+                self.recorded[entry.key] = self.unclaimed[entry.key], note.lane
                 self.identities[entry.key] = entry.identity
                 if note.lane.endswith(CLEANUP_SUFFIX):
                     self._cleanup.append((entry.key, note))

@@ -92,6 +92,10 @@ class Traits(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaul
     """A run gave this record to another call, and then made the equal call too. So no other call may get it."""
     errors_seen: int = 0
     """Under ``strict``: how many calls had raised in its run."""
+    required_clues: tuple[bytes, ...] = ()
+    """A run gave this record to a call without these, and then made one with them. So no other call may get it."""
+    former_position: Position | None = None
+    """Its position before a deploy added or removed its key. The record there describes the same call."""
 
 
 class RecordedCall(msgspec.Struct, array_like=True, frozen=True, gc=False):

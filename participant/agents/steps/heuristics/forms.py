@@ -9,6 +9,7 @@ Rules:
     * A *client* counts by its class, because its pool and its counters differ in each process. That is a library's
       object that can be closed, has private attributes or holds a lock, or a library's record that holds a client.
       If an object of the program's own class holds a lock or a socket, its dicts, sets and credentials do not count.
+    * A library's *data*, such as a pandas row, also counts by content (`participant.agents.steps.heuristics.contents`).
     * A *long-lived* object, such as a module's variable, counts by its name. Other turns change it all the time.
     * A function counts by its name and its bound values.
 
@@ -39,6 +40,7 @@ from uuid import UUID  # noqa: TID251 - only its class
 import msgspec
 from blake3 import blake3
 
+from participant.agents.steps.heuristics.contents import data_digest, plain_attributes
 from participant.agents.steps.heuristics.library_types import STEP_CREDENTIALS, content_reader
 from participant.agents.steps.objects import attributes_of, has_only_attributes
 from participant.state.encoding.canonical import field_defaults
@@ -57,6 +59,10 @@ PRIMITIVES: Final = frozenset({str, int, float, bool, type(None)})
 CLASS: Final = "(class)"
 DEFAULTS: Final = "(defaults)"
 """In a record's form: the name of its class, and the names of the fields that are at their defaults."""
+BY_CLASS: Final = "(by class)"
+DATA: Final = "(data)"
+CLUES: Final = "(clues)"
+"""In the form of a library's object: the part that all releases digest, and what `FormReader.with_contents` adds."""
 
 _TEXT_CHARS_MAX: Final = 100_000
 """A longer string counts by its digest, because searching it for fresh values would block the event loop."""
@@ -64,6 +70,7 @@ _BULK_ITEMS_MIN: Final = 16
 _PRINTED: Final = (Decimal, UUID, PurePath, date, time, timedelta, complex, range)
 _BINARY: Final = (bytes, bytearray, memoryview, array)
 _SCALARS: Final = (str, int, float, Enum, *_PRINTED, *_BINARY)
+_LABELS: Final = (str, bytes, int, float, *_PRINTED)
 _MAPPINGS: Final = (dict, MappingProxyType, UserDict, ChainMap)
 _SEQUENCES: Final = (list, tuple, deque, UserList, MappingView)
 _CONTAINERS: Final = (*_MAPPINGS, *_SEQUENCES, set, frozenset)
@@ -165,6 +172,9 @@ class FormReader:
         """The number of each plain object that was read. Reading it once keeps the time linear in any graph."""
         self.clients: list[tuple[str, str]] = []
         """Two descriptions of each client or long-lived object. A replay must keep at least one."""
+        self.unknown: list[object] = []
+        """The objects that cannot be compared."""
+        self.has_contents = False
         self.has_records = False
         self.partly_hidden: list[object] = []
 
@@ -202,6 +212,27 @@ class FormReader:
             return self._client(cls, name, name)
         return self.read(value)
 
+    def with_contents(self, value: Any, by_class: Form) -> Form:
+        """Return the form of a library's object, of which `by_class` says too little."""
+        if self._dumped_only:
+            return by_class
+        self.has_contents = True
+        cls: Any = type(value)
+        if sort_of(cls) == "other" and (digest := data_digest(value)):
+            return {BY_CLASS: by_class, DATA: digest}
+        self.unknown.append(value)
+        return {BY_CLASS: by_class, CLUES: self._each(plain_attributes(value, _attributes(value), _LABELS))}
+
+    def read_foreign(self, value: Any) -> Form:
+        """Return the form of an argument that may be a framework's context. Only the library data in it counts."""
+        if not isinstance(value, dict):
+            return None if self._name_of(value) else self.with_contents(value, None)
+        return {
+            key: self.read(item) if type(item) in PRIMITIVES else self.with_contents(item, None)
+            for key, item in value.items()
+            if type(key) is str
+        }
+
     def _scalar(self, value: Any) -> Form:
         if isinstance(value, Enum):
             return self.read(value.value)
@@ -229,12 +260,12 @@ class FormReader:
 
     def _container(self, value: Any) -> Form:
         if isinstance(value, _MAPPINGS):
-            return {ascii(self.read(key)): self.read(item) for key, item in list(value.items())}
+            return {ascii(without_contents(self.read(key), [])): self.read(item) for key, item in list(value.items())}
         items = list(value)
         if len(items) < _BULK_ITEMS_MIN or not PRIMITIVES.issuperset(map(type, items)):
             items = [self.read(item) for item in items]
         if isinstance(value, set | frozenset):
-            items.sort(key=lambda item: as_text(without_defaults(item)))
+            items.sort(key=lambda item: (as_text(without_defaults(without_contents(item, []))), as_text(item)))
         return items
 
     def _record(self, record: Any, cls: Any) -> Form:
@@ -258,7 +289,7 @@ class FormReader:
         if len(self.clients) > client_count and not self._dumped_only and _is_library(cls, self._package):
             # Such as a framework's model, or the context of its run.
             del self.clients[client_count:]
-            return self._client(cls, "", "")
+            return self.with_contents(record, self._client(cls, "", ""))
         if self._dumped_only and may_hide:
             self.partly_hidden[outer_count:] = [record]  # it includes the records in its fields
         return form
@@ -277,14 +308,14 @@ class FormReader:
             return self._client(cls, name, as_text(self._each(_scalars_in(attributes))))
         can_be_closed = hasattr(cls, "close") or hasattr(cls, "aclose")
         if is_library and can_be_closed:
-            return self._client(cls, "", "")
+            return self.with_contents(value, self._client(cls, "", ""))
         has_internals = is_library and any(name.startswith("_") for name in attributes)
         holds_handle = any(_marks_client(type(part)) for part in attributes.values())  # type: ignore[arg-type]
         if has_internals or _is_handle(cls) or (is_library and holds_handle):
             labels = self._each(_labels_in(attributes))
             if self._compare_objects:
-                return {**labels, "": self._client(cls, "", "")}
-            return self._client(cls, as_text(labels), "")
+                return self.with_contents(value, {**labels, "": self._client(cls, "", "")})
+            return self.with_contents(value, self._client(cls, as_text(labels), ""))
         if holds_handle:
             # It may be an invoice with a lock, or a client with a cache.
             attributes = {name: part for name, part in attributes.items() if not _may_be_session_state(name, part)}
@@ -322,6 +353,20 @@ def without_defaults(form: Form) -> Form:
         return form
     dropped = {DEFAULTS, *form.get(DEFAULTS, ())}
     return {name: without_defaults(item) for name, item in form.items() if name not in dropped}
+
+
+def without_contents(form: Form, data: list[str]) -> Form:
+    """Drop what `FormReader.with_contents` has added, and append the digests of library data to `data`."""
+    if type(form) is list:
+        return [without_contents(item, data) for item in form]
+    if type(form) is not dict:
+        return form
+    if DATA in form:
+        data.append(form[DATA])
+    if BY_CLASS in form:
+        return form[BY_CLASS]
+    items = {name: without_contents(form[name], data) for name in sorted(form)}  # `data` must not depend on the order
+    return {name: items[name] for name in form}
 
 
 def without_classes(form: Form) -> Form:

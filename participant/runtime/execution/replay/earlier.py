@@ -87,7 +87,9 @@ def read_earlier(
             continue
         record = claims[position] = RecordedCall(position, entry.intent, decode_traits(entry.traits))
         history.failures = max(history.failures, record.traits.failed_attempts)
-        if position not in known:
+        is_answer = entry.kind is Kind.QUESTION and entry.state is State.DONE
+        # Of several wordings of a question, the answered one counts.
+        if position not in known or (is_answer and known[position].intent != entry.intent):
             known[position] = record
             history.calls.append(record)
         elif entry.kind is Kind.STEP and entry.state is not State.FAILED and _is_displaced(record, known[position]):
@@ -110,7 +112,8 @@ def _is_displaced(claim: RecordedCall, record: RecordedCall) -> bool:
     recorded = decode_identity(record.traits.identity)
     if claim.traits.harmless or claimed is None or recorded is None:
         return False
-    return compare(claimed, recorded) is not Match.EQUAL
+    has_other_objects = claimed.has_unknowns and claimed != recorded
+    return has_other_objects or compare(claimed, recorded) is not Match.EQUAL
 
 
 def _describing(claim: RecordedCall, record: RecordedCall) -> RecordedCall:

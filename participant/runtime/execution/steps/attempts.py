@@ -45,7 +45,7 @@ from participant.agents.replay.history import identity_in
 from participant.agents.replay.lanes import LANE, NO_LANE
 from participant.agents.steps.courses import merge_claim
 from participant.agents.steps.errors import encode_error
-from participant.agents.steps.identity import Match, compare, decode_identity
+from participant.agents.steps.identity import Match, decode_identity
 from participant.agents.steps.nested import release_threads
 from participant.agents.steps.rules import (
     IN_RESOLVER,
@@ -894,4 +894,4 @@ def _taken_over(entry: Entry) -> FencedError:
 
 def _is_only_similar(claim: Entry, call: StepCall) -> bool:
     claimed = decode_identity(identity_in(claim.traits))
-    return claimed is not None and call.identity is not None and compare(claimed, call.identity) is Match.SIMILAR
+    return claimed is not None and call.identity is not None and call.compare_with(claimed) is Match.SIMILAR

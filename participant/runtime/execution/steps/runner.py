@@ -214,7 +214,7 @@ class StepRunner(Part):
         files = None if context.host.files is None else files_of(context)
         if files is not None:
             files.manager.steps.respell(call)
-        call.identity = identify(context, call)
+        call.identity = identify(context, run.records, call)
         if call.matches_by_input:
             # An operator's decision names the call by its intent, which must be the same in the next run.
             call.intent = intent_digest(call.identity.stable_digest)

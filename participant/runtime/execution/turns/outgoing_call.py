@@ -5,6 +5,7 @@ would make it a second payment.
 
 Rules:
     * A call takes an equal record, or the next one if that is similar (`participant.agents.steps.identity`).
+    * In a workflow, a call that a deploy has edited takes its record (`participant.agents.calls.edits`).
     * Otherwise, a call of the handler itself has diverged from the handler's next record.
     * Tasks make their calls in any order. So a call waits until the others have had their chance. It has diverged if
       a record of a call to the same agent is still left.
@@ -16,12 +17,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from participant.agents.calls.edits import CallEdits
 from participant.agents.calls.journal import Request
 from participant.agents.replay.history import RecordedRequest
 from participant.agents.steps.identify import YEAR, identify_arguments
 from participant.agents.steps.identity import Fingerprint, Identity, Match, compare, decode_identity, encode_identity
+from participant.agents.steps.rules import REFUSE
+from participant.agents.steps.verdicts import Verdict
 from participant.effects.entries import intent_digest
-from participant.runtime.execution.replay.identities import TurnSurroundings
+from participant.runtime.execution.replay.call_matching import report_edit
+from participant.runtime.execution.replay.identities import TurnSurroundings, in_workflow
 from protocol.calls import CALL
 from protocol.errors import LocalProtocolError
 
@@ -56,6 +61,8 @@ class OutgoingCall:
         self.identity = Identity(Fingerprint((self.request.intent, intent_digest(self.body)), variables))
         self.ends_with_wait = False
         """See `CallNote.ends_with_wait`."""
+        if run.records.top.is_workflow:
+            self.identity = in_workflow(run.context, run.records, self.identity, message, len(self.body))
         self.is_sent = False
         """Whether the journal has its entry."""
 
@@ -77,7 +84,7 @@ class OutgoingCall:
         )
         if request_id is None and ids.unclaimed and self.placed and self._diverged != "anew":
             request_id = ids.find_by_position(self.request.name)
-            if request_id is not None and self._diverged == "refuse":
+            if request_id is not None and self._diverged == "refuse" and not self._is_edit_of(request_id):
                 raise self._divergence(request_id)
         return ids.new(self.request, placed=self.placed) if request_id is None else self._claim(request_id)
 
@@ -98,9 +105,11 @@ class OutgoingCall:
             run.cancel_if_over()
         replaced = self._replaced()
         if replaced is None:
+            self._refuse_if_record_is_taken()
             return request_id
         if replaced in self._ids.unclaimed:
-            if self._diverged == "refuse" and not self._ids.is_same(replaced, self.request, self.identity):
+            is_accepted = self._diverged != "refuse" or self._ids.is_same(replaced, self.request, self.identity)
+            if not is_accepted and not self._is_edit_of(replaced):
                 raise self._divergence(replaced)
             self._claim(replaced)
         self._ids.used.add(replaced)
@@ -138,6 +147,35 @@ class OutgoingCall:
         # A write for each call would slow down a loop of calls. Their ids do not depend on their messages, so the other
         # agent still recognizes them after a rollback. Only `Context.patched` between two of them needs the record.
         history.due |= run.context.strict or not (self.placed and follows_request)
+
+    def _is_edit_of(self, request_id: bytes) -> bool:
+        """Whether a deploy has only edited a workflow's recorded call."""
+        records = self._run.records
+        if self.identity.place is None or self._run.sequencer.history is None:
+            return False
+        record = records.history.requests.get(request_id)
+        # A read-only call has no such record.
+        follows_deploy = records.has_other_code if record is None else record.code_version != records.code_version
+        edits = self._ids.edits = self._ids.edits or CallEdits(self._ids, records.is_between_same_waits)
+        is_declared = self._diverged is not REFUSE
+        verdict = edits.examine(
+            self.request, self.identity, request_id, is_declared=is_declared, follows_deploy=follows_deploy
+        )
+        if verdict is Verdict.EDITED:
+            report_edit(self._run.context, f"ctx.call({self.request.name})")
+        return verdict is Verdict.EDITED
+
+    def _refuse_if_record_is_taken(self) -> None:
+        """Raise if an edited call has taken a record that fits this new call better."""
+        edits = self._ids.edits
+        if edits is not None and edits.examine(self.request, self.identity, None) is Verdict.CONTESTED:
+            # The handler holds a wrong reply, so it must not continue even if it catches the error.
+            error = self._run.calls.broken = LocalProtocolError(
+                f"agent {self._run.context.self_id}: the call of {self.request.target} {CALL_DIVERGED} this "
+                f"{self.request.name}, and a call that a deploy has added or moved took its reply. Put the edit under "
+                "ctx.patched"
+            )
+            raise error
 
     def _claim(self, request_id: bytes) -> bytes:
         del self._ids.unclaimed[request_id]

@@ -1,0 +1,107 @@
+"""Gathers the evidence about a step or question for `participant.agents.steps.verdicts`, and applies it. No I/O."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Protocol
+
+from participant.agents.steps import verdicts
+from participant.agents.steps.identity import UNREADABLE, Match
+from participant.agents.steps.matching import match_of
+from participant.agents.steps.rules import REFUSE, StepCall
+from participant.agents.steps.verdicts import Difference, Evidence, Verdict, difference_of
+
+if TYPE_CHECKING:
+    from participant.agents.replay.history import RecordedCall, Traits
+    from participant.agents.steps.identity import Identity
+    from participant.agents.steps.matching import Matcher
+    from participant.agents.steps.rules import Call
+    from protocol.epochs.journal import Position
+
+
+class Past(Protocol):
+    """What the rule needs to know about the earlier runs of a turn."""
+
+    matcher: Matcher
+
+    def is_current(self, traits: Traits) -> bool:
+        """Whether the running code has made a record."""
+        ...
+
+    def has_same_input(self, traits: Traits) -> bool:
+        """Whether a record was made from the same state, message and replies."""
+        ...
+
+    def is_harmless(self, record: RecordedCall) -> bool:
+        """Whether a recorded step, with all its nested steps, may run again under a new id."""
+        ...
+
+    def has_succeeded(self, position: Position) -> bool:
+        """Whether a recorded call has a result."""
+        ...
+
+    def is_between_same_waits(self, position: Position, recorded: Identity | None, call: Identity) -> bool:
+        """Whether a workflow makes a call where it has made the recorded one."""
+        ...
+
+
+def examine(past: Past, call: Call, record: RecordedCall | None) -> Verdict:
+    """Return the verdict on a call and its nearest record."""
+    matcher = past.matcher
+    evidence = Evidence(fits_taken_record=matcher.wrongly_taken(call, record) is not None)
+    if record is None or call.identity is None:
+        return verdicts.judge(evidence)
+    recorded = matcher.identity_of(record)
+    evidence.difference = _difference(record, recorded, call)
+    if evidence.difference is Difference.BOUND_VALUES:
+        evidence.keeps_order = matcher.keeps_order(record, call)
+        _add_bound_values(evidence, past, call, record)
+    elif evidence.difference is Difference.ARGUMENTS and call.identity.place is not None:
+        # A harmless step that took no record would run again, which sends a reworded notice twice.
+        evidence.keeps_order = call.harmless or matcher.keeps_order(record, call)
+        evidence.is_declared = not call.matches_by_input and (call.declares_intent or call.diverged is not REFUSE)
+        # `cleancut.once` takes no ``intent=``, so nothing else could protect the invoice that it gets as an object.
+        evidence.is_declared |= recorded is not None and recorded.object_arguments != call.identity.object_arguments
+        evidence.follows_deploy = not past.is_current(record.traits)
+        evidence.is_finished = past.has_succeeded(record.position) if call.harmless else matcher.has_ended(record)
+        evidence.is_between_same_waits = past.is_between_same_waits(record.position, recorded, call.identity)
+    return verdicts.judge(evidence)
+
+
+def take(matcher: Matcher, call: Call, record: RecordedCall, verdict: Verdict) -> None:
+    """Give a call the record that one of rows 1 to 4 has awarded it."""
+    if verdict is Verdict.EDITED:
+        call.diverged = "replay"
+        if isinstance(call, StepCall):
+            call.runs_if_different = False
+        matcher.take_edited(call, record)
+    else:
+        call.ignores_bound_values = verdict is Verdict.INCIDENTAL
+        matcher.match_by_position(call, among=[record])
+
+
+def _difference(record: RecordedCall, recorded: Identity | None, call: Call) -> Difference:
+    if recorded is None or call.identity is None:  # before 0.5.0, only the arguments were compared
+        return Difference.ARGUMENTS if match_of(record, call) is Match.DIFFERENT else Difference.VARIABLES
+    difference = difference_of(recorded, call.identity)
+    is_after_change = recorded.situation != call.identity.situation
+    if difference is Difference.BOUND_VALUES and call.harmless and is_after_change:
+        return Difference.ARGUMENTS  # a harmless step pays nobody, so a deploy may reword its closure too
+    return difference
+
+
+def _add_bound_values(evidence: Evidence, past: Past, call: Call, record: RecordedCall) -> None:
+    recorded = past.matcher.identity_of(record)
+    bound = call.bound_values if isinstance(call, StepCall) else None
+    if bound is None or recorded is None or call.identity is None:
+        return
+    if UNREADABLE in (recorded.bound, call.identity.bound):
+        return  # row 5 could not notice a wrong guess
+    if call.repeatable or (call.harmless and not past.is_harmless(record)):
+        return  # it needs no guess: it accepts any record, or runs again and has its nested steps compared
+    evidence.has_arguments = bound.is_beside_arguments
+    # The hidden values of an ``intent=`` are among the bound ones.
+    evidence.is_strict = bound.is_strict or call.declares_intent
+    if recorded.situation:
+        evidence.is_unchanged = recorded.situation == call.identity.situation
+    elif past.matcher.has_ended(record):  # release 0.5.0 recorded no situation
+        evidence.is_unchanged = past.is_current(record.traits) and past.has_same_input(record.traits)

@@ -1,0 +1,91 @@
+"""Reads the objects that `participant.agents.steps.heuristics.forms` knows only by their class. No I/O.
+
+Such an object is *data* if it defines ``==`` or is a container written in C, cannot be closed, and can be pickled. Data
+counts by its content. Any other object is *unknown*. Its plain attributes are clues to which one it is, but prove
+nothing: a client has some that differ in each process.
+"""
+
+# ruff: noqa: ANN401 - any values of the program
+
+from __future__ import annotations
+
+import pickle  # noqa: TID251 - only digested, never loaded
+from collections import deque
+from contextlib import suppress
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final
+
+from blake3 import blake3
+
+from participant.agents.steps.heuristics.library_types import details_of
+from participant.agents.steps.objects import has_only_attributes
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+_DATA_BYTES_MAX: Final = 16 << 20
+"""Larger data is unknown. Each step reads it twice, on the event loop."""
+_ATTRIBUTES_MAX: Final = 12
+_VISITED_MAX: Final = 64
+
+
+class _Digest:
+    """A file that keeps only the digest of what is written to it."""
+
+    def __init__(self) -> None:
+        self.hasher = blake3()
+        self._size = 0
+
+    def write(self, data: bytes) -> None:
+        self._size += len(data)
+        if self._size > _DATA_BYTES_MAX:
+            raise OverflowError
+        self.hasher.update(data)
+
+
+class _StablePickler(pickle.Pickler):
+    """Writes the same bytes in each process."""
+
+    def __init__(self, file: _Digest) -> None:
+        super().__init__(file, protocol=4)
+        self.fast = True  # the memo depends on which equal strings are one object
+
+    def persistent_id(self, value: Any) -> object:
+        return sorted(map(repr, value)) if type(value) in {set, frozenset} else None
+
+
+def data_digest(value: Any) -> str:
+    """Return the digest of an object that is data, and "" for any other."""
+    cls: Any = type(value)
+    if hasattr(cls, "close") or hasattr(cls, "aclose"):
+        return ""
+    is_c_container = hasattr(cls, "__len__") and not has_only_attributes(cls)
+    if cls.__eq__ is object.__eq__ and not is_c_container:
+        return ""
+    digest = _Digest()
+    try:
+        _StablePickler(digest).dump(value)
+    except Exception:  # noqa: BLE001 - it is too large, or holds a lock, a socket or a cycle
+        return ""
+    return digest.hasher.hexdigest(length=16)
+
+
+def plain_attributes(value: Any, attributes: Mapping[str, object], scalars: tuple[type, ...]) -> dict[str, object]:
+    """Return the `scalars` that may tell an unknown object from others of its class, by their paths."""
+    details: dict[str, object] = {}
+    with suppress(Exception):  # the library's own code
+        details = details_of(value)
+    pending = deque([*details.items(), *attributes.items()])
+    found: dict[str, object] = {}
+    for _ in range(_VISITED_MAX):
+        if not pending or len(found) == _ATTRIBUTES_MAX:
+            break
+        path, part = pending.popleft()
+        if type(part) is dict:
+            items = list(islice(part.items(), _ATTRIBUTES_MAX))
+            pending.extend((f"{path}.{key}", item) for key, item in items if type(key) is str)
+        elif type(part) is list or type(part) is tuple:
+            pending.extend((f"{path}.{index}", item) for index, item in enumerate(part[:_ATTRIBUTES_MAX]))
+        elif type(part) is not bool and issubclass(type(part), scalars):
+            found.setdefault(path, part)
+    return found
