@@ -48,6 +48,8 @@ class LastFailure(msgspec.Struct, frozen=True, omit_defaults=True):
     number: int = 0
     """How many attempts had failed before."""
     is_confirmed: bool = False
+    own_error: str = ""
+    """Describes the error, if it is the function's own and has `actions`. No run starts before a confirmation."""
 
     def to_entry(self, turn_id: bytes) -> FinishedStep:
         """Build its entry in the journal."""
@@ -65,7 +67,7 @@ def last_failure(journal: Iterable[FinishedStep]) -> LastFailure:
 def confirmed(steps: tuple[FinishedStep, ...]) -> tuple[FinishedStep, ...]:
     """Return a dead letter's journal, changed so that its retry repeats the calls whose errors were final."""
     failure = last_failure(steps)
-    if failure.is_confirmed or not failure.final:
+    if failure.is_confirmed or not failure.actions:
         return steps
     journal = {entry.position: entry for entry in steps}
     for entry in steps:

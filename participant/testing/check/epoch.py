@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final, Literal, cast
 import msgspec
 
 from participant.agents.agent import Agent
+from participant.agents.exchanges.final_errors import confirmed, last_failure
 from participant.agents.failures.dead_letters import retry_rejected
 from participant.agents.failures.policies import DeadLettered
 from participant.agents.hosting.host import START_TYPE, AgentHost, decode_envelope
@@ -224,6 +225,8 @@ class EpochTrial:
                 # Without an attempt, the old code could not read it either.
                 level: Literal["problem", "warning"] = "problem" if letter.attempts else "warning"
                 self._report.add(level, record.id, f"after a retry, its dead letter {problem}")
+            elif last_failure(letter.steps).own_error:  # only a confirmed retry runs it
+                letters.append(msgspec.structs.replace(letter, steps=confirmed(letter.steps)))
             elif letter.steps:
                 letters.append(letter)
         if len(letters) > _LETTERS_MAX:

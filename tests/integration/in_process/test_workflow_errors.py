@@ -117,7 +117,9 @@ async def test_a_saga_that_has_compensated_for_its_own_error_needs_a_confirmatio
 
     async with shop(saga(has_a_bug)) as it:
         World.bodies["fix"] = FAILURES["step"]
+        await it.cluster.retry_dead_letters()
         await it.advance("20m")
+        assert "KeyError: 'fix'" in it.reasons[0]
         with pytest.raises(Refused, match="ran undo"):
             await it.order.retry_failed()
         assert World.done == ["car", "undo"]

@@ -15,7 +15,7 @@ from participant.agents.failures.policies import DeadLettered
 from participant.runtime.execution.replay.run import run_of
 from participant.runtime.execution.turns.receiving import Receiver
 from participant.runtime.execution.turns.sending import Sender
-from participant.runtime.execution.turns.workflow_run import WorkflowRun
+from participant.runtime.execution.turns.workflow_run import WorkflowRun, refuse_unconfirmed_retry
 from protocol.calls import ANSWER_TYPE, Answer
 from protocol.control.alerts import one_line
 from protocol.envelope import OUTSIDE
@@ -71,6 +71,7 @@ class Exchanges:
 
     async def open(self, context: Context, early: Sequence[Envelope]) -> tuple[Sender, Receiver, WorkflowRun]:
         """Load a turn's records, and enable its exchanges."""
+        refuse_unconfirmed_retry(context)
         run = run_of(context)
         await run.store.load_in_advance()
         run.sender = Sender(run, self)

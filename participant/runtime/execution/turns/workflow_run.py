@@ -21,16 +21,21 @@ import shlex
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from participant.agents.exchanges.final_errors import FinalErrors, LastFailure, last_failure
-from participant.agents.failures.policies import DeadLetter, Retry, is_backpressure
+from participant.agents.exchanges.final_errors import FAILURE_POSITION, FinalErrors, LastFailure, last_failure
+from participant.agents.failures.policies import DeadLetter, Retry, Unhandled, is_backpressure
+from participant.agents.hosting.cancelling import CANCELLATION
 from participant.agents.replay.history import LIMIT, PAUSE
 from participant.runtime.execution.replay.pending import WatchedResult
 from participant.runtime.execution.turns.child_calls import ChildCalls
 from participant.runtime.execution.turns.workflow_timeouts import Timeouts
+from protocol.control.alerts import one_line
+from protocol.errors import describe
+from protocol.limits import REASON_CHARS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
+    from participant.agents.context import Context
     from participant.agents.hosting.turn import Turn
     from participant.agents.replay.history import ReplayEvent
     from participant.runtime.execution.replay.run import HandlerRun
@@ -88,9 +93,9 @@ class WorkflowRun:
         final, actions = ([], "") if is_backpressure(error) else self._choose_policy(turn, error)
         failure = LastFailure(max(progress, self._last_failure.progress))
         if actions:
-            failure = LastFailure(failure.progress, tuple(final), actions, history.failures)
-            command = f"cleancut task retry {shlex.quote(self._context.origin)} --confirm"
-            turn.failure_note = f"After this error: {actions}. To try what failed again all the same: `{command}`"
+            own_error = "" if final else one_line(describe(error), REASON_CHARS_MAX // 2)
+            failure = LastFailure(failure.progress, tuple(final), actions, history.failures, own_error=own_error)
+            turn.failure_note = _how_to_confirm(self._context, actions)
         if failure != self._last_failure:
             self._exchanges.write(self._context.host, failure.to_entry(self._context.turn_id))
 
@@ -129,6 +134,22 @@ class WorkflowRun:
             if event.of[0] == LIMIT and drops(event):
                 self.timeouts.deadlines.restart(event.of)
         self._history.failed(drops)
+
+
+def refuse_unconfirmed_retry(context: Context) -> None:
+    """Fail again with the function's own error, if it has acted on that. A replay may not raise it again."""
+    journal = context.host.journals.get(context.turn_id, {})
+    if FAILURE_POSITION not in journal or CANCELLATION in journal:
+        return
+    failure = last_failure([journal[FAILURE_POSITION]])
+    can_be_confirmed = bool(context.origin)  # only a task can
+    if failure.own_error and can_be_confirmed and not failure.is_confirmed:
+        raise Unhandled(f"{failure.own_error}. {_how_to_confirm(context, failure.actions)}")
+
+
+def _how_to_confirm(context: Context, actions: str) -> str:
+    command = f"cleancut task retry {shlex.quote(context.origin)} --confirm"
+    return f"After this error: {actions}. To try what failed again all the same: `{command}`"
 
 
 def _is_result(event: ReplayEvent) -> bool:
