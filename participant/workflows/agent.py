@@ -30,6 +30,7 @@ from participant.agents.hosting.cancelling import CANCELLATION
 from participant.agents.hosting.host import decode_envelope
 from participant.agents.messaging.messages import encode_envelope
 from participant.agents.steps.errors import encode_error
+from participant.agents.versions.catalog import fields_digest
 from participant.effects.entries import intent_digest
 from participant.state.encoding.canonical import canonical_encoding
 from participant.state.fields import value
@@ -100,6 +101,10 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
                 "or in another workflow with ctx.start or ctx.call_workflow"
             )
         super().__init__(name)
+
+    def __cleancut_program__(self) -> tuple[object, ...]:
+        # Removing a field changes the arguments of steps, calls and sends, although no function has changed.
+        return type(self), fields_digest(type(self))
 
     # --- the function -------------------------------------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ import binascii
 import zlib
 from contextlib import suppress
 from functools import lru_cache
+from itertools import chain
 from types import UnionType
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias, Union, get_args, get_origin
 
@@ -16,6 +17,7 @@ import msgspec
 import msgspec.inspect as types
 
 from participant.agents.messaging.message_types import MessageType, is_message_type, nearest, subclasses_of
+from participant.agents.persistence.code_digest import is_application_module
 from participant.agents.versions.shapes import Field, Node, Shape
 from participant.state.encoding.describing import described
 from participant.state.encoding.fingerprints import default_key, fingerprint
@@ -118,6 +120,21 @@ def _received_shapes(classes: Sequence[type[Agent]], handled: Shapes) -> list[tu
     return [
         (("/" + "/".join(sorted(kinds)), name, version), shape) for (name, version, shape), kinds in receivers.items()
     ]
+
+
+@lru_cache(1024)
+def fields_digest(workflow: Any) -> bytes:  # noqa: ANN401 - mypy does not know that a class is hashable
+    """A digest of the field names in a workflow's arguments, and in the application's classes that it can receive."""
+    from participant.agents.versions.received import received_types
+
+    package = workflow.__module__.partition(".")[0]
+    fields: set[tuple[str, str, str]] = set()
+    for entry in chain(_handled_types(workflow), *received_types(workflow).values()):
+        if is_application_module(entry.schema.declared.__module__, package):
+            with suppress(Exception):  # a class that is never sent may have any fields
+                shape = shape_of(entry.schema)
+                fields.update((entry.name, node.name, field.names[0]) for node in shape for field in node.fields)
+    return fingerprint(msgspec.msgpack.encode(sorted(fields)))
 
 
 def _state_summary(cls: type[Agent]) -> Shape:

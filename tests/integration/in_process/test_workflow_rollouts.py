@@ -35,6 +35,17 @@ class Bank(Agent, kind="bank"):
     def on_say(self, ctx: Context, say: Say) -> Data:
         return SAMPLE
 
+    @handler
+    def on_data(self, ctx: Context, data: Data) -> None:
+        book("filed")
+
+async def file(data):
+    book("filed")
+
+@workflow
+async def filing(ctx: WorkflowContext, data: Data) -> None:
+    await ctx.step(file, data)
+
 @workflow
 async def child(ctx: WorkflowContext) -> Data:
     return SAMPLE
@@ -85,7 +96,7 @@ class Shop:
         start = {"start": "Data", "arguments": "list[Data]"}.get(self._way, "int")
         parts = {"field": "", "value": "", "edit": "", "start": start, "source": SOURCES[self._way]}
         exec(PROGRAM.format(**parts | release), vars(self.app))
-        return {cls: cls for cls in (self.app.order, self.app.child, self.app.Bank)}
+        return {cls: cls for cls in (self.app.order, self.app.child, self.app.filing, self.app.Bank)}
 
     async def deploy(self, release, *workers):
         cluster = self.cluster
@@ -191,6 +202,24 @@ async def test_a_consumed_message_is_neither_held_nor_refused(shop_with, way, is
         await shop.begin()
         await shop.deploy(CHANNEL)
         assert await shop.finish() == {"cents": 5, "channel": "web"}
+
+
+@pytest.mark.parametrize(
+    ("way", "edit"),
+    [
+        ("start", "await ctx.step(file, data)"),
+        ("start", 'ctx.send("bank/main", data)'),
+        ("arguments", 'await ctx.call("bank/main", data)'),
+        ("receive", 'await ctx.call_workflow(filing, "1", data)'),
+        ("answer", 'await (await ctx.start(filing, "1", data)).result()'),
+    ],
+)
+async def test_a_deploy_that_only_removes_a_field_repeats_nothing_to_which_it_was_passed(shop_with, way, edit):
+    async with shop_with(way, REQUIRED | {"edit": edit}) as shop:
+        await shop.begin()
+        await shop.deploy({"edit": edit})
+        await shop.finish()
+        assert shop.paid == ["filed", 5]
 
 
 @pytest.mark.parametrize("way", SOURCES)
