@@ -72,7 +72,8 @@ async def approve_and_pay(ctx: WorkflowContext, invoice: Invoice) -> str:
         return "expired"
     if not decision.approved:
         return "refused"
-    await ctx.step(transfer, ctx.name, invoice, idempotent=True)  # the bank deduplicates by the step's token
+    # The bank deduplicates by the step's token.
+    await ctx.step(transfer, ctx.name, invoice, intent=(invoice.supplier, invoice.cents), idempotent=True)
     ctx.set_status("waiting for the bank")
     settlement = await ctx.receive(Settlement)
     return "paid" if settlement.paid else "returned"

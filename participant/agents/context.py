@@ -925,7 +925,8 @@ class Context:
                 `idempotent`. A recorded result is used even if the arguments have changed. If the turn is cancelled,
                 or continues without the result, the function is cancelled too.
             codec: A `Codec` for a result that cannot be saved as it is.
-            intent: What must be the same when the turn runs again; default: all arguments.
+            intent: What must be the same when the turn runs again; default: all arguments. In a workflow, a deploy
+                may edit the arguments of a finished step, so say here whom it pays.
             diverged: What happens when the intent is not the same. ``refuse`` parks the turn with `StepDiverged`.
                 ``replay`` takes the recorded result. ``ask`` asks a question: the answer ``replay`` takes the result,
                 any other one refuses. ``again`` runs a `repeatable` function again, which finds its inner steps.
@@ -1015,7 +1016,8 @@ class Context:
             answer: The type that an answer must have.
             key: What this question is about, if you know it; as for `step`.
             timeout: The time until the question expires, written as for `sleep`; None: never.
-            intent: What must be the same when the turn runs again; default: the question.
+            intent: What must be the same when the turn runs again; default: the question. In a workflow, a deploy may
+                reword an answered question, so say here what the answer approves.
             diverged: What happens when the intent is not the same, as for `step`. A question that nobody has answered
                 yet is withdrawn instead, and asked in its new form with a new token.
 

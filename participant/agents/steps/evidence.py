@@ -5,10 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Protocol
 
 from participant.agents.steps import verdicts
-from participant.agents.steps.identity import UNREADABLE, Match
+from participant.agents.steps.arguments import encoded_intent
+from participant.agents.steps.identity import NOTHING, UNREADABLE, Match
 from participant.agents.steps.matching import match_of
 from participant.agents.steps.rules import REFUSE, StepCall
 from participant.agents.steps.verdicts import Difference, Evidence, Verdict, difference_of
+from participant.effects.entries import intent_digest
+from protocol.errors import Unsavable
 
 if TYPE_CHECKING:
     from participant.agents.replay.history import RecordedCall, Traits
@@ -58,9 +61,7 @@ def examine(past: Past, call: Call, record: RecordedCall | None) -> Verdict:
     elif evidence.difference is Difference.ARGUMENTS and call.identity.place is not None:
         # A harmless step that took no record would run again, which sends a reworded notice twice.
         evidence.keeps_order = call.harmless or matcher.keeps_order(record, call)
-        evidence.is_declared = not call.matches_by_input and (call.declares_intent or call.diverged is not REFUSE)
-        # `cleancut.once` takes no ``intent=``, so nothing else could protect the invoice that it gets as an object.
-        evidence.is_declared |= recorded is not None and recorded.object_arguments != call.identity.object_arguments
+        evidence.is_declared = _is_declared(call, record, recorded)
         evidence.follows_deploy = not past.is_current(record.traits)
         evidence.is_finished = past.has_succeeded(record.position) if call.harmless else matcher.has_ended(record)
         evidence.is_between_same_waits = past.is_between_same_waits(record.position, recorded, call.identity)
@@ -87,6 +88,31 @@ def _difference(record: RecordedCall, recorded: Identity | None, call: Call) -> 
     if difference is Difference.BOUND_VALUES and call.harmless and is_after_change:
         return Difference.ARGUMENTS  # a harmless step pays nobody, so a deploy may reword its closure too
     return difference
+
+
+def _is_declared(call: Call, record: RecordedCall, recorded: Identity | None) -> bool:
+    """Whether the program has said that the difference matters."""
+    if call.matches_by_input:
+        return False  # an adapter has chosen its options
+    if call.diverged is not REFUSE:
+        return True
+    if recorded is None or call.identity is None:
+        return call.declares_intent
+    if call.declares_intent:
+        only_adds_intent = recorded.bound == NOTHING and record.intent == _default_intent(call)
+        return not only_adds_intent
+    # `cleancut.once` takes no ``intent=``, so nothing else could protect an invoice that it gets as an object.
+    return recorded.object_arguments != call.identity.object_arguments
+
+
+def _default_intent(call: Call) -> bytes:
+    """Return the intent that a call would have without ``intent=``."""
+    if not isinstance(call, StepCall):
+        return call.arguments_digest
+    try:
+        return intent_digest(encoded_intent("", call.name, (call.arguments, call.keywords)))
+    except Unsavable:
+        return b""
 
 
 def _add_bound_values(evidence: Evidence, past: Past, call: Call, record: RecordedCall) -> None:
