@@ -17,13 +17,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
 from participant.agents.calls.edits import CallEdits
 from participant.agents.calls.journal import Request
 from participant.agents.replay.history import RecordedRequest
 from participant.agents.steps.identify import YEAR, identify_arguments
 from participant.agents.steps.identity import Fingerprint, Identity, Match, compare, decode_identity, encode_identity
 from participant.agents.steps.rules import REFUSE
-from participant.agents.steps.verdicts import Verdict
+from participant.agents.steps.verdicts import Evidence, Verdict, is_edit
 from participant.effects.entries import intent_digest
 from participant.runtime.execution.replay.call_matching import report_edit
 from participant.runtime.execution.replay.identities import TurnSurroundings, in_workflow
@@ -62,7 +64,8 @@ class OutgoingCall:
         self.ends_with_wait = False
         """See `CallNote.ends_with_wait`."""
         if run.records.top.is_workflow:
-            self.identity = in_workflow(run.context, run.records, self.identity, message, len(self.body))
+            versioned = replace(self.identity, situation=b"%d" % run.records.code_version)
+            self.identity = in_workflow(run.context, run.records, versioned, message, len(self.body))
         self.is_sent = False
         """Whether the journal has its entry."""
 
@@ -121,7 +124,21 @@ class OutgoingCall:
         if self.is_sent:
             return False
         record = self._run.history.requests.get(request_id)
-        return record is None or (self._diverged == "refuse" and not self._is_same(record))
+        if record is None:
+            return True
+        if self._diverged != "refuse" or self._is_same(record):
+            return False
+        # A workflow's edited call is sent again under its old id, so the other agent compares its own steps.
+        records = self._run.records
+        evidence = Evidence(
+            is_declared=self._diverged is not REFUSE,
+            follows_deploy=record.code_version != records.code_version,
+            is_finished=True,
+            is_between_same_waits=records.is_between_same_waits(
+                (CALL, "", 0, request_id), decode_identity(record.identity), self.identity
+            ),
+        )
+        return record.target != self.request.target or not is_edit(evidence)
 
     def record(self, request_id: bytes) -> None:
         """Add the request to the replay history, before that is persisted and the request is sent."""
@@ -154,8 +171,11 @@ class OutgoingCall:
         if self.identity.place is None or self._run.sequencer.history is None:
             return False
         record = records.history.requests.get(request_id)
-        # A read-only call has no such record.
-        follows_deploy = records.has_other_code if record is None else record.code_version != records.code_version
+        if record is not None:
+            follows_deploy = record.code_version != records.code_version
+        else:  # a read-only call has only its journal entry
+            recorded = decode_identity(self._ids.identities[request_id])
+            follows_deploy = recorded is not None and recorded.situation != self.identity.situation
         edits = self._ids.edits = self._ids.edits or CallEdits(self._ids, records.is_between_same_waits)
         is_declared = self._diverged is not REFUSE
         verdict = edits.examine(
