@@ -168,7 +168,10 @@ def test_a_switchover_and_a_deploy_under_load_need_no_operator(tmp_path):
     outcome = json.loads(done.stdout)
     assert outcome["interventions"] == 0
     assert "selected new timeline ID: 2" in (tmp_path / "run" / "logs" / "postgres.log").read_text()
-    payments = (tmp_path / "run" / "bank.txt").read_text().splitlines()
+    lines = (tmp_path / "run" / "bank.txt").read_text().splitlines()
+    of_workflows = [line for line in lines if line.startswith(("insured-", "plain-"))]
+    assert len(of_workflows) == len(set(of_workflows)) > 0
+    payments = [line for line in lines if line not in of_workflows]
     premiums = sum("/premium" in payment for payment in payments)
     assert len(payments) == len(set(payments)) == 4 * outcome["replies"] + premiums
     assert any(payment.endswith("/refund 5") for payment in payments), "the new release has worked"

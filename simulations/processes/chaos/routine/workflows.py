@@ -74,7 +74,10 @@ def release_of(bank: Path, *, is_new: bool) -> Release:
     async def settle_claim(ctx: WorkflowContext, claim: Claim) -> bool:
         await ctx.step(mail, claim.name, "Your label is attached." if is_new else "Here is your label.")
         await ctx.step(pay_postage, claim)
-        await ctx.step(pay, f"{claim.name}/handling", 1, key=claim.name if is_new else None)
+        if is_new:
+            await ctx.step(pay, f"{claim.name}/handling", 1, key=claim.name)
+        else:
+            await ctx.step(pay, f"{claim.name}/handling", 1)
         approval = await ctx.ask("What may we refund?" if is_new else "How much?", answer=Approval)
         grade = await ctx.call_workflow(inspection, claim.name)
         pays_premium = is_new and claim.insured and ctx.patched("premium")
