@@ -85,11 +85,26 @@ OPT_IN_WORKLOADS: Final = (
     "routine-raft",
     "routine-mqtt",
     "edits",
+    "payrolls",
+    "sagas",
     "mistakes",
 )
 """Workloads that run only when selected with `--workload`. Each generates its own options and faults."""
 RECOVERING_WORKLOADS: Final = (*WORKLOADS, "orders", "failing", "calls", "customers", "guests", *OPT_IN_WORKLOADS)
 """All workloads, also those that need recovery."""
+_WITHOUT_PEERS: Final = (
+    "tasks",
+    "batches",
+    "streams",
+    "left-out",
+    "waiters",
+    "workflows",
+    "edits",
+    "payrolls",
+    "sagas",
+    "mistakes",
+)
+"""Some seeds of these workloads generate a single participant."""
 FEATURES: Final = (
     *("trees", "inner", "queues", "threads", "objects", "bills", "doubts", "outages", "limits", "commits", "failures"),
     *("cancels", "tidy-commits", "tidy-questions", "timers", "reads", "task-factory", "on-demand", "audits"),
@@ -385,8 +400,7 @@ def check_run(run: Run) -> None:
 
         _known("mutant", options.mutant, tuple(MUTANTS))
     bounds = dict(BOUNDS)
-    if options.workload in {"tasks", "batches", "streams", "left-out", "waiters", "workflows", "edits", "mistakes"}:
-        # These workloads need no peer, and some of their seeds generate a single participant.
+    if options.workload in _WITHOUT_PEERS:
         bounds["nodes"] = (1, BOUNDS["nodes"][1])
     for name, (low, high) in bounds.items():
         _between(name, getattr(options, name), low, high)

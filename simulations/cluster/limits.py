@@ -57,6 +57,8 @@ if TYPE_CHECKING:
 
 MEMBER_BYTES: Final = 2048
 """Twice what a member with shards of three kinds adds to a topology."""
+WORKFLOW_MEMBER_BYTES: Final = 8 * MEMBER_BYTES
+"""A topology also lists the messages of each kind, and a workflow has many."""
 
 
 class SeededNames:
@@ -89,7 +91,8 @@ class Limits:
         """Timeout for one store operation by the leader."""
         self.store_threads = random.pick((1, 2, 6)) if random.chance(1, 2) else driver.OWN_STORE_THREADS
         capacity = random.pick((4096, 32768)) if random.chance(1, 3) else 32 * MIB
-        self.waiting_bytes = max(capacity, MEMBER_BYTES * (options.nodes + options.spares))
+        member_bytes = WORKFLOW_MEMBER_BYTES if options.workload in {"payrolls", "sagas"} else MEMBER_BYTES
+        self.waiting_bytes = max(capacity, member_bytes * (options.nodes + options.spares))
         """Command buffer size for a slow participant. A topology must always fit, or no participant could join."""
         self.idle_seconds = random.pick((3.0, 30.0))
         self.write_seconds = random.pick((2.0, 20.0))

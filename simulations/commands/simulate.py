@@ -76,6 +76,8 @@ def simulate() -> None:
             "routine-raft",
             "routine-mqtt",
             "edits",
+            "payrolls",
+            "sagas",
             "mistakes",
         ]
     ),

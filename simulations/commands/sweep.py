@@ -98,6 +98,8 @@ class SeedRange(click.ParamType[range]):
             "routine-raft",
             "routine-mqtt",
             "edits",
+            "payrolls",
+            "sagas",
             "mistakes",
             ALL,
         ]

@@ -1,4 +1,4 @@
-"""Generates the runs of `--workload edits`: frequent restarts, most of which change the release."""
+"""Generates the runs of `edits`, `payrolls`, `sagas` and `mistakes`: frequent crashes, deploys and rollbacks."""
 
 from __future__ import annotations
 
@@ -14,12 +14,17 @@ _POINTS: Final = ("effect.claimed", "effect.called", "effect.before_record", "ef
 
 
 def generate_edits(seed: int) -> Run:
+    """Generate a run with orders for an even seed, and one with payrolls for an odd seed."""
+    return generate_restarts(seed, "payrolls" if seed % 2 else "edits")
+
+
+def generate_restarts(seed: int, workload: str) -> Run:
     """Generate one host with a disk, or two with a database. With epoch durability, each crash is a rollback."""
     random = stream(seed, "edits worlds")
     database = bool(random.chance(1, 5))
     options = Options(
         seed=seed,
-        workload="edits",
+        workload=workload,
         nodes=2 if database else 1,
         spares=0,
         coordinators=1,

@@ -34,6 +34,8 @@ from simulations.mutants.execution import long_turns as at_long_turns
 from simulations.mutants.execution import mistakes as at_mistakes
 from simulations.mutants.execution import one_turn
 from simulations.mutants.execution import replay as at_replay
+from simulations.mutants.execution import replay_rule as at_replay_rule
+from simulations.mutants.execution import sagas as at_sagas
 from simulations.mutants.execution import schedules as at_schedules
 from simulations.mutants.execution import sleep as at_sleep
 from simulations.mutants.execution import streams as at_streams
@@ -1165,8 +1167,17 @@ MUTANTS: Final[dict[str, Mutant]] = {
         for name, (what, patch) in at_streams.BUGS.items()
     },
     **{
-        name: Mutant(what=what, patch=patch, blind=False, workload="edits")
+        # `world` gives them orders with the odd seeds too.
+        name: Mutant(what=what, patch=patch, blind=False, workload="edits", world={"workload": "edits"})
         for name, (what, patch) in at_edits.BUGS.items()
+    },
+    **{
+        name: Mutant(what=what, patch=patch, blind=False, workload="payrolls")
+        for name, (what, patch) in (at_replay_rule.BUGS | at_replay_rule.CHECK_BUGS).items()
+    },
+    **{
+        name: Mutant(what=what, patch=patch, blind=False, workload="sagas")
+        for name, (what, patch) in at_sagas.BUGS.items()
     },
     **{
         name: Mutant(what=what, patch=patch, blind=False, workload="mistakes")

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from simulations.mutants.catalog import MUTANTS
 from simulations.mutants.epochs.history import BUGS as HISTORY_BUGS
 from simulations.mutants.epochs.offline import BUGS as OFFLINE_BUGS
+from simulations.mutants.execution import replay_rule, sagas
 from simulations.mutants.execution.edits import BUGS as EDIT_BUGS
 from simulations.mutants.execution.mistakes import BUGS as MISTAKE_BUGS
 from simulations.run import run
@@ -419,6 +420,9 @@ EXPECTED_INVARIANTS: Final = {
     "replaced-records-count": "I47",
     "model-runs-on": "I47",
     **dict.fromkeys(EDIT_BUGS, "I100"),
+    **dict.fromkeys(replay_rule.BUGS, "I100"),
+    **dict.fromkeys(replay_rule.CHECK_BUGS, "I102"),
+    **dict.fromkeys(sagas.BUGS, "I141"),
     **dict.fromkeys(MISTAKE_BUGS, "I101"),
     "stand-in-not-awaited": "I31",
     "log-never-read": "I19",

@@ -19,13 +19,12 @@ from msgspec.structs import replace
 from simulations.faults.backlog import generate_backlog
 from simulations.faults.blocked_loops import add_blocked_loop
 from simulations.faults.database_mode import generate_database_mode
-from simulations.faults.edits import generate_edits
+from simulations.faults.edits import generate_edits, generate_restarts
 from simulations.faults.erasure import generate_erasure
 from simulations.faults.fleet import generate_fleet
 from simulations.faults.keys import generate_keys
 from simulations.faults.left_out import generate_left_out
 from simulations.faults.limited import generate_limited
-from simulations.faults.mistakes import generate_mistakes
 from simulations.faults.mixed import generate_mixed
 from simulations.faults.operators.asking import ASKS_ONE_OF, add_asks
 from simulations.faults.partitioned_host import CUT_OFF_ONE_OF, generate_partitioned_host
@@ -75,7 +74,9 @@ _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
     "undo": generate_undo,
     "left-out": generate_left_out,
     "edits": generate_edits,
-    "mistakes": generate_mistakes,
+    "payrolls": partial(generate_restarts, workload="payrolls"),
+    "sagas": partial(generate_restarts, workload="sagas"),
+    "mistakes": partial(generate_restarts, workload="mistakes"),
     "routine": generate_routine,
     "routine-raft": partial(generate_routine_with_raft, broker=False),
     "routine-mqtt": partial(generate_routine_with_raft, broker=True),

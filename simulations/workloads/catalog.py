@@ -14,6 +14,7 @@ from simulations.workloads.cancels import Cancels
 from simulations.workloads.cleanups import Cleanups
 from simulations.workloads.conversation import Conversation
 from simulations.workloads.customers import Customers
+from simulations.workloads.edits.payrolls.workload import Payrolls
 from simulations.workloads.edits.workload import Edits
 from simulations.workloads.erasure import Erasing
 from simulations.workloads.failing import Failing
@@ -33,6 +34,7 @@ from simulations.workloads.ring import Ring
 from simulations.workloads.rota import Rota
 from simulations.workloads.routine.workload import Routine
 from simulations.workloads.ruled import Ruled
+from simulations.workloads.sagas.workload import Sagas
 from simulations.workloads.skew import Skew
 from simulations.workloads.streams import Streams
 from simulations.workloads.sub_agents import SubAgents
@@ -101,6 +103,8 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "undo": Undoing,
     "left-out": LeavingOut,
     "edits": Edits,
+    "sagas": Sagas,
+    "payrolls": Payrolls,
     "mistakes": Mistakes,
     "routine": Routine,
 }

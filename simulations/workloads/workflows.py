@@ -130,7 +130,7 @@ class Voter(Agent, kind="voter"):
         self.reports.append(report)
 
 
-class _RecordForms(StateForms):
+class RecordForms(StateForms):
     """Compares fields that hold one record, which a store's reader returns as a dict."""
 
     def at_cut(self, host: AgentHost) -> bytes:
@@ -149,7 +149,7 @@ class Workflows(Customers):
 
     def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
         super().__init__(options, targets)
-        self.forms = _RecordForms()
+        self.forms = RecordForms()
         random = self._random
         self.shared = self.shared or options.nodes > 1  # a replay on another host needs the receipts
         self.oracle = WorkflowOracle(POLLS, (*VOTERS, _USER))

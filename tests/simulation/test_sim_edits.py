@@ -3,19 +3,22 @@
 import pytest
 
 from coordinator.cli.root import run as cleancut
-from simulations.sweeps.seeds import run_seed
+from simulations.workloads.edits.payrolls.plans import WORKFLOW_EDITS
 from simulations.workloads.edits.plans import EDITS
+from tests.simulation.reaching import run_until_reached
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 
 def test_each_kind_of_edit_meets_an_open_turn():
-    reached = set()
-    for seed in range(15):
-        outcome = run_seed(seed, workload="edits")
-        assert outcome.ok, f"seed {seed}: {outcome.text}"
-        reached.update(outcome.probes)
-    assert reached >= {"edits.stopped", "edits.refused", "edits.delegate", *(f"edits.{edit}" for edit in EDITS)}
+    probes = {"edits.stopped", "edits.refused", "edits.delegate", *(f"edits.{edit}" for edit in EDITS)}
+    run_until_reached("edits", probes, seeds=range(0, 120, 2))
+
+
+def test_workflows_continue_through_each_ordinary_edit_and_check_predicts_the_outcome():
+    continued = (f"continued_{name}" for name in (*WORKFLOW_EDITS, "swap", "xml", "rotated-key"))
+    probes = {f"payrolls.{name}" for name in ("stopped", "check_passed", "check_problem", *continued)}
+    run_until_reached("edits", probes, seeds=range(1, 120, 2))
 
 
 def test_the_command_runs_a_seed_with_a_single_host(capsys):

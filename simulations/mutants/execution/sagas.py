@@ -1,0 +1,42 @@
+"""Mutants of a workflow's final errors and of the cancellation of its children. The `sagas` workload catches them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from participant.agents.exchanges.final_errors import FinalErrors
+from participant.runtime.execution.turns.child_calls import ChildCalls
+
+if TYPE_CHECKING:
+    from simulations.world.patcher import Patcher
+
+
+def _error_never_final(patcher: Patcher) -> None:
+    patcher.method(FinalErrors, "note_action", lambda _: lambda self, description, **_: None)
+
+
+def _error_always_final(patcher: Patcher) -> None:
+    patcher.method(FinalErrors, "among", lambda _: lambda self, fatal: sorted(fatal))
+
+
+def _handle_cancels_nothing(patcher: Patcher) -> None:
+    patcher.method(ChildCalls, "cancel", lambda _: lambda self, *_: None)
+
+
+def _wait_cancels_nothing(patcher: Patcher) -> None:
+    patcher.method(ChildCalls, "_wait_cancelled", lambda _: lambda self, *_: None)
+
+
+BUGS: Final = {
+    "compensated-error-retried": (
+        "a retry repeats the call for whose error a saga has compensated",
+        _error_never_final,
+    ),
+    "every-error-final": ("an error that the workflow has not acted on is not retried", _error_always_final),
+    "child-never-cancelled": ("a cancellation does not reach the child", _handle_cancels_nothing),
+    "cancelled-wait-keeps-child": (
+        "cancelling the wait for call_workflow leaves the child running",
+        _wait_cancels_nothing,
+    ),
+}
+"""Mutant name -> (description, patch)."""

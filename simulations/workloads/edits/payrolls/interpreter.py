@@ -1,0 +1,50 @@
+"""Runs a payroll's plan, in an agent or a workflow of either release."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from participant import Backoff, Context, Retry, WorkflowContext
+from simulations.workloads.edits.payrolls.spellings import PAYROLL, pay
+
+if TYPE_CHECKING:
+    from simulations.workloads.edits.payrolls.oracle import Payroll
+
+RETRY: Final = Retry(attempts=3, backoff=Backoff(first=0.2))
+
+
+async def run_plan(ctx: Context, clearance_type: type) -> None:
+    """Pay everybody as the agent's release does, and tell the oracle what happens."""
+    payroll, release = cast("Any", ctx.host.agent).assignment()
+    PAYROLL.set(payroll)
+    payroll.run_begins(release)
+    plan = payroll.plan
+    for index, payee in enumerate(plan.payees(release)):
+        has_patch = release and plan.edit == "patch" and index == plan.patch_at
+        if has_patch and ctx.patched("fee"):
+            payroll.needs_release_1 = True
+            await _pay(ctx, payroll, "fee")
+        await _pay(ctx, payroll, payee)
+        await _wait(ctx, payroll, index, clearance_type)
+    payroll.run_ends()
+
+
+async def _pay(ctx: Context, payroll: Payroll, payee: str) -> None:
+    payroll.payment_begins(payee)
+    payroll.payment_ends(payee, await pay(ctx, payee, payroll.release))
+
+
+async def _wait(ctx: Context, payroll: Payroll, index: int, clearance_type: type) -> None:
+    match payroll.plan.waits[index]:
+        case "question":
+            is_reworded = payroll.release and payroll.plan.edit == "reword-question"
+            await ctx.ask(f"Is payment {index} right?" if is_reworded else f"Continue after {index}?", answer=bool)
+        case "sleep":
+            await ctx.sleep(0.9)
+        case "receive":
+            payroll.awaited.add(index)
+            clearance: Any = await cast("WorkflowContext", ctx).receive(clearance_type)
+            payroll.received(index, clearance.wait)
+        case "failure" if not payroll.has_failed:
+            payroll.has_failed = True
+            raise ConnectionError("the accounts are unavailable")

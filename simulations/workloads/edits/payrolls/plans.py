@@ -1,0 +1,123 @@
+"""Generates a payroll as data: how its payments are written, where it waits, and how its releases differ. No I/O."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, Literal
+
+import msgspec
+
+if TYPE_CHECKING:
+    from simulations.world.prng import Prng
+
+
+class Spelling(msgspec.Struct, frozen=True):
+    """What the runtime can see of a payment. `simulations.workloads.edits.payrolls.spellings` has the code."""
+
+    payee: Literal["argument", "intent", "bound", "clue", "hidden"]
+    """Where the payee is. ``bound`` is a comparable value in ``self`` or a closure. The last two are in an object that
+    cannot be compared, which has the payee as a string attribute, or shows nothing."""
+    extra: Literal["", "clock", "client", "noise"] = ""
+    """A bound value that differs in each run. ``noise`` is a random string, such as a rotated key."""
+    has_arguments: bool = False
+
+
+SPELLINGS: Final = {
+    "argument": Spelling("argument", has_arguments=True),
+    "intent": Spelling("intent", has_arguments=True),
+    "refuse": Spelling("intent", has_arguments=True),
+    "rotated-key": Spelling("argument", "noise", has_arguments=True),
+    "card": Spelling("bound", has_arguments=True),
+    "closure": Spelling("bound"),
+    "closure-clock": Spelling("bound", "clock"),
+    "closure-client": Spelling("bound", "client"),
+    "closure-noise": Spelling("bound", "noise"),
+    "xml": Spelling("bound"),
+    "xml-once": Spelling("bound"),
+    "address": Spelling("bound"),
+    "request": Spelling("clue"),
+    "iterator": Spelling("hidden"),
+}
+LIST_EDITS: Final = ("swap", "drop")
+"""Release 1 swaps the first two payees, or lacks the first. The list is in the code, or is read from outside."""
+ARGUMENT_EDITS: Final = ("reword-step", "argument-field")
+WORKFLOW_EDITS: Final = (*ARGUMENT_EDITS, "reword-question", "add-key", "message-field", "patch")
+"""Ordinary edits of a workflow's code. Releases alternate, so whatever is added is also removed."""
+
+
+class Plan(msgspec.Struct, frozen=True):
+    """A loop that pays each payee with the same step."""
+
+    kind: Literal["clerk", "payroll"]
+    """An agent, or a workflow."""
+    spelling: str
+    edit: str
+    changes_code: bool
+    strict: bool
+    waits: tuple[str, ...]
+    """What follows each payment: ``question``, ``sleep``, ``receive``, a ``failure`` that happens once, or nothing."""
+    patch_at: int
+    """With the edit ``patch``: the payment before which release 1 pays a fee."""
+
+    def payees(self, release: int) -> list[str]:
+        """Return the payees in the order in which a release pays them."""
+        first, second, *rest = ["a", "b", "c", "d"][: len(self.waits)]
+        if release and self.edit == "swap":
+            return [second, first, *rest]
+        if release and self.edit == "drop":
+            return [second, *rest]
+        return [first, second, *rest]
+
+    @property
+    def ignores_bound_values(self) -> bool:
+        """Whether row 3 of the rule applies in every replay."""
+        return SPELLINGS[self.spelling].has_arguments and not (self.strict or self.changes_code)
+
+    @property
+    def accepts_other_arguments(self) -> bool:
+        """Whether row 4 of the rule applies after a change of release."""
+        is_deployed_workflow = self.kind == "payroll" and self.changes_code
+        return is_deployed_workflow and SPELLINGS[self.spelling].payee == "argument"
+
+
+def generate_plan(random: Prng, *, strict: bool) -> Plan:
+    """Generate a payroll for which the rule promises each payee's own receipt."""
+    while True:
+        plan = _any_plan(random, strict=strict)
+        if _is_decidable(plan):
+            return plan
+
+
+def _any_plan(random: Prng, *, strict: bool) -> Plan:
+    is_ordinary_edit = bool(random.chance(2, 5))
+    edit = random.pick(WORKFLOW_EDITS if is_ordinary_edit else ("none", "swap", *LIST_EDITS))
+    spellings = ("argument", "argument", "argument", "intent", "refuse") if is_ordinary_edit else tuple(SPELLINGS)
+    is_workflow = is_ordinary_edit or bool(random.chance(1, 2))
+    real_waits = ("question", "sleep", "receive") if is_workflow else ("question", "sleep")
+    waits = [random.pick(("", "", "failure", *real_waits)) for _ in range(random.between(1, 3))]
+    if edit == "message-field":
+        waits[0] = "receive"
+    return Plan(
+        kind="payroll" if is_workflow else "clerk",
+        spelling=random.pick(spellings),
+        edit=edit,
+        # The classes of a workflow's messages differ between the releases, but only this decides its code version.
+        changes_code=is_ordinary_edit or bool(random.chance(1, 3)),
+        strict=strict,
+        waits=(*waits, "question" if edit == "reword-question" else random.pick(real_waits)),
+        patch_at=random.below(len(waits) + 1),
+    )
+
+
+def _is_decidable(plan: Plan) -> bool:
+    """Exclude a changed list that shows the runtime the same facts as a program that must continue."""
+    payee = SPELLINGS[plan.spelling].payee
+    if plan.edit not in LIST_EDITS:
+        return True
+    if payee == "hidden":
+        return False  # it looks like a new client
+    if plan.edit == "swap":
+        return True
+    # No later call claims the record of a dropped payee, so nothing exposes a wrong guess.
+    looks_like_new_client = payee == "clue"
+    looks_like_rotated_key = payee == "bound" and plan.ignores_bound_values
+    return not (looks_like_new_client or looks_like_rotated_key or plan.accepts_other_arguments)

@@ -1,0 +1,1 @@
+"""Workload `sagas`: workflows that compensate after an error, or cancel a child."""

@@ -1,0 +1,196 @@
+"""The workflows of the `sagas` workload, written as for any other workflow engine. All share their saga's name."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, cast
+
+import msgspec
+
+from participant import Agent, Backoff, Context, Rejected, Retry, WorkflowContext, handler, workflow
+from simulations.workloads.sagas.plans import CANCELLING_SHAPES, RACING_SHAPES, Plan
+
+if TYPE_CHECKING:
+    from simulations.workloads.sagas.oracle import Booking
+
+_RETRY: Final = Retry(attempts=8, backoff=Backoff(first=0.2, factor=1))
+_STEP_RETRY: Final = Retry(attempts=2, backoff=Backoff(first=0.2))
+
+
+class ReturnCar(msgspec.Struct, frozen=True):
+    """Asks another agent to compensate."""
+
+
+@workflow(failure=_RETRY)
+async def saga(ctx: WorkflowContext, plan: Plan) -> None:
+    """Run a plan, and tell the oracle what the result promises."""
+    booking = _booking(ctx)
+    booking.trace("runs")
+    booking.result = None
+    has_stay = plan.shape in CANCELLING_SHAPES or plan.shape in RACING_SHAPES
+    try:
+        items = await (_stay_or_refund(ctx, plan) if has_stay else _trip(ctx, plan))
+    except Rejected:
+        booking.ended(set())
+        raise
+    await _book(ctx, "invoice")
+    booking.ended({*items, "invoice"})
+
+
+# --- errors -----------------------------------------------------------------------------------------------------------
+
+
+async def _trip(ctx: WorkflowContext, plan: Plan) -> set[str]:
+    await _book(ctx, "car")
+    await _pause(ctx, plan.pauses[0])
+    if plan.shape == "finally":
+        try:
+            await _book_flight(ctx, plan)
+        finally:
+            await _compensate(ctx, plan)
+        return {"flight"}
+    try:
+        await _book_flight(ctx, plan)
+    except (ConnectionError, Rejected) as error:
+        if plan.shape == "inspect":
+            await ctx.step(_booking(ctx).look_up, repeatable=True)
+        elif plan.shape != "unguarded":
+            await _compensate(ctx, plan)
+        if plan.shape == "reject":
+            raise Rejected("there is no flight") from error
+        if plan.shape != "fallback":
+            raise
+        await _book(ctx, "train")
+        return {"train"}
+    return {"car", "flight"}
+
+
+async def _book_flight(ctx: WorkflowContext, plan: Plan) -> None:
+    match plan.flight_by:
+        case "child":
+            await ctx.call_workflow(flight, ctx.name)
+        case "retried-step":
+            await ctx.step(_booking(ctx).book, "flight", idempotent=True, retry=_STEP_RETRY)
+        case _:
+            await _book(ctx, "flight")
+
+
+async def _compensate(ctx: WorkflowContext, plan: Plan) -> None:
+    await _pause(ctx, plan.pauses[1])
+    match plan.compensate_by:
+        case "send":
+            ctx.send(f"garage/{ctx.name}", ReturnCar())
+        case "call":
+            await ctx.call(f"garage/{ctx.name}", ReturnCar(), timeout=None)
+        case "start":
+            await ctx.start(car_return, ctx.name)
+        case _:
+            await _cancel(ctx, "car")
+    await _pause(ctx, plan.pauses[2])
+
+
+@workflow
+async def flight(ctx: WorkflowContext) -> None:
+    """Book the flight, or end with a rejection."""
+    try:
+        await _book(ctx, "flight")
+    except ConnectionError as error:
+        raise Rejected("there is no flight") from error
+
+
+@workflow
+async def car_return(ctx: WorkflowContext) -> None:
+    """Compensate for a parent that does not wait."""
+    await _cancel(ctx, "car")
+
+
+class Garage(Agent, kind="garage"):
+    """Compensates when it is sent a message or called."""
+
+    @handler
+    async def on_return_car(self, ctx: Context, _return_car: ReturnCar) -> None:
+        await _cancel(ctx, "car")
+
+
+# --- children ---------------------------------------------------------------------------------------------------------
+
+
+async def _stay_or_refund(ctx: WorkflowContext, plan: Plan) -> set[str]:
+    if await _keeps_stay(ctx, plan):
+        return {"room"}
+    await _book(ctx, "refund")
+    await _pause(ctx, plan.pauses[2])
+    return {"refund"}
+
+
+async def _keeps_stay(ctx: WorkflowContext, plan: Plan) -> bool:
+    child = broker if plan.has_grandchild else stay
+    patience = plan.pauses[0]
+    if plan.shape == "cancel-wait":
+        wait = asyncio.ensure_future(ctx.call_workflow(child, ctx.name, plan))
+        await ctx.sleep(patience + 0.01)
+        wait.cancel()
+        return False
+    if plan.shape == "timeout":
+        with suppress(TimeoutError):
+            async with asyncio.timeout(patience + 0.01):
+                await ctx.call_workflow(child, ctx.name, plan)
+        return False
+    handle = await ctx.start(child, ctx.name, plan)
+    await _pause(ctx, patience)
+    if plan.shape == "cancel-handle":
+        handle.cancel()
+        return False
+    if plan.shape == "race":
+        return not await handle.cancel()
+    with suppress(TimeoutError):
+        await handle.result(timeout=0.1)
+    await handle.result()
+    return True
+
+
+@workflow
+async def broker(ctx: WorkflowContext, plan: Plan) -> None:
+    """Delegate the stay, so that a cancellation has to reach a grandchild."""
+    await ctx.call_workflow(stay, ctx.name, plan)
+
+
+@workflow
+async def stay(ctx: WorkflowContext, plan: Plan) -> None:
+    """Hold a room, and give it back if cancelled."""
+    try:
+        await _book(ctx, "room")
+        await _pause(ctx, plan.pauses[1] if plan.shape in RACING_SHAPES else 3600)
+    except asyncio.CancelledError:
+        await _cancel(ctx, "room")
+        raise
+
+
+CLASSES: Final[tuple[type[Agent], ...]] = (saga, flight, car_return, Garage, broker, stay)
+
+
+def make_agent(agent_id: str, booking: Booking) -> Agent:
+    """Create a saga or one of its helpers."""
+    agent: Any = next(cls for cls in CLASSES if cls.kind == agent_id.partition("/")[0])(agent_id)
+    # As an attribute, the booking would be state that changes without being saved, which `strict` refuses.
+    agent.booking = lambda: booking
+    return cast("Agent", agent)
+
+
+def _booking(ctx: Context) -> Booking:
+    booking: Booking = cast("Any", ctx.host.agent).booking()
+    return booking
+
+
+async def _book(ctx: Context, item: str) -> None:
+    await ctx.step(_booking(ctx).book, item, idempotent=True)
+
+
+async def _cancel(ctx: Context, item: str) -> None:
+    await ctx.step(_booking(ctx).cancel, item, idempotent=True)
+
+
+async def _pause(ctx: Context, seconds: float) -> None:
+    if seconds:
+        await ctx.sleep(seconds)
