@@ -89,13 +89,13 @@ def decision_durable_at_once(patcher: Patcher) -> None:
 
 def failed_step_stays(patcher: Patcher) -> None:
     """A retry gets the recorded failure of its step."""
-    patcher.method(turns, "reset_failed_steps", lambda _: lambda journal, error, final: None)
+    patcher.method(turns, "reset_failed_steps", lambda _: lambda journal, error, final=(): None)
 
 
 def finished_steps_repeated(patcher: Patcher) -> None:
     """A retry repeats finished steps."""
 
-    def give_up(journal: Any, error: BaseException, final: object) -> None:  # noqa: ANN401 - as the original
+    def give_up(journal: Any, error: BaseException, final: object = ()) -> None:  # noqa: ANN401 - as the original
         for step in [step for step in journal.values() if step.kind == "step"]:
             failed_steps.next_round(journal, step)
 

@@ -6,10 +6,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from participant.agents.steps import table
+from participant.agents.steps import rules
 from participant.agents.steps.identity import Match
 from participant.effects import undone
-from participant.runtime.execution.replay import run
+from participant.runtime.execution.replay import state
 from participant.runtime.execution.replay.attempt import Attempt
 from participant.runtime.execution.replay.children import Children
 from participant.runtime.execution.turns.cancelling import Canceller
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 def objects_equal(patcher: Patcher) -> None:
     """A step reuses another turn's result although they act on different objects."""
     patcher.method(undone.StepRequest, "is_same", lambda _: lambda self, entry: True)
-    patcher.method(table, "compare", lambda _: lambda recorded, call: Match.EQUAL)
+    patcher.method(rules, "compare", lambda _: lambda recorded, call, **_: Match.EQUAL)
 
 
 def child_tasks_not_cancelled(patcher: Patcher) -> None:
@@ -31,7 +31,7 @@ def child_tasks_not_cancelled(patcher: Patcher) -> None:
 
 def parked_handler_waits(patcher: Patcher) -> None:
     """A turn is parked only when its handler ends by itself."""
-    patcher.method(run, "end_parked", lambda _: lambda context, handler: None)
+    patcher.method(state, "end_parked", lambda _: lambda context, handler: None)
 
 
 def started_cleanup_forgotten(patcher: Patcher) -> None:
