@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 class Operation(Wait):
     """One operation, from its start until its outcome is delivered to the handler."""
 
-    __slots__ = ("call", "number", "position_assigned", "request", "sent")
+    __slots__ = ("call", "number", "position_assigned", "replaced_question", "request", "sent")
 
     def __init__(self, of: Position, call: Call | None) -> None:
         super().__init__(of)
@@ -29,5 +29,7 @@ class Operation(Wait):
         """Whether an earlier run of the turn already sent the request."""
         self.position_assigned: asyncio.Future[None] | None = None
         """If set, resolves once the operation has been assigned its position in the replay history."""
+        self.replaced_question: Position | None = None
+        """Where this question was asked before a deploy removed its key."""
         self.number = 0
         """The operation's sequence number within its run, from 1."""

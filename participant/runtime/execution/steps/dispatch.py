@@ -435,6 +435,8 @@ class Dispatcher:
                 state.facts = state.facts or self._new_facts(state)
                 return
         if type(call) is AskCall:
+            if (replaced := state.operation.replaced_question) is not None:
+                self._questions.withdraw_replaced(state.host, self.token_at(state.host, context, replaced, 0), do.token)
             known = Known(await self._questions.outcome_of(state.host, context, calls, call, do.token))
         else:
             assert isinstance(call, StepCall), "there are two kinds"

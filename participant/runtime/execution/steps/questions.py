@@ -394,6 +394,12 @@ class Questions:
         while (token := reworded_token(token)) in asked or token in host.questions:
             self.withdraw(host, token)
 
+    def withdraw_replaced(self, host: AgentHost, token: str, successor: str) -> None:
+        """Withdraw a question that is now asked at another position, unless it has kept its token."""
+        listed = _last_wording(host, token)
+        if listed != _last_wording(host, successor):
+            self.withdraw(host, listed)
+
     def withdraw_orphans(self, host: AgentHost) -> None:
         """Withdraw questions whose turn is gone. A crash can fall between ending a cancelled turn and withdrawing."""
         if (
