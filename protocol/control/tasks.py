@@ -188,7 +188,7 @@ class TaskWait(JsonStruct):
     agent: str
     """The agent that waits."""
     kind: str
-    """``message``, ``sleep``, ``call``, or ``retry`` between two attempts."""
+    """``message``, ``sleep``, ``call``, ``retry`` between attempts of a turn, or ``step`` between those of a step."""
     what: str
     """The message types, the called agent, or the last attempt's error."""
     until_ms: int | None = None

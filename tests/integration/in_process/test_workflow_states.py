@@ -1,5 +1,6 @@
 """What lists and statuses say about workflows, in memory and after they have left it."""
 
+import asyncio
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
@@ -63,3 +64,30 @@ async def test_states_and_waits_are_true(is_evicted):
         await cluster.send("order/receives", Approval())
         await cluster.idle()
         assert await listed("waiting") == ["asks"]
+
+
+async def book() -> None:
+    raise ConnectionError("no airline")
+
+
+@workflow
+async def trip(ctx: WorkflowContext) -> None:
+    async with asyncio.timeout(86_400):
+        try:
+            await ctx.step(book, idempotent=True, retry=Retry(attempts=2, backoff=Backoff(first=30, maximum=30)))
+        except ConnectionError:
+            await ctx.receive(Approval)
+
+
+async def test_waits_show_the_retry_of_a_step_and_an_enclosing_timeout():
+    start_ms = NOW.timestamp() * 1000
+    async with Cluster(hosts=[trip], now=NOW) as cluster:
+        run = await cluster.client.start(trip, "1")
+        await cluster.idle()
+        (wait,) = (await run.status()).waits
+        assert (wait.kind, wait.what) == ("step", "book: attempt 1 raised ConnectionError: no airline")
+        assert start_ms < wait.until_ms < start_ms + 60_000
+
+        await cluster.advance(40)
+        (wait,) = (await run.status()).waits
+        assert (wait.kind, wait.until_ms) == ("message", pytest.approx(start_ms + DAY_MS, abs=60_000))

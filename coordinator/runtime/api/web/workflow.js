@@ -11,7 +11,7 @@ function Awaited({ wait: { kind, what }, childIds }) {
   if (kind === "call") {
     return html`The result of <${childIds.includes(what) ? WorkflowLink : AgentLink} id=${what} />`;
   }
-  if (kind === "retry") {
+  if (kind === "retry" || kind === "step") {
     return html`Its next attempt<div class="small brief">${what}</div>`;
   }
   return kind === "message" ? html`The message <strong>${what}</strong>` : "The end of a sleep";

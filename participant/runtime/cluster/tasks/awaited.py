@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from participant.runtime.execution.turns.suspension import awaited_messages
+from participant.runtime.execution.turns.suspension import awaited_messages, durable_timeouts
 from protocol.control.tasks import TaskWait
 
 if TYPE_CHECKING:
@@ -27,8 +27,14 @@ class Awaited:
         if host.suspended_turn is not None:
             yield from self.asleep(host.id, host.suspended_turn)
         elif host.turn is not None:
-            deadlines = [end for end in self._calls.sleep_deadlines(host.turn.context) if end is not None]
-            yield from self._timed(host.id, awaited_messages(host), min(deadlines, default=None))
+            context = host.turn.context
+            messages = awaited_messages(host)
+            deadlines = [end for end in self._calls.sleep_deadlines(context) if end is not None]
+            if messages or deadlines:
+                deadlines += durable_timeouts(context)
+            yield from self._timed(host.id, messages, min(deadlines, default=None))
+            for reason, due in () if context.calls is None else context.calls.next_attempts.values():
+                yield TaskWait(host.id, "step", reason, self._wall_ms(due))
             yield from (TaskWait(host.id, "call", target) for target in self._calls.callees(host.id))
 
     def asleep(self, agent: str, turn: SleepingTurn) -> Iterator[TaskWait]:

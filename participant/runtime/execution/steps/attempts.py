@@ -464,7 +464,7 @@ class StepCaller:
                 run_of(context).failures.record_error(call, failure)
             wait_ns = call.retry.backoff.wait_ns(attempt, context.message_id + b"%d" % call.ordinal)
             await _record_backoff(step, attempt, wait_ns)
-            await self._back_off(step, context, wait_ns)
+            await self._back_off(step, context, wait_ns, f"attempt {attempt} raised {describe(failure):.200}")
             if self._gate.stops_retries(step):
                 if not doubtful:
                     # Only this process knows that nothing has happened under the claim.
@@ -480,10 +480,10 @@ class StepCaller:
                     return outcome_or_claim
                 claim_id = outcome_or_claim
 
-    async def _back_off(self, step: RunningStep, context: Context, wait_ns: int) -> None:
+    async def _back_off(self, step: RunningStep, context: Context, wait_ns: int, reason: str) -> None:
         self._gate.step_slots.release(step.call)
         with self._gate.backing_off(context):
-            await self._running.pause(step, wait_ns)
+            await self._running.pause(step, wait_ns, f"{plain_name(step.call.name)}: {reason}")
         await self._gate.readmit(step, context)
 
     async def _resume_backoff(self, step: RunningStep, context: Context) -> int:
@@ -502,7 +502,7 @@ class StepCaller:
                 step.permit.release()
             if step.slot is not None:
                 step.slot.release()
-            await self._back_off(step, context, wait_ns)
+            await self._back_off(step, context, wait_ns, f"attempt {failed_attempts} failed")
             if self._gate.stops_retries(step):
                 raise StepSuspended
         return failed_attempts

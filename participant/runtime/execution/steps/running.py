@@ -59,6 +59,7 @@ class RunningStep:
         "elsewhere",
         "has_started",
         "late",
+        "next_attempt",
         "pausing",
         "permit",
         "slot",
@@ -87,6 +88,8 @@ class RunningStep:
         """Whether its function is running."""
         self.pausing = False
         """Whether it is waiting between two attempts."""
+        self.next_attempt: tuple[str, int] | None = None
+        """Why it waits, and until when."""
         self.backoff: asyncio.Future[None] | None = None
         """Resolving this future ends that wait early."""
         self.elsewhere = False
@@ -151,6 +154,7 @@ class RunningSteps:
         if step.source is not None:
             step.source.unheard = False
         if step.pausing:
+            _show_next_attempt(step, calls)
             calls.waiting += 1
             self._runner.update_waiting(context, calls)
         return ended
@@ -159,20 +163,23 @@ class RunningSteps:
         """Remove a waiter, after the step has ended or the turn has abandoned it."""
         _, calls = step.waiters.pop(ended)
         if step.pausing:
+            calls.next_attempts.pop(step.token, None)
             calls.waiting -= 1
         if step.source is not None:
             step.source.unheard = not step.waiters
 
-    async def pause(self, step: RunningStep, ns: int) -> None:
+    async def pause(self, step: RunningStep, ns: int, reason: str) -> None:
         """Pause between two attempts of a step. Turns that await it count as waiting meanwhile."""
         if ns <= 0:
             await asyncio.sleep(0)
             return
+        step.next_attempt = reason, self._ledger.now() + ns
         self._set_pausing(step, pausing=True)
         step.backoff = asyncio.get_running_loop().create_future()
         try:
             await self._ledger.sleep(ns, step.backoff)
         finally:
+            step.next_attempt = None
             step.backoff = None
             self._set_pausing(step, pausing=False)
 
@@ -189,6 +196,7 @@ class RunningSteps:
     def _set_pausing(self, step: RunningStep, *, pausing: bool) -> None:
         step.pausing = pausing
         for context, calls in step.waiters.values():
+            _show_next_attempt(step, calls)
             calls.waiting += 1 if pausing else -1
             self._runner.update_waiting(context, calls)
 
@@ -254,3 +262,10 @@ class RunningSteps:
             return await repeated
         finally:
             repeated.cancel()
+
+
+def _show_next_attempt(step: RunningStep, calls: TurnSteps) -> None:
+    if step.next_attempt is None:
+        calls.next_attempts.pop(step.token, None)
+    else:
+        calls.next_attempts[step.token] = step.next_attempt

@@ -98,7 +98,7 @@ def waits_of(
     if steps is not None and steps.questions.has_updates(host, tokens):
         return None
     sleeps = [end for context in contexts for end in calls.sleep_deadlines(context) if end is not None]
-    sleeps += _durable_timeouts(host.turn.context)
+    sleeps += durable_timeouts(host.turn.context)
     receives = awaited_messages(host)
     if throttled and (waits or sleeps or receives or host.questions):
         return None
@@ -133,8 +133,9 @@ def awaited_messages(host: AgentHost) -> tuple[str, ...]:
     return () if run is None or run.receiver is None else tuple(run.receiver.waits.values())
 
 
-def _durable_timeouts(context: Context) -> list[int]:
-    workflow = run_of(context).workflow
+def durable_timeouts(context: Context) -> list[int]:
+    """Return when a workflow's ``asyncio.timeout`` blocks expire."""
+    workflow = None if context.run is None else context.run.workflow
     return [] if workflow is None else list(workflow.timeouts.pending.values())
 
 
@@ -178,7 +179,7 @@ def _is_idle(context: Context, calls: CallRunner, *, throttled: bool) -> bool:
         return False
     if (
         is_busy(context)
-        or len(sequencer.timers) > len(_durable_timeouts(context))
+        or len(sequencer.timers) > len(durable_timeouts(context))
         or sequencer.stalled
         or sequencer.unmatched
         or sequencer.on_idle
