@@ -16,7 +16,7 @@ from participant.agents.steps.interrupted import GRAPH_BEGINS
 from participant.agents.steps.rules import StepCall
 from participant.agents.steps.spec import spec_of
 from participant.effects.backend import MemoryEffects
-from participant.effects.entries import Kind, plain_name, step_around
+from participant.effects.entries import WITHDRAWN, Kind, plain_name, step_around
 from participant.runtime.base.clock import LoopClock
 from participant.runtime.base.tasks import TaskSet
 from participant.runtime.execution.replay.omissions import CALL_OMITTED
@@ -144,6 +144,7 @@ class Rehearsal:
         clock = LoopClock()
         ledger = MemoryEffects()
         ledger.ledger.entries.update((entry.token, entry) for entry in entries)
+        self._entries = ledger.ledger.entries
         self._steps = StepRunner(
             ledger,
             hosts,
@@ -175,6 +176,7 @@ class Rehearsal:
         scheduler = self._scheduler
         deadline = loop.time() + seconds
         pending = dict.fromkeys(self._hosts.values(), (0, 0))
+        withdrawn_before = self._withdrawn_questions()
         scheduler.added(list(pending))
         self._steps.rolled_back(self._manifest.epoch, self._ancestry)
         scheduler.start()
@@ -205,12 +207,23 @@ class Rehearsal:
                 if assumed := self._assumptions.of(agent):
                     advice = "If the real result can change the later steps, use ctx.patched"
                     self._add("warning", agent, f"its turn was replayed as if {assumed}. {advice}")
+            self._report_reworded(self._withdrawn_questions() - withdrawn_before)
         finally:
             scheduler.stop()
             self._steps.stop()
             await self._tasks.close()
             await scheduler.close()
             await self._steps.close()
+
+    def _withdrawn_questions(self) -> set[str]:
+        return {token for token, entry in self._entries.items() if entry.reason == WITHDRAWN}
+
+    def _report_reworded(self, withdrawn: set[str]) -> None:
+        agents = {self._entries[token].assignments[-1].agent for token in withdrawn}
+        for host in self._hosts.values():
+            if host.id in agents and host.questions:
+                text = "its open question would be asked again with a new token. An answer to the old one is refused"
+                self._add("warning", host.id, text)
 
     def _assume_results(self, host: AgentHost) -> bool:
         """Let a turn get past added calls if records lie behind them. Return whether it continues."""

@@ -149,3 +149,14 @@ async def test_check_predicts_the_retry_of_a_dead_letter(shop, edits, levels):
     async with shop.running() as team:
         await team.retry_dead_letters()
         assert await shop.ships(team) == (not levels)
+
+
+@pytest.mark.parametrize(("text", "levels"), [("Ship?", []), ("Send it?", ["warning"])])
+async def test_check_predicts_that_an_open_question_gets_a_new_token(shop, text, levels):
+    shop.load({"ctx.receive(Say)": "ctx.ask('Ship?')"})
+    async with shop.running() as team:
+        await team.client.start(shop.app.order, "1", 5)
+        await until(lambda: team.questions)
+    findings = await shop.check({"ctx.receive(Say)": f"ctx.ask({text!r})"})
+    assert list(findings) == levels, findings
+    assert all("new token" in finding for finding in findings.values())

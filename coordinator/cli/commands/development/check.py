@@ -256,7 +256,7 @@ def _print_report(report: Any, by_level: dict[str, list[Any]], since: str) -> No
     _print_patches(report.patches, is_complete=is_complete)
     if report.with_dead_letters:
         agent = min(report.with_dead_letters)
-        say(f"patched: keep all old branches until the dead letters are retried or dropped, as at {agent}")
+        say(f"patched: if you use ctx.patched, keep all old branches while there are dead letters, as at {agent}")
     nouns = {
         "agents": "agent",
         "messages": "waiting message",

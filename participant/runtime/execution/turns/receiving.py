@@ -172,7 +172,8 @@ class Receiver:
             return
         for name, answer in run.history.patches.items():
             if answer.is_new and name not in run.records.patches_asked:
-                self._holds.stop_replay(self._context, f"it has called an agent under ctx.patched({name!r})")
+                problem = f"under or after ctx.patched({name!r}), it has made a call that this code omits or changes"
+                self._holds.stop_replay(self._context, problem)
                 raise asyncio.CancelledError
 
     async def _wait(self, operation: Operation, slot: str, types: _Types, timeout_ns: int | None) -> Envelope | None:
