@@ -153,6 +153,7 @@ class FormReader:
         package: The program's top-level package, which is not a library even if it is installed like one.
         compare_objects: Also compare the public strings and ids of a library's objects, unless they can be closed.
         dumped_only: Omit private fields, and list the records whose dump may hide a value in `partly_hidden`.
+        skips_secrets: Omit the values of secret types, such as pydantic's ``SecretStr``.
     """
 
     def __init__(
@@ -162,7 +163,9 @@ class FormReader:
         *,
         compare_objects: bool = False,
         dumped_only: bool = False,
+        skips_secrets: bool = False,
     ) -> None:
+        self._skips_secrets = skips_secrets
         self._dumped_only = dumped_only
         self._name_of = name_of
         self._package = package
@@ -246,8 +249,9 @@ class FormReader:
         if issubclass(cls, _FUNCTIONS):
             return self._function(value)
         if hasattr(cls, "get_secret_value"):
+            secret = None if self._skips_secrets else value.get_secret_value()
             # As a digest, so that an account's token is not taken for a fresh UUID.
-            return self.read(as_text(self.read(value.get_secret_value())).encode())
+            return self.read(as_text(self.read(secret)).encode())
         if issubclass(cls, BytesIO | StringIO) and not value.closed:
             return self.read(value.getvalue())
         if is_protobuf(cls):
