@@ -26,7 +26,7 @@ Rules:
         - a part cannot be compared, unless the step may be repeated under any id;
         - there are several orphans with different results, or one with the same intent and other arguments.
     * An entry with a key goes only to that key. But a deploy may add or remove a key while a turn waits. That turn
-      then continues with its own entry of the same name and intent.
+      then continues with its own entry of the same name and intent, also when that deploy is rolled back.
 
 Memory. A restore of an old epoch may undo more entries than fit in memory. They are then loaded *partially*: before
 each `find`, the caller adds those that it could choose.
@@ -83,6 +83,8 @@ class StepRequest(NamedTuple):
     objects_of: Callable[[Entry], bytes] = lambda _: b""
     harmless: bool = False
     """It may be done again under any step id."""
+    had_other_key: bool = False
+    """An earlier run of this turn has made it with a key where it has none, or the reverse."""
     corrected: Callable[[Entry, bool | None], bool | None] = lambda _, by_digests: by_digests
     """See `participant.agents.steps.other_turns.is_same_effect`."""
 
@@ -291,6 +293,8 @@ class UndoneEffects:
 
     def mark_reached(self, wanted: StepRequest) -> None:
         """Record that a turn has reached a position, so that its entry is not offered to the turn's later steps."""
+        if wanted.position_id not in self._assigned and self._with_restored_key(wanted) is not None:
+            return  # `find` takes it back
         self._unreached.get(wanted.message_id, {}).pop(self._assigned.get(wanted.position_id, wanted.position_id), None)
 
     def has_candidates(self, wanted: StepRequest) -> bool:
@@ -339,6 +343,9 @@ class UndoneEffects:
             return diverged, ""
         if not known and (rekeyed := self._with_changed_key(wanted)) is not None:
             return rekeyed, ""
+        if (own := self._with_restored_key(wanted)) is not None:
+            self._reassigned.discard(position_id)
+            return own, ""
         was_given_away = position_id in self._reassigned
         if known and not was_given_away and position_id not in self._unassigned.by_id:
             return diverged, ""  # the position has a valid entry of its own, and needs no other turn's
@@ -354,6 +361,12 @@ class UndoneEffects:
         return next(
             (entry for entry in begun if (entry.kind, entry.name, entry.intent, bool(entry.key)) == identity), None
         )
+
+    def _with_restored_key(self, wanted: StepRequest) -> Entry | None:
+        """The position's own entry, if a change of the step's key has moved it, and newer code has reverted that."""
+        if wanted.position_id not in self._reassigned or not wanted.had_other_key:
+            return None
+        return self._unreached.get(wanted.message_id, {}).get(wanted.position_id)
 
     def _match(self, wanted: StepRequest, *, repeats_work: bool) -> tuple[Entry | None, str]:
         """Choose an entry from another position. Returns it, or the reason why the choice is unclear."""

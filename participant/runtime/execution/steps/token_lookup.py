@@ -255,6 +255,7 @@ class TokenLookup:
             objects=call.objects_digest,
             objects_of=lambda entry: objects_in(entry.traits),
             harmless=call.harmless,
+            had_other_key=context.run is not None and context.run.records.matcher.had_other_key(call),
             corrected=lambda entry, same: is_same_effect(identity_in(entry.traits), identity, by_digests=same),
         )
         if undone.partial:
