@@ -13,10 +13,8 @@ if TYPE_CHECKING:
 BOUND_SPELLINGS: Final = ("lambda", "partial", "method")
 """The invoice reaches the step's function without being an argument of the step."""
 SPELLINGS: Final = ("argument", *BOUND_SPELLINGS, "once", "once-method", "call")
-_HIDING_SHAPES: Final = ("excluded", "secret", "private")
-"""Pydantic models whose ``model_dump`` hides the payee."""
-SHAPES: Final = ("dataclass", "struct", "model", *_HIDING_SHAPES)
-"""The class of an invoice."""
+SHAPES: Final = ("dataclass", "struct", "model", "excluded", "secret", "private")
+"""The class of an invoice. The last three are pydantic models whose ``model_dump`` hides the payee."""
 _CLOCK_STAMPS: Final = ("datetime", "seconds", "date")
 
 ROUTINE_EDITS: Final = ("none", "field", "add-lookup", "move-lookup", "patch-add", "patch-amount")
@@ -128,8 +126,8 @@ def _generate_payments(random: Prng, order: str, edit: str, *, strict: bool) -> 
             payments.append(replace(payments[-1], payee=payee))
             continue
         payment = Pay(payee, random.pick(SPELLINGS), random.pick(SHAPES))
-        is_hidden_in_argument = payment.shape in _HIDING_SHAPES and payment.spelling in {"argument", "once"}
-        if is_hidden_in_argument and edit in DATA_EDITS and not strict:
+        is_secret_argument = payment.shape == "secret" and payment.spelling in {"argument", "once"}
+        if is_secret_argument and edit in DATA_EDITS and not strict:
             # Another payee would look exactly like a rotated key, with which row 3 of the replay rule must continue.
             payment = replace(payment, shape="model")
         if payment.spelling in BOUND_SPELLINGS and random.chance(1, 2):
