@@ -131,7 +131,7 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
             if ctx.closed:
                 raise
             receiver.hold_if_patch_withdrawn(error)
-            await running.children.notice_cancellations()
+            await running.children.notice_cancellations(is_retried=running.retry_resumes_waits(error))
             await sender.flush()
             if is_repairable(error):
                 # A start is a call, but its caller may be gone for days. A wrong setting must not end the workflow.

@@ -200,3 +200,55 @@ async def test_a_cycle_through_a_result_is_detected():
     async with shop(body, child=lambda ctx, _: ctx.call("purchase/7", Note())) as it:
         await it.advance("1m")
         assert await it.result() is None
+
+
+async def bill_later(ctx):
+    await ctx.sleep("1m")
+    await attempt(ctx, "bill")
+
+
+async def in_a_group(ctx, bill=bill_later):
+    async with asyncio.TaskGroup() as group:
+        child = group.create_task(ctx.call_workflow(shipment, "1"))
+        group.create_task(bill(ctx))
+    return child.result()
+
+
+async def in_a_group_at_once(ctx):
+    return await in_a_group(ctx, lambda ctx: attempt(ctx, "bill"))
+
+
+async def in_a_gather(ctx):
+    child = asyncio.ensure_future(ctx.call_workflow(shipment, "1"))
+    try:
+        return (await asyncio.gather(child, bill_later(ctx)))[0]
+    finally:
+        child.cancel()
+
+
+@pytest.mark.parametrize("body", [in_a_group, in_a_group_at_once, in_a_gather])
+async def test_a_child_outlasts_a_brief_failure_beside_it(body):
+    async with shop(body, outages={"bill": 2}) as it:
+        await it.advance("2h")
+        assert (it.reasons, World.done) == ([], ["bill", "ship"])
+        assert await it.result() == "ship"
+
+
+async def refund_after_a_group(ctx):
+    try:
+        await in_a_group(ctx)
+    finally:
+        await ctx.step(act, "refund")
+
+
+async def time_out_a_group(ctx):
+    async with asyncio.timeout(30):
+        await in_a_group(ctx)
+
+
+@pytest.mark.parametrize(("body", "failures"), [(in_a_group, 99), (refund_after_a_group, 1), (time_out_a_group, 0)])
+async def test_a_group_that_is_not_retried_cancels_its_child(body, failures):
+    async with shop(body, outages={"bill": failures}) as it:
+        await it.advance("2h")
+        assert it.reasons
+        assert "ship" not in World.done

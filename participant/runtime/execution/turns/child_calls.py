@@ -10,6 +10,8 @@ Rules:
     * It leaves in order with the parent's sends. It is idempotent, so each replay repeats it until the child answers.
     * After a rollback it leaves together with the request. A child that was cancelled before it ran has no record of
       that, and would run until the parent's replay had caught up.
+    * A ``TaskGroup`` cancels its waits when an error passes through it, but the retry needs those children. So the
+      child of a cancelled wait is cancelled only once the function acts, waits, or ends without such a retry.
 """
 
 from __future__ import annotations
@@ -56,6 +58,10 @@ class ChildCalls:
         self._awaited: dict[bytes, list[asyncio.Future[None]]] = {}
         """The requests that a task waits for, each with the other tasks' waits."""
         self._open_calls = 0
+        self._abandoned: list[Callable[[], None]] = []
+        """For each wait that has just been cancelled, a function that cancels its child."""
+        self._abandoned_at = 0
+        """How many events the function had seen when it cancelled the first of them."""
 
     def _entry(self, kind: str, name: str, request_id: bytes) -> FinishedStep | None:
         return self._context.host.journals.get(self._context.turn_id, {}).get((kind, name, 0, request_id))
@@ -144,6 +150,7 @@ class ChildCalls:
 
     def cancel(self, target: str, name: str, request_id: bytes) -> None:
         """Cancel the child that this request has started, unless it has ended."""
+        self.cancel_abandoned()
         self._errors.note_action(f"cancelled {target}")
         history = self._run.history
         entry = self._entry(CALL, name, request_id)
@@ -179,10 +186,26 @@ class ChildCalls:
         except asyncio.CancelledError:
             # An eviction, a shutdown and a failed attempt cancel the wait too, but the next run resumes it.
             if not (self._context.closed or self._run.sequencer.closed):
-                self._wait_cancelled(operation, send_request)
+                if not self._abandoned:
+                    self._abandoned_at = self._run.history.at
+                self._abandoned.append(partial(self._wait_cancelled, operation, send_request))
+                self._run.sequencer.after_reaction(self.cancel_abandoned)
             raise
         finally:
             self._open_calls -= 1
+
+    def cancel_abandoned(self) -> None:
+        """Cancel the children whose waits have been cancelled."""
+        abandoned = self._abandoned
+        self._abandoned = []
+        if not (self._context.closed or self._run.sequencer.closed):
+            for cancel in abandoned:
+                cancel()
+
+    def _keep_abandoned(self) -> None:
+        """Leave those children to the next attempt, unless their waits were cancelled before the latest event."""
+        if self._abandoned_at == self._run.history.at:
+            self._abandoned.clear()
 
     def _wait_cancelled(self, operation: Operation, send_request: Callable[[], None]) -> None:
         request = operation.request
@@ -197,8 +220,11 @@ class ChildCalls:
             return  # release 0.5.0 made the call, and its workflow may since have relied on the child
         self.cancel(request.target, request.type, request.id)
 
-    async def notice_cancellations(self) -> None:
-        """Let a ``task.cancel()`` just before the function's end reach its child."""
+    async def notice_cancellations(self, *, is_retried: bool = False) -> None:
+        """Let a ``task.cancel()`` just before the function's end reach its child, unless a retry needs that child."""
         for _ in range(_CANCEL_ITERATIONS):
             if self._open_calls:
                 await asyncio.sleep(0)
+        if is_retried:
+            self._keep_abandoned()
+        self.cancel_abandoned()

@@ -99,6 +99,7 @@ class Sender:
 
     def _note_action(self, description: str) -> None:
         assert self._run.workflow is not None, "only a workflow has a sender"
+        self._run.workflow.children.cancel_abandoned()
         self._run.workflow.errors.note_action(description)
 
     def _add(self, name: str, target: str, value: object, encoded: bytes, content: Envelope | bytes) -> Send:

@@ -21,6 +21,8 @@ import shlex
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from participant.agents.calls.answers import rejection_in
+from participant.agents.calls.errors import is_repairable
 from participant.agents.exchanges.final_errors import FAILURE_POSITION, FinalErrors, LastFailure, last_failure
 from participant.agents.failures.policies import DeadLetter, Retry, Unhandled, is_backpressure
 from participant.agents.hosting.cancelling import CANCELLATION
@@ -77,17 +79,41 @@ class WorkflowRun:
 
     def note_call(self, description: str) -> None:
         """Note that the running task starts a step or a call that is an action."""
+        self.children.cancel_abandoned()
         self.errors.note_action(description, is_in_branch=asyncio.current_task() is not self._handler_task())
 
     def watch(self, coroutine: Coroutine[Any, Any, Any], description: str) -> Coroutine[Any, Any, Any]:
         """Have what a method of ``ctx`` returns reported if it is never awaited."""
         return WatchedResult.of(self._context, coroutine, description)
 
+    def retry_resumes_waits(self, error: BaseException) -> bool:
+        """Whether a call or a task group has failed with this error, and the attempt is retried automatically."""
+        context = self._context
+        policy = context.host.agent.failure
+        turn = context.host.turn
+        if turn is None or not isinstance(policy, Retry) or context.cancelled:
+            return False
+        if is_repairable(error) or rejection_in(error) is not None:
+            return False
+        has_progressed = self._progress() > self._last_failure.progress
+        attempt = 1 if has_progressed else context.attempt + turn.failed_before
+        if attempt >= policy.attempts:
+            return False
+        if fatal := self._attempt.fatal_events(error, self._history):
+            is_timeout = any(position[0] == LIMIT for position in fatal)
+            return not is_timeout and not self.errors.among(fatal)
+        is_cause = partial(self._attempt.is_caused_by, error)
+        is_final = self.errors.seen() or self.errors.actions_after_own(is_cause) or is_cause(self.mistake)
+        return isinstance(error, ExceptionGroup) and not is_final
+
+    def _progress(self) -> int:
+        return sum(map(_is_result, self._history.events[: self._history.at]))
+
     def attempt_failed(self, turn: Turn, error: BaseException) -> None:
         """Apply the table above, before the failure policy is consulted."""
         history = self._history
         self.timeouts.attempt_failed()
-        progress = sum(map(_is_result, history.events[: history.at]))
+        progress = self._progress()
         if progress > self._last_failure.progress:
             turn.restart_count()
         final, actions = ([], "") if is_backpressure(error) else self._choose_policy(turn, error)
