@@ -8,6 +8,7 @@ if an argument points into the workspace, or it asks a `Workspace`. It was then 
 moves or removes. A file that it only *saves*, by overwriting it or appending to it, is its output, as a receipt is. It
 was given the whole workspace if its reads are hidden: it starts any program, imports from there, or is seen neither to
 read nor to save a file. C code may read unseen, so a step that saves was also given the other paths in its arguments.
+A step that only saves may start a program elsewhere, such as a mailer, if nothing points that program to the workspace.
 
 Python's audit events report programs and files, however their paths were obtained. What another process does for the
 step, such as an MCP server, is not seen.
@@ -62,6 +63,7 @@ class FileAccess:
         self._named: set[tuple[str, bytes]] = set()
         """The fields and paths that its arguments point to."""
         self._has_hidden_reads = False
+        self._has_started_program = False
         self.inputs: dict[str, set[bytes]] = {}
         """By field, the paths that it was given."""
         self.written: dict[str, set[bytes]] = {}
@@ -87,7 +89,10 @@ class FileAccess:
         for field in list(self._has_path_of):
             written = set(self.written.get(field, ()))
             edited = set(self._edited.get(field, ()))
-            is_explained = field in self.inputs or bool(written - edited)
+            if self._has_started_program:
+                is_explained = bool(written) and not edited and field not in self.inputs
+            else:
+                is_explained = field in self.inputs or bool(written - edited)
             if self._has_hidden_reads or not is_explained or len(written) > _READS_MAX:
                 self.give(field)
             elif field not in self.inputs:
@@ -167,6 +172,9 @@ class FileAccess:
         """Handle one of Python's audit events."""
         if event == "subprocess.Popen":
             self._started(command=arguments[1], directory=arguments[2])
+            self._has_hidden_reads |= self._mentions_workspace((arguments[3] or os.environ).values())
+        elif event == "os.posix_spawn" and self._has_started_program:
+            pass  # `subprocess` may start its program this way
         elif event == "os.system":
             self._started(command=arguments, directory=None)
         elif event == "open" and arguments[2] & os.O_ACCMODE == os.O_RDONLY:
@@ -187,8 +195,12 @@ class FileAccess:
                 is_own = all(path in self._overwritten[field] for field, path in self._locate(arguments[0]))
                 self._wrote(arguments[1], overwrites=is_own)
 
+    def _mentions_workspace(self, texts: Iterable[str | bytes]) -> bool:
+        return any(root[:-1] in os.fsencode(text) for text in texts for root in self._roots.values())
+
     def _started(self, command: Iterable[str | bytes], directory: str | None) -> None:
-        self._has_hidden_reads = True
+        self._has_started_program = True
+        self._has_hidden_reads |= self._mentions_workspace(command)
         for claim in self._claims.values():
             claim.activity.has_program = True
         self._give_workspace_of(directory or ".")

@@ -79,6 +79,11 @@ def save(folder: Path, name: str, mode: str = "w") -> int:
         return count(file.write("good"))
 
 
+def save_and_run(folder: Path, directory: str) -> int:
+    shell("true", directory)
+    return save(folder, "receipt")
+
+
 def save_atomically(folder: Path) -> int:
     with tempfile.NamedTemporaryFile("w", dir=folder, delete=False) as file:
         file.write("good")
@@ -166,6 +171,8 @@ PAYMENTS = {
     "once": lambda ctx, files: once(tool)(),
 }
 OTHERS = {
+    "save-and-mail": lambda ctx, files: ctx.step(save_and_run, files.path, "."),
+    "save-and-build": lambda ctx, files: ctx.step(save_and_run, files.path, "project"),
     "save": lambda ctx, files: ctx.step(save, files.path, "receipt"),
     "save-atomically": lambda ctx, files: ctx.step(save_atomically, files.path),
     "save-beside": save_beside_a_write,
@@ -218,13 +225,21 @@ async def test_changed_files_rerun_only_a_step_that_takes_them_as_input(spelling
     assert results == ([1, 1, 2, 2] if spelling in GIVEN else [1, 1, 1, 1])
 
 
-@pytest.mark.parametrize("spelling", ["save", "save-atomically", "save-beside", "append", "overwrite"])
+@pytest.mark.parametrize("spelling", ["save", "save-and-mail", "save-atomically", "save-beside", "append", "overwrite"])
 async def test_a_payment_that_only_saves_its_receipt_is_made_once_and_the_receipt_returns(spelling):
     async with start() as team:
         for code in ("good", "broken", "other"):
             assert await team.call(ANN, Say(f"{spelling} {code}"), timeout=20) == 1
             assert shell("cat code" if spelling == "overwrite" else "cat receipt", "project") == "good"
             await team.undo(ANN)
+
+
+async def test_a_saving_step_with_a_program_in_the_workspace_runs_again_with_a_warning(caplog):
+    async with start() as team:
+        await team.call(ANN, Say("save-and-build good"))
+        await team.undo(ANN)
+        assert await team.call(ANN, Say("save-and-build broken")) == 2
+    assert "step save_and_run runs again after an undo" in caplog.text
 
 
 async def test_a_payment_that_appends_to_a_changed_file_waits_for_a_decision():

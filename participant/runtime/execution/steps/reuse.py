@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from typing import TYPE_CHECKING
 
 from participant.agents.hosting.host import files_of
 from participant.agents.steps.table import Reuse
-from participant.effects.entries import DONE_BUT, State
+from participant.effects.entries import DONE_BUT, State, plain_name
 from protocol.epochs.journal import GIVEN, REUSED, WROTE, note_in
 
 if TYPE_CHECKING:
@@ -16,6 +17,8 @@ if TYPE_CHECKING:
     from participant.runtime.execution.steps.ledger_client import LedgerClient
     from participant.runtime.execution.steps.running import RunningSteps
     from protocol.undo.records import Effect
+
+log = logging.getLogger("cleancut.participant.steps")
 
 
 async def take_undone(
@@ -48,6 +51,14 @@ async def take_undone(
     if context.host.files is not None:
         inputs = inputs or files_of(context).unrecorded_inputs.get(old.token, "")
         if await files_of(context).manager.steps.is_stale(call, inputs):
+            if files and not call.harmless:
+                # A build that saves its output cannot be told from a payment that prints its receipt.
+                log.warning(
+                    "agent %s: step %s runs again after an undo, because files that it may have read have changed. "
+                    "If it pays, give it @cleancut.once or key=",
+                    context.host.id,
+                    plain_name(call.name),
+                )
             return Reuse()
     if result is None:
         return Reuse(doubt="its result is not recorded")
