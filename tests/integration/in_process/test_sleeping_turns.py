@@ -5,7 +5,9 @@ files.
 import asyncio
 import json
 import shutil
+import uuid
 from collections import Counter
+from functools import partial
 
 import msgspec
 import pytest
@@ -17,6 +19,7 @@ from participant import (
     CallFailed,
     CallTimeout,
     Context,
+    DidNotHappen,
     QuestionExpired,
     TakeRecorded,
     current,
@@ -338,6 +341,26 @@ async def test_a_turn_parked_by_new_code_can_be_settled_after_its_entries_are_pr
     await desk.host._driver.steps.prune((await desk.epoch()).number)
     await desk.says(3)
     assert (desk[ANN].did, PAID["new"]) == (["ask", "3"], 0)
+
+
+async def test_a_payment_that_got_a_rivals_result_can_be_settled_after_pruning(desk, monkeypatch):
+    async def pay_all(ctx):
+        for payee in payees:
+            await ctx.step(partial(pay, payee), name="payout")
+        return await ctx.ask("how many?", answer=int)
+
+    payees = [str(uuid.uuid4())]
+    monkeypatch.setitem(WAITS, "ask", pay_all)
+    await desk.asleep("ask")
+    payees.insert(0, str(uuid.uuid4()))
+    await desk.host._driver.steps.prune((await desk.epoch()).number)
+    with pytest.raises(Refused, match="decision"):
+        await desk.says(3)
+    (parked,) = desk.host.parked
+    await desk.settle(parked.token, DidNotHappen())
+    await desk.idle()
+    await desk.says(3)
+    assert (desk[ANN].did, [PAID[payee] for payee in payees]) == (["ask", "3"], [1, 1])
 
 
 def test_a_duration_for_sleeps_while_waiting_is_refused():
