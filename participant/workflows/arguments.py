@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import contextmanager
 from datetime import timedelta
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -9,9 +10,10 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from participant.agents.steps.rules import IN_STEP, is_async
 from protocol.errors import ConfigError, LimitExceeded, LocalProtocolError, Unsavable
 from protocol.ids import is_visible_text
+from protocol.limits import LABEL_BYTES_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from participant.agents.context import Context
     from participant.runtime.execution.turns.workflow_run import WorkflowRun
@@ -78,6 +80,33 @@ def status_line(status: object) -> str:
     text = str.__str__(status) if isinstance(status, str) else str(status)  # the value, if it is a member of an enum
     if len(text) > STATUS_CHARS_MAX:
         text = text[: STATUS_CHARS_MAX - 3] + "..."
+    return _one_line(text)
+
+
+def fitted_labels(labels: object) -> object:
+    """Fit each text into a label. Wrong types are left for the usual check."""
+    return _with_texts(labels, _label_line)
+
+
+def fitted_headers(headers: object) -> object:
+    """Remove control characters from each text. None is cut, since a header may be an id or a signature."""
+    return _with_texts(headers, _one_line)
+
+
+def _with_texts(values: object, fit: Callable[[str], str]) -> object:
+    if not isinstance(values, Mapping):
+        return values
+    return {name: fit(value) if isinstance(value, str) else value for name, value in values.items()}
+
+
+def _label_line(text: str) -> str:
+    line = _one_line(text)
+    if len(line.encode()) <= LABEL_BYTES_MAX:
+        return line
+    return line.encode()[: LABEL_BYTES_MAX - 3].decode(errors="ignore") + "..."
+
+
+def _one_line(text: str) -> str:
     if is_visible_text(text):
         return text
     return " ".join("".join(char if is_visible_text(char) else " " for char in text).split())

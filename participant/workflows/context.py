@@ -30,6 +30,8 @@ from participant.workflows.arguments import (
     MISTAKES,
     at_least_a_moment,
     at_least_zero,
+    fitted_headers,
+    fitted_labels,
     is_plain_function,
     note_mistake,
     noting_mistakes,
@@ -132,6 +134,8 @@ class WorkflowContext(Context):
         def send(self, target: object, message: object, *typed: object, **options: object) -> str | None:
             """As `Context.send`, but the message leaves now. A replay does not send it again."""
             sender, _ = self._exchange("send")
+            options["labels"] = fitted_labels(options.get("labels"))
+            options["headers"] = fitted_headers(options.get("headers"))
             token = super().send(target, message, *typed, **options)
             envelope, _ = self.sends.pop()
             message_id = sender.send(envelope, typed[0] if typed else message).id
@@ -240,7 +244,8 @@ class WorkflowContext(Context):
             definition = definition_of(workflow)
             agent = definition.agent_id(name)
             message = definition.input_message(arguments)
-            Context.send(self, agent, message, task=agent, labels={**labels_in(self.carried), **(labels or {})})
+            all_labels = fitted_labels({**labels_in(self.carried), **(labels or {})})
+            Context.send(self, agent, message, task=agent, labels=cast("Mapping[str, str]", all_labels))
         envelope, _ = self.sends.pop()
         start = replace(envelope, version=-envelope.version, begun_by="")  # see `Envelope.is_child_start`
         return ChildWorkflow(self, workflow, agent, sender.send(start, message))

@@ -252,3 +252,15 @@ async def test_a_group_that_is_not_retried_cancels_its_child(body, failures):
         await it.advance("2h")
         assert it.reasons
         assert "ship" not in World.done
+
+
+@pytest.mark.parametrize(
+    ("text", "label"), [("a\r\n\0b\ud800", "a b"), ("é" * 200, "é" * 125 + "...")], ids=["control", "long"]
+)
+async def test_any_text_can_be_passed_on_as_a_label(text, label):
+    async def body(ctx):
+        ctx.send("desk/main", Note("filed"), labels={"subject": text}, headers={"subject": text})
+        return await (await ctx.start(shipment, "1", labels={"subject": text})).result()
+
+    async with shop(body, child=lambda ctx, _: asyncio.sleep(0, ctx.labels["subject"])) as it:
+        assert (await it.result(), World.done) == (label, ["filed"])
