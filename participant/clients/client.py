@@ -21,7 +21,7 @@ from participant.agents.messaging.typed import AsyncHandler, M, PlainHandler, T,
 from participant.agents.steps.rules import nanoseconds
 from participant.clients.backend import Backend, InputOptions
 from participant.clients.workflow_handle import WorkflowHandle
-from participant.clients.workflow_start import start_run
+from participant.clients.workflow_start import has_same_arguments, start_run
 from participant.logs.inputs import check_token
 from participant.runtime.api.calling.api_link import NOT_REACHED, ApiLink
 from participant.runtime.api.calling.stream import Stream
@@ -483,7 +483,12 @@ class Client(UndoMethods):
         ingest = functools.partial(
             self.ingest, agent, message, call=True, labels=labels, headers=headers, timeout=timeout
         )
-        token = await start_run(self, agent, ingest, timeout)
+        try:
+            token = await start_run(self, agent, ingest, timeout)
+        except Refused as error:
+            if error.code == "token-conflict" and await has_same_arguments(self, agent, message, timeout):
+                return WorkflowHandle(self, definition, agent)
+            raise
         return WorkflowHandle(self, definition, agent, token=token, started_with=message)
 
     def workflow(self, workflow: type[Workflow[T, *Arguments]], name: str, /) -> WorkflowHandle[T]:

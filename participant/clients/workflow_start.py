@@ -9,6 +9,7 @@ from __future__ import annotations
 import secrets
 from typing import TYPE_CHECKING, Final
 
+from participant.workflows.definition import arguments_digest
 from participant.workflows.messages import NOT_STARTED, Describe, Outcome
 from protocol.errors import Refused
 from protocol.limits import TOKEN_CHARS_MAX
@@ -33,6 +34,12 @@ async def start_run(client: Client, agent: str, ingest: Callable[..., Awaitable[
     token = await _current_token(client, agent, seconds)
     await ingest(token=token)  # for a name in use, this checks the arguments
     return token
+
+
+async def has_same_arguments(client: Client, agent: str, message: object, seconds: float | None) -> bool:
+    """Whether a start equals the first, apart from fields that a deploy has added or removed since."""
+    outcome = await client.call(agent, Describe(), answer=Outcome, timeout=seconds)
+    return outcome.arguments == arguments_digest(message)
 
 
 async def _current_token(client: Client, agent: str, seconds: float | None) -> str:

@@ -36,7 +36,7 @@ from participant.state.encoding.canonical import canonical_encoding
 from participant.state.fields import value
 from participant.workflows.arguments import noting_mistakes
 from participant.workflows.context import WorkflowContext
-from participant.workflows.definition import Workflow
+from participant.workflows.definition import Workflow, arguments_digest
 from participant.workflows.late import LATE_BYTES_MAX
 from participant.workflows.messages import (
     CANCELLED,
@@ -71,6 +71,8 @@ _EXPIRY_CHECK_SECONDS_MAX: Final = 365 * 86_400
 """Even a name that is kept forever is checked this often, since a deploy may shorten ``keep``."""
 _EPOCHS_MARGIN: Final = 2
 """The steps of a run are closed by an epoch that begins after its end, and one may be open at that time."""
+_START_BYTES_MAX: Final = 4_096
+"""Larger arguments are only kept as a digest, so that finished workflows stay small."""
 _ROLLOUT_SECONDS: Final = 3_600
 """For this long after a worker has set a schedule, a worker without it may just be waiting to be replaced."""
 
@@ -82,6 +84,8 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
 
     outcome = value(Outcome | None, default=None)
     input_digest = value(bytes, default=b"")
+    started_with = value(tuple[str, int, bytes] | None, default=None)
+    """The type, version and body of the start. A deploy that removes a field changes the digest of the same input."""
     early = value(list[bytes], default=[])
     late = value(list[bytes], default=[])
     turns_used = value(int, default=0)
@@ -113,7 +117,7 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
         arguments = self.definition.arguments_in(message)
         digest = intent_digest(canonical_encoding(message))
         if self.outcome is not None:
-            return self._repeat(ctx, self.outcome, digest)
+            return self._repeat(ctx, self.outcome, digest, message)
         if (failure := self._other_run(ctx)) is not None:
             # A second run would have other step ids, and would repeat the first one's payments.
             raise Unhandled(failure.problem(self.id))
@@ -154,6 +158,7 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
     def _end(self, ctx: Context, outcome: Outcome, digest: bytes, receiver: Receiver) -> None:
         self.outcome = _in_task_of(ctx.host.mailbox[0][0], replace(outcome, status=status_of(ctx.host, ctx.turn_id)))
         self.input_digest = digest
+        self.started_with = _content_of(ctx.host.mailbox[0][0])
         is_reused = self.turns_used > 0
         if self._is_keyed_by_name(ctx):
             self.used_in_epoch = _kept_epochs(ctx)[1]
@@ -166,12 +171,12 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
     def _is_keyed_by_name(self, ctx: Context) -> bool:
         return ctx.source == OUTSIDE and ctx.origin == self.id
 
-    def _repeat(self, ctx: Context, outcome: Outcome, digest: bytes) -> object:
+    def _repeat(self, ctx: Context, outcome: Outcome, digest: bytes, message: object) -> object:
         if ctx.cancelled:
             raise CancelledError  # this is the first run, restarted after it had saved its outcome
         start = ctx.host.mailbox[0][0]
         if not ctx.committed:
-            if digest != self.input_digest:
+            if digest != self.input_digest and arguments_digest(message) != self._digest_now(self.started_with):
                 reason = f"workflow {self.id} has already run with other arguments. Give each run its own name"
                 log.warning("%s", reason)
                 return self._turn_away(start, reason)
@@ -252,21 +257,27 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
     def on_describe(self, ctx: ReadContext, _describe: Describe) -> Outcome:
         saved: Outcome | None = self.outcome
         if saved is not None:
-            return saved
+            return replace(saved, arguments=self._digest_now(self.started_with))
         host, sleeping_turn = ctx.open_work()
         if sleeping_turn is not None:
-            return _in_task_of(sleeping_turn.messages[0], Outcome(RUNNING, sleeping_turn.status))
+            return self._open_run(sleeping_turn.messages[0], Outcome(RUNNING, sleeping_turn.status))
         outcome = Outcome() if host is None else self._progress(host)
         has_no_purpose = bool(self.changed_at) and not (self.early or self.turns_used)
         return replace(outcome, was_dropped=outcome.state == NOT_STARTED and has_no_purpose)
 
+    def _open_run(self, start: Envelope, outcome: Outcome) -> Outcome:
+        return replace(_in_task_of(start, outcome), arguments=self._digest_now(_content_of(start)))
+
+    def _digest_now(self, content: tuple[str, int, bytes] | None) -> bytes:
+        return b"" if content is None else self.definition.digest_as_read_now(*content)
+
     def _progress(self, host: AgentHost) -> Outcome:
         for message, _ in host.unhandled():
             if self.definition.is_input(message.type):
-                return _in_task_of(message, Outcome(RUNNING, status_of(host, message.turn_id)))
+                return self._open_run(message, Outcome(RUNNING, status_of(host, message.turn_id)))
         for letter in host.dead_letters.all():
             if self.definition.is_input(letter.message.type):
-                return _in_task_of(letter.message, Outcome(FAILED, status_in(letter.steps), reason=letter.reason))
+                return self._open_run(letter.message, Outcome(FAILED, status_in(letter.steps), reason=letter.reason))
         return Outcome()
 
     @handler
@@ -344,6 +355,7 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
             return
         self.outcome = None
         self.input_digest = b""
+        self.started_with = None
         self.late = []
         self._check_expiry_in(ctx, max(age, KEYS_KEPT_SECONDS - age))  # the pauses double, as under an old savepoint
 
@@ -373,6 +385,11 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
             planned = planned.astimezone(ZoneInfo(definition.schedule.zone))
         arguments = (planned,) if definition.takes_time else ()
         Context.send(ctx, agent, definition.input_message(arguments), task=agent)
+
+
+def _content_of(start: Envelope) -> tuple[str, int, bytes] | None:
+    version = abs(start.version)  # a call's is negative
+    return (start.type, version, bytes(start.body)) if len(start.body) <= _START_BYTES_MAX else None
 
 
 def _in_task_of(start: Envelope, outcome: Outcome) -> Outcome:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import typing
 from collections.abc import Callable, Coroutine, Mapping
+from contextlib import suppress
 from datetime import datetime
 from types import SimpleNamespace
 from typing import Any, ClassVar, Generic, TypeVar, TypeVarTuple
@@ -12,8 +13,10 @@ from typing import Any, ClassVar, Generic, TypeVar, TypeVarTuple
 import msgspec
 
 from participant.agents.agent import Agent
-from participant.agents.calls.answer_types import as_defined_now, encode_answer, type_named
+from participant.agents.calls.answer_types import as_defined_now, encode_answer, schema_of, type_named
 from participant.agents.messaging.message_types import class_of, is_message_type, message, named, subclasses_of
+from participant.effects.entries import intent_digest
+from participant.state.encoding.canonical import canonical_encoding
 from participant.workflows.messages import DONE, Outcome, SetSchedule
 from protocol.ids import agent_id
 
@@ -21,6 +24,11 @@ R = TypeVar("R")
 Arguments = TypeVarTuple("Arguments")
 
 _POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+
+
+def arguments_digest(input_message: object) -> bytes:
+    """Identify the arguments of a start."""
+    return intent_digest(type(input_message).__name__.encode() + canonical_encoding(input_message))
 
 
 class Definition:
@@ -90,6 +98,15 @@ class Definition:
         if isinstance(input_message, self._arguments_type):
             return msgspec.structs.astuple(input_message)
         return (input_message,)
+
+    def digest_as_read_now(self, type_name: str, version: int, body: bytes) -> bytes:
+        """Return the `arguments_digest` of an earlier start under the current classes, or b"" if it is unreadable."""
+        for declared in (*self.input_types, *subclasses_of(self.input_types[-1])):
+            name, current_version, old_names = named(declared)
+            if type_name in (name, *old_names) and version == current_version:
+                with suppress(Exception):  # a class's own validation may raise anything
+                    return arguments_digest(schema_of(declared).decode(body))
+        return b""
 
     def encode_result(self, result: object, agent: str, *, strict: bool) -> tuple[str, bytes]:
         """Return the name of a result's type, and its encoding."""

@@ -44,6 +44,8 @@ class Outcome(msgspec.Struct, frozen=True):
     """That message's idempotency key, if it was an external call."""
     was_dropped: bool = False
     """Its agent exists without a run or a message, as after a start that was cancelled before it ran."""
+    arguments: bytes = b""
+    """In an answer to `Describe`: the digest of its arguments as the current code reads them, if that is known."""
 
     def value(self, agent: str, result_type: object) -> Any:  # noqa: ANN401 - the workflow's own type
         """Return the result, or raise the error with which the workflow has ended."""

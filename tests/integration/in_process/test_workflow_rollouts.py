@@ -10,6 +10,7 @@ from cleancut import Say
 from cleancut.testing import Cluster
 from participant.agents.messaging.messages import MessageRegistry
 from participant.agents.versions.catalog import decode_catalog, encode_catalog
+from protocol.errors import Refused
 from protocol.limits import CATALOG_CHARS_MAX, ROLLOUT_GRACE_NS
 
 AFTER_GRACE = ROLLOUT_GRACE_NS / 1e9 + 1
@@ -344,3 +345,17 @@ async def test_a_consumed_message_is_not_held_when_a_restore_delivers_it_again(s
         await shop.cluster.restore(before_the_message)
         assert await shop.finish() == {"cents": 5}
         assert shop.paid == ["deposit", 5]
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+async def test_a_second_start_without_a_removed_field_has_the_same_arguments(shop_with, has_ended):
+    async with shop_with("start", NOTE) as shop:
+        await shop.cluster.client.start(shop.app.order, "1", shop.app.SAMPLE)
+        if has_ended:
+            await shop.finish()
+        await shop.deploy(PLAIN)
+        team = shop.cluster.client
+        again = await team.start(shop.app.order, "1", shop.app.SAMPLE)
+        with pytest.raises(Refused, match="token"):
+            await team.start(shop.app.order, "1", shop.app.Data(6))
+        assert await shop.finish() == await again.result() == await team.call("order/1", shop.app.SAMPLE)
