@@ -149,7 +149,7 @@ def test_check_advises_patched_and_requires_the_old_branch_for_old_turns(shop):
     shop.start("killed")
     advice = "advice: to edit a handler while its turns are open, put the new steps under `if ctx.patched("
     cases = {
-        "": (*FITS, "no open turn needs the old branch of any"),
+        "": FITS,
         "step": (1, advice),
         "no-step": (6, advice),
         "patched": (*FITS, "keep the old branch of 'billing' for 2 open turns, as at desk/a"),

@@ -65,3 +65,5 @@ def test_staff_follow_a_batch_to_an_invoice_that_waits_and_one_that_keeps_failin
     tab.open("tasks/settle%2Fmay-14")
     tab.shows("retrying", heading)
     tab.shows("the mail server is down", tab.card("Waits for"))
+    tab.expect(tab.page.locator(".substep").first).to_be_visible()
+    tab.expect(tab.page.locator(".substep", has_text="in doubt")).to_have_count(0)

@@ -83,6 +83,17 @@ _NOTHING: Final = frozenset(map(encode_plainly, (None, "", b"", (), {})))
 count as the same order."""
 
 
+def _unencodable_part(value: object, depth: int = 4) -> object:
+    """Find the item that keeps a container from being encoded. `depth` ends the search in a cycle."""
+    if depth and isinstance(value, tuple | list | dict):
+        for item in value.values() if isinstance(value, dict) else value:
+            try:
+                _encode_intent(item)
+            except ENCODE_ERRORS:
+                return _unencodable_part(item, depth - 1)
+    return value
+
+
 def encoded_intent(agent: str, step: str, intent: object) -> bytes:
     """Encode what must be the same when the turn runs again.
 
@@ -94,8 +105,8 @@ def encoded_intent(agent: str, step: str, intent: object) -> bytes:
     except ENCODE_ERRORS as error:
         raise Unsavable(
             agent,
-            f"arguments of step {step}",
-            type_name(intent),
+            f"arguments of step {step}: a value",
+            type_name(_unencodable_part(intent)),
             f"the arguments cannot be compared on replay ({error}); specify the identifying values with intent=(...), "
             "or bind a client or a callback to the function: ctx.step(functools.partial(function, client), ...)",
         ) from None

@@ -214,12 +214,13 @@ def patched_shop():
     return [shop(Old)]
 
 
-async def test_check_keeps_old_branches_for_a_dead_letter(program, tmp_path):
+async def test_check_mentions_no_patches_for_a_dead_letter_without_any(program, tmp_path):
     async with program(shop(Old, is_broken=True)) as team:
         await team.ingest("shop/main", Say("fetch"))
         await until(lambda: team.dead_letters)
     output = await command("check", "--dir", tmp_path / "data", "--app", f"{__name__}:patched_shop")
-    assert "keep all old branches" in output
+    assert "1 dead letter" in output
+    assert "patched:" not in output
     assert "can go" not in output
 
 

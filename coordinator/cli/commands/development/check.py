@@ -254,9 +254,9 @@ def _print_report(report: Any, by_level: dict[str, list[Any]], since: str) -> No
         say(f"advice: {_PATCH_ADVICE}")
     is_complete = not (by_level["problem"] or by_level["untried"] or report.with_dead_letters)
     _print_patches(report.patches, is_complete=is_complete)
-    if report.with_dead_letters:
+    if report.patches and report.with_dead_letters:
         agent = min(report.with_dead_letters)
-        say(f"patched: if you use ctx.patched, keep all old branches while there are dead letters, as at {agent}")
+        say(f"patched: keep all old branches while there are dead letters, as at {agent}")
     nouns = {
         "agents": "agent",
         "messages": "waiting message",
@@ -276,8 +276,6 @@ def _print_patches(patches: dict[str, set[str]], *, is_complete: bool) -> None:
             say(f"patched: keep the old branch of {name!r} for {plural(len(agents), 'open turn')}, as at {min(agents)}")
         elif is_complete:
             say(f"patched: no open turn needs the old branch of {name!r}; it can go once no worker has older code")
-    if is_complete and not patches:
-        say("patched: no open turn needs the old branch of any ctx.patched; they can go once no worker has older code")
 
 
 by_time(check)

@@ -46,9 +46,10 @@ const Section = ({ title, rows = [], children }) =>
   rows.length > 0 && html`<div class="part"><h3>${title}</h3><div>${rows.map(children)}</div></div>`;
 
 /** `[label, tone]` for a step's outcome. Only the record's `how`, not an error, proves that it had no effect. */
-export function stepOutcome({ kind, state, how }) {
+export function stepOutcome({ kind, state, how }, turn) {
   if (how === "in-doubt") {
-    return ["in doubt", "warn"];
+    // A step that waits for an operator is open. A failed one in an open turn needs no decision so far.
+    return [state === "failed" && turn?.outcome === "open" ? "raised" : "in doubt", "warn"];
   }
   if (how === "recorded") {
     return ["from the record", state === "failed" ? "bad" : "plain"];
@@ -65,8 +66,8 @@ export function stepOutcome({ kind, state, how }) {
   return state === "done" ? ["", { question: "warn", call: "plain" }[kind] ?? "good"] : [state, "plain"];
 }
 
-export function StepBadges({ step }) {
-  const [word, tone] = stepOutcome(step);
+export function StepBadges({ step, turn }) {
+  const [word, tone] = stepOutcome(step, turn);
   return html`
     ${word && html`<${Badge} word=${word} tone=${tone} />`}
     ${step.runs > 1 && html`<${Badge} word="ran ${step.runs_exact ? "" : "at least "}${step.runs} times" />`}
@@ -77,7 +78,7 @@ const isModel = (step) => step.kind === "step" && /^model\b/.test(step.name);
 const TextOrTree = ({ value }) =>
   typeof value === "string" ? html`<p class="said">${value}</p>` : html`<${Tree} value=${value} />`;
 
-function Step(step) {
+function Step(step, turn) {
   const model = isModel(step);
   const prompt = model && step.arguments !== "()" && unquoted(step.arguments);
   const result = step.result ?? undefined;
@@ -97,7 +98,7 @@ function Step(step) {
           `}
         </span>
         ${!model && isShort(result) && html`<span class="dim">→</span><${Tree} value=${result} />`}
-        <${StepBadges} step=${step} />
+        <${StepBadges} step=${step} turn=${turn} />
       </div>
       <div class="meta">${details.filter(Boolean).map((text) => html`<span>${text}</span>`)}</div>
       ${step.reason && html`<p class=${stepOutcome(step)[1] === "bad" ? "reason" : "mono"}>${step.reason}</p>`}
@@ -127,7 +128,7 @@ export const TurnDetail = ({ turn }) => html`
       <${Note} tone=${toneOf(turn.outcome) === "bad" ? "bad" : "warn"}><${ApiText} text=${turn.reason} /><//>
     `}
     <${Section} title="Message" rows=${[turn.message]}>${(message) => html`<${Tree} value=${message.body} />`}<//>
-    <${Section} title="Steps" rows=${turn.steps}>${Step}<//>
+    <${Section} title="Steps" rows=${turn.steps}>${(step) => Step(step, turn)}<//>
     <${Section} title="Changed" rows=${turn.fields}>${(field) => html`<code>${field}</code> `}<//>
     <${Section} title="Sent" rows=${turn.sends}>
       ${(message) => html`<${Message} message=${message} note="to ${message.target}" />`}

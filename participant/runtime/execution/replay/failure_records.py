@@ -136,6 +136,9 @@ class FailureRecords:
         """Add a call that is in progress to these records."""
         if (call := operation.call or operation.request) is not None:
             position, step = self._new_record(call, "open")
+            is_retried = isinstance(call, StepCall) and call.idempotent and not operation.parks
+            if is_retried and step.course is not None and step.course.how == IN_DOUBT:
+                step.course.how = ""  # it has no outcome yet, and needs no decision
             records[position] = merge_step(records.get(position), step)
 
     def _find_record(self, call: Call | Envelope) -> Step | None:

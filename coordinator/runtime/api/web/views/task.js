@@ -139,7 +139,7 @@ function Timeline({ task, chosen }) {
                 <div class="substep">
                   <span class="name" style=${indent(turn.depth + (turn.depth ? 1.6 : 0.8))}>
                     <span class="cut">${stepName(step)}</span>
-                    <${StepBadges} step=${step} />
+                    <${StepBadges} step=${step} turn=${turn} />
                     ${turn.undone && step.kind === "step" && step.state === "done" && step.how !== "recorded" && html`
                       <${Badge} word="stays done" tone="good" />
                     `}

@@ -11,6 +11,7 @@ import pytest
 from participant.agents.steps.arguments import encoded_intent
 from participant.agents.steps.legacy import compared as arguments_of
 from participant.effects.entries import UNKNOWN_ARGUMENTS
+from protocol.errors import Unsavable
 
 
 async def charge(order: str, cents: int = 5) -> None: ...
@@ -112,3 +113,11 @@ def test_the_texts_in_a_set_of_a_model_are_sorted_and_all_else_keeps_its_order()
     found = msgspec.msgpack.decode(encoded_intent("a/b", "search", search))
     as_before = search.model_dump(mode="json")["filters"]["all"][1]["years"]
     assert found == {"words": ["z", "a"], "filters": {"all": [None, {"tags": tags, "years": as_before}]}}
+
+
+def test_the_error_for_a_client_as_an_argument_names_its_type():
+    class MailClient:
+        pass
+
+    with pytest.raises(Unsavable, match=r"a value of type \S*MailClient cannot be saved"):
+        encoded_intent("a/b", "mail", (("ann",), {"client": MailClient()}))
