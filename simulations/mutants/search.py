@@ -301,7 +301,7 @@ EXPECTED_INVARIANTS: Final = {
     "wait-ignores-timers": "I95",
     "paused-turn-continues": "I96",
     "restart-forgets-pause": "I96",
-    "workflow-sends-again": "I6",
+    "workflow-sends-again": "I140",
     "workflow-receives-in-any-order": "I29",
     "workflow-timeout-forgotten": "I140",
     "workflow-message-stays": "I17",

@@ -44,6 +44,7 @@ class Payroll:
     plan: Plan
     random: Prng
     trace: Callable[[str], None]
+    now: Callable[[], int] = lambda: 0
     violations: list[Violation] = field(default_factory=list)
     """They are raised later, because an exception in a handler would only fail its turn."""
     booked: dict[str, str] = field(default_factory=dict)
@@ -64,9 +65,11 @@ class Payroll:
     begun: set[str] = field(default_factory=set)
     returned: dict[str, int] = field(default_factory=dict)
     """For each payee, the release in which the payment first returned."""
+    last_result_at: int | None = None
+    """When the newest of those first returned."""
     has_failed: bool = False
     was_interrupted: bool = False
-    """Whether a crash or rollback came while a payment had begun and never returned."""
+    """Whether a crash or rollback came while a payment had begun, and had no durable result."""
     was_swapped_midway: bool = False
     """Whether the release changed before both of the first two payees were paid."""
     needs_release_1: bool = False
@@ -134,6 +137,8 @@ class Payroll:
         self.receipts[payee] = receipt
         self.furthest = max(self.furthest, len(self.receipts))
         self.unread_notes.discard(START)
+        if payee not in self.returned:
+            self.last_result_at = self.now()
         first_release = self.returned.setdefault(payee, self.release)
         is_reworded = self.plan.edit == "reword-step" and first_release != self.release
         if is_reworded and self.plan.spelling == "refuse":
@@ -164,6 +169,11 @@ class Payroll:
         """Record a crash or a rollback."""
         self.was_interrupted |= bool(self.begun - self.returned.keys())
         self.unread_notes |= self.unused_notes
+
+    def may_lose_results(self, since: int) -> None:
+        """Record that a crash may have taken the results since this time, and left only their claims."""
+        if self.last_result_at is not None and self.last_result_at >= since:
+            self.was_interrupted = True
 
     def stopped(self, release: int, reason: str) -> None:
         """Check a parked turn or a dead letter."""

@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 _PAYROLLS: Final = 8
 _POLL_SECONDS: Final = 0.25
 _FINISH_NS: Final = 30 * SECOND
+_UNSYNCED_NS: Final = 60 * MS
+"""With a local turn log, a result's sync begins up to 20 ms after it has returned, and takes time too."""
 
 
 class Payrolls(WorkloadWithoutTotal):
@@ -59,7 +61,13 @@ class Payrolls(WorkloadWithoutTotal):
         plan = generate_plan(random, strict=self.strict)
         agent = f"{plan.kind}/{name}"
         cluster.trace.note(0, agent, "Plan", repr(plan))
-        return Payroll(agent, plan, random, lambda text: cluster.trace.note(cluster.world.now, agent, "Payroll", text))
+        return Payroll(
+            agent,
+            plan,
+            random,
+            lambda text: cluster.trace.note(cluster.world.now, agent, "Payroll", text),
+            now=lambda: cluster.world.now,
+        )
 
     def _payroll_of(self, agent: str) -> Payroll:
         return self._payrolls[agent.partition("/")[2]]
@@ -77,6 +85,9 @@ class Payrolls(WorkloadWithoutTotal):
             return
         if previous.ended != "left":
             self._interrupt()
+            if self.options.turns and not self.options.database:
+                for payroll in self._payrolls.values():
+                    payroll.may_lose_results(since=previous.now - _UNSYNCED_NS)
         elif self.options.nodes == 1:
             self._check_release(previous)
 
