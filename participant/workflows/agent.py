@@ -108,7 +108,8 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
 
     def __cleancut_program__(self) -> tuple[object, ...]:
         # Removing a field changes the arguments of steps, calls and sends, although no function has changed.
-        return type(self), fields_digest(type(self))
+        cls: Any = type(self)
+        return cls, fields_digest(cls)
 
     # --- the function -------------------------------------------------------------------------------------------------
 

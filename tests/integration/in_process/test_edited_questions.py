@@ -29,13 +29,9 @@ def is_asking(team, text):
     return host and any(asked.answer and text.encode() in asked.question for asked in host.questions.values())
 
 
-@pytest.mark.parametrize(
-    "intent", [{}, pytest.param({"intent": 5}, marks=pytest.mark.thorough)], ids=["no intent", "intent"]
-)
-@pytest.mark.parametrize(
-    "deploys",
-    ["0101", "1010", *(pytest.param(order, marks=pytest.mark.thorough) for order in ("101", "0111", "100101"))],
-)
+@pytest.mark.thorough(but=[f"{edit}-{deploys}-no intent" for edit in EDITS for deploys in ("0101", "1010")])
+@pytest.mark.parametrize("intent", [{}, {"intent": 5}], ids=["no intent", "intent"])
+@pytest.mark.parametrize("deploys", ["0101", "1010", "101", "0111", "100101"])
 @pytest.mark.parametrize("edit", EDITS)
 async def test_an_edited_question_is_listed_once_and_keeps_its_answer(tmp_path, edit, deploys, intent):
     """The question is answered before the last deploy."""

@@ -142,7 +142,7 @@ async def test_the_results_of_one_turn_are_bounded(monkeypatch):
             await ctx.step(bytes, MIB)
 
     monkeypatch.setattr(dispatch, "TURN_RESULTS_BYTES_MAX", 2 * MIB)
-    assert "several turns" in await refusal(work)
+    assert "Split the work" in await refusal(work)
 
 
 async def test_a_codec_that_raises_ends_its_step_and_one_that_is_missing_is_reported():

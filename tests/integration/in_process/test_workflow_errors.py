@@ -51,14 +51,8 @@ def saga(fail=FAILURES["step"], compensate=COMPENSATIONS["ran undo('undo')"]):
     return body
 
 
-@pytest.mark.parametrize(
-    ("failure", "compensation"),
-    [
-        pytest.param(failure, name, marks=() if failure == "step" or "sent" in name else pytest.mark.thorough)
-        for failure in FAILURES
-        for name in COMPENSATIONS
-    ],
-)
+@pytest.mark.parametrize("compensation", COMPENSATIONS)
+@pytest.mark.parametrize("failure", FAILURES)
 async def test_a_saga_continues_only_after_a_confirmation(failure, compensation):
     body = saga(FAILURES[failure], COMPENSATIONS[compensation])
     async with shop(body, child=at_once, outages={"fly": 1, "declined": 1}) as it:

@@ -113,7 +113,7 @@ async def test_a_schedule_runs_once_for_each_time_and_can_be_backfilled(rig):
         await ctx.step(act, f"{planned:%H:%M}")
 
     await rig.host(job)
-    await rig.advance("1h", "1h")
+    await rig.advance("31m", "62m")  # a restart in a test cluster misses the virtual time since the last turn
     await rig.result(await rig.team.start(job, "backfill", START - timedelta(minutes=30)))
     assert effects == ["00:30", "01:30", "23:30"]
 
