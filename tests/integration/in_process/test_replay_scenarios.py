@@ -44,6 +44,12 @@ async def pay_once(cents, invoice) -> int:
     return await pay(cents, invoice)
 
 
+@once(cut_off="repeat")
+async def nested_run(prompt) -> int:
+    """It is matched by its input, as a framework's run is."""
+    return await pay(prompt)
+
+
 @dataclasses.dataclass
 class Api:
     key: str
@@ -87,6 +93,7 @@ def vocabulary(ctx):
 
     return {
         **{part.__name__: part for part in (pay, pay_once, decline, caught, closure, patched, Api, Payment, Say)},
+        "nested_run": nested_run,
         "step": ctx.step,
         "call": ctx.call,
         "ask": functools.partial(ctx.ask, answer=int),
