@@ -171,7 +171,7 @@ async def test_reordered_calls_get_their_own_records(tmp_path, how):
     assert PAID == ["A", "B"]
 
 
-@pytest.mark.parametrize("how", ["secret", "subclass or base", "dataclass", "closure"])
+@pytest.mark.parametrize("how", ["secret", "bare secret", "private", "subclass or base", "dataclass", "closure"])
 async def test_another_call_does_not_get_the_record(tmp_path, how):
     reason = await replayed(tmp_path, DIFFERENT[how], "A", "B")
     assert ("Order(number='B')" if how == "dataclass" else "differ in a part that is not shown") in reason
