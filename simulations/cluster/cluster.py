@@ -16,6 +16,7 @@ from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from participant.agents.hosting.host import AgentHost
+from participant.state.warn_once import warn_once
 from protocol.channels.frames import FrameCodec
 from protocol.control.messages import Registered, Restore, StartEpoch, TopologyChanged
 from protocol.epochs.digests import manifest_key, snapshot_key
@@ -242,6 +243,7 @@ class SimulatedCluster:
         with ExitStack() as stack:
             stack.callback(disarm_failpoints)
             watch_failpoints(self._on_failpoint)
+            warn_once.cache_clear()  # warnings enter the trace, so earlier runs of this process must not silence them
             handler = _TraceHandler(self)
             for name in _LOGGERS:
                 logger = logging.getLogger(name)
