@@ -36,6 +36,7 @@ async def beyond_the_bare_framework(folder, adapter, *functions):
     return more
 
 
+@pytest.mark.thorough(but=["pydantic_ai_programs-arguments0"])
 @pytest.mark.parametrize(
     ("programs", "arguments"),
     [

@@ -42,7 +42,7 @@ def asked(rig):
     return sorted(names_in(" ".join((rig.model_calls() + rig.tool_calls()).elements())))
 
 
-@pytest.mark.thorough(but=["request-True", "tool-False", "graph-False", "pydantic_ai-False", "openai_agents-False"])
+@pytest.mark.thorough(but=["request-True", "pydantic_ai-False"])
 @pytest.mark.parametrize(("how", "together"), [(how, together) for how in WAYS for together in (False, True)])
 def test_each_request_gets_its_own_answer_and_none_is_repeated(rig, how, together):
     talk = TALK, how, "It is {now}. Who is {name}?"
@@ -241,7 +241,7 @@ ONE_PROMPT = TALK.replace(":talk", ":with_one_prompt")
 FRAMEWORKS = ["graph", "pydantic_ai", "openai_agents"]
 
 
-@pytest.mark.thorough(but=["graph-object-True", "pydantic_ai-settings-False", "openai_agents-object-True"])
+@pytest.mark.thorough(but=["graph-object-True"])
 @pytest.mark.parametrize("together", [False, True])
 @pytest.mark.parametrize("where", ["object", "settings"])
 @pytest.mark.parametrize("how", FRAMEWORKS)

@@ -255,6 +255,7 @@ async def charges_after_regenerate(shop):
     return len(shop.calls)
 
 
+@pytest.mark.thorough(but=["pydantic"])
 async def test_messages_during_a_tool_lose_neither_its_result_nor_each_other(shop):
     replies = [asyncio.create_task(shop.say("book"))]
     await until(lambda: shop.calls)

@@ -6,7 +6,7 @@ PROGRAMS = "tests.frameworks.team_programs:tests.frameworks.edited_input_program
 WAYS = ["request", "graph", "pydantic_ai", "openai_agents"]
 
 
-@pytest.mark.thorough(but=["request-added", "request-later", "graph-renamed", "pydantic_ai-field"])
+@pytest.mark.thorough(but=["request-added", "pydantic_ai-field"])
 @pytest.mark.parametrize("edit", ["added", "hidden", "renamed", "changed", "field", "later"])
 @pytest.mark.parametrize("how", WAYS)
 def test_an_edit_and_its_rollback_need_no_operator(rig, how, edit):

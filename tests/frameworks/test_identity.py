@@ -9,7 +9,7 @@ FRAMEWORKS = ["graph", "pydantic_ai", "openai_agents"]
 PLACES = ["system", "list", "number", "private", "reused", "large", "deep", "model", "temperature", "prebuilt"]
 
 
-@pytest.mark.thorough(but=["graph-list", "pydantic_ai-system", "openai_agents-model"])
+@pytest.mark.thorough(but=["graph-list"])
 @pytest.mark.parametrize("where", [*PLACES, "declared", "variable"])
 @pytest.mark.parametrize("how", FRAMEWORKS)
 def test_a_run_gets_only_its_own_record_even_after_a_deploy(rig, how, where):
@@ -32,7 +32,7 @@ def test_a_request_gets_only_its_own_record(rig, how, where):
     assert rig.run(*program, [3, 2, 1]) == {number: number for number in "123"}
 
 
-@pytest.mark.thorough(but=["graph-run-1", "pydantic_ai-outer-1"])
+@pytest.mark.thorough(but=["graph-run-1"])
 @pytest.mark.parametrize("parallel", [1, 2])
 @pytest.mark.parametrize("deps_from", ["module", "outer", "node", "run"])
 @pytest.mark.parametrize("how", FRAMEWORKS)

@@ -13,19 +13,7 @@ IN_FULL = {
 }
 
 
-@pytest.mark.thorough(
-    but=[
-        "deep_default_back_end",
-        "deep_approval_in_a_sub_agent",
-        "swarm",
-        "human_in_the_loop",
-        "model_fallback",
-        "summarization",
-        "tool_retry",
-        "graph_in_a_tool_with_a_question",
-        "nodes_side_by_side_with_a_retry_policy",
-    ]
-)
+@pytest.mark.thorough(but=["deep_default_back_end", "human_in_the_loop", "tool_retry"])
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", cases(COMPARED, {}))
 def test_a_program_behaves_the_same_as_without_cleancut(request, name):

@@ -61,6 +61,7 @@ async def pays_in_a_thread(folder, how):
     return paid, any("outside of a turn, so it is not recorded" in record.getMessage() for record in log.buffer)
 
 
+@pytest.mark.thorough(but=["in_block", "bare_thread"])
 @pytest.mark.parametrize("how", ["in_block", "on_the_loop", "lasting_pool", "bare_thread", "left_behind"])
 def test_a_tool_works_in_any_thread_and_the_log_warns_if_a_running_node_cannot_make_it_a_step(rig, how):
     assert rig.run(HERE + "pays_in_a_thread", how) == [[["ann", "unset"]], how not in {"in_block", "left_behind"}]

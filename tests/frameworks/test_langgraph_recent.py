@@ -92,6 +92,7 @@ def drawn_graph(lg, seen, held, **settings):
     return lg.chain(first, second, **settings), seed_of
 
 
+@pytest.mark.thorough(but=["0", "3"])
 @pytest.mark.parametrize("seed", range(4))
 async def test_nodes_see_the_same_messages_as_with_langgraphs_own_checkpointer(lg, seed):
     from langchain_core.messages import HumanMessage

@@ -15,7 +15,7 @@ STOPS = [
 ]
 
 
-@pytest.mark.thorough(but=["langgraph-pydantic_ai", "pydantic_ai-openai_agents"])
+@pytest.mark.thorough(but=["langgraph-pydantic_ai"])
 @pytest.mark.parametrize(("outer", "inner"), PAIRS)
 def test_the_run_continues_and_a_payment_after_it_is_in_doubt(rig, outer, inner):
     talk, buys = (TALK, outer, inner, "pays_last"), inner != "model"

@@ -10,16 +10,7 @@ REPEAT = {"cut_off": "repeat"}
 COMPARED = "tests.frameworks.compared_openai_agents"
 
 
-@pytest.mark.thorough(
-    but=[
-        "tools_side_by_side",
-        "mcp_server",
-        "handoff_with_input_and_a_filter",
-        "agent_as_a_tool_with_an_approval",
-        "output_guardrail",
-        "refused_request",
-    ]
-)
+@pytest.mark.thorough(but=["tools_side_by_side", "agent_as_a_tool_with_an_approval"])
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", cases(COMPARED, {}))
 def test_a_program_behaves_the_same_as_without_cleancut(request, name):

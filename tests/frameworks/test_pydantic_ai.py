@@ -12,17 +12,7 @@ P = "tests.frameworks.pydantic_ai_programs:"
 COMPARED = "tests.frameworks.compared_pydantic_ai"
 
 
-@pytest.mark.thorough(
-    but=[
-        "tools_side_by_side",
-        "tool_retries_and_failures",
-        "approvals",
-        "delegation",
-        "output_tool_with_a_validator",
-        "history_processor_with_a_summary",
-        "refused_request",
-    ]
-)
+@pytest.mark.thorough(but=["tools_side_by_side", "delegation", "history_processor_with_a_summary"])
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", cases(COMPARED, {}))
 def test_a_program_behaves_the_same_as_without_cleancut(request, name):

@@ -45,7 +45,7 @@ def test_edited_message_runs_the_tests_again_but_not_the_payment(rig, framework)
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.thorough(but=["4-True"])
+@pytest.mark.thorough
 @pytest.mark.parametrize(("count", "shared"), [(4, True), (20, True), (20, False)])
 def test_edited_and_regenerated_messages_of_a_deepagents_coder_match_a_plain_shell(rig, count, shared):
     program("git")

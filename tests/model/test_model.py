@@ -38,7 +38,7 @@ def test_the_complete_search_finds_no_error(case: Configuration, tmp_path: Path)
     )
 
 
-@pytest.mark.thorough(but=list({case.invariant: case.name for case in MUTANTS}.values()))
+@pytest.mark.thorough(but=["M_FENCELATE", "M_NOSESSION", "M_JOINOPEN"])
 @pytest.mark.timeout(SEARCH_S)
 @pytest.mark.parametrize("case", MUTANTS, ids=lambda case: case.name)
 def test_a_broken_rule_is_caught_by_the_invariant_named(case: Mutant, tmp_path: Path) -> None:

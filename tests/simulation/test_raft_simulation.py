@@ -59,7 +59,7 @@ def test_the_stock_library_diverges_under_cuts_and_restarts():
     assert first_violation("stock-faults", range(1, 10), "another sequence")
 
 
-@pytest.mark.thorough(but=["storage", "bad-minority"])
+@pytest.mark.thorough(but=["storage"])
 @pytest.mark.parametrize("kind", [kind for kind, options in KINDS.items() if options.guarded])
 def test_our_raft_wrapper_loses_and_duplicates_nothing_on_the_same_seeds(kind):
     results = outcomes(kind)

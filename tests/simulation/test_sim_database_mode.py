@@ -31,6 +31,7 @@ def test_seeds_reach_every_write_outcome():
     assert wanted <= {probe for seed in range(12, 150) for probe in probes_of(seed)}
 
 
+@pytest.mark.thorough(but=["1", "4"])
 @pytest.mark.parametrize("scenario", range(1, 7))
 def test_a_dead_silent_or_unfit_worker_is_replaced_in_time(scenario):
     assert "failover.in_time" in probes_of(scenario * FAILOVER_EVERY - 1)

@@ -189,6 +189,12 @@ def test_a_crash_may_take_records_only_if_their_epoch_has_waited_for_the_store(m
 # --- replies, renames and cancellations -------------------------------------------------------------------------------
 
 
+@pytest.mark.thorough(
+    but=[
+        "order-in-the-log-of-the-former-host-MixedOracle-_reply_may_be_undone-an answer is undone",
+        "cancelled-during-a-handover-MixedOracle-_cancellation_follows_handover-after its cancellation",
+    ]
+)
 @pytest.mark.parametrize(
     ("saved_run", "owner", "exemption", "violation"),
     [

@@ -24,6 +24,7 @@ def crashes(folder, *arguments):
             image.unlink()
 
 
+@pytest.mark.thorough(but=["publish"])
 @pytest.mark.parametrize("job", ["publish", "collect"])
 def test_nothing_that_was_acknowledged_is_lost_and_the_program_continues(tmp_path, job):
     ended = crashes(tmp_path, job, "7")

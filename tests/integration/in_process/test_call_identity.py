@@ -122,6 +122,17 @@ async def test_reordered_payments_get_their_own_receipts(tmp_path, how):
     assert BOOK == ["ann", "bob"]
 
 
+@pytest.mark.thorough(
+    but=[
+        "argument-turn",
+        "path in a closure-turn",
+        "default-turn",
+        "named-turn",
+        "callable object-turn",
+        "once method-turn",
+        "method-epoch",
+    ]
+)
 @pytest.mark.parametrize(
     ("how", "durability"),
     [*((how, "turn") for how in SPELLINGS), ("method", "epoch"), ("secret", "epoch"), ("argument", "epoch")],

@@ -199,6 +199,7 @@ async def test_an_open_call_and_a_reply_move_with_their_agent(shop: Cluster) -> 
         assert asked(shop) == ["a", "slow"]
 
 
+@pytest.mark.thorough(but=["p1"])
 @pytest.mark.parametrize("who", ["p1", "p2"])
 async def test_a_call_continues_from_the_log(tmp_path: Path, who: str) -> None:
     async with Cluster(Buyer("main"), Pricer("main"), local=str(tmp_path), durability="turn") as shop:

@@ -140,6 +140,7 @@ async def pays_many_at_once(ctx, agent):
     await ctx.commit()
 
 
+@pytest.mark.thorough(but=["counts", "shows_progress", "pays_many_at_once"])
 @pytest.mark.parametrize(
     "body", [counts, counts_and_calls, sends, shows_progress, pays_many, catches_errors, pays_many_at_once]
 )

@@ -430,6 +430,7 @@ def step_lines(shown):
     return sorted(line.strip() for line in lines if re.match(r"  (inner )?(step|call|question) ", line))
 
 
+@pytest.mark.thorough(but=["turn-False"])
 @pytest.mark.parametrize(("durability", "killed"), [("turn", False), ("turn", True), ("epoch", True)])
 async def test_steps_and_calls_that_raise_time_out_lose_or_are_retried_are_listed(folder, cleancut, durability, killed):
     if killed:

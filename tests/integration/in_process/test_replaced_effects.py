@@ -46,6 +46,9 @@ def why_stopped(turn):
     return stopped.reason
 
 
+@pytest.mark.thorough(
+    but=["by_step-by_call-turn", "by_call-by_step-epoch", "by_call-by_nested_step-turn", "by_step-by_nested_call-epoch"]
+)
 @pytest.mark.parametrize("durability", ["turn", "epoch"])
 @pytest.mark.parametrize(
     ("old", "new"),
@@ -110,6 +113,7 @@ async def test_a_program_without_strict_is_not_stopped(tmp_path, old, new):
         assert await turn.result() == "receipt ann"
 
 
+@pytest.mark.thorough(but=["by_step-by_send-turn", "by_step-by_committed_send-epoch", "by_call-by_committed_send-turn"])
 @pytest.mark.parametrize("durability", ["turn", "epoch"])
 @pytest.mark.parametrize("new", [by_send, by_committed_send])
 @pytest.mark.parametrize("old", [by_step, by_call])

@@ -97,7 +97,7 @@ async def saved(cluster):
     return files, Shelves(ChunkReader(cluster.store), files.shelves).get
 
 
-@pytest.mark.thorough(but=["1", "2", "3", "4"])
+@pytest.mark.thorough(but=["1", "4"])
 @pytest.mark.parametrize("seed", range(1, 41))
 async def test_the_folder_matches_the_oracle(tmp_path, seed):
     await generated_files.run(seed, tmp_path)
