@@ -17,7 +17,7 @@ QUICK_STAMP := $(VENV)/.cleancut-quick-installed
 PYTEST_ARGS ?=
 WITH_UV ?=
 # PROGRAM:PACKAGE where their names differ.
-DEBIAN_PACKAGES := curl git nginx haproxy mosquitto redis-server strace faketime spin gcc chromium mariadbd:mariadb-server-core pg_createcluster:postgresql pgbouncer ip:iproute2 nft:nftables node:nodejs npm
+DEBIAN_PACKAGES := curl git nginx haproxy mosquitto redis-server strace faketime spin gcc chromium mariadbd:mariadb-server-core pg_createcluster:postgresql pgbouncer ip:iproute2 nft:nftables node:nodejs npm openssl java:default-jre-headless mvn:maven
 # Debian keeps daemons such as mosquitto off a normal user's PATH, but the tests start them.
 export PATH := $(PATH):/usr/local/sbin:/usr/sbin:/sbin
 # The tests start hundreds of processes. Without bytecode each one would compile the project again.
@@ -197,13 +197,13 @@ test-stores: $(STAMP) seaweedfs hadoop ## HDFS, and demo and chaos on a failing 
 	$(PY) -m pytest -q tests/stores/slow_*.py $(PYTEST_ARGS)
 
 .PHONY: kafka-broker
-kafka-broker: $(STAMP) # A Kafka-compatible broker for the tests, unless TEST_KAFKA_SERVERS names a real one. Debian has none.
-	@if [ -n "$${TEST_KAFKA_SERVERS:-}" ] || [ -x $(VENV)/kafka-broker/bin/noida-db ]; then exit 0; fi; \
-	echo "installing noida-db"; $(PY) -m venv $(VENV)/kafka-broker && $(VENV)/kafka-broker/bin/pip install -q --no-deps noida-db==0.2.3
+kafka-broker: $(STAMP) debian # Fetches Apache Kafka with Maven, once. Debian has none.
+	@if command -v java >/dev/null && command -v mvn >/dev/null; then $(PY) -m simulations.processes.kafka; \
+	else echo "not installed: Java or Maven. The tests of Kafka are skipped unless it has been fetched before" >&2; fi
 
 .PHONY: test-streams
-test-streams: $(STAMP) debian kafka-broker ## sources and sinks on real servers; TEST_KAFKA_SERVERS=host:port uses your Kafka
-	$(PY) -m pytest -q tests/integration/streams $(PYTEST_ARGS)
+test-streams: $(STAMP) debian kafka-broker ## sources and sinks on real servers, and three Kafka brokers that are killed under load (minutes)
+	$(PY) -m pytest -q tests/integration/streams/{test,slow}_*.py $(PYTEST_ARGS)
 
 .PHONY: hadoop
 hadoop: $(STAMP) # The HDFS server of the tests. Debian has none, but this release of Apache Spark includes its jars.

@@ -1,19 +1,16 @@
 """Starts message brokers for tests on free local ports."""
 
-import os
 import secrets
 import socket
 import subprocess
 from contextlib import closing, contextmanager
-from pathlib import Path
 
-import pytest
 from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
-from confluent_kafka.admin import AdminClient, NewTopic
+from confluent_kafka.admin import AclBinding, AclBindingFilter, AdminClient, NewTopic, OffsetSpec
 
-from simulations.processes.bench.measurements.stream import find_broker
 from simulations.processes.demo.ports import free_ports
-from tests.prerequisites import program
+from simulations.processes.kafka import KafkaCluster
+from tests.prerequisites import need_kafka, program
 from tests.redis_server import _die_with_parent
 from tests.waiting import block_until
 
@@ -55,40 +52,43 @@ def mosquitto(folder):
     return Server([program("mosquitto"), "-c", str(config)], port)
 
 
-def kafka_program():
-    command = find_broker()
-    if command is None:
-        report = pytest.fail if os.environ.get("CI") == "true" else pytest.skip
-        report("no Kafka broker: run `make kafka-broker`, or set TEST_KAFKA_SERVERS")
-    return command
-
-
 @contextmanager
-def kafka_broker(folder):
-    """Use the broker in TEST_KAFKA_SERVERS, or start the compatible one that `make kafka-broker` installs."""
-    if servers := os.environ.get("TEST_KAFKA_SERVERS"):
-        yield Kafka(servers, None)
-        return
-    command = kafka_program()
-    # Prefer the binary to its launcher script: terminating the script would leave the server running.
-    command = next(Path(command).parents[1].glob("lib/*/site-packages/noida_db/noida-db"), command)
-    (port,) = free_ports(1)
-    options = ["--only", "kafka", "--host", "127.0.0.1", "--kafka-port", str(port), "--data-dir", str(folder)]
-    with Server([command, "start", *options], port) as server:
-        yield Kafka(f"127.0.0.1:{port}", server)
+def kafka_cluster(folder, brokers=1, **options):
+    """Start Apache Kafka with the options of `KafkaCluster`. Each node costs several seconds of CPU."""
+    need_kafka()
+    with KafkaCluster(folder, brokers, **options) as cluster:
+        yield Kafka(cluster.servers, cluster)
 
 
 class Kafka:
-    def __init__(self, servers, server):
+    """An administrator's clients. `cluster` is None if the test has not started the brokers."""
+
+    def __init__(self, servers, cluster=None):
         self.servers = servers
-        self.server = server
+        self.cluster = cluster
         self.config = {"bootstrap.servers": servers, "log_level": 0}
         self.admin = AdminClient(self.config)
 
-    def topic(self, partitions=1, name="", config=None):
+    def topic(self, partitions=1, name="", config=None, **placement):
+        """Create a topic. `placement` is `replication_factor` or `replica_assignment`."""
         name = name or f"test-{secrets.token_hex(4)}"
-        self.admin.create_topics([NewTopic(name, partitions, config=config or {})])[name].result()
+        self.admin.create_topics([NewTopic(name, partitions, config=config or {}, **placement)])[name].result()
+        block_until(lambda: self._serves(name, partitions))
         return name
+
+    def _serves(self, topic, partitions):
+        # The controller confirms a topic before the brokers have heard of it.
+        wanted = {TopicPartition(topic, number): OffsetSpec.latest() for number in range(partitions)}
+        return not any(future.exception() for future in self.admin.list_offsets(wanted, request_timeout=5).values())
+
+    def allow(self, user, operations, resource, name, pattern="LITERAL"):
+        """Grant rights, as in `allow("shop", "READ DESCRIBE", "TOPIC", "orders")`."""
+        rule = (resource, name, pattern, f"User:{user}", "*")
+        bindings = [AclBinding(*rule, operation, "ALLOW") for operation in operations.split()]
+        for future in self.admin.create_acls(bindings).values():
+            future.result()
+        granted = AclBindingFilter(*rule, "ANY", "ALLOW")
+        block_until(lambda: set(bindings) <= set(self.admin.describe_acls(granted).result()))
 
     def produce(self, topic, values, partition=0, key="ann"):
         producer = Producer(self.config)
@@ -96,11 +96,11 @@ class Kafka:
             producer.produce(topic, str(value), key=key, partition=partition)
         assert producer.flush(30) == 0
 
-    def values(self, topic):
-        """Return the committed values of the first partition."""
+    def values(self, topic, partition=0):
+        """Return the committed values of a partition."""
         values = []
         with closing(Consumer(self.config | {"group.id": "test", "enable.partition.eof": True})) as consumer:
-            consumer.assign([TopicPartition(topic, 0, OFFSET_BEGINNING)])
+            consumer.assign([TopicPartition(topic, partition, OFFSET_BEGINNING)])
             while (message := consumer.poll(30)).error() is None:
                 values.append(message.value())
         return values

@@ -85,6 +85,14 @@ def program(name: str) -> str:
     return found
 
 
+def need_kafka() -> None:
+    """For a test that starts Apache Kafka. Without Java or Kafka's jars, the test is skipped."""
+    from simulations.processes.kafka import what_is_missing
+
+    if missing := what_is_missing():
+        leave_out(missing)
+
+
 def need_namespaces() -> None:
     """For a test that makes network namespaces and drops packets in them.
 

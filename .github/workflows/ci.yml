@@ -76,6 +76,8 @@ jobs:
             command: env -u CI REQUIRE_SERVERS=1 make test-all
           - name: test-frameworks
             command: env -u CI REQUIRE_SERVERS=1 make debian test-frameworks
+          - name: test-streams
+            command: env -u CI REQUIRE_SERVERS=1 make test-streams
           - name: new-seeds
             command: make new-seeds NEW_SEEDS_SECONDS=1800
           - name: compat
@@ -88,26 +90,3 @@ jobs:
         if: matrix.name == 'test-all'
         uses: mamba-org/setup-micromamba@v2
       - run: ${{ matrix.command }}
-
-  kafka:
-    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
-    name: nightly (Apache Kafka)
-    runs-on: ubuntu-24.04
-    timeout-minutes: 30
-    services:
-      # Without settings, the image is a single broker that advertises localhost:9092.
-      kafka:
-        image: apache/kafka:4.0.0
-        ports: ["9092:9092"]
-        options: >-
-          --health-cmd "/opt/kafka/bin/kafka-topics.sh --bootstrap-server localhost:9092 --list"
-          --health-interval 10s --health-timeout 20s --health-retries 12
-    env:
-      TEST_KAFKA_SERVERS: localhost:9092
-    steps:
-      - uses: actions/checkout@v7
-      - uses: actions/setup-python@v6
-        with:
-          python-version: "3.11"
-      - run: make venv
-      - run: env -u CI .venv/bin/python -m pytest -q tests/integration/streams -k kafka

@@ -16,8 +16,7 @@ from simulations.processes.bench.catalog import GROUPS, NAMES, RETIRED, module_o
 from simulations.processes.bench.command import bench
 from simulations.processes.bench.measure import Row, Settings, round_robin, row_of
 from simulations.processes.bench.slow_bucket import count_sequential
-from tests.brokers import kafka_program
-from tests.prerequisites import program
+from tests.prerequisites import need_kafka, program
 
 
 @pytest.fixture(autouse=True)
@@ -40,7 +39,7 @@ async def test_each_benchmark_runs_at_tiny_size_and_returns_rows_with_samples(na
         program("initdb")
         request.getfixturevalue("_in_an_open_folder")
     if name == "stream":
-        kafka_program()
+        need_kafka()
         program("redis-server")
     if name == "syncs":
         program("gcc")

@@ -25,6 +25,7 @@ from simulations.processes.bench.measure import Peer, median, scratch_folder
 from simulations.processes.bench.running import PROGRAMS, Program, python_program, run_to_end, running
 from simulations.processes.demo.cluster import LocalCluster
 from simulations.processes.demo.ports import free_ports
+from simulations.processes.kafka import KafkaCluster
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -164,12 +165,11 @@ class Systems:
         await _until(server, partial(run_to_end, [programs / "pg_isready", "-h", "127.0.0.1", "-p", port], folder))
         return f"postgresql://postgres:none@127.0.0.1:{port}/postgres"
 
-    async def kafka(self, program: str) -> str:
-        """Start noida-db as a Kafka broker. Returns its address, which clients retry until it listens."""
-        (port,) = free_ports(1)
-        options = ["--only", "kafka", "--host", "127.0.0.1", "--kafka-port", port]
-        await self._server([program, "start", *options], self.folder())
-        return f"127.0.0.1:{port}"
+    async def kafka(self) -> str:
+        """Start one broker of Apache Kafka, with the JVM's default compiler and collector. Returns its address."""
+        cluster = KafkaCluster(self.folder(), java_options=["-Xmx1g"])
+        # Not in a thread, because the broker ends with the thread that starts it.
+        return self._stack.enter_context(cluster).servers
 
     async def redis(self, program: str) -> str:
         """Start Redis without persistence. Returns its URL."""

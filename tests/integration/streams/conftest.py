@@ -1,6 +1,8 @@
+import os
+
 import pytest
 
-from tests.brokers import kafka_broker
+from tests.brokers import Kafka, kafka_cluster
 from tests.redis_server import RedisServer
 from tests.stream_shop import PAID
 
@@ -10,9 +12,14 @@ def _empty_bank():
     PAID.clear()
 
 
-@pytest.fixture
-def kafka(tmp_path):
-    with kafka_broker(tmp_path / "kafka") as broker:
+@pytest.fixture(scope="session")
+def kafka(tmp_path_factory):
+    """One broker that all tests share, because a JVM is slow to start. A test that stops a broker starts its own."""
+    if servers := os.environ.get("TEST_KAFKA_SERVERS"):
+        yield Kafka(servers)
+        return
+    settings = {"auto.create.topics.enable": "false"}
+    with kafka_cluster(tmp_path_factory.mktemp("kafka"), settings=settings, users=["shop", "guest"]) as broker:
         yield broker
 
 
