@@ -56,6 +56,7 @@ from participant.state.encoding.message_id import PrintedId
 from participant.state.in_step import STEP_WATCH
 from participant.state.strict import StrictError
 from participant.state.warn_once import warn_once
+from protocol import checks
 from protocol.control.tasks import TaskStatus
 from protocol.envelope import BY_HANDLER, BY_START, OUTSIDE, START_TYPE, Envelope, Timer, priority_of
 from protocol.errors import ConfigError, LimitExceeded, LocalProtocolError, OutboxFull
@@ -419,6 +420,11 @@ class Context:
         return self.host.state.mistakes.strict
 
     @property
+    def enabled_checks(self) -> frozenset[checks.Check]:
+        """Internal: the checks that the participant's ``strict`` has turned on."""
+        return self.host.state.mistakes.enabled
+
+    @property
     def is_conversation(self) -> bool:
         """Internal: whether a framework adapter runs this turn."""
         return hasattr(self, "transcript")
@@ -429,6 +435,15 @@ class Context:
             warn_once(mistake, about)
             return
         raise self.fail_turn(mistake)
+
+    def report_mistake(self, check: checks.Check, mistake: str, about: object = None) -> None:
+        """Internal: do what the check's row says. If it fails the turn, this raises, and catching that does not help.
+
+        A check that is not enabled, or whose turn is over, warns once for each `mistake` and `about`.
+        """
+        if check.action is checks.Action.FAILS_TURN and check in self.enabled_checks and not self.closed:
+            raise self.fail_turn(check.describe(mistake))
+        warn_once(mistake, about)
 
     def fail_turn(self, mistake: str) -> StrictError:
         """Internal: make sure that the running turn does not commit, and return its error."""

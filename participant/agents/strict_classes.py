@@ -4,11 +4,23 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from participant.agents.agent import Agent, unsaved_attributes
+from participant.state.warn_once import warn_once
+from protocol import checks
 from protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
+
+
+def report_class(cls: type[Agent], check: checks.Check, mistake: str) -> None:
+    """Warn of a mistake in a class that is being defined. If the check refuses the start, keep it for that."""
+    warn_once(mistake)
+    if check.action is checks.Action.REFUSES_START:
+        spec = cls.__cleancut_adapter__
+        cls.__cleancut_adapter__ = replace(spec, mistakes=(*spec.mistakes, check.describe(mistake)))
 
 
 def check_classes(classes: Iterable[type[Agent]]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from protocol import checks
 from protocol.errors import LocalProtocolError
 
 
@@ -16,10 +17,11 @@ class StrictError(LocalProtocolError):
 
 
 class Mistakes:
-    """Whether a participant is strict, and the mistakes that it has found when there was no turn to fail."""
+    """A participant's enabled checks, and the mistakes that they have found when there was no turn to fail."""
 
     def __init__(self, *, strict: bool) -> None:
         self.strict = strict
+        self.enabled = checks.enabled(strict=strict)
         self.found: dict[tuple[str, str], str] = {}
         """Descriptions, by kind of agent and by check. So the program bounds their number, and not its agents."""
 

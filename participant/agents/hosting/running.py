@@ -12,6 +12,7 @@ from participant.agents.steps.rules import IN_STEP, INNER
 from participant.state.fields import TURN_CONTEXT
 from participant.state.in_step import StepWatch, describe_change
 from participant.state.warn_once import warn_once
+from protocol import checks
 from protocol.epochs.journal import CHANGED_STATE, note_in
 from protocol.errors import LocalProtocolError
 
@@ -74,6 +75,21 @@ def warn_or_fail(mistake: str, about: object = None) -> None:
         context.warn_or_fail(mistake, about)
     else:
         warn_once(mistake, about)
+
+
+def report(check: checks.Check, mistake: str, about: object = None) -> None:
+    """Like `Context.report_mistake`, for the turn that has called this code. Outside a turn, it only warns."""
+    context = TURN_CONTEXT.get()
+    if isinstance(context, Context):
+        context.report_mistake(check, mistake, about)
+    else:
+        warn_once(mistake, about)
+
+
+def is_enabled(check: checks.Check) -> bool:
+    """Whether the turn that has called this code runs with this check. For findings that are costly to look for."""
+    context = TURN_CONTEXT.get()
+    return isinstance(context, Context) and check in context.enabled_checks
 
 
 def watched(

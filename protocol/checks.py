@@ -1,0 +1,449 @@
+"""The table of all checks of ``strict=True``. The reference page `strict.md` is generated from it. No I/O.
+
+Code never branches on ``strict`` itself. It reports a finding with ``report(check, message)``, which does what the
+check's `Action` says, or it asks whether a check is among those that are `enabled`.
+
+Choose a new check's action by what is known when it fires. Something that only resembles a mistake warns. Work stops
+only if it is certainly lost or repeated, or if continuing could repeat a side effect and the program can declare that
+it does not.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import Final
+
+import msgspec
+
+
+class Action(enum.Enum):
+    """What a check does with its finding."""
+
+    SAVES = "saves it"
+    REFUSES_START = "refuses the start"
+    REFUSES_REQUEST = "refuses the request"
+    FAILS_TURN = "fails the turn"
+    ALERTS = "warns once, with an alert"
+    WARNS = "warns once"
+
+
+class Check(msgspec.Struct, frozen=True, eq=False):
+    """One row of the table. The texts are Markdown, and links are relative to the reference."""
+
+    name: str
+    action: Action
+    finds: str
+    remedy: str
+    otherwise: str = "The log warns."
+    """What happens without ``strict``."""
+
+    def describe(self, mistake: str) -> str:
+        """Add the check's name to the message of an error, so that it can be looked up."""
+        return f"{mistake} [strict: {self.name}]"
+
+
+SAME: Final = "The same."
+
+# Saved
+
+RESUMABLE_CALL: Final = Check(
+    "resumable-call",
+    Action.SAVES,
+    finds="A call from another agent meets [a wrong setting](calls.md#rejections).",
+    remedy="Correct the setting, and retry the dead letter, which keeps its finished steps.",
+    otherwise="The call is rejected.",
+)
+REFUSED_OUTPUT: Final = Check(
+    "refused-output",
+    Action.SAVES,
+    finds="A sink refuses [an output](outputs.md) permanently.",
+    remedy="Retry or drop its dead letter.",
+    otherwise="The output is dropped, and logged.",
+)
+SHARED_FILES: Final = Check(
+    "shared-files",
+    Action.SAVES,
+    finds="An edit of a chat's message would [revert a shared folder](chat.md#files-after-an-edit).",
+    remedy="The files stay. To revert them, set `revert_files=True`.",
+    otherwise="They are reverted.",
+)
+LONG_QUEUE: Final = Check(
+    "long-queue",
+    Action.SAVES,
+    finds="More turns [wait for a later step](admission.md#running-steps) than should stay in memory.",
+    remedy="None is needed: they sleep, and are replayed in order.",
+    otherwise="They sleep only with `sleeps_while_waiting=True`.",
+)
+FATAL_MESSAGE: Final = Check(
+    "fatal-message",
+    Action.SAVES,
+    finds="[A message kills a host](database.md#a-message-that-kills-its-workers) whose log is in PostgreSQL.",
+    remedy="None is needed: the marks that find the message are in the database.",
+    otherwise="The marks need a `local` folder that outlives the process.",
+)
+
+# Refused at the start
+
+COPIED_FOLDER: Final = Check(
+    "copied-folder",
+    Action.REFUSES_START,
+    finds="The folder is [a copy](folders.md#a-folder-that-is-a-copy), and would repeat its original's later steps.",
+    remedy="Run `cleancut recover`.",
+)
+FORGOTTEN_DATABASE: Final = Check(
+    "forgotten-database",
+    Action.REFUSES_START,
+    finds="The last run used [`CLEANCUT_DATABASE`](database.md#cleancut_database), and this one would start empty.",
+    remedy="Set the variable again.",
+    otherwise="It starts.",
+)
+RENAMED_KIND: Final = Check(
+    "renamed-kind",
+    Action.REFUSES_START,
+    finds="A [kind has been replaced](state.md#renamed-kinds) by another, whose agents would start empty.",
+    remedy="Keep the old `kind=`, or use `renamed_from=`. Declare a kind that is new with `new_kinds=`.",
+    otherwise="It starts.",
+)
+REDEFINED_CLASS: Final = Check(
+    "redefined-class",
+    Action.REFUSES_START,
+    finds="A notebook has [redefined a class](agents.md#message-types) whose old code a participant still has.",
+    remedy="Run the agents' cells again, and start a new participant.",
+)
+PARTIAL_RESTORE: Final = Check(
+    "partial-restore",
+    Action.REFUSES_START,
+    finds="[`restore()` ignores a part](state.md#custom-capture-and-restore) of what `capture()` has returned. "
+    "After a failed turn, that agent stops.",
+    remedy="Set it in `restore()`, or leave it out of `capture()` if it is no state.",
+)
+UNREADABLE_LOG: Final = Check(
+    "unreadable-log",
+    Action.REFUSES_START,
+    finds="Logged state [does not fit its class](state.md#changing-the-code), so a field would be dropped.",
+    remedy="Raise `state_version`, and add a migration.",
+)
+
+# Refused requests
+
+INPUT_WITHOUT_LOG: Final = Check(
+    "input-without-log",
+    Action.REFUSES_REQUEST,
+    finds="[Input](input.md) reaches a participant that has no log, so a rollback would lose it.",
+    remedy="Give the participant `local=`, `folder=` or `database=`.",
+    otherwise="It is accepted.",
+)
+UNCONFIRMED_INPUT: Final = Check(
+    "unconfirmed-input",
+    Action.REFUSES_REQUEST,
+    finds="[Another thread](clients.md#threads-loops-and-forks) calls `ingest_nowait`, and would not see a refusal.",
+    remedy="Use `await participant.ingest(...)`, or a `BlockingClient`.",
+    otherwise="A refused message is logged and lost.",
+)
+EXPIRED_TOKEN: Final = Check(
+    "expired-token",
+    Action.REFUSES_REQUEST,
+    finds="An input reuses [an expired token](input.md#how-long-tokens-last) whose steps are still recorded.",
+    remedy="Send a new request with a new token.",
+    otherwise="The same with `keep_tokens`. Without it, the steps return their old results.",
+)
+UNCHECKED_ANSWER: Final = Check(
+    "unchecked-answer",
+    Action.REFUSES_REQUEST,
+    finds="An answer comes before the replay of its turn has reached the question, so its type is not known.",
+    remedy="Answer again when the turn has reached the question.",
+    otherwise="It is accepted without the type check.",
+)
+UNBOUND_UNDO: Final = Check(
+    "unbound-undo",
+    Action.REFUSES_REQUEST,
+    finds="[An undo](undo.md#busy-agents-and-repeated-commands) names no input, so after a restore it may revert "
+    "another one.",
+    remedy="Name the input with `before=`.",
+    otherwise="It reverts the newest input.",
+)
+COPIED_TIMERS: Final = Check(
+    "copied-timers",
+    Action.REFUSES_REQUEST,
+    finds="[A copy of an agent](undo.md#copies) would get timers, whose work both agents would do.",
+    remedy="Choose `timers=False` or `timers=True`.",
+)
+REORDERED_INPUT: Final = Check(
+    "reordered-input",
+    Action.REFUSES_REQUEST,
+    finds="After [a restore](going-back.md#restoring-an-epoch), newer input would overtake a departed worker's.",
+    remedy="Leave that input out and send it again, or accept the order with `--allow-reordering`.",
+    otherwise="The command warns.",
+)
+LOST_INPUT: Final = Check(
+    "lost-input",
+    Action.REFUSES_REQUEST,
+    finds="A stopped program is [restored](going-back.md#restoring-an-epoch) to an epoch whose later input is gone.",
+    remedy="Take a newer epoch, or first start the program with `allow_lost_input=True`.",
+    otherwise="Only `--check` and the next start fail.",
+)
+UNSAVED_FILES: Final = Check(
+    "unsaved-files",
+    Action.REFUSES_REQUEST,
+    finds="[Edits to a workspace](undo.md) could not be saved before `epoch trigger`, `backup` or `agent move`.",
+    remedy="Remove the cause that the command names, and run it again.",
+    otherwise="The command warns.",
+)
+
+# Failed turns: state
+
+CHANGE_IN_STEP: Final = Check(
+    "change-in-step",
+    Action.FAILS_TURN,
+    finds="A step's function [changes state](state.md#changes-that-are-not-saved), sends, sets a timer or emits. A "
+    "replay would lose that.",
+    remedy="Return the value from the step, and do it in the handler.",
+)
+KEPT_REFERENCE: Final = Check(
+    "kept-reference",
+    Action.FAILS_TURN,
+    finds="State is changed through [a reference from an earlier turn](state.md#changes-that-are-not-saved), which "
+    "is only a copy.",
+    remedy="Read the field in each turn, or assign the changed object to it.",
+)
+CHANGED_ATTRIBUTE: Final = Check(
+    "changed-attribute",
+    Action.FAILS_TURN,
+    finds="A handler changes [an annotated class attribute](state.md#changes-that-are-not-saved) that is no field.",
+    remedy="Declare it with `value(...)`.",
+    otherwise="Only `plain-attribute` warns.",
+)
+HELD_VALUES: Final = Check(
+    "held-values",
+    Action.FAILS_TURN,
+    finds="A handler holds more than 256 values of a keyed field across [a commit](long-turns.md#commits).",
+    remedy="Keep the keys, and read each value again after the commit.",
+)
+UNTYPED_ENUM: Final = Check(
+    "untyped-enum",
+    Action.FAILS_TURN,
+    finds="[An enum under `Any`](state.md#types) in state, a message, a result or an answer would lose its class.",
+    remedy="Declare its type, or use its `.value`.",
+)
+DROPPED_FIELD: Final = Check(
+    "dropped-field",
+    Action.FAILS_TURN,
+    finds="A message or a result has a [renamed](state.md#changing-the-code) or "
+    "[unknown](deploys.md#limits-of-holding) field, whose value would be dropped.",
+    remedy="Give the class that field, and retry the dead letter.",
+)
+FORGOTTEN_OUTPUT: Final = Check(
+    "forgotten-output",
+    Action.FAILS_TURN,
+    finds="`ctx.forget()` would delete the dead letter of [a refused output](outputs.md).",
+    remedy="Retry or drop that dead letter, and then retry the message.",
+    otherwise="There is no such dead letter.",
+)
+
+# Failed turns: steps and replay
+
+MISSING_AWAIT: Final = Check(
+    "missing-await",
+    Action.FAILS_TURN,
+    finds="A step would run after a variable with [an unawaited question](steps.md#a-missing-await), call or step "
+    "has counted as true. `strict_await=True` enables this check alone.",
+    remedy="Add `await`. To test only for `None`, write `is not None`.",
+)
+BYPASSED_LIMIT: Final = Check(
+    "bypassed-limit",
+    Action.FAILS_TURN,
+    finds="A `@limited` function is called directly, so [its limit](flow-control.md#apply-it) does not apply.",
+    remedy="Run it with `ctx.step`, or give its caller the same limit.",
+)
+CHANGED_BOUND_VALUE: Final = Check(
+    "changed-bound-value",
+    Action.FAILS_TURN,
+    finds="A replayed step has [another value in `self` or its closure](steps.md#how-a-step-is-recognised), such as "
+    "a UUID. It has diverged.",
+    remedy="Take such values from `ctx`, make them inside the step, or keep a client in a module's variable.",
+    otherwise="It may get the next record.",
+)
+REDIRECTED_CALL: Final = Check(
+    "redirected-call",
+    Action.FAILS_TURN,
+    finds="A replayed [call](calls.md) goes to another agent than before. It has diverged.",
+    remedy="Build the agent's name from state, messages or `ctx`. Put an edit under `ctx.patched`.",
+    otherwise="It is a new call.",
+)
+CHANGED_SEND: Final = Check(
+    "changed-send",
+    Action.FAILS_TURN,
+    finds="An unchanged workflow replays [a send](workflows.md#sending) with other content than was sent.",
+    remedy="Build it from the workflow's arguments, `ctx.now()`, `ctx.random` or the result of a step.",
+    otherwise="It counts as the earlier send.",
+)
+OMITTED_EFFECT: Final = Check(
+    "omitted-effect",
+    Action.FAILS_TURN,
+    finds="A retry or an edited turn would continue [without a side effect](steps.md#unmatched-steps) that an "
+    "earlier run has had. It is parked or fails.",
+    remedy="Branch only on state, messages and results of steps. Put an edit under `ctx.patched`.",
+    otherwise="It continues.",
+)
+UNDONE_CALLS: Final = Check(
+    "undone-calls",
+    Action.FAILS_TURN,
+    finds="A rollback has undone the calls of [a step that raised](long-turns.md#steps-inside-a-step).",
+    remedy="Check those agents, and retry. Let the step return its failure, so that its calls are repeated.",
+    otherwise="The calls are lost.",
+)
+
+# Failed turns: commits
+
+REPEATED_COMMIT: Final = Check(
+    "repeated-commit",
+    Action.FAILS_TURN,
+    finds="A handler that has [started from the top](long-turns.md#starting-from-the-top) reaches a committed side "
+    "effect or commits a change, and has not read `ctx.committed`.",
+    remedy="Put what happens once under `if not ctx.committed:`. A loop whose position is state only reads it.",
+    otherwise="It happens again.",
+)
+COMMIT_BESIDE_TASK: Final = Check(
+    "commit-beside-task",
+    Action.FAILS_TURN,
+    finds="[A commit](long-turns.md#commits) would forget the finished step of a task that is still running.",
+    remedy="Commit after the other tasks have finished, or give the step a `key=`.",
+)
+OVERTAKEN_RETRY: Final = Check(
+    "overtaken-retry",
+    Action.FAILS_TURN,
+    finds="A dead letter would [continue from its last commit](long-turns.md#starting-from-the-top), and later "
+    "messages have changed those fields.",
+    remedy="Check the fields, and retry again. Keep each job's position under its own key of a keyed field.",
+    otherwise="It continues.",
+)
+INCOMPLETE_CLEANUP: Final = Check(
+    "incomplete-cleanup",
+    Action.FAILS_TURN,
+    finds="[A cleanup](long-turns.md#cleaning-up) raises, or continues after the commit that marks it as done.",
+    remedy="Correct the error, and commit last.",
+)
+
+# Frameworks
+
+RUN_WITHOUT_STEPS: Final = Check(
+    "run-without-steps",
+    Action.FAILS_TURN,
+    finds="A handler or a node [runs a framework without its adapter](openai-agents.md#in-your-own-handler), so a "
+    "crash repeats its models and tools.",
+    remedy="Run it through the adapter, or inside a step.",
+)
+
+# Alerts
+
+LATE_TASK: Final = Check(
+    "late-task",
+    Action.ALERTS,
+    finds="A task [changes state after its turn has ended](state.md#changes-that-are-not-saved).",
+    remedy="Await the task in the handler, or let it send the agent a message.",
+)
+OUTSIDE_CHANGE: Final = Check(
+    "outside-change",
+    Action.ALERTS,
+    finds="What [`capture()`](state.md#custom-capture-and-restore) returns has changed outside a turn.",
+    remedy="Make the change in a handler, or leave it out of `capture()`.",
+)
+NEVER_AWAITED: Final = Check(
+    "never-awaited",
+    Action.ALERTS,
+    finds="A [workflow](workflows.md) drops a step, call, wait or start without `await`.",
+    remedy="Add `await`.",
+)
+UNUSED_SCHEDULE: Final = Check(
+    "unused-schedule",
+    Action.ALERTS,
+    finds="A kind has [a schedule](timers.md#schedules-that-follow-the-code), and no agent to run it.",
+    remedy="Declare the agent, or send it a message.",
+)
+OUTDATED_SCHEDULE: Final = Check(
+    "outdated-schedule",
+    Action.ALERTS,
+    finds="`on_start` has been edited since it set [a schedule](timers.md#schedules), which its agents keep.",
+    remedy="Declare the schedule on the class, with the same key.",
+)
+ENDLESS_WAIT: Final = Check(
+    "endless-wait",
+    Action.ALERTS,
+    finds="[`ctx.wait_task`](tasks.md#waiting-in-an-agent) has waited for five minutes without a timeout.",
+    remedy="Give it a timeout. If agents wait for each other, cancel one turn.",
+    otherwise="It waits.",
+)
+
+# Warnings
+
+PLAIN_ATTRIBUTE: Final = Check(
+    "plain-attribute",
+    Action.WARNS,
+    finds="An agent class has [an annotated attribute](state.md#changes-that-are-not-saved) that is no field.",
+    remedy="Declare state with `value(...)`, and a constant as a `ClassVar`.",
+    otherwise=SAME,
+)
+CHANGE_IN_READ: Final = Check(
+    "change-in-read",
+    Action.WARNS,
+    finds="[A read](calls.md#reads) changes its copy of pickled or captured state. That may only fill a cache.",
+    remedy="Remove `read_only=True` if the change must last.",
+    otherwise="It is not checked.",
+)
+AMBIGUOUS_SCHEDULE: Final = Check(
+    "ambiguous-schedule",
+    Action.WARNS,
+    finds="[A schedule](timers.md#schedules) is often written with another meaning in mind.",
+    remedy="Spell it out as the warning says.",
+    otherwise=SAME,
+)
+AMBIGUOUS_OPTION: Final = Check(
+    "ambiguous-option",
+    Action.WARNS,
+    finds="[An option](steps.md#arguments-named-like-options) such as `key=` may be meant for a step or for its "
+    "function.",
+    remedy="Use `functools.partial` for the function, or a wrapper without `**keywords` for the step.",
+    otherwise=SAME,
+)
+UNCLEAR_PACE: Final = Check(
+    "unclear-pace",
+    Action.WARNS,
+    finds="[A limit](flow-control.md) has a period of an hour or more and no `burst=`, so its starts are spread out.",
+    remedy="Set `burst=`.",
+    otherwise=SAME,
+)
+UNKNOWN_LIMIT: Final = Check(
+    "unknown-limit",
+    Action.WARNS,
+    finds="[`limits=`](flow-control.md#apply-it) names a tool that its kind does not seem to have.",
+    remedy="Correct the name. For a tool of a nested run, use `@limited`.",
+    otherwise=SAME,
+)
+EQUAL_RUNS: Final = Check(
+    "equal-runs",
+    Action.WARNS,
+    finds="A node or a tool starts [runs with equal input](frameworks.md#reordered-calls-after-a-crash) at the same "
+    "time. After a crash they may swap their records.",
+    remedy="If they differ in something else, name that with `identified_by`.",
+    otherwise=SAME,
+)
+UNRECORDED_REQUEST: Final = Check(
+    "unrecorded-request",
+    Action.WARNS,
+    finds="A request looks like one to a model, and is not [recorded](frameworks.md#what-is-recorded).",
+    remedy="Name its path in `record_model_calls(paths=...)`, or make it in a `model_step`.",
+    otherwise=SAME,
+)
+
+ALL: Final = tuple(value for value in tuple(globals().values()) if isinstance(value, Check))
+"""In the order of this file."""
+_STRICT: Final = frozenset(ALL)
+_ONLY_AWAIT: Final = frozenset({MISSING_AWAIT})
+NONE: Final = frozenset[Check]()
+
+
+def enabled(*, strict: bool, strict_await: bool = False) -> frozenset[Check]:
+    """Return the checks that these settings of a participant or a client turn on."""
+    if strict:
+        return _STRICT
+    return _ONLY_AWAIT if strict_await else NONE
