@@ -28,6 +28,8 @@ class Record(msgspec.Struct, frozen=True, gc=False):
     offset: int = 0
     """In a log: how many records precede it in its split, including deleted ones."""
     headers: dict[str, bytes | None] = {}
+    timestamp: float | None = None
+    """The time that its broker gives it, in seconds since 1970. Kafka and Redis have one."""
 
 
 Route: TypeAlias = Callable[[Record], tuple[str, object] | None]
@@ -62,6 +64,8 @@ class Split(NamedTuple):
     end: Cursor
     identity: str = ""
     """Changes if the split is created again, and reuses its positions."""
+    problem: str = ""
+    """Why it cannot be read now, such as a missing leader. Its `end` is then ignored, and the others continue."""
 
 
 class Chunk(NamedTuple):
