@@ -60,6 +60,8 @@ class MqttConnection:
         self._changed = asyncio.Event()
         self._acknowledgements: dict[int, list[Any]] = {}
         self.failure = ""
+        self.disconnect_code = 0
+        """The reason code with which the connection has ended."""
         self.limits: Any = None
         """The properties of the broker's CONNACK."""
         self.client = client = Client(
@@ -72,7 +74,7 @@ class MqttConnection:
         if broker.tls is not None:
             client.tls_set_context(broker.tls)
         client.on_connect = lambda _client, _data, _flags, code, limits: self._connected(code, limits)
-        client.on_disconnect = lambda _client, _data, _flags, code, _more: self._fail(f"closed the connection: {code}")
+        client.on_disconnect = lambda _client, _data, _flags, code, _more: self._disconnected(code)
         client.on_publish = lambda _client, _data, packet, code, _more: self._acknowledged(packet, [code])
         client.on_subscribe = lambda _client, _data, packet, codes, _more: self._acknowledged(packet, codes)
 
@@ -91,6 +93,10 @@ class MqttConnection:
             return
         self.limits = limits
         self.notify()
+
+    def _disconnected(self, code: Any) -> None:  # noqa: ANN401 - paho's type
+        self.disconnect_code = self.disconnect_code or code.value
+        self._fail(f"closed the connection: {code}")
 
     def _fail(self, reason: str) -> None:
         self.failure = self.failure or f"the broker {reason}"
