@@ -333,6 +333,67 @@ RUN_WITHOUT_STEPS: Final = Check(
     "crash repeats its models and tools.",
     remedy="Run it through the adapter, or inside a step.",
 )
+BLOCKING_CALL: Final = Check(
+    "blocking-call",
+    Action.FAILS_TURN,
+    finds="An `async` node calls [`invoke()` or `batch()`](langgraph.md#limits), which is no step, so a crash repeats "
+    "it.",
+    remedy="Await `ainvoke()`, or make the node a plain function.",
+)
+SHARED_DEPS: Final = Check(
+    "shared-deps",
+    Action.FAILS_TURN,
+    finds="A run changes data in [the `deps` or context of all conversations](pydantic-ai.md), which is not saved.",
+    remedy="Give `kind()` a function that makes them for each conversation.",
+)
+UNNAMED_CAPABILITY: Final = Check(
+    "unnamed-capability",
+    Action.FAILS_TURN,
+    finds="A wrapped [capability](pydantic-ai.md) has operations and no id, so they are no steps.",
+    remedy="Give it an `id=`.",
+)
+UNSAFE_LATE_RETRY: Final = Check(
+    "unsafe-late-retry",
+    Action.FAILS_TURN,
+    finds="[A retried message](frameworks.md#errors-of-a-run) would start again, and repeat a step outside its tools.",
+    remedy="Send a new message for the remaining work. Move the side effect into a tool, or give its step a `key=`.",
+    otherwise="It starts again.",
+)
+HIDDEN_HANDOFF: Final = Check(
+    "hidden-handoff",
+    Action.REFUSES_START,
+    finds="A hand-built [`Handoff`](openai-agents.md) hides its agent, so the next message would go to the first one.",
+    remedy="Build it with `agents.handoff()`. If each message should start at the first agent, pass "
+    "`sticky_handoffs=False`.",
+)
+MEMORY_STORE: Final = Check(
+    "memory-store",
+    Action.ALERTS,
+    finds="A graph has [an `InMemoryStore`](langgraph.md#limits), so a restart loses what it writes there.",
+    remedy="Compile it with a persistent store, such as `SqliteStore` or `PostgresStore`.",
+)
+UNSAVABLE_VALUE: Final = Check(
+    "unsavable-value",
+    Action.WARNS,
+    finds="A part of [`deps` or a context](openai-agents.md#context), or a change in place to a graph's state, cannot "
+    "be saved. That is harmless for a client.",
+    remedy="Keep state as plain data, dataclasses or pydantic models.",
+    otherwise=SAME,
+)
+SHARED_CHANGE: Final = Check(
+    "shared-change",
+    Action.WARNS,
+    finds="After a crash, [changes in place](langgraph.md#changes-in-place) of parallel nodes had to be merged.",
+    remedy="Let each node return its change to a reducer.",
+    otherwise=SAME,
+)
+UNDECLARED_APPROVALS: Final = Check(
+    "undeclared-approvals",
+    Action.WARNS,
+    finds="A nested `Runner.run` returns its approvals only because its caller mentions `interruptions`.",
+    remedy='Wrap the call in [`nested_approvals("return")`](openai-agents.md).',
+    otherwise=SAME,
+)
 
 # Alerts
 
