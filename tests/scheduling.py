@@ -13,10 +13,14 @@ LONGEST = ("tests/e2e/test_chaos.py", "tests/stores/test_crashes.py")
 """Files with more tests go first, which would put these last: they have few tests, and take minutes."""
 SPREAD = ("tests/simulation/test_sim_mutants.py", "tests/simulation/regress/", "tests/model/test_model.py")
 """Long files whose tests share nothing. Any other file stays on one worker, so that its tests can share a cluster."""
+KAFKA = "tests/integration/streams/test_kafka"
+"""These files stay together, because each worker that runs one of them has to start a broker."""
 
 
 class ByKindOfWork(LoadFileScheduling):
     def _split_scope(self, nodeid):
+        if nodeid.startswith(KAFKA):
+            return KAFKA
         return nodeid if nodeid.startswith(SPREAD) else super()._split_scope(nodeid)
 
     def _assign_work_unit(self, node):

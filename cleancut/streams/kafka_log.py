@@ -9,22 +9,16 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final
 
-from confluent_kafka import Consumer, KafkaException, TopicCollection, TopicPartition
-from confluent_kafka.admin import AdminClient, ConfigResource, OffsetSpec  # type: ignore[attr-defined]  # documented as public
+from confluent_kafka import Consumer, KafkaException, TopicPartition
 
-from cleancut.streams.kafka_settings import TIMEOUT_SECONDS, KafkaSettings
+from cleancut.streams.kafka_lag_group import LagGroup
+from cleancut.streams.kafka_settings import KafkaSettings
+from cleancut.streams.kafka_topic import KafkaTopic
 from cleancut.streams.records import READ_BYTES_MAX, Chunk, Cursor, Record, RecordsGone, Split
 from participant.sinks.threads import OwnThread
 
-if TYPE_CHECKING:
-    from concurrent.futures import Future
-
-T = TypeVar("T")
-
-_EARLIEST: Final = OffsetSpec.earliest()  # type: ignore[no-untyped-call]
-_LATEST: Final = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 _MESSAGES_AT_ONCE: Final = 5_000
 _BUFFERED_RECORDS_MAX: Final = 10_000
 _POLL_SECONDS: Final = 0.25
@@ -43,7 +37,7 @@ class _Buffer:
         self.start = self.end = start
         self.records: list[Record] = []
         self.size = 0
-        self.error: Any = None
+        self.error: Exception | None = None
         self.is_assigned = True
         self.filled = asyncio.Event()
 
@@ -69,11 +63,11 @@ class _Buffer:
 class KafkaLog:
     """Implements `cleancut.streams.Log`."""
 
-    def __init__(self, settings: KafkaSettings, source: str, topic: str) -> None:
-        self._settings = settings
-        self._topic = topic
-        self._has_topic_id = False
-        self._admin = AdminClient({**settings.common(), "allow.auto.create.topics": False})
+    def __init__(self, settings: KafkaSettings, source: str, topic: str, lag_group: str = "") -> None:
+        self._topic = KafkaTopic(settings, topic)
+        self._topic_id: str | None = None
+        """As it was last listed. It is empty if the broker has no topic ids."""
+        self._lag_group = LagGroup(self._topic, lag_group) if lag_group else None
         self._consumer = Consumer(settings.for_consumer(source, reset="error"))
         self._thread = OwnThread(f"source {source}")
         self._buffers: dict[int, _Buffer] = {}
@@ -83,36 +77,31 @@ class KafkaLog:
         self._fetching: asyncio.Task[None] | None = None
 
     async def splits(self) -> dict[str, Split]:
-        topics = self._admin.describe_topics(TopicCollection([self._topic]), request_timeout=TIMEOUT_SECONDS)
-        (topic,) = await self._results(list(topics.values()))
-        self._has_topic_id = bool(topic.topic_id.get_least_significant_bits())
-        identity = f"topic {self._topic}"
-        if self._has_topic_id:
-            identity += f" with id {topic.topic_id}"
-        ends = await self._offsets([partition.id for partition in topic.partitions], _LATEST)
-        return {str(partition): Split(_before(end), identity) for partition, end in ends.items()}
+        topic_id, problems = await self._topic.describe()
+        ends = await self._topic.committed_ends([partition for partition, problem in problems.items() if not problem])
+        if topic_id != self._topic_id:
+            self._topic_id = topic_id
+            self._buffers.clear()
+        identity = f"topic {self._topic.name}"
+        if topic_id:
+            identity += f" with id {topic_id}"
+        splits = {}
+        for partition, problem in problems.items():
+            end = ends.get(partition, problem)
+            if isinstance(end, str):
+                splits[str(partition)] = Split(_before(0), identity, problem=end)
+            else:
+                splits[str(partition)] = Split(_before(end), identity)
+        return splits
 
-    async def _offsets(self, partitions: list[int], which: OffsetSpec) -> dict[int, int]:
-        request = {TopicPartition(self._topic, partition): which for partition in partitions}
-        futures = self._admin.list_offsets(request, request_timeout=TIMEOUT_SECONDS)
-        results = await self._results(list(futures.values()))
-        return {key.partition: result.offset for key, result in zip(futures, results, strict=True)}
-
-    async def _results(self, futures: list[Future[T]]) -> list[T]:
-        await asyncio.gather(*map(asyncio.wrap_future, futures), return_exceptions=True)
-        self._admin.poll(0)  # runs the callbacks for errors and OAuth tokens
-        try:
-            return [future.result() for future in futures]
-        except KafkaException as error:
-            raise ConnectionError(f"topic {self._topic}: {self._settings.explain(error)}") from None
-
-    async def _offset(self, partition: int, which: OffsetSpec) -> int:
-        return (await self._offsets([partition], which))[partition]
+    async def advanced(self, split: str, cursor: Cursor) -> None:
+        if self._lag_group is not None:
+            self._lag_group.note(int(split), cursor.offset + 1)
 
     async def read(self, split: str, after: Cursor | None, limit: int) -> Chunk:
         partition = int(split)
         if after is None:
-            return Chunk([], _before(await self._offset(partition, _EARLIEST)))
+            return Chunk([], _before(await self._topic.first_offset(partition)))
         start = after.offset + 1
         buffer = self._buffers.get(partition)
         if buffer is None or buffer.start != start or not (buffer.is_assigned or buffer.records):
@@ -121,21 +110,25 @@ class KafkaLog:
         try:
             await self._fill(buffer)
         except BaseException:
-            del self._buffers[partition]
+            self._buffers.pop(partition, None)
             raise
         self._drained.set()
         return buffer.take(limit)
 
     async def _require_offset(self, partition: int, offset: int) -> None:
-        where = f"partition {partition} of {self._topic}"
-        first = await self._offset(partition, _EARLIEST)
+        where = f"partition {partition} of {self._topic.name}"
+        first = await self._topic.first_offset(partition)
+        end = await self._topic.high_watermark(partition)
+        # Asked last, so that both offsets belong to the listed topic. The next listing stops the split for a new id.
+        topic_id, _ = await self._topic.describe()
+        if self._topic_id not in {None, topic_id}:
+            raise ConnectionError(f"topic {self._topic.name} was created again")
         if offset < first:
             raise RecordsGone(f"offsets {offset} to {first - 1} in {where} were deleted before they were read")
-        end = await self._offset(partition, _LATEST)
         if offset > end:
             reason = f"{where} ends before offset {end}, but {offset - 1} was read: it was truncated or created again"
             # With an id, a new topic is a new identity. So this is the old one, whose records were all read.
-            raise RecordsGone(reason, resume=_before(end) if self._has_topic_id else None, reuses_positions=True)
+            raise RecordsGone(reason, resume=_before(end) if topic_id else None, reuses_positions=True)
 
     async def _fill(self, buffer: _Buffer) -> None:
         self._waiting += 1
@@ -143,9 +136,9 @@ class KafkaLog:
             while buffer.start == buffer.end:
                 if buffer.error is not None:
                     await self._require_offset(int(buffer.split), buffer.start)
-                    raise ConnectionError(str(buffer.error))
+                    raise ConnectionError(self._topic.explain(buffer.error))
                 if self._fetching is None or self._fetching.done():
-                    self._fetching = asyncio.create_task(self._fetch(), name=f"fetch {self._topic}")
+                    self._fetching = asyncio.create_task(self._fetch(), name=f"fetch {self._topic.name}")
                 buffer.filled.clear()
                 await buffer.filled.wait()
         finally:
@@ -182,10 +175,10 @@ class KafkaLog:
         consumer = self._consumer
         for number, buffer in list(self._assigned.items()):
             if wanted.get(number) is not buffer:
-                consumer.incremental_unassign([TopicPartition(self._topic, number)])
+                consumer.incremental_unassign([TopicPartition(self._topic.name, number)])
                 del self._assigned[number]
         for number in wanted.keys() - self._assigned.keys():
-            consumer.incremental_assign([TopicPartition(self._topic, number, wanted[number].end)])
+            consumer.incremental_assign([TopicPartition(self._topic.name, number, wanted[number].end)])
             self._assigned[number] = wanted[number]
         # `consume` waits until it has as many messages as it was asked for.
         first = consumer.poll(_POLL_SECONDS)
@@ -194,6 +187,9 @@ class KafkaLog:
     def _sort(self, messages: list[Any], buffers: dict[int, _Buffer]) -> None:
         for message in messages:
             error = message.error()
+            # The client looks up its group's coordinator although it never joins, and reports that as partition 0.
+            if error is not None and error.name() == "GROUP_AUTHORIZATION_FAILED":
+                continue
             buffer = buffers.get(message.partition())
             if buffer is None and error is not None:
                 raise KafkaException(error)
@@ -205,11 +201,18 @@ class KafkaLog:
                 if error.name() == "_PARTITION_EOF" and offset >= buffer.end:
                     buffer.end = offset  # passes transaction markers and aborted records
                 else:
-                    buffer.error = error
+                    buffer.error = KafkaException(error)
             elif offset >= buffer.end:
                 headers = message.headers()
+                _, milliseconds = message.timestamp()
                 record = Record(
-                    message.key(), message.value(), buffer.split, offset, offset, dict(headers) if headers else {}
+                    message.key(),
+                    message.value(),
+                    buffer.split,
+                    offset,
+                    offset,
+                    dict(headers) if headers else {},
+                    milliseconds / 1000 if milliseconds >= 0 else None,
                 )
                 buffer.records.append(record)
                 buffer.size += len(message)
@@ -218,17 +221,7 @@ class KafkaLog:
     async def close(self) -> None:
         if self._fetching is not None:
             self._fetching.cancel()
+        if self._lag_group is not None:
+            await self._lag_group.close()
         await self._thread.run(self._consumer.close)
         self._thread.close()
-
-
-def is_compacted(settings: KafkaSettings, topic: str) -> bool:
-    """Ask the broker for a topic's cleanup policy. Blocks."""
-    admin = AdminClient(settings.common())
-    resource = ConfigResource("topic", topic)
-    try:
-        config = admin.describe_configs([resource], request_timeout=TIMEOUT_SECONDS)[resource].result()
-    except KafkaException as error:
-        admin.poll(0)
-        raise ConnectionError(f"cannot read the settings of topic {topic}: {settings.explain(error)}") from None
-    return "cleanup.policy" in config and "compact" in config["cleanup.policy"].value

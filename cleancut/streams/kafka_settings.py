@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import re
+import time
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
@@ -11,6 +13,8 @@ from cleancut.streams.libraries import require_library
 from protocol.errors import ConfigError
 
 TIMEOUT_SECONDS: Final = 10.0
+_CAUSE_SECONDS: Final = 45.0
+"""How long a connection's error explains timeouts. The client repeats a lasting error every 30 s."""
 _SECRET_SETTING: Final = re.compile(r"password|secret|passphrase|key\.pem|oauthbearer\.config|jaas")
 _FIXED: Final = {"enable.auto.commit": False, "enable.partition.eof": True, "isolation.level": "read_committed"}
 _DEFAULTS: Final = {"log_level": 0, "enable.metrics.push": False, "reconnect.backoff.max.ms": 2_000}
@@ -39,6 +43,7 @@ class KafkaSettings:
         self._config = dict(config or {})
         self.secrets = [str(value) for name, value in self._config.items() if _SECRET_SETTING.search(name)]
         self._last_error = ""
+        self._last_error_at = self._disconnected_at = -math.inf
         if self._config:
             self._check()
 
@@ -65,12 +70,28 @@ class KafkaSettings:
         return {**defaults, **self.common(), **_FIXED, "auto.offset.reset": reset}
 
     def _note_error(self, error: Any) -> None:  # noqa: ANN401 - the library's KafkaError
-        if error.name() != "_ALL_BROKERS_DOWN":
+        if error.name() == "_ALL_BROKERS_DOWN":
+            self._disconnected_at = time.monotonic()
+        else:
             self._last_error = error.str()
+            self._last_error_at = time.monotonic()
 
     def explain(self, error: Exception) -> str:
-        """Describe a `KafkaException`. Refused connections and logins look like timeouts, so their cause is shown."""
+        """Describe a `KafkaException`. Refused connections and logins look like timeouts, so their cause is shown.
+
+        The client reports that cause only when it is polled, so poll it first.
+        """
         cause = error.args[0]
-        if cause.name() in {"_TIMED_OUT", "_TRANSPORT"} and self._last_error:
+        if cause.name() not in {"_TIMED_OUT", "_TRANSPORT"}:
+            return str(cause.str())
+        recently = time.monotonic() - _CAUSE_SECONDS
+        if self._last_error_at > recently:
             return self._last_error
+        if self._disconnected_at > recently:
+            # The client reports no error if a broker accepts a connection and then closes it.
+            protocol = str(self._config.get("security.protocol", "PLAINTEXT")).upper()
+            return (
+                f"{self._servers} closes the connection without an answer. If that port expects TLS or a login, "
+                f"set security.protocol in config= to SSL, SASL_SSL or SASL_PLAINTEXT to match; it is {protocol} now"
+            )
         return str(cause.str())

@@ -1,4 +1,4 @@
-"""Reads a Kafka topic. Cleancut assigns the partitions and keeps the offsets, so no consumer group is involved."""
+"""Reads a Kafka topic. Cleancut assigns the partitions and keeps the offsets, so it joins no consumer group."""
 
 from __future__ import annotations
 
@@ -20,6 +20,8 @@ class KafkaSource(LogSource):
         servers: ``host:port`` of one or more brokers.
         topic: The topic's name.
         config: Settings of librdkafka, such as those for TLS and SASL.
+        lag_group: A consumer group to which the offsets are copied, only so that Kafka's tools show the lag. They are
+            never read back, and a fork copies none.
     """
 
     def __init__(
@@ -34,8 +36,12 @@ class KafkaSource(LogSource):
         batch: bool = False,
         reroute: bool = False,
         in_fork: str = "",
+        lag_group: str = "",
     ) -> None:
         self.topic = checked_topic(topic)
+        if not isinstance(lag_group, str):
+            raise ConfigError("lag_group", f"must be the name of a consumer group, got {lag_group!r}")
+        self._lag_group = lag_group
         self._settings = KafkaSettings("KafkaSource", servers, config)
         if (config or {}).get("auto.offset.reset") in {"latest", "largest", "end"} and start != "latest":
             raise ConfigError("config", "auto.offset.reset has no effect: to skip old records, pass start='latest'")
@@ -50,13 +56,6 @@ class KafkaSource(LogSource):
         )
 
     async def connect(self, host: SourceHost) -> Log:
-        from cleancut.streams.kafka_log import KafkaLog, is_compacted
+        from cleancut.streams.kafka_log import KafkaLog
 
-        # After compaction a second read would form other batches, whose steps and outputs would count as new.
-        if self.batch and not self.reroute and await asyncio.to_thread(is_compacted, self._settings, self.topic):
-            raise ConfigError(
-                "batch",
-                f"topic {self.topic} is compacted, so a restore could repeat side effects. "
-                "Remove batch=True, or add reroute=True if the agents only compute state",
-            )
-        return await asyncio.to_thread(KafkaLog, self._settings, self.name, self.topic)
+        return await asyncio.to_thread(KafkaLog, self._settings, self.name, self.topic, self._lag_group)

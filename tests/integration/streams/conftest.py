@@ -24,6 +24,14 @@ def kafka(tmp_path_factory):
 
 
 @pytest.fixture
+def secure_kafka(kafka):
+    """The shared broker, for a test that uses its TLS port and access lists."""
+    if kafka.cluster is None:
+        pytest.skip("the broker in TEST_KAFKA_SERVERS has no known users")
+    return kafka
+
+
+@pytest.fixture
 def redis_server(tmp_path):
     server = RedisServer(tmp_path)
     server.start()

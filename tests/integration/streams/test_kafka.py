@@ -1,44 +1,46 @@
-"""`KafkaSource` and `KafkaSink`. Tests with the `kafka` fixture need a broker: see `tests.brokers`."""
+"""`KafkaSource`, alone and from topic to topic. `conftest.py` starts the broker."""
 
 import asyncio
-from contextlib import AsyncExitStack
+import re
+import secrets
+from contextlib import asynccontextmanager, closing
 
-import msgspec
 import pytest
-from confluent_kafka import Producer, TopicPartition
+from confluent_kafka import Consumer, ConsumerGroupTopicPartitions, Producer, TopicPartition
 from confluent_kafka.admin import NewPartitions
 
-from cleancut import Agent, ConfigError, Context, FencedError, Participant, handler
+from cleancut import Agent, ConfigError, Context, Participant, handler
 from cleancut.avro import AvroRecord
-from cleancut.sinks import Expiry, FencingToken, OlderIncarnation, SinkError, SinkOutput
-from cleancut.streams import Batch, Cursor, KafkaSink, KafkaSource, kafka_log
-from cleancut.streams.kafka_writer import KafkaWriter
-from protocol.restore.ancestry import Ancestry
-from tests.brokers import Kafka
+from cleancut.streams import Batch, Cursor, KafkaSink, KafkaSource, RecordsGone, kafka_log, kafka_topic
+from tests.brokers import kafka_cluster
+from tests.integration.streams.test_operations import cleancut
 from tests.stream_shop import PAID, route, skip_deleted, splits_of, until_booked, until_state, worker
 from tests.waiting import until
 
-
-def outputs(*numbers):
-    return [SinkOutput(f"{number:032x}", "account/ann", msgspec.msgpack.encode(number)) for number in numbers]
+START = Cursor(-1, -1)
 
 
-async def outcomes(sink, writer, batch):
-    return [receipt.outcome.value for receipt in await sink.deliver(writer, batch)]
+@asynccontextmanager
+async def open_log(servers, topic, **options):
+    log = await KafkaSource("orders", servers, topic=topic, route=route, **options).connect(None)
+    try:
+        yield log
+    finally:
+        await log.close()
 
 
-@pytest.fixture
-async def new_sink(kafka):
-    topic = kafka.topic()
-    async with AsyncExitStack() as stack:
+def open_transaction(kafka, topic, value):
+    producer = Producer(kafka.config | {"transactional.id": f"{topic}.{value}"})
+    producer.init_transactions(30)
+    producer.begin_transaction()
+    producer.produce(topic, value)
+    producer.flush(30)
+    return producer
 
-        async def create(writer, **settings):
-            sink = KafkaSink("receipts", kafka.servers, topic=topic, **settings)
-            stack.push_async_callback(sink.close)
-            await sink.open(writer)
-            return sink
 
-        yield create
+def group_offsets(kafka, group):
+    (future,) = kafka.admin.list_consumer_group_offsets([ConsumerGroupTopicPartitions(group)]).values()
+    return {partition.partition: partition.offset for partition in future.result().topic_partitions}
 
 
 @pytest.mark.parametrize(
@@ -63,26 +65,161 @@ def test_tls_and_sasl_settings_reach_the_client():
     assert source.redactor.describe(OSError("bad pw")) == "OSError: bad ***"
 
 
-async def test_slow_partition_is_bounded_and_does_not_hold_up_another(monkeypatch):
+async def test_slow_partition_is_bounded_and_does_not_hold_up_another(kafka, monkeypatch):
     monkeypatch.setattr(kafka_log, "_BUFFERED_RECORDS_MAX", 10)
     monkeypatch.setattr(kafka_log, "_MESSAGES_AT_ONCE", 20)
-    # librdkafka's own mock broker is enough for fetching.
-    owner = Producer({"test.mock.num.brokers": 1, "log_level": 0})
-    (broker,) = owner.list_topics("orders", timeout=30).brokers.values()
-    kafka = Kafka(f"127.0.0.1:{broker.port}", None)
-    kafka.produce("orders", range(100))
-    kafka.produce("orders", [7], partition=1)
-    log = await KafkaSource("orders", kafka.servers, topic="orders", route=route).connect(None)
-    try:
-        records, end = await log.read("0", Cursor(-1, -1), 1)
-        assert (await log.read("1", Cursor(-1, -1), 5)).records[0].value == b"7"
+    topic = kafka.topic(2)
+    kafka.produce(topic, range(100))
+    kafka.produce(topic, [7], partition=1)
+    async with open_log(kafka.servers, topic) as log:
+        records, end = await log.read("0", START, 1)
+        assert (await log.read("1", START, 5)).records[0].value == b"7"
         assert len(log._buffers[0].records) < 40
         while end.offset < 99:
             more, end = await log.read("0", end, 50)
             records += more
-        assert [int(record.value) for record in records] == list(range(100))
-    finally:
-        await log.close()
+    assert [int(record.value) for record in records] == list(range(100))
+
+
+async def test_record_has_its_timestamp_and_headers(kafka):
+    topic = kafka.topic(config={"retention.ms": "-1"})
+    producer = Producer(kafka.config)
+    producer.produce(topic, "1", timestamp=1_700_000_000_250, headers={"trace": "a"})
+    producer.flush(30)
+    async with open_log(kafka.servers, topic) as log:
+        (record,) = (await log.read("0", START, 5)).records
+    assert (record.timestamp, record.headers) == (1_700_000_000.25, {"trace": b"a"})
+
+
+async def test_latest_starts_before_an_open_transaction_which_is_no_lag(kafka, tmp_path):
+    topic = kafka.topic()
+    kafka.produce(topic, [0])
+    producer = open_transaction(kafka, topic, "1")
+    async with worker(tmp_path, KafkaSource("orders", kafka.servers, topic=topic, route=route, start="latest")) as shop:
+        await until(lambda: [(split.position, split.lag) for split in splits_of(shop)] == [("0", 0)])
+        producer.commit_transaction(30)
+        kafka.produce(topic, [2])
+        await until_booked(shop, [1, 2])
+
+
+async def test_position_beyond_an_open_transaction_is_not_taken_for_truncation(kafka):
+    topic = kafka.topic()
+    producer = open_transaction(kafka, topic, "1")
+    async with open_log(kafka.servers, topic) as log:
+        await log._require_offset(0, 1)
+        with pytest.raises(RecordsGone, match="truncated"):
+            await log.read("0", Cursor(1, 1), 5)
+    producer.abort_transaction(30)
+
+
+async def test_missing_topic_is_named_and_read_once_it_exists(kafka, tmp_path):
+    topic = f"missing-{secrets.token_hex(4)}"
+    async with worker(tmp_path, KafkaSource("orders", kafka.servers, topic=topic, route=route)) as shop:
+        assert f"topic {topic}: it does not exist" in (await until_state(shop, "unavailable")).detail
+        kafka.produce(kafka.topic(name=topic), [0])
+        await until_booked(shop, [0])
+
+
+@pytest.mark.thorough(but=["plain connection"])
+@pytest.mark.parametrize(
+    ("changes", "cause"),
+    [
+        pytest.param({"security.protocol": "PLAINTEXT"}, "expects TLS.* it is PLAINTEXT", id="plain connection"),
+        pytest.param({"security.protocol": "SSL"}, "expects TLS or a login.* it is SSL", id="no login"),
+        pytest.param({"sasl.password": "wrong"}, "invalid credentials", id="wrong password"),
+        pytest.param({"ssl.ca.location": "probe"}, "certificate verify failed", id="unknown authority"),
+    ],
+)
+async def test_wrong_connection_is_named(secure_kafka, monkeypatch, changes, cause):
+    monkeypatch.setattr(kafka_topic, "TIMEOUT_SECONDS", 2)
+    cluster = secure_kafka.cluster
+    async with open_log(cluster.secure_servers, "orders", config=cluster.login("shop") | changes) as log:
+
+        async def is_named():
+            with pytest.raises(ConnectionError) as failure:
+                await log.splits()
+            return re.search(cause, str(failure.value))
+
+        await until(is_named)
+
+
+async def test_missing_rights_are_named_at_each_attempt_and_the_documented_ones_suffice(secure_kafka):
+    kafka, cluster = secure_kafka, secure_kafka.cluster
+    topic = kafka.topic()
+    kafka.produce(topic, [0])
+    async with open_log(cluster.secure_servers, topic, config=cluster.login("shop")) as log:
+        with pytest.raises(ConnectionError, match="Read and Describe"):
+            await log.splits()
+        kafka.allow("shop", "DESCRIBE", "TOPIC", topic)
+        await log.splits()
+        for _ in range(2):
+            with pytest.raises(ConnectionError, match="Read and Describe"):
+                await asyncio.wait_for(log.read("0", START, 5), 30)
+    kafka.allow("shop", "READ", "TOPIC", topic)
+    # A new consumer reports that it has no right for its group, which must not fail a read.
+    async with open_log(cluster.secure_servers, topic, config=cluster.login("shop")) as log:
+        records, end = await log.read("0", START, 5)
+        kafka.produce(topic, [1])
+        records += (await log.read("0", end, 5)).records
+    assert [record.value for record in records] == [b"0", b"1"]
+
+
+async def test_lag_group_gets_the_offsets_once_it_may(secure_kafka, tmp_path, caplog):
+    kafka, cluster = secure_kafka, secure_kafka.cluster
+    topic = group = kafka.topic(2)
+    kafka.allow("shop", "READ DESCRIBE", "TOPIC", topic)
+    kafka.produce(topic, [0, 1])
+    login = cluster.login("shop")
+    source = KafkaSource("orders", cluster.secure_servers, topic=topic, route=route, config=login, lag_group=group)
+    async with worker(tmp_path, source) as shop:
+        await until_booked(shop, [0, 1])
+        await until(lambda: "Read on the group" in caplog.text)
+        kafka.allow("shop", "READ", "GROUP", group)
+        await until(lambda: group_offsets(kafka, group) == {0: 2, 1: 0})
+        kafka.produce(topic, [2], partition=1)
+        await until_booked(shop, [0, 1, 2])
+    assert group_offsets(kafka, group) == {0: 2, 1: 1}
+
+
+@pytest.mark.thorough
+async def test_lag_group_is_neither_read_nor_moved_by_a_fork(kafka, tmp_path):
+    topic = group = kafka.topic()
+    kafka.produce(topic, [0])
+    with closing(Consumer(kafka.config | {"group.id": group})) as consumer:
+        consumer.commit(offsets=[TopicPartition(topic, 0, 1)], asynchronous=False)
+    source = KafkaSource("orders", kafka.servers, topic=topic, route=route, lag_group=group)
+    async with worker(tmp_path / "shop", source) as shop:
+        await until_booked(shop, [0])
+    print(await cleancut("epoch", "fork", "latest", "--into", tmp_path / "trial", "--dir", tmp_path / "shop"))
+    kafka.produce(topic, [1])
+    async with worker(tmp_path / "trial", source) as fork:
+        await until(lambda: [split.records for split in splits_of(fork)] == [2])
+    assert group_offsets(kafka, group) == {0: 1}
+
+
+@pytest.mark.thorough
+async def test_lag_group_leaves_the_offsets_of_active_consumers_alone(kafka, tmp_path, caplog):
+    topic = group = kafka.topic()
+    kafka.produce(topic, [0])
+    with closing(Consumer(kafka.config | {"group.id": group, "enable.auto.commit": False})) as consumer:
+        consumer.subscribe([topic])
+        await until(lambda: consumer.poll(0) or consumer.assignment())
+        async with worker(tmp_path, KafkaSource("orders", kafka.servers, topic=topic, route=route, lag_group=group)):
+            await until(lambda: "choose an unused name" in caplog.text)
+    assert group_offsets(kafka, group) == {}
+
+
+@pytest.mark.parametrize("records", [0, 5])
+async def test_recreated_topic_is_not_read_or_called_truncated_under_its_old_id(kafka, records):
+    topic = kafka.topic()
+    kafka.produce(topic, range(3))
+    async with open_log(kafka.servers, topic) as log:
+        before = (await log.splits())["0"]
+        kafka.admin.delete_topics([topic])[topic].result()
+        kafka.produce(kafka.topic(name=topic), range(records))
+        with pytest.raises(ConnectionError, match="created again"):
+            await log.read("0", before.end, 5)
+        assert (await log.splits())["0"].identity != before.identity
 
 
 @pytest.mark.thorough(but=["turn-False"])
@@ -142,13 +279,8 @@ async def test_avro_from_topic_to_topic(kafka, tmp_path, batch):
 @pytest.mark.thorough
 async def test_aborted_records_are_not_read_and_markers_are_no_lag(kafka, tmp_path):
     topic = kafka.topic()
-    producer = Producer(kafka.config | {"transactional.id": topic})
-    producer.init_transactions(30)
-    for value, end in (("1", producer.commit_transaction), ("2", producer.abort_transaction)):
-        producer.begin_transaction()
-        producer.produce(topic, value)
-        producer.flush(30)
-        end(30)
+    open_transaction(kafka, topic, "1").commit_transaction(30)
+    open_transaction(kafka, topic, "2").abort_transaction(30)
     async with worker(tmp_path / "shop", KafkaSource("orders", kafka.servers, topic=topic, route=route)) as shop:
         await until(lambda: [(split.lag, split.records) for split in splits_of(shop)] == [(0, 1)])
         await until_booked(shop, [1])
@@ -175,97 +307,46 @@ async def test_deleted_records_and_a_recreated_topic_stop_the_partition(kafka, t
 
 
 @pytest.mark.thorough
-async def test_broker_outage_needs_no_operator(kafka, tmp_path):
-    if kafka.server is None:
-        pytest.skip("the broker is not ours to stop")
-    orders, receipts = kafka.topic(), kafka.topic()
-    kafka.produce(orders, [0])
-    source = KafkaSource("orders", kafka.servers, topic=orders, route=route)
-    async with worker(tmp_path / "shop", source, KafkaSink("receipts", kafka.servers, topic=receipts)) as shop:
-        await until(lambda: shop.statistics()["outputs_delivered"] == 1)
-        kafka.server.stop()
-        assert "refused" in (await until_state(shop, "unavailable")).detail
-        kafka.server.start()
-        kafka.produce(orders, [1])
-        await until(lambda: shop.statistics()["outputs_delivered"] == 2)
-    assert kafka.values(receipts) == [b"0", b"1"]
-
-
-@pytest.mark.thorough
-async def test_successor_aborts_an_open_transaction_and_writes_its_outputs_once(kafka, new_sink, monkeypatch):
-    produce = KafkaWriter._produce
-
-    def produce_and_die(self, *record):
-        produce(self, *record)
-        self._producer.flush(30)
-        raise ConnectionError
-
-    first, second = FencingToken("a", 1, 1), FencingToken("a", 1, 2)
-    sink = await new_sink(first)
-    await sink.deliver(first, outputs(1))
-    with monkeypatch.context() as patch:
-        patch.setattr(KafkaWriter, "_produce", produce_and_die)
-        with pytest.raises(SinkError):
-            await sink.deliver(first, outputs(2, 3))
-    successor = await new_sink(second)
-    assert await outcomes(successor, second, outputs(1, 2, 3)) == ["duplicate", "delivered", "delivered"]
-    assert await outcomes(successor, second, outputs(3)) == ["duplicate"]
-    assert await outcomes(await new_sink(second), second, outputs(2)) == ["duplicate"]
-    assert kafka.values(sink.topic) == [b"1", b"2", b"3"]
-
-
-@pytest.mark.thorough
-async def test_racing_writers_write_each_output_once(kafka, new_sink):
-    writers = [FencingToken(name, 1, 1) for name in "abc"]
-    sinks = [await new_sink(writer) for writer in writers]
-    for number in range(10):
-        await asyncio.gather(*(outcomes(*pair, outputs(number)) for pair in zip(sinks, writers, strict=True)))
-    assert kafka.values(sinks[0].topic) == [b"%d" % number for number in range(10)]
-    changed = outputs(0)[0]._replace(payload=b"\x07")
-    assert await outcomes(sinks[0], writers[0], [changed]) == ["diverged"]
-
-
-@pytest.mark.thorough
-@pytest.mark.parametrize(
-    ("newer", "error"), [(FencingToken("b", 2, 2), OlderIncarnation), (FencingToken("a", 1, 2), FencedError)]
-)
-async def test_replaced_writer_is_fenced(kafka, new_sink, newer, error):
-    old = FencingToken("a", 1, 1)
-    zombie = await new_sink(old)
-    await new_sink(newer)
-
-    async def deliver_with_one_retry():
-        try:
-            await zombie.deliver(old, outputs(1))
-        except SinkError:
-            await zombie.deliver(old, outputs(1))
-
-    with pytest.raises(error):
-        await deliver_with_one_retry()
-    assert kafka.values(zombie.topic) == []
-
-
-@pytest.mark.thorough
-async def test_tokens_expire_unless_a_rollback_has_abandoned_their_epoch(new_sink):
-    writer = FencingToken("a", 1, 1)
-    sink = await new_sink(writer, encode=lambda number: str(6 // number))
-    batch = outputs(1, 2, 3, 0)
-    assert await outcomes(sink, writer, batch) == ["delivered"] * 3 + ["refused"]
-    for epoch in (1, 2):
-        await sink.expire_tokens(Expiry("c", epoch, [batch[epoch - 1].token], 0, Ancestry(incarnation=1)))
-    while await sink.expire_tokens(Expiry("c", 5, [], 4, Ancestry(incarnation=2, through=((1, 1),)))):
-        pass
-    assert await outcomes(await new_sink(writer), writer, batch) == ["delivered", "duplicate", "duplicate", "delivered"]
-
-
-@pytest.mark.thorough
-async def test_journal_with_a_retention_time_is_refused(kafka, new_sink):
-    with pytest.raises(SinkError, match="to compact"):
-        await new_sink(FencingToken("a", 1, 1), journal=kafka.topic())
-
-
-async def test_batches_from_a_compacted_topic_are_refused(kafka, tmp_path):
+async def test_compacted_topic_is_read_in_batches(kafka, tmp_path):
     topic = kafka.topic(config={"cleanup.policy": "compact"})
-    source = KafkaSource("orders", kafka.servers, topic=topic, route=route, batch=True)
-    async with worker(tmp_path, source) as participant:
-        await until(lambda: any("Remove batch=True" in split.detail for split in splits_of(participant)))
+    kafka.produce(topic, range(3))
+    async with worker(tmp_path, KafkaSource("orders", kafka.servers, topic=topic, route=route, batch=True)) as shop:
+        await until_booked(shop, range(3))
+
+
+@pytest.mark.thorough
+@pytest.mark.timeout(300)
+async def test_broker_outage_needs_no_operator(tmp_path):
+    with kafka_cluster(tmp_path / "kafka") as kafka:
+        orders, receipts = kafka.topic(), kafka.topic()
+        kafka.produce(orders, [0])
+        source = KafkaSource("orders", kafka.servers, topic=orders, route=route)
+        async with worker(tmp_path / "shop", source, KafkaSink("receipts", kafka.servers, topic=receipts)) as shop:
+            await until(lambda: shop.statistics()["outputs_delivered"] == 1)
+            await asyncio.to_thread(kafka.cluster.stop, 0)
+            await until(lambda: any("refused" in split.detail for split in splits_of(shop)))
+            await asyncio.to_thread(kafka.cluster.start, 0)
+            kafka.produce(orders, [1])
+            await until(lambda: shop.statistics()["outputs_delivered"] == 2)
+        assert kafka.values(receipts) == [b"0", b"1"]
+
+
+@pytest.mark.thorough
+@pytest.mark.timeout(400)
+async def test_partition_without_a_leader_stops_only_itself(tmp_path):
+    with kafka_cluster(tmp_path / "kafka", 3) as kafka:
+        topic = kafka.topic(3, replica_assignment=[[0], [1], [2]])
+        for partition in range(3):
+            kafka.produce(topic, [partition], partition, key=str(partition))
+        kafka.cluster.stop(2)
+        async with worker(tmp_path / "shop", KafkaSource("orders", kafka.servers, topic=topic, route=route)) as shop:
+
+            def states():
+                return {split.split: (split.state, split.lag) for split in splits_of(shop)}
+
+            await until(lambda: states() == {"0": ("reading", 0), "1": ("reading", 0), "2": ("unavailable", None)})
+            assert f"partition 2 of {topic} has no leader" in (await until_state(shop, "unavailable")).detail
+            await until(lambda: sorted(PAID) == [0, 1])
+            await asyncio.to_thread(kafka.cluster.start, 2)
+            await until(lambda: sorted(PAID) == [0, 1, 2])
+            await until(lambda: states()["2"] == ("reading", 0))

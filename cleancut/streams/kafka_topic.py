@@ -1,0 +1,109 @@
+"""What a source asks the brokers about its topic, apart from records. Failures are raised as `ConnectionError`."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from confluent_kafka import (
+    ConsumerGroupTopicPartitions,
+    IsolationLevel,
+    KafkaException,
+    TopicCollection,
+    TopicPartition,
+)
+from confluent_kafka.admin import AdminClient, OffsetSpec  # type: ignore[attr-defined]  # documented as public
+
+from cleancut.streams.kafka_settings import TIMEOUT_SECONDS, KafkaSettings
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+    from concurrent.futures import Future
+
+T = TypeVar("T")
+
+_EARLIEST: Final = OffsetSpec.earliest()  # type: ignore[no-untyped-call]
+_LATEST: Final = OffsetSpec.latest()  # type: ignore[no-untyped-call]
+_MISSING: Final = "it does not exist: create it, or correct topic="
+_EXPLANATIONS: Final = {
+    "UNKNOWN_TOPIC_OR_PART": _MISSING,
+    "_UNKNOWN_TOPIC": _MISSING,
+    "TOPIC_AUTHORIZATION_FAILED": "authorization failed: grant this user the rights Read and Describe on the topic",
+    "GROUP_AUTHORIZATION_FAILED": "authorization failed: grant this user the right Read on the group",
+    "UNKNOWN_MEMBER_ID": "other consumers are members of the group: choose an unused name for lag_group=",
+}
+
+
+class KafkaTopic:
+    def __init__(self, settings: KafkaSettings, name: str) -> None:
+        self.name = name
+        self._settings = settings
+        self._admin = AdminClient({**settings.common(), "allow.auto.create.topics": False})
+
+    async def describe(self) -> tuple[str, dict[int, str]]:
+        """Return the topic's id, which is empty on an old broker, and why each partition is unavailable, if it is."""
+        futures = self._admin.describe_topics(TopicCollection([self.name]), request_timeout=TIMEOUT_SECONDS)
+        topic = await self._result(futures[self.name])
+        has_id = bool(topic.topic_id.get_least_significant_bits())
+        problems = {}
+        for partition in topic.partitions:
+            has_leader = partition.leader is not None and partition.leader.id >= 0
+            no_leader = f"partition {partition.id} of {self.name} has no leader: start a broker that has a replica"
+            problems[partition.id] = "" if has_leader else no_leader
+        return str(topic.topic_id) if has_id else "", problems
+
+    async def committed_ends(self, partitions: Sequence[int]) -> dict[int, int | str]:
+        """Return the offset of each partition's first open transaction, or else its end; or why that is unknown.
+
+        The partitions must have leaders, because the client fails the whole request for one that has none.
+        """
+        if not partitions:
+            return {}
+        request = {TopicPartition(self.name, partition): _LATEST for partition in partitions}
+        futures = self._admin.list_offsets(
+            request, isolation_level=IsolationLevel.READ_COMMITTED, request_timeout=TIMEOUT_SECONDS
+        )
+        await self._wait(futures.values())
+        ends: dict[int, int | str] = {}
+        for key, future in futures.items():
+            error = future.exception()
+            ends[key.partition] = future.result().offset if error is None else self.explain(error)
+        return ends
+
+    async def first_offset(self, partition: int) -> int:
+        return await self._offset(partition, _EARLIEST)
+
+    async def high_watermark(self, partition: int) -> int:
+        """Return the offset after the last replicated record, even if that is in an open transaction."""
+        return await self._offset(partition, _LATEST)
+
+    async def _offset(self, partition: int, which: OffsetSpec) -> int:
+        request = {TopicPartition(self.name, partition): which}
+        (future,) = self._admin.list_offsets(request, request_timeout=TIMEOUT_SECONDS).values()
+        return int((await self._result(future)).offset)
+
+    async def commit(self, group: str, offsets: Mapping[int, int]) -> None:
+        """Set a group's offsets without joining it. The broker refuses this while the group has members."""
+        partitions = [TopicPartition(self.name, partition, offset) for partition, offset in offsets.items()]
+        request = [ConsumerGroupTopicPartitions(group, partitions)]
+        futures = self._admin.alter_consumer_group_offsets(request, request_timeout=TIMEOUT_SECONDS)
+        for partition in (await self._result(futures[group])).topic_partitions:
+            if partition.error is not None:
+                raise ConnectionError(self.explain(KafkaException(partition.error)))
+
+    def explain(self, error: BaseException) -> str:
+        """Describe an error of a client that reads this topic, with the remedy if the set-up is wrong."""
+        if not isinstance(error, KafkaException):
+            return f"topic {self.name}: {error}"
+        return f"topic {self.name}: {_EXPLANATIONS.get(error.args[0].name()) or self._settings.explain(error)}"
+
+    async def _result(self, future: Future[T]) -> T:
+        await self._wait([future])
+        try:
+            return future.result()
+        except KafkaException as error:
+            raise ConnectionError(self.explain(error)) from None
+
+    async def _wait(self, futures: Iterable[Future[T]]) -> None:
+        await asyncio.gather(*map(asyncio.wrap_future, futures), return_exceptions=True)
+        self._admin.poll(0)  # runs the callbacks for errors and OAuth tokens
