@@ -7,7 +7,7 @@ from typing import Any, Final
 import msgspec
 
 from cleancut.adapters.messages import Say, SayWith
-from cleancut.adapters.tools import ask_about
+from cleancut.adapters.tools import ask_about, ask_about_blocking
 
 SETTING: Final = "cleancut.browser_tools"
 """The entry of a message's settings with the tools that the application has allowed."""
@@ -43,6 +43,15 @@ def browser_tools_of(say: Say | None) -> list[BrowserTool]:
 
 async def ask_browser(tool: str, call_id: str, arguments: object) -> BrowserResult:
     """Wait until the page has run a call."""
-    question = {"tool": tool, "arguments": arguments, "wants": WANTS_BROWSER}
-    result: BrowserResult = await ask_about(call_id, question, BrowserResult)
+    result: BrowserResult = await ask_about(call_id, _question(tool, arguments), BrowserResult)
     return result
+
+
+def ask_browser_blocking(tool: str, call_id: str, arguments: object) -> BrowserResult:
+    """`ask_browser` for a thread."""
+    result: BrowserResult = ask_about_blocking(call_id, _question(tool, arguments), BrowserResult)
+    return result
+
+
+def _question(tool: str, arguments: object) -> dict[str, object]:
+    return {"tool": tool, "arguments": arguments, "wants": WANTS_BROWSER}

@@ -55,11 +55,13 @@ from participant.agents.adapter_spec import AdapterSpec
 from participant.agents.calls import retry_point
 from participant.agents.calls.errors import is_repairable
 from participant.agents.failures.policies import Unhandled
+from participant.agents.hosting.running import is_enabled
 from participant.agents.steps.errors import decode_error, encode_error
 from participant.agents.steps.nested import top_of
 from participant.agents.steps.rules import Parking
 from participant.state.fields import TURN_CONTEXT
 from participant.state.strict import StrictError
+from protocol import checks
 from protocol.calls import CHAT_PREFIX
 from protocol.errors import FencedError, NoHost, describe
 from protocol.following import item_id
@@ -228,18 +230,19 @@ class _Exchange:
     def _refuse_unsafe_retry(self) -> None:
         """Under ``strict``, refuse a late retry that would repeat something other than a tool call."""
         failure = self._earlier_failure
-        if failure is None or not self._ctx.strict:
+        if failure is None or not is_enabled(checks.UNSAFE_LATE_RETRY):
             return
         effect = failure.other_effect
         if not failure.reason:
             # Its last turn was rolled back. Only the journal that came with the dead letter shows what that did.
             effect = effect or effect_outside_tools(_turn_context(self._ctx))
         if effect:
-            raise _turn_context(self._ctx).fail_turn(
+            mistake = (
                 f"this message cannot resume where it failed, and starting again would repeat {effect}. "
                 "Drop the dead letter, and send a new message for the remaining work. "
                 "To allow such retries, move the side effect into a tool, or give its step a key="
             )
+            raise _turn_context(self._ctx).fail_turn(checks.UNSAFE_LATE_RETRY.describe(mistake))
 
     async def _close_abandoned_message(self) -> None:
         """Close the transcript of an earlier message that committed and then failed without closing it."""
@@ -414,7 +417,7 @@ class _LineWriter:
 
 def _first_other_effect(agent: Conversation, ctx: Context) -> str:
     """The running message's `_Unfinished.other_effect`. A commit drops the turn's records, so it is carried along."""
-    if not ctx.strict:
+    if not is_enabled(checks.UNSAFE_LATE_RETRY):
         return ""
     unfinished: _Unfinished | None = agent.unfinished
     if unfinished and unfinished.other_effect:

@@ -2,6 +2,7 @@
 
 The type of an error does not show whether the tool has acted: even a refused connection may be that of the receipt,
 after the payment. So only the tool itself can allow another call, with `NotDone` or pydantic-ai's ``ModelRetry``.
+A shell command that has exited with an error is the exception: people repair its cause and regenerate.
 """
 
 from __future__ import annotations
@@ -13,12 +14,24 @@ from participant import NotDone
 
 HANDLED_ERRORS: Final[ContextVar[list[BaseException] | None]] = ContextVar("cleancut tool errors", default=None)
 """The errors of the running tool that its framework has turned into a result for the model."""
+_ERROR_CODES: Final = frozenset(range(1, 129)) - {124}
+"""Shells report a timeout as 124, and a signal above 128. Such a command may have done its work."""
 
 
 def note_handled(error: BaseException) -> None:
     """A framework is about to turn this error of the running tool into a result."""
     if (errors := HANDLED_ERRORS.get()) is not None:
         errors.append(error)
+
+
+class FailedCommand(Exception):
+    """A shell tool has returned, and all its commands have exited with an error. It is never raised."""
+
+
+def note_exit_codes(codes: list[int | None]) -> None:
+    """A shell tool is about to return. A command without a code has not ended by itself, or was no command."""
+    if codes and all(code in _ERROR_CODES for code in codes):
+        note_handled(FailedCommand())
 
 
 def allows_another_call(error: BaseException, *, is_declared_effect: bool) -> bool:
@@ -30,6 +43,8 @@ def allows_another_call(error: BaseException, *, is_declared_effect: bool) -> bo
     """
     if isinstance(error, NotDone):
         return True
+    if isinstance(error, FailedCommand):
+        return not is_declared_effect
     # It is matched by name, since pydantic-ai is optional.
     asks_for_retry = any(cls.__name__ == "ModelRetry" for cls in type(error).__mro__)
     # pydantic-ai also turns timeouts and the errors of MCP servers into a ModelRetry. Those have a cause.

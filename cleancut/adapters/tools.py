@@ -30,7 +30,7 @@ from cleancut.adapters.messages import Say
 from cleancut.adapters.models import noted_failure
 from cleancut.adapters.resumable_tools import SafeSection, record, record_blocking
 from cleancut.adapters.tool_code import Analysis, read
-from cleancut.adapters.tool_errors import HANDLED_ERRORS, allows_another_call
+from cleancut.adapters.tool_errors import HANDLED_ERRORS, FailedCommand, allows_another_call
 from cleancut.adapters.tool_spec import ToolSpec, tool_spec_of
 from cleancut.adapters.turns import Work, awaited, in_turn, setting
 from participant import CallFailed, CallTimeout, Codec, NotDone, Rejected, current
@@ -201,7 +201,8 @@ class _Call(Work):
         self.spec.limit = tool_limit(name, self._rules.limited.get(name))
         self.spec.no_files = self._rules.read_only.get(name, False)
         self._handled_errors: list[BaseException] = []
-        if TOOL_RUNS.get() is not None and (call := OPEN_CALL.get()) is not None:
+        self._is_in_chat = TOOL_RUNS.get() is not None
+        if (call := OPEN_CALL.get()) is not None:
             entry, self._read_result = call
             has_rule = not isinstance(cut_off, _DefaultRule)
             self._is_declared_effect = has_rule or entry.needed_approval or bool(ANSWERS.get())
@@ -218,7 +219,11 @@ class _Call(Work):
 
     def _has_failed(self, outcome: object) -> bool:
         errors = self._handled_errors
-        if isinstance(outcome, BaseException):
+        if errors and isinstance(errors[-1], FailedCommand):  # its framework reports no failure
+            errors = errors[-1:]
+        elif not self._is_in_chat:
+            return False
+        elif isinstance(outcome, BaseException):
             errors = [outcome]
         elif not errors or (result := self._read_result(outcome)) is None or not result.failed:
             return False
@@ -255,7 +260,6 @@ class _Call(Work):
         except (NotDone, Rejected, FencedError, StoreError):
             raise
         except Exception as error:
-            current_scope().retry_round += 1
             # If the nested agent's model failed, a retry can resume the tool, as after a crash.
             can_resume = self._stretch.is_open and any(map(noted_failure, errors_in(error)))
             if self._cut_off == "doubt" and not can_resume:
@@ -387,15 +391,28 @@ async def approval(
 async def ask_about(call_id: str, call: Mapping[str, object], answer: object, **details: object) -> Any:
     """Ask a question about a tool call. `call` identifies the question, so its `details` may differ in a replay."""
     ctx = current()
+    question, settings = _question_about(call, details)
+    with ctx.lane(call_id):
+        return await awaited(ctx.ask, question, answer=answer, **settings)
+
+
+def ask_about_blocking(call_id: str, call: Mapping[str, object], answer: Any) -> Any:
+    """`ask_about` for a thread."""
+    ctx = current().blocking
+    question, settings = _question_about(call, {})
+    with ctx.lane(call_id):
+        return ctx.ask(question, answer=answer, **settings)
+
+
+def _question_about(call: Mapping[str, object], details: Mapping[str, object]) -> tuple[object, dict[str, Any]]:
+    """Return a question that is short enough, and the options of `Context.ask` for it."""
     question = dict(call)
-    intent = msgspec.Raw(PLAIN.encode(question, ctx.self_id, "question"))
+    intent = msgspec.Raw(PLAIN.encode(question, current().self_id, "question"))
     question.update({key: detail for key, detail in details.items() if detail})
     for key in sorted(question, key=lambda name: -len(msgspec.msgpack.encode(question[name]))):
         if len(msgspec.msgpack.encode(question)) > QUESTION_BYTES_MAX:
             question[key] = shortened(msgspec.json.encode(question[key]).decode(), QUESTION_BYTES_MAX // 10)
-    settings = {} if question == call else {"intent": intent}
-    with ctx.lane(call_id):
-        return await awaited(ctx.ask, question, answer=answer, **settings)
+    return question, {} if question == call else {"intent": intent}
 
 
 async def approved(name: str, call_id: str, arguments: object) -> bool:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import dataclasses
 import sys
 from enum import Enum
+from pathlib import PosixPath, PurePosixPath, PureWindowsPath, WindowsPath
 from typing import Any, Final
 
 import msgspec
@@ -27,6 +28,7 @@ PREFIX: Final = b"\xc1"
 """Starts every encoding. No msgpack value starts with this byte."""
 _SCALARS: Final = {cls.__name__: cls for cls in LEAVES.values()}
 _COLLECTIONS: Final[dict[str, type]] = {cls.__name__: cls for cls in (list, tuple, set, frozenset)}
+_PATHS: Final[dict[str, type]] = {cls.__name__: cls for cls in (PosixPath, WindowsPath, PurePosixPath, PureWindowsPath)}
 
 
 def encode(value: object) -> bytes | None:
@@ -54,6 +56,8 @@ def _to_node(value: Any) -> list[Any]:
         if isinstance(value, set | frozenset):
             items.sort(key=msgspec.msgpack.encode)  # Changes are detected by comparing encodings.
         return [cls.__name__, items]
+    if cls in _PATHS.values():
+        return [cls.__name__, str(value)]
     if cls is dict:
         return ["dict", [[_to_node(key), _to_node(item)] for key, item in value.items()]]
     return [f"{cls.__module__}:{cls.__qualname__}", _to_node(_state_of(value))]
@@ -78,6 +82,8 @@ def _from_node(node: list[Any]) -> Any:
         return schema_of(_SCALARS[name]).read(content)
     if name in _COLLECTIONS:
         return _COLLECTIONS[name](_from_node(item) for item in content)
+    if name in _PATHS:
+        return _PATHS[name](content)
     if name == "dict":
         return {_from_node(key): _from_node(item) for key, item in content}
     return _instance(name, _from_node(content))

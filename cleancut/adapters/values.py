@@ -8,20 +8,22 @@ import sys
 from collections import deque
 from collections.abc import Mapping, MutableMapping
 from contextlib import suppress
-from operator import is_
+from dataclasses import is_dataclass
+from pathlib import PurePath
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
 from cleancut.adapters import untyped
 from participant import Context
 from participant.agents.calls.answer_types import schema_of
-from participant.agents.hosting.running import warn_or_fail
+from participant.agents.hosting.running import report
 from participant.agents.steps.results import encode_unannotated, read_result
 from participant.state.encoding.models import is_pydantic
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
+from protocol import checks
 from protocol.errors import Unsavable
 
 
@@ -42,6 +44,9 @@ def packed(value: object) -> bytes | None:
         return None
 
 
+_NONE: Final = packed(None)
+
+
 def unpacked(data: bytes) -> Any:
     """The value that `packed` or `untyped.encode` was given."""
     if data.startswith(untyped.PREFIX):
@@ -52,6 +57,8 @@ def unpacked(data: bytes) -> Any:
 def _parts(holder: Any) -> dict[Any, Any]:
     if isinstance(holder, Mapping):
         return dict(holder)
+    if isinstance(holder, PurePath):  # its slots are caches
+        return {}
     slots = (name for cls in type(holder).__mro__ for name in vars(cls).get("__slots__", ()) if name[:2] != "__")
     slot_values = {name: getattr(holder, name) for name in slots if hasattr(holder, name)}
     return slot_values | getattr(holder, "__dict__", {})
@@ -64,6 +71,11 @@ def is_user_defined(cls: object) -> bool:
     return cls is SimpleNamespace or not is_library
 
 
+def _is_library_object(value: object) -> bool:
+    is_record = isinstance(value, Mapping | msgspec.Struct) or is_dataclass(value) or is_pydantic(type(value))
+    return not is_record and not is_user_defined(type(value))
+
+
 def _has_hidden_state(holder: object) -> bool:
     """Whether an object has contents other than its `_parts` that may change."""
     if isinstance(holder, list | set | deque | bytearray):
@@ -72,21 +84,7 @@ def _has_hidden_state(holder: object) -> bool:
         return any(isinstance(item, Mapping) or _parts(item) or _has_hidden_state(item) for item in holder)
     if holder is None or isinstance(holder, Mapping) or hasattr(holder, "__dict__") or _parts(holder):
         return False
-    return packed(holder) is None
-
-
-def _contents(part: object) -> list[object]:
-    """A part and, if it is a container, its direct members. Their identities show a change without any encoding."""
-    if isinstance(part, dict):
-        return [part, *part, *part.values()]
-    if isinstance(part, list | set | deque):
-        return [part, *part]
-    return [part]
-
-
-def _is_strict() -> bool:
-    context = TURN_CONTEXT.get()
-    return isinstance(context, Context) and context.strict
+    return packed(holder) is None and untyped.encode(holder) is None
 
 
 class Changes:
@@ -101,31 +99,11 @@ class Changes:
     """
 
     def __init__(self, watched: Any, name: str = "context", *, shared: bool = False) -> None:
-        self._watched = watched
+        # What changes in a library's object, such as a client's connection state, is not the program's data.
+        self._watched = None if shared and _is_library_object(watched) else watched
         self._name = name
         self._shared = shared
         self.before = self._now()
-        self._contents: dict[str, list[object]] | None = None
-        if not shared and _is_strict():
-            self._contents = self._unsavable_contents(self.before)
-
-    def _unsavable_contents(self, encoded: Mapping[str, bytes | None]) -> dict[str, list[object]]:
-        parts = _parts(self._watched)
-        contents = {f"{key} in {self._name}": _contents(part) for key, part in parts.items() if not encoded.get(key)}
-        if isinstance(self._watched, list | set | deque):
-            contents[self._name] = _contents(self._watched)
-        return contents
-
-    def _check_unsavable_parts(self, now: Mapping[str, bytes | None]) -> None:
-        if self._contents is None:
-            return
-        for what, contents in self._unsavable_contents(now).items():
-            before = self._contents.get(what, [])
-            if len(before) != len(contents) or not all(map(is_, before, contents)):
-                warn_or_fail(
-                    f"a run has changed {what} to something that cannot be saved, so a crash loses it. Keep plain "
-                    "data in named attributes. Create clients beforehand, and keep caches in an object of a plain class"
-                )
 
     def _now(self) -> dict[str, bytes | None]:
         """Each part as it would be saved, or None if it cannot be."""
@@ -148,22 +126,40 @@ class Changes:
         if self._shared:
             return
         stay_awake()
-        warn_once(
+        report(
+            checks.UNSAVABLE_VALUE,
             f"Cannot save {what} ({type(self._watched).__name__}). Its turn stays in memory while it waits, and "
             "changes to it are lost in a crash and before the next message. That is harmless for a client or a "
             "connection. "
-            "Keep state in attributes or string keys that hold plain data, dataclasses or pydantic models."
+            "Keep state in attributes or string keys that hold plain data, dataclasses or pydantic models.",
         )
 
-    def found(self, *, must_be_complete: bool = False) -> dict[str, bytes]:
-        """Return the changes since construction. A deleted part has an empty value.
-
-        With `must_be_complete`, a visible change that cannot be saved fails a strict turn.
-        """
+    def found(self) -> dict[str, bytes]:
+        """Return the changes since construction. A deleted part has an empty value."""
         now = dict.fromkeys(self.before, b"") | self._now()
-        if must_be_complete:
-            self._check_unsavable_parts(now)
         return {key: data for key, data in now.items() if data is not None and data != self.before.get(key)}
+
+    def report_shared(self, who: str, option: str) -> None:
+        """Report changes to an object that all conversations share, and that `option` of ``kind()`` has given."""
+        changes = self.found()
+        if not changes:
+            return
+        mistake = (
+            f"{who} has changed {', '.join(changes)} in the {option} of all conversations, which a restart loses. "
+            f"To save that for each conversation, give kind() a function: {option}=lambda ctx: ... "
+            "What conversations share belongs in a database or in an agent"
+        )
+        if any(map(self._is_data, changes)):
+            report(checks.SHARED_DEPS, mistake)
+        else:
+            warn_once(mistake)
+
+    def _is_data(self, key: str) -> bool:
+        """Whether a changed part is the program's data. A private or a formerly empty one may be a lazy cache."""
+        before = self.before.get(key)
+        if before is None or before == _NONE or key.startswith("_"):
+            return False
+        return not before.startswith(untyped.PREFIX)  # it holds more than plain data
 
     @staticmethod
     def apply(changes: Mapping[str, bytes], to: Any) -> None:

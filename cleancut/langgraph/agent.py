@@ -11,7 +11,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
-import logging
 import reprlib
 import weakref
 from collections.abc import Callable, Mapping, Sequence
@@ -41,7 +40,6 @@ from cleancut.adapters import (
     Transcript,
     in_turn,
     verdict,
-    watch_model_calls,
 )
 from cleancut.adapters.browser_tools import browser_tools_of
 from cleancut.adapters.limits import with_limits
@@ -54,7 +52,6 @@ from cleancut.langgraph import pinned
 from cleancut.langgraph.folders import redirect_backends
 from cleancut.langgraph.framework import LANGGRAPH
 from cleancut.langgraph.listing import list_graph, node_function, warn_of_rules_for_nodes
-from cleancut.langgraph.lost_changes import watch_memory_stores
 from cleancut.langgraph.memory import ANSWERED, MESSAGES, Part, Writes, closed, list_in, message_of, messages_in, plain
 from cleancut.langgraph.output import Output
 from cleancut.langgraph.pinned import achannels_from_checkpoint, keys, merge_configs, only_writes
@@ -67,11 +64,11 @@ from cleancut.langgraph.values import Values, ref_of
 from cleancut.langgraph.writes import can_save, check_targets
 from participant import Context, Limit, Rejected, handler, keyed, message, value
 from participant.agents.calls.errors import repairable
-from participant.agents.hosting.running import warn_or_fail
 from participant.agents.steps.interruptions import Interruptions
+from participant.agents.strict_classes import report_class
 from participant.state.workspace import Folder, as_field
+from protocol import checks
 
-log = logging.getLogger("cleancut.langgraph")
 _PRUNE_EVERY: Final = 64
 """Old checkpoints are deleted after this many supersteps, and in a short conversation at the start of each run."""
 _SHORT: Final = reprlib.Repr()
@@ -150,7 +147,6 @@ class _Commits(Local):
         self.run = Running(agent.graph, self.serde, ToolRules(agent.cut_off), blobs=blobs, recent=self.recent)
         self.known = lambda _: blobs
         self._input: tuple[RunnableConfig, Any] | None = None
-        self._sizes: dict[str, int] = {}
         self._context_changes: Changes | None = None
         self.untracked = [name for name, channel in agent.graph.channels.items() if isinstance(channel, UntrackedValue)]
 
@@ -233,13 +229,6 @@ class _Commits(Local):
         self.begin_superstep()
         names = {*graph.stream_channels_list} - {"messages", *self.untracked}
         self.agent.shown = {name: _SHORT.repr(content) for name, content in state.items() if name in names}
-        sizes = {name: len(content) for name, content in state.items() if isinstance(content, list | dict | set)}
-        for name in sizes.keys() - new_versions.keys():
-            if sizes[name] != self._sizes.get(name, sizes[name]):
-                warn_or_fail(
-                    f"a node has changed {name} in its graph's state in place. A crash loses that, so return it"
-                )
-        self._sizes = sizes
         if self._context_changes is not None and self.agent.begun:
             self.agent.begun.context = self._context_changes.found()
         self.agent.keep(self.ctx, self.written)
@@ -313,7 +302,6 @@ class GraphAgent(Conversation):
             raise TypeError(
                 f"graph is a {type(given).__name__}; specify the compiled graph, as builder.compile() returns it"
             )
-        watch_model_calls()
         LANGGRAPH.check()
         warn_of_rules_for_nodes(given, ToolRules(cls.cut_off))
         cls._app = given.copy({"checkpointer": None, "interrupt_before_nodes": (), "interrupt_after_nodes": ()})
@@ -328,9 +316,13 @@ class GraphAgent(Conversation):
                 raise ValueError(
                     f"subgraph {name} has checkpointer=True, which is not supported; keep its state in the parent's"
                 )
-        if isinstance(given.store, InMemoryStore):
-            watch_memory_stores()
-            log.warning("graph %s has an InMemoryStore, which is not part of snapshots and is lost at exit", given.name)
+        if type(given.store) is InMemoryStore:  # a subclass may save its items
+            report_class(
+                cls,
+                checks.MEMORY_STORE,
+                f"graph {given.name} has an InMemoryStore, which is not part of snapshots and is lost at exit. "
+                "If the graph writes to it, compile it with a persistent store, such as SqliteStore or PostgresStore",
+            )
 
     def _config(self, saver: Local, **more: Any) -> RunnableConfig:
         return {"configurable": {"thread_id": self.id.partition("/")[2], keys.CONFIG_KEY_CHECKPOINTER: saver, **more}}
@@ -451,11 +443,7 @@ class GraphAgent(Conversation):
             if rejection is None or rejection is error:
                 raise
             raise rejection from error
-        for name in watch.found():
-            warn_or_fail(
-                f"a run has changed {name} in its graph's context, which all conversations share and a crash loses. "
-                "Give kind() a function, context=lambda ctx: ..., or keep a cache in an object of a plain class"
-            )
+        watch.report_shared("a run", "context")
         return output
 
     @classmethod

@@ -18,6 +18,7 @@ LANGGRAPH: Final = Framework(
         "langgraph.pregel._runner:arun_with_retry": ("task",),
         "langgraph.pregel._runner:_acall": (),
         "langgraph.pregel._loop:PregelLoop._first": (),
+        "langgraph.pregel._loop:PregelLoop.after_tick": (),
         "langgraph.pregel._algo:local_read": ("scratchpad", "channels", "managed", "task"),
         "langgraph.pregel._checkpoint:achannels_from_checkpoint": ("saver", "config"),
         "langgraph.pregel._messages:StreamMessagesHandler": ("stream",),

@@ -1,4 +1,4 @@
-"""Built-in knowledge about LangChain tools: which are safe to repeat, and which copy a sub-agent's state."""
+"""Built-in knowledge about LangChain tools: which are safe to repeat, run a shell, or copy a sub-agent's state."""
 
 # ruff: noqa: ANN401 - any tool
 
@@ -22,6 +22,8 @@ _KNOWN: Final = {
 """Tools that only read, change the graph's state, or run an agent, by the package that defines them."""
 _READ_ONLY: Final = {"write_todos", "glob_search", "grep_search", "tool_search", "ls", "read_file", "glob", "grep"}
 """Those among them that never write a file."""
+_SHELLS: Final = {"deepagents.middleware.filesystem", "langchain.agents.middleware.shell_tool"}
+"""The modules whose tools put a command's exit code into the artifact of their message."""
 
 
 def _is_harmless(name: str, function: FunctionType) -> bool:
@@ -41,6 +43,14 @@ def shared_by(tool: Any, channels: Iterable[str]) -> set[str]:
             private = inspect.getclosurevars(merge).nonlocals["private_state_keys"]
             return {*channels} - {*private, *merge.__globals__["_EXCLUDED_STATE_KEYS"]}
     return set()
+
+
+def exit_code_of(tool: Any, output: object) -> int | None:
+    """The exit code in the output of a known shell tool, or None."""
+    artifact = getattr(output, "artifact", None)
+    if isinstance(artifact, dict) and getattr(function_of(tool), "__module__", "") in _SHELLS:
+        return artifact.get("exit_code")
+    return None
 
 
 def function_of(tool: Any, *, blocks: bool = False) -> object:

@@ -13,7 +13,7 @@ import contextlib
 import dataclasses
 from collections import deque
 from collections.abc import Container, Iterable, Iterator, Mapping
-from typing import Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import msgspec
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage, convert_to_messages
@@ -25,6 +25,9 @@ from cleancut.adapters.results import ToolResult, events_in, finish_of
 from cleancut.adapters.transcript import Answer, Call, Transcript, wake_followers
 from cleancut.langgraph.recent import Recent
 from cleancut.langgraph.tuples import with_lists
+
+if TYPE_CHECKING:
+    from cleancut.langgraph.edits import Edit
 
 Writes: TypeAlias = list[tuple[str, Any]]
 Notes: TypeAlias = list[list[Any]]
@@ -192,6 +195,35 @@ def notes_of(
     return notes
 
 
+def notes_of_edits(edits: list[Edit], lists: Mapping[str, list[Any]], state: str, speaker: str) -> Notes:
+    """Return notes for messages that were changed or added in place. `lists` has the channels' earlier items."""
+    notes: Notes = []
+    for edit in edits:
+        name, *inside = edit.path
+        if name not in MESSAGES or name not in lists:
+            continue
+        if not inside:
+            notes += _notes_of_splice(name, edit, state, speaker)
+        elif inside[1:2] == ["content"]:
+            old_text = edit.replaced if isinstance(edit.replaced, str) else ""
+            edited = (message for message in messages_in([lists[name][inside[0]]]) if message.type == "ai")
+            notes += [["edit", message.id or "", str(message.text), old_text] for message in edited]
+    return notes
+
+
+def _notes_of_splice(name: str, edit: Edit, state: str, speaker: str) -> Notes:
+    removed = [*messages_in(edit.replaced)]
+    added = [*messages_in(edit.value)]
+    if [message.type for message in removed] == [message.type for message in added]:  # each replaces one
+        return [
+            ["edit", old.id or "", str(new.text), str(old.text)]
+            for old, new in zip(removed, added, strict=True)
+            if old.type == "ai" and old.content != new.content
+        ]
+    # What replaces other messages is a summary or a selection, which the transcript leaves out.
+    return notes_of([(name, added)], {}, state, Recent(), speaker=speaker) if edit.only_inserts else []
+
+
 def calls_so_far() -> Notes:
     """Return notes for the current transcript's calls that may have had an effect."""
     notes: Notes = []
@@ -236,6 +268,9 @@ def add_notes(notes: Notes) -> Notes:
             transcript.ended(key, text, *more)
         elif note_type == "edit" and key in answers:  # for example, a guardrail redacted the text
             answers[key].text = text
+        elif note_type == "edit" and not key:  # a message without an id is known by its earlier text
+            for answer in [answer for answer in answers.values() if answer.text == more[0]][-1:]:
+                answer.text = text
         elif note_type == "answer":  # skip calls that the node has already executed and noted itself
             answered(key, text, [fields for fields in more[0] if fields[0] not in answers], *more[1:])
         elif note_type == "response" and key in answers:

@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import dataclasses
 import inspect
 import itertools
@@ -15,11 +16,13 @@ from importlib import import_module
 from typing import Any, Final
 
 from langchain_core.language_models import BaseChatModel
+from langchain_core.runnables import Runnable
 from langchain_core.tools import base as tools_module
 from langchain_core.tools.base import BaseTool, _format_output
 from langgraph import errors
 from langgraph._internal import _constants as keys
 from langgraph._internal._config import merge_configs, patch_configurable, recast_checkpoint_ns
+from langgraph._internal._runnable import RunnableCallable
 from langgraph.prebuilt import ToolNode, ToolRuntime
 from langgraph.pregel import Pregel, _messages, _runner
 from langgraph.pregel._algo import sanitize_untracked_values_in_send
@@ -57,27 +60,46 @@ def decisions_module() -> Any:
     return None
 
 
-def before_each_run(callback: Callable[[Any], None]) -> None:
-    """Call `callback` with the loop of every graph run, before it reads its input."""
-    original = PregelLoop._first
-
-    def first(loop: Any, *arguments: Any, **keywords: Any) -> Any:
+def _before_method(name: str, callback: Callable[[Any], None]) -> None:
+    def calling(original: Callable[..., Any], loop: Any, *arguments: Any, **keywords: Any) -> Any:
         callback(loop)
         return original(loop, *arguments, **keywords)
 
-    PregelLoop._first = first  # type: ignore[method-assign, assignment]
+    patch(PregelLoop, name, calling)
+
+
+def before_each_run(callback: Callable[[Any], None]) -> None:
+    """Call `callback` with the loop of every graph run in a turn, before it reads its input."""
+    _before_method("_first", callback)
+
+
+def before_writes_apply(callback: Callable[[Any], None]) -> None:
+    """Call `callback` with a graph's loop when all nodes of a superstep have finished."""
+    _before_method("after_tick", callback)
 
 
 def after_each_task_call(callback: Callable[[Any], None]) -> None:
-    """Call `callback` with the future of every task that the functional API starts."""
-    original = _runner._acall
+    """Call `callback` with the future of every task that the functional API starts in a turn."""
 
-    def call(*arguments: Any, **keywords: Any) -> Any:
+    def call(original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         future = original(*arguments, **keywords)
         callback(future)
         return future
 
-    _runner._acall = call
+    patch(_runner, "_acall", call)
+
+
+def mark_written(loop: Any, names: set[str]) -> None:
+    """Give channels a new version, so that the next checkpoint saves them."""
+    versions = loop.checkpoint["channel_versions"]
+    # In a hand-built `Pregel`, a new version may also start a node.
+    for name in names - loop.trigger_to_nodes.keys():
+        versions[name] = loop.checkpointer_get_next_version(max(versions.values(), default=None), None)
+
+
+def set_channel_value(channel: Any, value: Any) -> None:
+    """Replace a channel's value without calling its reducer."""
+    channel.value = value
 
 
 def skip_checkpoint_wait(loop: Any) -> None:
@@ -216,12 +238,44 @@ def mark_emitted(handler: object, arguments: Any) -> None:
         handler.seen.add(message.id)
 
 
+def _runnable_of(task: Any) -> Any:
+    runnable = getattr(task.proc, "steps", [task.proc])[0]
+    return runnable.runnable if isinstance(runnable, _InThread) else runnable
+
+
 def is_subgraph(task: Any) -> bool:
     """Whether a task's node is a compiled graph, as opposed to a function that calls one."""
-    node = getattr(task.proc, "steps", [task.proc])[0]
-    return any(node is graph for graph in task.subgraphs)
+    return any(_runnable_of(task) is graph for graph in task.subgraphs)
 
 
 def is_tool_node(task: Any) -> bool:
     """Whether a task's node is LangGraph's own ``ToolNode``. A subclass may do anything."""
-    return type(getattr(task.proc, "steps", [task.proc])[0]) is ToolNode
+    return type(_runnable_of(task)) is ToolNode
+
+
+def callable_of(task: Any) -> Any:
+    """A task's node if it is a pair of a sync function (``func``) and an async one (``afunc``), or else None."""
+    runnable = getattr(task.proc, "steps", [None])[0]
+    return runnable if isinstance(runnable, RunnableCallable) else None
+
+
+def tool_wrappers(node: ToolNode) -> tuple[Any, Any]:
+    """The sync and the async function that a ``ToolNode`` wraps each call in. Each may be None."""
+    return getattr(node, "_wrap_tool_call", None), getattr(node, "_awrap_tool_call", None)
+
+
+class _InThread(Runnable[Any, Any]):
+    """Has only ``invoke``, which LangChain's default ``ainvoke`` calls in a thread."""
+
+    def __init__(self, runnable: Runnable[Any, Any]) -> None:
+        self.runnable = runnable
+
+    def invoke(self, input: Any, config: Any = None, **keywords: Any) -> Any:  # noqa: A002 - LangChain's name
+        return self.runnable.invoke(input, config, **keywords)
+
+
+def run_in_thread(task: Any) -> None:
+    """Make a task run the sync function of its node, in a thread. The graph itself is not changed."""
+    sequence = copy.copy(task.proc)
+    sequence.steps = [_InThread(sequence.steps[0]), *sequence.steps[1:]]
+    object.__setattr__(task, "proc", sequence)  # it is frozen, and LangGraph's cache would not recognize a copy

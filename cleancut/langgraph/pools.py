@@ -11,6 +11,7 @@ from __future__ import annotations
 import dataclasses
 import sys
 import threading
+import traceback
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, nullcontext
@@ -20,6 +21,7 @@ from typing import Any, Final
 
 from langchain_core.runnables.config import ContextThreadPoolExecutor
 
+from cleancut.adapters.patches import patch
 from cleancut.adapters.turns import setting
 from cleancut.langgraph.running import RUNNING, running
 from participant import current
@@ -52,28 +54,28 @@ def warn_of_a_stray_thread() -> None:
         )
 
 
-def _give_threads_lanes(pool: Any) -> None:
+def _submitter_waits() -> bool:
+    """Whether the work comes from ``batch()`` or ``map()``, which block, and not from ``run_in_executor``."""
+    modules = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(sys._getframe()))
+    caller = next((name for name in modules if not name.startswith(("cleancut.", "participant."))), "")
+    return caller.startswith(("langchain", "concurrent."))
+
+
+def _submit_in_lane(submit: Any, pool: Any, function: Any, /, *arguments: Any, **keywords: Any) -> Any:
     """Assign lanes in submission order, since the threads of ``batch()`` and parallel runnables run in any order."""
-    submit = pool.submit
-    original_map = pool.map
+    # LangGraph's own work brings its context along, and its nodes name their lanes.
+    if isinstance(getattr(function, "__self__", None), Context) or (run := running()) is None:
+        return submit(pool, function, *arguments, **keywords)
+    stalled = run.stalled or (run.is_on_the_loop() and _submitter_waits())
+    with (
+        setting(RUNNING, dataclasses.replace(run, stalled=stalled)),
+        nullcontext() if run.stored else setting(LANE, current().current_lane().task()),
+    ):
+        return submit(pool, function, *arguments, **keywords)
 
-    def in_lane(self: Any, function: Any, /, *arguments: Any, **keywords: Any) -> Any:
-        # LangGraph's own work brings its context along, and its nodes name their lanes.
-        if isinstance(getattr(function, "__self__", None), Context) or (run := running()) is None:
-            return submit(self, function, *arguments, **keywords)
-        waits = sys._getframe(1).f_globals.get("__name__", "").startswith(("langchain", "concurrent."))
-        thread_run = dataclasses.replace(run, stalled=run.stalled or (waits and run.is_on_the_loop()))
-        with (
-            setting(RUNNING, thread_run),
-            nullcontext() if run.stored else setting(LANE, current().current_lane().task()),
-        ):
-            return submit(self, function, *arguments, **keywords)
 
-    def each_in_lane(*arguments: Any, **keywords: Any) -> Any:
-        return (ThreadPoolExecutor.map if running() else original_map)(*arguments, **keywords)
-
-    pool.submit = in_lane
-    pool.map = each_in_lane
+def _map_in_lanes(original: Any, *arguments: Any, **keywords: Any) -> Any:
+    return (ThreadPoolExecutor.map if running() else original)(*arguments, **keywords)
 
 
 def _submit_in_turn(submit: Any, function: Any, /, *arguments: Any, **keywords: Any) -> Any:
@@ -97,14 +99,14 @@ def _submit_in_turn(submit: Any, function: Any, /, *arguments: Any, **keywords: 
     return submit(work)
 
 
+def _enter(original: Any, pool: Any) -> Any:
+    if RUNNING.get(None) is not None and not isinstance(pool, ContextThreadPoolExecutor):
+        pool.submit = partial(_submit_in_turn, pool.submit)
+    return original(pool)
+
+
 def follow_pools() -> None:
     """Wrap the pools of LangChain and of the standard library."""
-    _give_threads_lanes(ContextThreadPoolExecutor)
-    enter = ThreadPoolExecutor.__enter__
-
-    def entered(pool: Any) -> Any:
-        if RUNNING.get(None) is not None and not isinstance(pool, ContextThreadPoolExecutor):
-            pool.submit = partial(_submit_in_turn, pool.submit)
-        return enter(pool)
-
-    ThreadPoolExecutor.__enter__ = entered  # type: ignore[method-assign]
+    patch(ContextThreadPoolExecutor, "submit", _submit_in_lane)
+    patch(ContextThreadPoolExecutor, "map", _map_in_lanes)
+    patch(ThreadPoolExecutor, "__enter__", _enter)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import gc
 import marshal
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import chain, repeat
 from operator import is_
@@ -84,12 +84,14 @@ MEMO: Final = _Memo()
 
 
 @dataclass(slots=True)
-class _Block:
+class Block:
     """Consecutive messages, with a snapshot of their contents at the time they were saved."""
 
     messages: list[Any] = field(default_factory=list)
     refs: list[bytes] = field(default_factory=list)
     runs: list[bytes] = field(default_factory=list)
+    saved: list[dict[str, Any]] = field(default_factory=list)
+    """The fields of each message as it was saved. They belong to `MEMO`, and must not be changed."""
     holders: list[object] = field(default_factory=list)
     """The messages, their dicts of fields, and their empty lists and dicts."""
     parts: list[object] = field(default_factory=list)
@@ -109,6 +111,7 @@ class _Block:
             return
         now = vars(message)
         (_, fields, empty, nested) = noted
+        self.saved.append(fields)
         holders = [message, now, message.__pydantic_extra__, *[now[key] for key, _ in empty]]
         self.holders += holders
         self.parts += gc.get_referents(*holders)
@@ -134,7 +137,7 @@ class Recent:
         self.ref = b""
         """The list's ref. If it is empty, the cache is invalid."""
         self._messages: list[Any] = []
-        self._blocks: list[_Block] = []
+        self._blocks: list[Block] = []
         self._by_id: dict[str, Any] = {}
         self._index: Any = None
 
@@ -148,10 +151,10 @@ class Recent:
         has_grown = bool(before) and _equal(messages[: len(before)], before)
         is_checked = self.untouched and has_grown and messages[0] is before[0]
         for start, old in zip(range(0, len(messages), _BLOCK), chain(known, repeat(None)), strict=False):
-            block = old or _Block()
+            block = old or Block()
             has_same_messages = has_grown or _equal(messages[start : start + len(block.messages)], block.messages)
             if not (has_same_messages and (is_checked or block.is_unchanged())):
-                block = _Block()
+                block = Block()
                 has_grown = False
             if new := messages[start + len(block.messages) : start + _BLOCK]:
                 for message in new:
@@ -172,7 +175,7 @@ class Recent:
         """Return the list as it was saved. `item` reloads a message that may have been mutated since."""
         for number, block in enumerate(self._blocks):
             if not block.is_unchanged():
-                new = _Block(runs=block.runs)
+                new = Block(runs=block.runs)
                 for ref in block.refs:
                     new.add(item(ref), ref)
                 self._blocks[number] = new
@@ -180,6 +183,16 @@ class Recent:
                 self._by_id = self._by_id | _by_id(new.messages)
                 self._index = None
         return [*self._messages]
+
+    def blocks_in(self, messages: list[Any]) -> Iterator[tuple[int, Block]]:
+        """Yield the unchanged blocks whose very messages a list has at their place, each with its first index."""
+        for number, block in enumerate(self._blocks):
+            start = number * _BLOCK
+            part = messages[start : start + len(block.messages)]
+            if len(part) < len(block.messages) or not all(map(is_, part, block.messages)):
+                return
+            if block.is_unchanged():
+                yield start, block
 
     def by_id(self, messages: list[Any]) -> Mapping[str, Any]:
         """Index messages by id. For the cached list, the existing index is reused."""

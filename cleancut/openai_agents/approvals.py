@@ -11,7 +11,8 @@ from types import FrameType
 from typing import Final, Literal
 
 from cleancut.adapters.turns import setting
-from participant.agents.hosting.running import warn_or_fail
+from participant.agents.hosting.running import report
+from protocol import checks
 
 APPROVALS: Final[ContextVar[str | None]] = ContextVar("cleancut approvals of nested runs", default=None)
 
@@ -37,9 +38,10 @@ def caller_handles_approvals(declared: str | None) -> bool:
         return declared == "return"
     if not _caller_mentions_interruptions():
         return False
-    warn_or_fail(
+    report(
+        checks.UNDECLARED_APPROVALS,
         "a nested Runner.run returns its approvals because the calling code mentions `interruptions`. This is "
-        'deprecated. Wrap the call in `with cleancut.openai_agents.nested_approvals("return"):`'
+        'deprecated. Wrap the call in `with cleancut.openai_agents.nested_approvals("return"):`',
     )
     return True
 

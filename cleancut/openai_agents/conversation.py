@@ -11,14 +11,12 @@ from dataclasses import replace
 from typing import Any, Final, Union, cast
 
 import agents
-import msgspec
 
 from cleancut.adapters import NOT_MADE, UNKNOWN, Answer, Conversation, CutOff, Say, ToolRules, in_turn, refusal, verdict
 from cleancut.adapters.browser_tools import browser_tools_of
 from cleancut.adapters.limits import with_limits
 from cleancut.adapters.models import noted_failure
 from cleancut.adapters.pinned import program_of
-from cleancut.adapters.recording.clients import watch_model_calls
 from cleancut.adapters.settings import Configure, forget_overridden, options_for
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
@@ -30,9 +28,10 @@ from cleancut.openai_agents.steps import RUN, Run, check, team
 from participant import Agent, Context, Limit, handler, keyed, value
 from participant.agents.calls.errors import REPAIRABLE
 from participant.agents.steps.interruptions import Interruptions
+from participant.agents.strict_classes import report_class
 from participant.state.warn_once import warn_once
 from participant.state.workspace import Folder, as_field
-from protocol import LocalProtocolError
+from protocol import LocalProtocolError, checks
 
 _OPTIONS: Final = ("max_turns", "hooks", "run_config", "error_handlers")
 
@@ -173,7 +172,6 @@ def kind(
         )
     rules = ToolRules(cut_off)
     check(team(agent, tools=True), rules, {})
-    watch_model_calls()
     names = [member.name for member in team(agent)]
     if duplicates := [member for member in names if names.count(member) > 1]:
         raise agents.UserError(
@@ -276,6 +274,6 @@ def kind(
     )
     Kind.on_say.__annotations__["return"] = Union[(object, *filter(None, outputs))]
     if sticky_handoffs:
-        mistakes = _unreachable_targets(name, agent)
-        Kind.__cleancut_adapter__ = msgspec.structs.replace(Kind.__cleancut_adapter__, mistakes=mistakes)
+        for mistake in _unreachable_targets(name, agent):
+            report_class(Kind, checks.HIDDEN_HANDOFF, mistake)
     return with_limits(Kind, limits)

@@ -45,7 +45,6 @@ FRAMEWORK: Final = Framework(
 
 with FRAMEWORK.importing():
     import agents
-    from agents import run_state
     from agents.run import AgentRunner
     from agents.run_internal import run_loop, tool_actions, tool_execution
     from openai import _models
@@ -83,7 +82,6 @@ def install(
     function_tool: Callable[..., Any],
     tool_failure: Callable[..., Any],
     built_in_tool: Callable[..., Any],
-    copy_input: Callable[..., Any],
 ) -> None:
     """Wrap the runner's functions. Each argument is a wrapper for `patch`."""
     patch(AgentRunner, "run", run)
@@ -94,6 +92,3 @@ def install(
     patch(agents.tool, _FORMAT_FAILURE, _note_failure)
     for action, field in _ACTIONS.items():
         patch(getattr(tool_actions, action), "execute", partial(built_in_tool, field))
-    # This one only speeds up long conversations, so a release without it still works.
-    if hasattr(run_state, "_clone_original_input"):
-        patch(run_state, "_clone_original_input", copy_input)

@@ -14,7 +14,6 @@ import copy
 import hashlib
 import inspect
 import json
-import marshal
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -41,6 +40,7 @@ from cleancut.adapters.recording.shown import asked
 from cleancut.adapters.recording.streams import metered
 from cleancut.adapters.results import ToolResult, finish_of, result_of, unchecked
 from cleancut.adapters.resumable_tools import run_has_ended
+from cleancut.adapters.tool_errors import note_exit_codes
 from cleancut.adapters.tools import RUN_NAME, is_plain
 from cleancut.adapters.turns import setting
 from cleancut.adapters.unrecorded import check_plain_call, report_unrecorded
@@ -461,9 +461,11 @@ async def _tool_step(
         inherit(context, watch)
         with setting(RUN, Run(run.rules, around="step")):
             output, failed = await invoke()
+        if isinstance(output, agents.ShellResult):
+            note_exit_codes([command.exit_code for command in output.output])
         # The model receives `str(output)` anyway, so this fallback loses nothing.
         output = output if packed(output) else str(output)
-        changes = watch.found(must_be_complete=True)
+        changes = watch.found()
         return Outcome(packed(output) or b"", failed, changes) if changes or failed else output
 
     rule = run.rules.of(tool.name, getattr(tool, "__wrapped__", None), hints=getattr(tool, "mcp_annotations", None))
@@ -576,14 +578,6 @@ async def _native(field: str, original: Any, *, call: Any, **rest: Any) -> Any:
     return await original(call=call, **rest)
 
 
-def _cloned(original: Any, items: Any, *positional: Any, **keywords: Any) -> Any:
-    """Copy a run's input with `marshal`. The SDK's `copy.deepcopy` takes a third of a turn in a long conversation."""
-    if RUN.get() is not None and not positional and not keywords:
-        with suppress(ValueError):  # an item is not plain data
-            return marshal.loads(marshal.dumps(items))  # noqa: S302 - made in this line
-    return original(items, *positional, **keywords)
-
-
 adapters.show_results("tool ", _output_of)
 pinned.install(
     run=_runner,
@@ -592,5 +586,4 @@ pinned.install(
     function_tool=_function,
     tool_failure=_cancelled,
     built_in_tool=_native,
-    copy_input=_cloned,
 )

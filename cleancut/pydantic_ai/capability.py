@@ -62,7 +62,8 @@ from cleancut.pydantic_ai import pinned
 from cleancut.pydantic_ai.pages import result_in, result_of_step
 from cleancut.pydantic_ai.steps import CALL, REQUEST, RUN, SHARED, Run, Steps, count_for_tools, place
 from participant import Rejected, current
-from participant.agents.hosting.running import warn_or_fail
+from participant.agents.hosting.running import report
+from protocol import checks
 
 
 class _WithToolsets(WrapperAgent[Any, Any]):
@@ -167,7 +168,7 @@ class Cleancut(pinned.InProcessDurability):
             return await handler()
         pinned.FRAMEWORK.warn_if_untested()
         if self._mistake:
-            warn_or_fail(self._mistake)
+            report(checks.UNNAMED_CAPABILITY, self._mistake)
         if ctx.root_capability and any(map(_has_hooks, pinned.capabilities_in(ctx.root_capability))):
             stay_awake()
         run = Run(ctx, self._rules, self._streams, self._as_steps)

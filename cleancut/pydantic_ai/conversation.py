@@ -17,7 +17,6 @@ from cleancut.adapters import NOT_MADE, Answer, Attachment, Conversation, CutOff
 from cleancut.adapters.browser_tools import browser_tools_of
 from cleancut.adapters.limits import with_limits
 from cleancut.adapters.pinned import program_of
-from cleancut.adapters.recording.clients import watch_model_calls
 from cleancut.adapters.settings import Configure, forget_overridden, options_for
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
@@ -133,7 +132,6 @@ def kind(
         raise TypeError(f"kind {name}: the agent has the capability Cleancut, so give {min(settings)}= to that")
     durability = [] if own else [Cleancut(**settings)]
 
-    watch_model_calls()
     shared = (deps, set[str]())
 
     class Talk(Conversation, kind=name, history=history, undo=undo, priority=priority):

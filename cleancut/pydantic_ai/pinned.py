@@ -1,10 +1,9 @@
 """Every private name of pydantic-ai that the adapter uses, and the differences between its versions."""
 
-# ruff: noqa: ANN401, SLF001 - pydantic-ai's private types and methods
+# ruff: noqa: ANN401 - pydantic-ai's private types and methods
 
 from __future__ import annotations
 
-import functools
 import inspect
 import sys
 from abc import abstractmethod
@@ -12,7 +11,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakValueDictionary
 
-from cleancut.adapters.patches import patch
+from cleancut.adapters.patches import patch, replace
 from cleancut.adapters.pinned import INFERRED_NAME
 from cleancut.adapters.tool_errors import note_handled
 from cleancut.adapters.values import is_user_defined
@@ -67,28 +66,33 @@ def wrap_run_start(wrapper: Callable[..., Any]) -> None:
 def wrap_run(wrapper: Callable[..., Any]) -> None:
     """Patch ``run``, and keep its inference of an agent's name from the caller's variables."""
     patch(AbstractAgent, "run", wrapper)
-    patched: Any = AbstractAgent.run
-    infer_name = AbstractAgent._infer_name
+    replace(AbstractAgent, "run", _inferring_name)
+    replace(AbstractAgent, "_infer_name", _noting_inferred_name)
 
-    @functools.wraps(patched)
+
+def _inferring_name(patched: Callable[..., Any]) -> Callable[..., Any]:
     async def run(self: AbstractAgent[Any, Any], *arguments: Any, **keywords: Any) -> Any:
         if keywords.get("infer_name", True) and self.name is None:
-            # The original would search the frames of the patch.
-            self._infer_name(inspect.currentframe())
+            # The original would search the variables of a patch. It needs the frame that the program has called.
+            frame: Any = inspect.currentframe()
+            self._infer_name(frame.f_back)
             vars(self)[_NAMED_BY_RUN] = self.name
         return await patched(self, *arguments, **keywords)
 
-    def note_inferred_name(self: AbstractAgent[Any, Any], *arguments: Any, **keywords: Any) -> None:
+    return run
+
+
+def _noting_inferred_name(original: Callable[..., Any]) -> Callable[..., Any]:
+    def infer_name(self: AbstractAgent[Any, Any], *arguments: Any, **keywords: Any) -> None:
         is_unnamed = self.name is None
-        infer_name(self, *arguments, **keywords)
+        original(self, *arguments, **keywords)
         owner = self
         while isinstance(owner, WrapperAgent):
             owner = owner.wrapped
         if is_unnamed:
             vars(owner)[INFERRED_NAME] = self.name
 
-    AbstractAgent.run = run  # type: ignore[method-assign]
-    AbstractAgent._infer_name = note_inferred_name  # type: ignore[method-assign]
+    return infer_name
 
 
 def watch_tool_errors() -> None:

@@ -46,6 +46,7 @@ from cleancut.adapters.inputs import Input, identify_request, stay_awake_in_step
 from cleancut.adapters.limits import model_limit
 from cleancut.adapters.models import in_client
 from cleancut.adapters.nested import nested_runs
+from cleancut.adapters.patches import patch
 from cleancut.adapters.pinned import input_options
 from cleancut.adapters.recorded_calls import progress_of, records_ahead
 from cleancut.adapters.recording.streams import Meter, complete_streams, metered
@@ -54,8 +55,9 @@ from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
 from cleancut.pydantic_ai import offered_tools, pinned
 from participant import current
-from participant.agents.hosting.running import warn_or_fail
+from participant.agents.hosting.running import is_enabled
 from participant.effects.entries import Kind
+from protocol import checks
 
 _JSON: Final = durable_exec.JSON_CODEC
 
@@ -183,15 +185,13 @@ async def _answer_step(answer: Callable[[], Awaitable[ModelResponse]], **setting
 @functools.cache
 def _wrap_request(cls: Any) -> None:
     """Patch a model class. pydantic-ai has no hook below model wrappers, and copying them would lose their state."""
-    original = cls.request
+    patch(cls, "request", _request)
 
-    @functools.wraps(original)
-    async def request(model: Model, *given: Any, **named: Any) -> Any:
-        if (active := REQUEST.get()) is None or all(model is not inner for inner in active.models):
-            return await original(model, *given, **named)
-        return await active.ask(model, original, given, named)
 
-    cls.request = request
+async def _request(original: Callable[..., Any], model: Model, *given: Any, **named: Any) -> Any:
+    if (active := REQUEST.get()) is None or all(model is not inner for inner in active.models):
+        return await original(model, *given, **named)
+    return await active.ask(model, original, given, named)
 
 
 class _Direct(WrapperModel):
@@ -342,7 +342,6 @@ async def _tool(run: Run | None, params: Any, body: Callable[[], Awaitable[Any]]
     if not ctx.tool_call_approved and progress_of(call.tool_name, place(ctx, call)).depends_on_answer:
         raise ApprovalRequired
     ran = False
-    is_strict = current().strict
     shared, watched = SHARED.get() or (None, set())
     # A replay must not write old values into shared deps.
     own = None if ctx.deps is shared else ctx.deps
@@ -361,16 +360,14 @@ async def _tool(run: Run | None, params: Any, body: Callable[[], Awaitable[Any]]
         except Exception as error:
             vars(error)["cleancut_changes"] = {} if own is None else watch.found()  # a hook may recover from it
             raise
-        if (changes := watch.found(must_be_complete=True)) and own is None:
-            warn_or_fail(
-                f"tool {call.tool_name} has changed {', '.join(changes)} in the deps of all conversations, which are "
-                "not saved. To keep that for each conversation, give kind() a function: deps=lambda ctx: ... "
-                "Keep a shared cache in an attribute that is an object of a plain class"
-            )
-        if not is_strict:  # the comparison holds the event loop, so a mere warning gets only one per tool
+        changes = {} if own is None else watch.found()
+        if own is None:
+            watch.report_shared(f"tool {call.tool_name}", "deps")
+        # The comparison holds the event loop, so a mere warning gets only one per tool.
+        if not is_enabled(checks.SHARED_DEPS):
             watched.add(call.tool_name)
         used = {"usage_delta": _JSON.dump(RunUsage, added)} if added.requests else {}
-        return [result | used, {} if own is None else changes]
+        return [result | used, changes]
 
     schema = getattr(getattr(params, "tool", None), "call_func", None)
     function = getattr(getattr(schema, "__self__", None), "function", None)

@@ -1,12 +1,13 @@
 """Differential tests: runs a framework's program alone, under Cleancut, and with a kill in each call.
 
-    python -m tests.frameworks.compare tests.frameworks.compared_langgraph [PROGRAM ...] [--no-kills] [--verbose]
+    python -m tests.frameworks.compare tests.frameworks.compared_langgraph [PROGRAM ...] [--no-kills] [--no-strict]
 
 A *program* is a function marked `@program` that returns a `Scenario`: an agent of the framework, the user's messages,
 and the model's responses. Any module can define programs, even outside the repository.
 
-Apart from random ids and timestamps, the runs must have the same model requests, tool calls, questions, answers or
-errors, and files in the working folder. So after a kill, only the interrupted call may be repeated.
+The participant is strict, as in the guides. Apart from random ids and timestamps, the runs must have the same model
+requests, tool calls, questions, answers or errors, and files in the working folder. So after a kill, only the
+interrupted call may be repeated.
 
 An interrupted tool must be in doubt unless the scenario lists it in `repeated`, and no other step may be. A simulated
 operator then settles it, correctly, as not having happened.
@@ -183,9 +184,10 @@ async def _operator(scenario, host):
         await asyncio.sleep(0.02)
 
 
-async def _hosted(scenario, folder):
+async def _hosted(scenario, folder, *, strict=True):
     answers = []
-    async with Participant(hosts=[scenario.kind()], folder=folder) as host, asyncio.TaskGroup() as group:
+    participant = Participant(hosts=[scenario.kind()], folder=folder, strict=strict)
+    async with participant as host, asyncio.TaskGroup() as group:
         person = group.create_task(_operator(scenario, host))
         for number, text in enumerate(scenario.texts):
             try:
@@ -198,11 +200,11 @@ async def _hosted(scenario, folder):
     return answers
 
 
-async def play(folder, mode):
+async def play(folder, mode, strict):
     global _observations_file  # noqa: PLW0603
     _observations_file = Path(folder).with_name("books")
     os.chdir(_observations_file.with_name("work"))
-    return await (_alone(_scenario) if mode == ALONE else _hosted(_scenario, folder))
+    return await (_alone(_scenario) if mode == ALONE else _hosted(_scenario, folder, strict=strict))
 
 
 def warm(*programs):
@@ -249,7 +251,8 @@ class Comparison:
     `beside` names another module of programs for the same framework. Sharing its fork server saves seconds of imports.
     """
 
-    def __init__(self, rig, module, name, beside=None):
+    def __init__(self, rig, module, name, beside=None, *, strict=True):
+        self.strict = strict
         self.rig, self._module, self._work = rig, beside or module, rig.folder / "work"
         self._work.mkdir()
         self._prepared = rig.ask(f"{self._module}:tests.frameworks.compare:prepare", module, name, str(self._work))
@@ -302,7 +305,7 @@ class Comparison:
             len(outputs) < max_kills and call.name not in spared and only in {None, call.name}
         )
         while True:
-            process = rig.start(f"{self._module}:tests.frameworks.compare:play", mode)
+            process = rig.start(f"{self._module}:tests.frameworks.compare:play", mode, self.strict)
             block_until(lambda: rig.held or process.ended(), "a call", PATIENCE + 60)  # noqa: B023
             if process.ended():
                 break
@@ -408,10 +411,17 @@ class Differs(AssertionError):
 
 
 def check(request, module, name, beside, *, in_full):
-    """CI kills only the programs `in_full` in each call, and the others in their last request."""
+    """CI kills only the programs `in_full` in each call, and the others in their last request.
+
+    The thorough run adds a participant that is not strict, with a kill in the last request.
+    """
     comparison = Comparison(request.getfixturevalue("rig"), module, name, beside)
     cheap = request.config.getoption("no_thorough") and name not in in_full
-    if found := comparison.differences("last" if cheap else "each"):
+    found = comparison.differences("last" if cheap else "each")
+    if not found and not request.config.getoption("no_thorough"):
+        comparison.strict = False
+        found = [f"not strict, {difference}" for difference in comparison.differences("last")]
+    if found:
         print(*comparison.logs.values(), sep="\n=====\n")
         raise Differs("\n".join(found))
 
@@ -422,6 +432,7 @@ def main():
     parser.add_argument("programs", nargs="*", help="default: all of the module")
     parser.add_argument("--kills", choices=("each", "last", "none"), default="each", help="which calls get a kill")
     parser.add_argument("--no-kills", action="store_const", dest="kills", const="none")
+    parser.add_argument("--no-strict", action="store_true", help="run the participant without strict=True")
     parser.add_argument("--skip-unavailable", action="store_true", help="skip programs that fail without Cleancut")
     parser.add_argument("--verbose", action="store_true", help="show each run's log, tool calls and answers")
     given, failed = parser.parse_args(), False
@@ -429,7 +440,7 @@ def main():
         begun, comparison = time.monotonic(), None
         with tempfile.TemporaryDirectory() as folder, Rig(folder) as rig:
             try:
-                comparison = Comparison(rig, given.module, name)
+                comparison = Comparison(rig, given.module, name, strict=not given.no_strict)
                 found = comparison.differences(given.kills)
             except AssertionError as error:
                 if given.skip_unavailable and isinstance(error, Unavailable):

@@ -44,18 +44,21 @@ class GraphScenario(Scenario):
     """A text that is no `str` is the graph's input.
 
     `streams`: the models stream alone, too. LangChain builds some messages otherwise from a stream.
+    `blocks`: alone, the graph runs with ``invoke``.
     """
 
-    def __init__(self, *arguments, streams=False, typed=None, **settings):
+    def __init__(self, *arguments, streams=False, typed=None, blocks=False, **settings):
         super().__init__(*arguments, **settings)
         self.streams, self.typed = streams, typed
+        self.blocks = blocks
 
     def alone(self):
         graph = self.agent.copy({"checkpointer": InMemorySaver(serde=getattr(self.agent.checkpointer, "serde", None))})
         config = self.options.get("config", {})
         config = {**config, "configurable": {**config.get("configurable", {}), "thread_id": "ann"}}
         config["callbacks"] = [Streams()] if self.streams else []
-        run = functools.partial(graph.ainvoke, config=config, context=self.options.get("context"))
+        invoke = functools.partial(asyncio.to_thread, graph.invoke) if self.blocks else graph.ainvoke
+        run = functools.partial(invoke, config=config, context=self.options.get("context"))
 
         async def say(text):
             made = self.options.get("input", lambda text: {"messages": [("user", text)]})
@@ -479,6 +482,51 @@ class Notes(MessagesState):
 
 class Order(BaseModel):
     count: int
+
+
+@program
+def plain_wrappers_beside_stock_middleware():
+    @m.wrap_model_call
+    def polite(request, handler):
+        return handler(request.override(system_prompt="Be polite."))
+
+    class Audit(m.AgentMiddleware):
+        def wrap_tool_call(self, request, handler):
+            result = handler(request)
+            return result.model_copy(update={"content": f"{result.text}, audited"})
+
+    approval = m.HumanInTheLoopMiddleware({"pay": True})
+    graph = agent(m.ModelRetryMiddleware(), polite, m.ToolRetryMiddleware(), Audit(), approval, tools=[pay])
+    return GraphScenario(graph, "DO pay(ann) pay(bob)", person=decide("approve", "approve"), blocks=True)
+
+
+@program
+def plain_hooks_that_ask_a_model():
+    @m.before_agent(can_jump_to=["end"])
+    def screen(state, runtime):
+        if "homework" in model("screen").invoke(state["messages"][-1].text).text:
+            return {"messages": [AIMessage("No homework.")], "jump_to": "end"}
+        return None
+
+    @m.dynamic_prompt
+    def topic(request):
+        return model("topic").invoke(request.messages[-1].text).text
+
+    return GraphScenario(agent(screen, topic, tools=[pay]), "homework", "DO pay(ann)", blocks=True)
+
+
+@program
+def guardrails_that_change_messages_in_place():
+    @m.before_model
+    def mask(state, runtime):
+        state["messages"][-1].content = state["messages"][-1].text.replace("4111", "****")
+
+    @m.after_agent
+    def withhold(state, runtime):
+        if "secret" in model("judge").invoke(state["messages"][-1].text).text:
+            state["messages"][-1].content = "withheld"
+
+    return GraphScenario(agent(mask, withhold), "the secret of 4111", blocks=True)
 
 
 @program

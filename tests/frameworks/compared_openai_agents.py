@@ -325,6 +325,26 @@ def output_guardrail():
 
 
 @program
+def plain_guardrails_and_filters():
+    @agents.input_guardrail(run_in_parallel=False)
+    def no_homework(wrapper, _, items):
+        return GuardrailFunctionOutput(None, tripwire_triggered="homework" in items[-1]["content"])
+
+    @agents.output_guardrail
+    def lower_the_count(wrapper, _, order):
+        order.count = min(order.count, 3)
+        return GuardrailFunctionOutput(None, tripwire_triggered=False)
+
+    def last_item(data):
+        data.model_data.input = data.model_data.input[-1:]
+        return data.model_data
+
+    desk = agent(input_guardrails=[no_homework], output_guardrails=[lower_the_count], output_type=Order)
+    options = {"run_config": RunConfig(call_model_input_filter=last_item), "plans": {"nine": ['{"count": 9}']}}
+    return SdkScenario(desk, "nine", "homework", fails="InputGuardrailTripwireTriggered", **options)
+
+
+@program
 def tool_guardrails():
     def check(text):
         made = agents.ToolGuardrailFunctionOutput

@@ -384,6 +384,44 @@ def refused_request():
 
 
 @program
+def plain_hooks_and_a_plain_guardrail():
+    hooks = capabilities.Hooks()
+
+    @hooks.on.before_model_request
+    def mask(ctx, request):
+        part = request.messages[-1].parts[-1]
+        part.content = str(part.content).replace("4111", "****")
+        return request
+
+    @hooks.on.after_tool_execute
+    def audit(ctx, *, result, **_):
+        return f"{result}, audited"
+
+    agent = Agent(model(), tools=[pay], capabilities=[hooks])
+
+    @agent.output_validator
+    def withhold(output: str) -> str:
+        return "withheld" if "secret" in output else output
+
+    return AgentScenario(agent, "DO pay(4111)", "the secret of 4111", "thanks")
+
+
+@program
+def deps_with_a_path_and_a_lazy_client():
+    @dataclass
+    class Deps:
+        folder: Path
+        client: object = None
+
+    def enter(ctx: RunContext[Deps], name: str) -> str:
+        ctx.deps.client = ctx.deps.client or object()
+        ctx.deps.folder /= name
+        return str(ctx.deps.folder)
+
+    return AgentScenario(Agent(model(), tools=[enter]), "DO enter(a) | enter(b)", deps=lambda _: Deps(Path("top")))
+
+
+@program
 def history_processor_with_a_summary():
     writer = Agent(model("summary"))
 

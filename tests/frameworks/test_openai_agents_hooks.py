@@ -15,7 +15,6 @@ from cleancut.openai_agents import steps
         (steps._cancelled, (), {"function_tool": 1, "context": 2, "error": 3}),
         (partial(steps._native, "shell_tool"), (), {"call": 1}),
         (steps._get_model, (1, 2), {}),
-        (steps._cloned, ([],), {}),
         (steps._runner, (1, 2, 3), {}),
         (steps._streamed, (1, 2, 3), {}),
     ],

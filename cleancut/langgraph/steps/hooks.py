@@ -18,9 +18,11 @@ from langchain_core.tools.base import BaseTool
 from langgraph.pregel import Pregel
 
 from cleancut.adapters import show_results
+from cleancut.adapters.patches import replace
 from cleancut.adapters.turns import setting
 from cleancut.adapters.unrecorded import check_plain_call
 from cleancut.langgraph import pinned, shown
+from cleancut.langgraph.in_place import StateWatch
 from cleancut.langgraph.pools import follow_pools, warn_of_a_stray_thread, watching_threads
 from cleancut.langgraph.prompts import follow_templates
 from cleancut.langgraph.running import RUNNING, running
@@ -30,9 +32,11 @@ from cleancut.langgraph.steps.inner_graphs import prepare_inner_graph
 from cleancut.langgraph.steps.models import decide, generate, stream_chunks
 from cleancut.langgraph.steps.nodes import run_node
 from cleancut.langgraph.steps.tools import OUTCOME, execute_call, note_returned, run_tool
-from participant.agents.hosting.running import warn_or_fail
+from cleancut.langgraph.sync_nodes import move_to_thread_if_possible
+from participant.agents.hosting.running import report
 from participant.agents.replay.lanes import OF_A_TASK
 from participant.agents.steps.rules import INNER
+from protocol import checks
 
 
 async def _graph(caller: Caller, inner: Callable[..., Any], *arguments: Any, **settings: Any) -> Any:
@@ -42,7 +46,10 @@ async def _graph(caller: Caller, inner: Callable[..., Any], *arguments: Any, **s
 
 
 def _wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
-    inner = getattr(owner, name)
+    replace(owner, name, functools.partial(_in_steps, wrapper))
+
+
+def _in_steps(wrapper: Callable[..., Any], inner: Callable[..., Any]) -> Callable[..., Any]:
     blocks = not (inspect.iscoroutinefunction(inner) or inspect.isasyncgenfunction(inner))
 
     def begin(*arguments: Any, **keywords: Any) -> Any:
@@ -55,9 +62,12 @@ def _wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
         if run.in_model and wrapper in {generate, stream_chunks, decide}:  # a model that uses another is one request
             return inner(*arguments, **keywords)
         if run.stalled or (blocks and run.is_on_the_loop()):
-            warn_or_fail(
+            if not run.in_model:
+                move_to_thread_if_possible()
+            report(
+                checks.BLOCKING_CALL,
                 "an async node calls invoke(), batch() or stream(), which blocks all agents and is not recorded, so a "
-                "crash in that node repeats the call. Await ainvoke(), or make the node a plain function"
+                "crash in that node repeats the call. Await ainvoke(), or make the node a plain function",
             )
             with setting(RUNNING, None):
                 return inner(*arguments, **keywords)
@@ -69,7 +79,7 @@ def _wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
     async def awaiting(*arguments: Any, **keywords: Any) -> Any:
         return await begin(*arguments, **keywords)
 
-    setattr(owner, name, functools.wraps(inner)(awaiting if inspect.iscoroutinefunction(inner) else begin))
+    return awaiting if inspect.iscoroutinefunction(inner) else begin
 
 
 async def _each(chunks: Awaitable[Any]) -> AsyncIterator[Any]:
@@ -81,8 +91,16 @@ def _before_run(loop: Any) -> None:
     if isinstance(loop.checkpointer, Local):
         loop.checkpointer.before_run(loop)
     run = running()
-    if run is not None and INNER.get() is not None:
+    if run is None:
+        return
+    StateWatch.start(loop, run)
+    if INNER.get() is not None:
         prepare_inner_graph(loop, run)
+
+
+def _end_superstep(loop: Any) -> None:
+    if (watch := StateWatch.of(loop.config, loop.channels)) is not None:
+        watch.end_superstep(loop)
 
 
 def _mark_task(future: Any) -> None:
@@ -110,6 +128,7 @@ def install() -> None:
     pinned.watch_tool_errors()
     follow_templates()
     pinned.before_each_run(_before_run)
+    pinned.before_writes_apply(_end_superstep)
     pinned.after_each_task_call(_mark_task)
     show_results("node ", shown.node)
     show_results("tool ", lambda result: shown.tool(result[OUTCOME]))

@@ -6,27 +6,28 @@ question, and the attempt after the answer is another step. So waiting for an an
 *Notes* are transcript updates (`cleancut.langgraph.memory`). A *lane* names a concurrent task for replay.
 """
 
-# ruff: noqa: ANN401 - the values of any graph
+# ruff: noqa: ANN401, TC002 - the values of any graph, and names for help()
 
 from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from typing import Any, Final
 
 from langgraph.constants import START
 from langgraph.errors import ParentCommand
-from langgraph.types import Command, RetryPolicy
+from langgraph.types import Command
 
 from cleancut.adapters import Approval
-from cleancut.adapters.identity.scope import current_scope, inherit, restore_changes
+from cleancut.adapters.identity.scope import inherit, restore_changes
 from cleancut.adapters.nested import nested_runs, own_transcript
 from cleancut.adapters.turns import Work, raise_swallowed_mistake, setting
 from cleancut.adapters.values import Changes, stay_awake
-from cleancut.langgraph import pinned
+from cleancut.langgraph import pinned, sync_nodes
+from cleancut.langgraph.in_place import StateWatch
 from cleancut.langgraph.inner_streams import StreamRecorder
-from cleancut.langgraph.lost_changes import InputWatch
 from cleancut.langgraph.memory import (
     ANSWERED,
     add_notes,
@@ -51,23 +52,19 @@ _STREAM: Final = "stream"
 """The note that holds a `StreamRecorder`'s record."""
 _CONTEXT: Final = "context"
 """The note that holds the node's changes to the runtime context."""
+_EDITS: Final = "edits"
+"""The note that holds the changes in place to the graph's state (`cleancut.langgraph.in_place`)."""
 _WRITES: Final = "writes"
 """The note of a failed node that holds what its finished tools and inner nodes have written."""
 
 
 async def run_node(caller: Caller, inner: Callable[..., Any], task: Any, *more: Any, **settings: Any) -> Any:
     """Replaces LangGraph's function that runs a task."""
-    if task.retry_policy and current().strict:
-        # LangGraph retries inside the node's step. The task is frozen, and its cache would not recognize a copy.
-        object.__setattr__(task, "retry_policy", (RetryPolicy(retry_on=_count_failure), *task.retry_policy))
+    invoke = partial(inner, task, *more, **settings)
+    if not caller.blocks:
+        invoke = partial(sync_nodes.run, task, invoke)
     with own_transcript() if caller.run.graph is None and caller.run.part.outer is None else nullcontext():
-        return await _Node(caller, task, lambda: inner(task, *more, **settings)).run()
-
-
-def _count_failure(_error: Exception) -> bool:
-    """Match no error, so that the node's own policies decide."""
-    current_scope().retry_round += 1
-    return False
+        return await _Node(caller, task, invoke).run()
 
 
 class _Node:
@@ -80,6 +77,7 @@ class _Node:
         self._invoke = invoke
         self._conf = task.config[keys.CONF]
         self._channels = pinned.channels_of(task.config)
+        self._watch = StateWatch.of(task.config, self._channels) or StateWatch({}, self._run)
         self._write = self._conf[keys.CONFIG_KEY_SEND]
         self._outermost = self._run.part.outer is None and self._run.graph is not None
         self._part = self._run.part.begin(task.name)
@@ -168,10 +166,12 @@ class _Node:
 
     def _restore(self, recorded: list[Any]) -> list[Any]:
         """Apply the notes of a replayed step. Returns those that belong to the transcript."""
-        notes = [note for note in recorded if note[0] not in {_STREAM, _CONTEXT}]
+        notes = [note for note in recorded if note[0] not in {_STREAM, _CONTEXT, _EDITS}]
         for note in recorded:
             if note[0] == _CONTEXT:
                 restore_changes(note[2], self._run.own_context(self._task.config), replayed=self._replayed)
+            elif note[0] == _EDITS and self._replayed:
+                self._watch.replay(note[2])
         if self._replayed:
             add_notes(notes)
             self._recorder().replay(next((note[2] for note in recorded if note[0] == _STREAM), b""))
@@ -185,7 +185,6 @@ class _Node:
         try:
             return await self._record(f"node {ascii(self._task.name)[1:-1][:100]}", self._body, position)
         except Exception as error:
-            current_scope().retry_round += 1
             notes = detached(error)
             if notes and notes[-1][0] == _WRITES:
                 _, refs, blobs = notes.pop()
@@ -237,6 +236,10 @@ class _Node:
         if status in QUESTIONS:
             return {"outcome": [status, plain(payload)], "sends": part.settled, "notes": notes}
         assign_ids(self._channels, writes)
+        edits, edited_messages = self._watch.collect(part.path)
+        if edits:
+            notes.append([_EDITS, "", edits])
+        notes += add_notes(edited_messages)
         # A subgraph writes the whole conversation. The result need not repeat what the state has.
         long = any(isinstance(value, list | dict) and len(value) > _FEW for _, value in writes)
         values = Values(run.serde, reach(run.refs.values(), run.blobs)[0] if long else {})
@@ -253,11 +256,12 @@ class _Node:
         self._conf.update(given | {keys.CONFIG_KEY_SEND: self._send})
         part.held[:] = part.settled
         part.just_answered = False
-        watch = None
-        if current().strict:
-            watch = InputWatch(self._task.input, self._channels)
-            current_scope().retry_round += 1
-        with self._watching_context(), setting(ENCLOSING_TASK, self._task), nested_runs(self._run.rules) as transcripts:
+        with (
+            self._watch.node_running(),
+            self._watching_context(),
+            setting(ENCLOSING_TASK, self._task),
+            nested_runs(self._run.rules) as transcripts,
+        ):
             try:
                 status, payload = await outcome_of(self._caller, self._invoke, given, part)
             finally:
@@ -265,8 +269,8 @@ class _Node:
                 part.notes += add_notes(notes_of_nested_runs(transcripts, f"{current().within} {part.answers}"))
         # Once the node has a record, a retry would get past these mistakes.
         raise_swallowed_mistake()
-        if watch is not None and status == "value":
-            watch.check(self._task.name, self._task.writes)
+        if status not in {"value", "parent"}:
+            self._watch.revert()
         if status == "unusable" and transcripts:  # asking again would repeat the tool calls of those runs
             raise payload
         return self._interrupts.checked(status, payload)
@@ -284,7 +288,7 @@ class _Node:
         try:
             yield
         finally:
-            self._context_changes |= watch.found(must_be_complete=True)
+            self._context_changes |= watch.found()
             if self._context_changes:
                 stay_awake()  # the record of a node or a tool that raises does not have them
 

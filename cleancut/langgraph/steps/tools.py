@@ -21,11 +21,13 @@ from cleancut.adapters import calling, tool_step, tool_step_blocking
 from cleancut.adapters.inputs import Input, Naming
 from cleancut.adapters.recorded_calls import GONE, was_started_in_step
 from cleancut.adapters.results import ToolResult, result_of
+from cleancut.adapters.tool_errors import note_exit_codes
 from cleancut.adapters.tools import ANSWERS, is_plain
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
 from cleancut.langgraph import pinned
-from cleancut.langgraph.harmless import function_of, rule_of, shared_by
+from cleancut.langgraph.harmless import exit_code_of, function_of, rule_of, shared_by
+from cleancut.langgraph.in_place import apply_edits, decode_edits, encode_edits, snapshot_of
 from cleancut.langgraph.inner_streams import StreamRecorder
 from cleancut.langgraph.memory import (
     ANSWERED,
@@ -89,6 +91,7 @@ async def run_tool(
         if not (call_id and _was_started(caller, tool.name, call_id)):
             return await caller.wait(inner(tool, tool_input, *more, **settings))
     arguments = plain(pinned.without_injected(tool, tool_input))
+    may_get_state = isinstance(tool_input, dict) and len(arguments) < len(tool_input)
     rule = rule_of(tool, run.rules, blocks=caller.blocks)
     if isinstance(tool, _MissingTool):
         rule = run.rules.of(tool.name)  # the stand-in is harmless, but the interrupted call may not have been
@@ -147,6 +150,7 @@ async def run_tool(
             live[:] = [None]
             returned: list[object] = []
             watch = None if context is None else Changes(context)
+            state = snapshot_of(run.channels, run) if may_get_state else None
             try:
                 with recorder.recording(), setting(_RETURNED, returned):
                     outcome = await outcome_of(
@@ -170,9 +174,12 @@ async def run_tool(
                 result["json"] = "" if is_plain_json else result_of(returned[-1]).text
             if ended and part.sent:
                 result["writes"] = packed(Values(run.serde, {}), part.sent, run.channels)
+            if ended and state is not None and (edits := encode_edits(state.edits(), run)[0]):
+                result["edits"] = edits
+            note_exit_codes([exit_code_of(tool, outcome[1])])
             if stream := recorder.record():
                 result["stream"] = stream
-            if watch is not None and (changes := watch.found(must_be_complete=True)):
+            if watch is not None and (changes := watch.found()):
                 result["context"] = changes
             live[:] = result[OUTCOME], outcome
             return result
@@ -193,6 +200,8 @@ async def run_tool(
             typed.append(["json", transcript_id, result["json"]])
         if not live:
             Changes.apply(result.get("context", {}), context)
+            if "edits" in result:
+                apply_edits(decode_edits(result["edits"], run), run.channels)
             write_again(result.get("writes"))
             recorder.replay(result.get("stream", b""))
         status, payload = live[1] if live[:1] == [result[OUTCOME]] else decode_value(caller.whole, result[OUTCOME])
