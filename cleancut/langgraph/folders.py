@@ -9,10 +9,13 @@ original's files.
 
 from __future__ import annotations
 
+import functools
 import os
 import sys
+from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
+from cleancut.adapters.patches import add_property
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
 from participant.state.workspace import STARTED_BY
@@ -63,5 +66,11 @@ def _attribute(name: str, in_turn: Callable[[Any], object]) -> property:
 def redirect_backends() -> None:
     """Patch deepagents, if it is imported. This affects only the turns of agents that have a workspace."""
     if (backends := sys.modules.get("deepagents.backends")) is not None:
-        backends.FilesystemBackend.cwd = _attribute("cwd", _in_workspace)
-        backends.LocalShellBackend._env = _attribute("_env", _environment)  # noqa: SLF001 - nothing public sets it for one call
+        _redirect(backends)
+
+
+@functools.cache
+def _redirect(backends: ModuleType) -> None:
+    add_property(backends.FilesystemBackend, "cwd", _attribute("cwd", _in_workspace))
+    # Nothing public sets the environment for one call.
+    add_property(backends.LocalShellBackend, "_env", _attribute("_env", _environment))

@@ -14,6 +14,8 @@ from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
+from participant.agents.library_patches import LIBRARY_PATCHES
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
@@ -36,7 +38,8 @@ def call_hooked(kind: Work, step: str, function: Callable[..., Any], /, *argumen
     work = partial(function, *arguments, **keywords)
     renew()
     try:
-        return work() if hooks is None else hooks(kind, step, work)
+        with LIBRARY_PATCHES:  # a thread may outlive its participant
+            return work() if hooks is None else hooks(kind, step, work)
     finally:
         renew(thread_ends=kind == "handler")
 

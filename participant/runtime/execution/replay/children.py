@@ -25,6 +25,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet, WeakValueDictionary
 
+from participant.agents.library_patches import LIBRARY_PATCHES
 from participant.agents.replay.lanes import OF_A_TASK
 from participant.runtime.base.asyncio_internals import awaited_future, coroutine_frames
 
@@ -63,7 +64,8 @@ class ChildThread:
         before = getattr(_in_thread, "strand", None)
         _in_thread.strand = self
         try:
-            return work(*arguments)
+            with LIBRARY_PATCHES:  # a thread may outlive its participant
+                return work(*arguments)
         finally:
             _in_thread.strand = before
 

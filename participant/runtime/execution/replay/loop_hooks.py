@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
 
 from participant.agents.context import Context
+from participant.agents.library_patches import LIBRARY_PATCHES
 from participant.agents.replay.history import LIMIT, PAUSE
 from participant.agents.replay.lanes import LANE, NO_LANE, ONE_LANE
 from participant.agents.steps.rules import INNER
@@ -116,6 +117,7 @@ def restore_method(loop: asyncio.AbstractEventLoop, name: str, original: object)
 def patch_process() -> contextlib.ExitStack:
     """Install the hooks that all event loops of the process share. Closing the result removes them."""
     undo = contextlib.ExitStack()
+    undo.enter_context(LIBRARY_PATCHES)
     undo.callback(_order_coroutines())
     undo.callback(_intercept_expired_timeouts())
     undo.callback(_track_collections())

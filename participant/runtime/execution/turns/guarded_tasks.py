@@ -44,11 +44,13 @@ class LoopGuard:
     """One participant's use of the asyncio hooks: the task factory, the timer hooks and the turns' thread pool.
 
     A loop's hooks are removed when its last guard is released, and the process-wide ones when no loop has a guard.
+    A task that an interrupted turn has left running keeps the latter, since they stop it from calling a tool.
     """
 
     _lock: ClassVar = threading.RLock()
     _active: ClassVar[WeakSet[LoopGuard]] = WeakSet()
     """Weak, so that a participant that is never closed does not keep its loop alive."""
+    _left_running: ClassVar[WeakSet[asyncio.Task[Any]]] = WeakSet()
     _process_patches: ClassVar[ExitStack | None] = None
 
     def __init__(self) -> None:
@@ -81,13 +83,18 @@ class LoopGuard:
                 _remove_factory(loop)
                 unwatch_timers(loop)
                 restore_default_pool(loop)
+                for task in filter(_continues_interrupted_turn, asyncio.all_tasks(loop)):
+                    self._left_running.add(task)
+                    task.add_done_callback(lambda _: LoopGuard.unpatch_process_if_unused())
             self.unpatch_process_if_unused()
 
     @classmethod
     def unpatch_process_if_unused(cls) -> None:
-        """Remove the process-wide hooks, unless a loop that is still open has a guard."""
+        """Remove the process-wide hooks, unless a loop that is still open needs them."""
         with cls._lock:
-            in_use = any(guard.loop is not None and not guard.loop.is_closed() for guard in cls._active)
+            loops = [guard.loop for guard in cls._active]
+            loops += [task.get_loop() for task in cls._left_running if not task.done()]
+            in_use = any(loop is not None and not loop.is_closed() for loop in loops)
             if cls._process_patches is not None and not in_use:
                 cls._process_patches.close()
                 cls._process_patches = None
@@ -113,7 +120,13 @@ def _remove_factory(loop: asyncio.AbstractEventLoop) -> None:
 
 def agent_of(task: asyncio.Task[Any]) -> str:
     """The agent whose turn started a task, or "" for any other task. Safe to call from any thread."""
-    return getattr(task, "cleancut_agent", "")
+    turn: Context | None = getattr(task, "cleancut_turn", None)
+    return "" if turn is None else turn.self_id
+
+
+def _continues_interrupted_turn(task: asyncio.Task[Any]) -> bool:
+    turn: Context | None = getattr(task, "cleancut_turn", None)
+    return turn is not None and not turn.outlived
 
 
 class _Installer:
@@ -153,7 +166,7 @@ class _Factory:
                 coroutine = _Guarded(coroutine, WATCH.get() if context is None else context.get(WATCH))
             task = in_own_lane(partial(self._make, loop, coroutine, options), context)
         if isinstance(turn, Context):
-            task.cleancut_agent = turn.self_id
+            task.cleancut_turn = turn
         return task
 
     def _make(self, loop: asyncio.AbstractEventLoop, coroutine: Any, options: dict[str, Any], task: Any = None) -> Any:  # noqa: ANN401 - as above
