@@ -38,8 +38,8 @@ class Check(msgspec.Struct, frozen=True, eq=False):
     """What happens without ``strict``."""
 
     def describe(self, mistake: str) -> str:
-        """Add the check's name to the message of an error, so that it can be looked up."""
-        return f"{mistake} [strict: {self.name}]"
+        """Add the check's name to a message, so that it can be looked up."""
+        return f"{mistake} [check: {self.name}]"
 
 
 SAME: Final = "The same."
@@ -66,6 +66,13 @@ SHARED_FILES: Final = Check(
     finds="An edit of a chat's message would [revert a shared folder](chat.md#files-after-an-edit).",
     remedy="The files stay. To revert them, set `revert_files=True`.",
     otherwise="They are reverted.",
+)
+CHANGED_REQUEST_ID: Final = Check(
+    "changed-request-id",
+    Action.SAVES,
+    finds="A replayed [model request](frameworks.md#any-other-framework) differs from its record in ids or dates.",
+    remedy="It gets a new answer, and not that of another order. Take a random id from `ctx.uuid()`.",
+    otherwise="It gets the recorded answer.",
 )
 LONG_QUEUE: Final = Check(
     "long-queue",
@@ -212,12 +219,6 @@ CHANGED_ATTRIBUTE: Final = Check(
     finds="A handler changes [an annotated class attribute](state.md#changes-that-are-not-saved) that is no field.",
     remedy="Declare it with `value(...)`.",
     otherwise="Only `plain-attribute` warns.",
-)
-HELD_VALUES: Final = Check(
-    "held-values",
-    Action.FAILS_TURN,
-    finds="A handler holds more than 256 values of a keyed field across [a commit](long-turns.md#commits).",
-    remedy="Keep the keys, and read each value again after the commit.",
 )
 UNTYPED_ENUM: Final = Check(
     "untyped-enum",
@@ -450,6 +451,14 @@ CHANGE_IN_READ: Final = Check(
     finds="[A read](calls.md#reads) changes its copy of pickled or captured state. That may only fill a cache.",
     remedy="Remove `read_only=True` if the change must last.",
     otherwise="It is not checked.",
+)
+HELD_VALUES: Final = Check(
+    "held-values",
+    Action.WARNS,
+    finds="A handler holds more than 256 values of a keyed field across [a commit](long-turns.md#commits). "
+    "A later change of one is a `kept-reference`.",
+    remedy="Keep the keys, and read each value again after the commit.",
+    otherwise=SAME,
 )
 AMBIGUOUS_SCHEDULE: Final = Check(
     "ambiguous-schedule",

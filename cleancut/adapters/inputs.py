@@ -7,9 +7,11 @@ A *lane* is the handler or one of its asyncio tasks, with a name that stays the 
 
 from __future__ import annotations
 
+import asyncio
 import json
 import secrets
 import textwrap
+import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
@@ -19,11 +21,12 @@ from uuid import NAMESPACE_OID, uuid5
 from cleancut.adapters.identity import legacy
 from cleancut.adapters.identity.digest import Digest, Digester, combine
 from cleancut.adapters.identity.fingerprints import identity_of
-from cleancut.adapters.identity.scope import assigned_context_variables, current_scope, enter_call
+from cleancut.adapters.identity.scope import Starter, assigned_context_variables, current_scope, enter_call
 from cleancut.adapters.identity.watches import Watch
 from cleancut.adapters.pinned import is_system_message, prompts_and_functions
 from cleancut.adapters.turns import Work, awaited, setting
 from participant import Context, current
+from participant.agents.hosting.running import report
 from participant.agents.persistence.code_digest import code_version
 from participant.agents.replay.lanes import LANE
 from participant.agents.steps.identity import Identity
@@ -32,6 +35,7 @@ from participant.agents.steps.rules import INNER
 from participant.effects.entries import plain_name
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
+from protocol import checks
 
 _PREVIEW_CHARS: Final = 1_000
 _STEP: Final = "a {} gets its name"
@@ -169,6 +173,18 @@ def _shortened(value: object) -> str:
     return textwrap.shorten(text, _SHOWN_CHARS, break_long_words=False, break_on_hyphens=False)
 
 
+def _current_starter() -> Starter:
+    try:
+        task = asyncio.current_task()
+    except RuntimeError:  # this thread has no event loop
+        task = None
+    return task or threading.current_thread()
+
+
+def _has_ended(starter: Starter) -> bool:
+    return not starter.is_alive() if isinstance(starter, threading.Thread) else starter.done()
+
+
 class _Name(Work):
     async def drawn(self, _exact: str, token: str) -> str:
         return f"{uuid5(NAMESPACE_OID, token)} {self.blocking()}".rstrip()
@@ -186,6 +202,7 @@ class Naming:
         self._step = _STEP.format(sort)
         self._context = INNER.get()
         self._lane = None if self._context is None else self._context.current_lane()
+        self._starter = _current_starter()
         self.memo: dict[str, str] = {}
         """Recorded with the name. After `name`, it has the value of the first run."""
         self._watches: dict[int, Watch] = {}
@@ -237,7 +254,7 @@ class Naming:
             options["intent"] = legacy.intent((main, *also), settings)
         elif has_records_without_identity():
             options["intent"] = argument
-        self._check_equal_runs(run.identity.stable_digest.hex(), agent, recorded=recorded)
+        self._warn_of_equal_runs(run.identity.stable_digest.hex(), agent)
         with setting(LANE, self._lane):
             if blocks:
                 record: str = current().blocking.step(function, argument, **options)
@@ -249,28 +266,24 @@ class Naming:
             current_scope().run_labels[name] = _shortened(_declared_key()) or _shortened(main)
         return name
 
-    def _check_equal_runs(self, digest: str, agent: object, *, recorded: bool) -> None:
-        """Object to runs with equal digests. They may differ in state that is not input, such as a global."""
-        context: Any = self._context
-        with setting(LANE, None):
-            lane = context.current_lane()
-        is_first = not lane.count(digest)
-        may_be_retry = context.strict and not lane.count(f"{digest} {current_scope().retry_round}")
-        if is_first or _declared_key():
+    def _warn_of_equal_runs(self, digest: str, agent: object) -> None:
+        """Warn if runs with equal digests may start in any order. They may differ in a global, which is not input."""
+        starters = current_scope().starters
+        earlier = starters.get(digest)
+        starters[digest] = self._starter
+        # The runs of one task or thread have one order, and so do those that follow its end.
+        if earlier is None or earlier is self._starter or _has_ended(earlier) or _declared_key():
             return
+        context: Any = self._context
         kind = context.self_id.partition("/")[0]
         name = getattr(agent, "name", None)
         runs = f"{self._sort}s of {name!r}" if name else f"{self._sort}s"
-        mistake = (
-            f"kind {kind}: {plain_name(context.step_name)} starts several {runs} whose input looks the same. "
-            "After a crash they get their records by their order. Say what each is about with "
-            "cleancut.adapters.identified_by(). Interchangeable ones may have the same key"
+        report(
+            checks.EQUAL_RUNS,
+            f"kind {kind}: {plain_name(context.step_name)} starts several {runs} whose input looks the same, at the "
+            "same time. After a crash they may swap their records. Unless they are interchangeable, say what each is "
+            "about with cleancut.adapters.identified_by()",
         )
-        if recorded or may_be_retry:
-            warn_once(mistake)
-        else:
-            # This does not wait for a replay: by then a run may already have taken the wrong record.
-            context.warn_or_fail(mistake)
 
     def _has_unnamed_records(self) -> bool:
         """Whether this step's runs were recorded without naming steps, as by releases before 0.3.0."""

@@ -10,8 +10,9 @@ from msgspec.structs import replace
 from participant import Agent, Context
 from participant.agents.steps.demand import Limited
 from participant.agents.steps.limit import Limit, limited_by
+from participant.agents.strict_classes import report_class
 from participant.state.fields import TURN_CONTEXT
-from participant.state.warn_once import warn_once
+from protocol import checks
 
 A = TypeVar("A", bound=Agent)
 
@@ -33,11 +34,9 @@ def with_limits(cls: type[A], limits: Mapping[str, Limit | Sequence[Limit]] | No
         raise TypeError(f'limits= takes a dict such as {{"model": MODEL, "lookup": CRM}}; got {limits!a:.80}')
     for limit in limits.values():
         limited_by(limit)
-    spec = cls.__cleancut_adapter__
-    mistakes = _unknown_tools(cls, limits.keys() - {MODEL})
-    for mistake in mistakes:
-        warn_once(mistake)
-    cls.__cleancut_adapter__ = replace(spec, limits=dict(limits), mistakes=(*spec.mistakes, *mistakes))
+    for mistake in _unknown_tools(cls, limits.keys() - {MODEL}):
+        report_class(cls, checks.UNKNOWN_LIMIT, mistake)
+    cls.__cleancut_adapter__ = replace(cls.__cleancut_adapter__, limits=dict(limits))
     return cls
 
 

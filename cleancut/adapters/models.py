@@ -11,7 +11,6 @@ from typing import Any, Final, TypeVar, cast
 import msgspec
 
 from cleancut.adapters.failures import Failure, failure_of
-from cleancut.adapters.identity.scope import current_scope
 from cleancut.adapters.inputs import Identified
 from cleancut.adapters.keys import hide_keys
 from cleancut.adapters.recording.streams import complete_streams
@@ -139,9 +138,6 @@ class _Request(Work):
                 raise
             vars(original)[_NOTE] = ["refusal", vars(rejected)["status"]]
             raise original from original.__cause__
-        except Exception:
-            current_scope().retry_round += 1
-            raise
 
 
 @contextmanager

@@ -37,6 +37,7 @@ from coordinator.ledger.catalogs import catalog_statuses
 from coordinator.ledger.commands import agents_that_fit, command_bytes, sentence, word
 from coordinator.ledger.records import JOINING
 from coordinator.ledger.registration import program_difference
+from protocol import checks
 from protocol.channels.addresses import without_key
 from protocol.channels.resumption import Resumption, UnfitLog
 from protocol.control.catalogs import CatalogStatus
@@ -271,8 +272,9 @@ class Members:
                 del self._waiting[connection]
                 self.refuse_for_now(connection, f"{known.stands_in} has started to recover {known.id} meanwhile")
                 continue
-            is_strict_start = message.strict and not message.session and not message.stands_in
-            if is_strict_start and (rename := suspected_rename(context.ledger.state, message)):
+            is_start = not message.session and not message.stands_in
+            is_checked = checks.RENAMED_KIND in checks.enabled(strict=bool(message.strict))
+            if is_start and is_checked and (rename := suspected_rename(context.ledger.state, message)):
                 del self._waiting[connection]
                 self._refuse(connection, "renamed-kind", rename)
                 continue

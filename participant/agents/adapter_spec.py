@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence  # noqa: TC004 - never decoded
 
     from participant.agents.steps.limit import Limit  # noqa: TC004 - never decoded
+    from protocol.checks import Check  # noqa: TC004 - never decoded
     from protocol.following import TranscriptItem
 
 
@@ -35,5 +36,5 @@ class AdapterSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The state fields that mean nothing to a person, so that the preview of an undo leaves them out."""
     limits: Mapping[str, Limit | Sequence[Limit]] = {}
     """The limit of its model requests, under ``"model"``, and those of its tools, by name."""
-    mistakes: tuple[str, ...] = ()
-    """Why a strict participant refuses the class. They are found when it is defined, before any participant exists."""
+    mistakes: tuple[tuple[Check, str], ...] = ()
+    """What was found when the class was defined, before any participant existed. See `report_class`."""

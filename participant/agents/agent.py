@@ -54,6 +54,7 @@ from participant.state.encoding.schema import PICKLE_ADVICE
 from participant.state.encoding.serializers import SERIALIZERS
 from participant.state.fields import TURN_CONTEXT, AgentState, Field, Keyed, Serializer, whole_cell
 from participant.state.warn_once import warn_once
+from protocol import checks
 from protocol.calls import UNDO_FIELD
 from protocol.errors import IllegalName
 from protocol.ids import AgentId, agent_id, check_name
@@ -505,7 +506,7 @@ class NotSaved(UserWarning):
 def warn_of_unsaved(cls: type, *, stacklevel: int) -> None:
     """Warn about each of a class's `unsaved_attributes`."""
     for _, mistake in unsaved_attributes(cls):
-        warnings.warn(mistake, NotSaved, stacklevel=stacklevel + 1)
+        warnings.warn(checks.PLAIN_ATTRIBUTE.describe(mistake), NotSaved, stacklevel=stacklevel + 1)
 
 
 def unsaved_attributes(cls: type) -> Iterator[tuple[str, str]]:
@@ -520,7 +521,7 @@ def unsaved_attributes(cls: type) -> Iterator[tuple[str, str]]:
         constant = constant or shown.removeprefix("typing.").startswith(("ClassVar", "Final"))
         if name in RESERVED_ATTRIBUTES or name.startswith("_") or name.isupper() or constant:
             continue
-        if not is_plain(default) and not isinstance(default, tuple | set | frozenset):
+        if not is_plain_default(default):
             continue
         mistake = (
             f"{cls.__qualname__}.{name} is not saved: a restart or a rollback sets it back to {default!r:.40}. Write "
@@ -528,6 +529,11 @@ def unsaved_attributes(cls: type) -> Iterator[tuple[str, str]]:
             f"if it never changes, {name}: ClassVar[{shown}] = {default!r:.40}"
         )
         yield name, mistake
+
+
+def is_plain_default(value: object) -> bool:
+    """Whether an attribute with this value looks like state, and not like a client or another object."""
+    return is_plain(value) or isinstance(value, tuple | set | frozenset)
 
 
 _NOTHING: Final = object()

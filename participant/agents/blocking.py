@@ -12,6 +12,7 @@ from uuid import UUID  # noqa: TID251 - only the type
 
 from participant.agents.messaging.typed import AsyncHandler, M, PlainHandler, Target, addressed
 from participant.agents.steps.rules import DoubtfulStep
+from protocol import checks
 from protocol.control.tasks import TaskStatus
 from protocol.ids import AgentId
 
@@ -62,7 +63,7 @@ class AsyncContext(Protocol):
     @property
     def cancelled(self) -> bool: ...
     @property
-    def strict(self) -> bool: ...
+    def enabled_checks(self) -> frozenset[checks.Check]: ...
     @property
     def committed(self) -> int: ...
     @property
@@ -189,9 +190,9 @@ class BlockingContext:
         self._wait(self._context.commit)
 
     @property
-    def strict(self) -> bool:
-        """Internal: whether the participant has ``strict=True``."""
-        return self._context.strict
+    def enabled_checks(self) -> frozenset[checks.Check]:
+        """Internal: the checks that the participant's ``strict`` has turned on."""
+        return self._context.enabled_checks
 
     @property
     def closed(self) -> bool:

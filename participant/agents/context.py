@@ -28,7 +28,6 @@ from participant.agents.persistence.code_digest import start_digest
 from participant.agents.replay.lanes import LANE, Lane, Lanes
 from participant.agents.scheduling.schedules import (
     CANCEL_TIMER_TYPE,
-    ambiguity_of,
     checked_key,
     duration_ns,
     moment_ns,
@@ -186,10 +185,6 @@ class Caller(Protocol):
 
 class Steps(Protocol):
     """What a context needs of its participant to make steps and questions."""
-
-    strict: bool
-    strict_await: bool
-    """The participant's settings of these names."""
 
     @property
     def histories(self) -> HistoryLedger:
@@ -415,11 +410,6 @@ class Context:
         return self.closed and self.run is not None and not self.run.ended_uncommitted
 
     @property
-    def strict(self) -> bool:
-        """Internal: whether the participant has ``strict=True``."""
-        return self.host.state.mistakes.strict
-
-    @property
     def enabled_checks(self) -> frozenset[checks.Check]:
         """Internal: the checks that the participant's ``strict`` has turned on."""
         return self.host.state.mistakes.enabled
@@ -429,13 +419,6 @@ class Context:
         """Internal: whether a framework adapter runs this turn."""
         return hasattr(self, "transcript")
 
-    def warn_or_fail(self, mistake: str, about: object = None) -> None:
-        """Internal: warn once of a mistake. Under ``strict``, raise, and fail the turn even if that is caught."""
-        if self.closed or not self.strict:
-            warn_once(mistake, about)
-            return
-        raise self.fail_turn(mistake)
-
     def report_mistake(self, check: checks.Check, mistake: str, about: object = None) -> None:
         """Internal: do what the check's row says. If it fails the turn, this raises, and catching that does not help.
 
@@ -443,7 +426,7 @@ class Context:
         """
         if check.action is checks.Action.FAILS_TURN and check in self.enabled_checks and not self.closed:
             raise self.fail_turn(check.describe(mistake))
-        warn_once(mistake, about)
+        warn_once(check.describe(mistake), about)
 
     def fail_turn(self, mistake: str) -> StrictError:
         """Internal: make sure that the running turn does not commit, and return its error."""
@@ -460,7 +443,7 @@ class Context:
 
         Only a dead letter keeps the finished steps of a called agent, so that its task can be retried.
         """
-        return not self.is_call or (self.strict and self.source != OUTSIDE)
+        return not self.is_call or (checks.RESUMABLE_CALL in self.enabled_checks and self.source != OUTSIDE)
 
     @property
     def self_id(self) -> AgentId:
@@ -790,8 +773,6 @@ class Context:
             ValueError: The schedule or the time zone is invalid.
         """
         rule = read_schedule(schedule, zone)
-        if self.strict and (ambiguity := ambiguity_of(schedule, rule)):
-            self.warn_or_fail(ambiguity)
         content = self.host.registry.encode(message, self.host.id)
         if key is None:
             key = f"every {blake3(msgspec.msgpack.encode((rule, content))).hexdigest(length=8)}"
@@ -951,8 +932,7 @@ class Context:
             keywords: More arguments of the function. An argument with the name of a setting above needs
                 `functools.partial`; only ``key``, ``timeout``, ``repeatable`` and a ``codec`` that is no `Codec` are
                 passed on to a function that has such an argument itself, or ``**keywords``. The others are passed on
-                only if the function cannot be called without them. Under ``strict``, an option that would go to
-                ``**keywords`` raises `TypeError`.
+                only if the function cannot be called without them.
 
         Returns:
             What the function returned, as it was recorded.
@@ -984,7 +964,6 @@ class Context:
             diverged=diverged,
             timeout=timeout,
             fixtures=self.host.fixtures,
-            strict=steps.strict,
         )
         return steps.step(self, calls, call)
 
@@ -1285,7 +1264,7 @@ class Context:
                 "Return what is needed from the step, and call it in the handler"
             )
             if (watch := STEP_WATCH.get()) is not None and watch.refuses_changes:
-                raise LocalProtocolError(mistake)
+                raise LocalProtocolError(checks.CHANGE_IN_STEP.describe(mistake))
             warn_once(mistake)
 
     def _envelope(

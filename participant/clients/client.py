@@ -33,6 +33,7 @@ from participant.runtime.execution.steps.settlement import AnswerResult, Questio
 from participant.state.encoding.schema import type_name
 from participant.state.encoding.untyped_enums import enum_values
 from participant.workflows.definition import Arguments, Workflow, definition_of
+from protocol import checks
 from protocol.agent_selection import AgentPattern
 from protocol.control.tasks import BulkResult, TaskAction
 from protocol.errors import Refused, Unsavable, describe
@@ -110,7 +111,7 @@ class Client(UndoMethods):
         self._use(HttpBackend(link, strict=strict), strict=strict)
 
     def _use(self, backend: Backend, *, strict: bool) -> None:
-        self._strict = strict
+        self._enabled_checks = checks.enabled(strict=strict)
         self._backend = backend
         self._unclaimed: dict[str, float] = {}
         """Question that no turn waits for -> when that was first seen."""
@@ -353,7 +354,7 @@ class Client(UndoMethods):
             ) from None
         if not (token.isascii() and token.isalnum()):
             raise Refused("no-question", f"there is no question {token[:64]!a}")
-        enums = enum_values(value) if self._strict else ()
+        enums = enum_values(value) if checks.UNTYPED_ENUM in self._enabled_checks else ()
         try:
             response = await self._backend.answer(token, encoded, enums, timeout)
         except Refused as error:

@@ -30,6 +30,7 @@ from participant.runtime.api.ingress.replies import Outcome
 from participant.runtime.base.trace import input_headers
 from participant.state.encoding.schema import type_name
 from participant.state.strict import Mistakes
+from protocol import checks
 from protocol.calls import CANCELLED, PENDING
 from protocol.control.tasks import BulkResult, TaskAction
 from protocol.errors import Refused
@@ -54,7 +55,7 @@ class HttpBackend:
     def __init__(self, link: ApiLink, *, strict: bool = False) -> None:
         self.link = link
         self._registry = MessageRegistry()
-        self._registry.mistakes = Mistakes(strict=strict)
+        self._registry.mistakes = Mistakes(checks.enabled(strict=strict))
 
     async def ingest(self, agent: str, message: object, options: InputOptions, *, call: bool) -> Taken:
         seconds = options["timeout"]

@@ -61,6 +61,7 @@ from participant.runtime.shared.observer import Observer
 from participant.runtime.shared.program import Program
 from participant.sinks.base import Sink
 from participant.sources import Source
+from protocol import checks
 from protocol.control.embedded import ApiPort
 from protocol.control.tasks import BulkResult, TaskAction, TaskStatus
 from protocol.errors import ConfigError, Overloaded, Refused
@@ -227,7 +228,7 @@ class Participant(Lifecycle, UndoMethods):
             hooks=hooks,
             rules=rules,
             allow_cloudpickle=config.allow_cloudpickle,
-            strict=config.strict,
+            enabled_checks=checks.enabled(strict=config.strict, strict_await=config.strict_await),
         )
         program.check_durability(config.durability)
         super().__init__(
@@ -288,7 +289,7 @@ class Participant(Lifecycle, UndoMethods):
         self._own_loop = OwnLoop()
         # Not earlier: a web server may fork one worker after the other from a process that has made this object.
         self._boot_id = self._boot_id or secrets.token_hex(16) + NOTED
-        redefinition.starts(self, self._program.classes, strict=self._program.mistakes.strict)
+        redefinition.starts(self, self._program.classes, self._program.mistakes.enabled)
         keep_logs_plain()
         try:
             await self._start()
@@ -651,7 +652,7 @@ class Participant(Lifecycle, UndoMethods):
         gate = self._running().input
         all_headers = input_headers(headers, labels)
         if own is not None and not own.is_current():
-            if self.config.strict:
+            if checks.UNCONFIRMED_INPUT in self._program.mistakes.enabled:
                 own.require_process()
                 raise Refused(
                     "other-loop",

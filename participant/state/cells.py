@@ -21,6 +21,7 @@ from participant.state.forms import Form
 from participant.state.history import MISSING, RELEASED, Cell
 from participant.state.in_step import STEP_WATCH
 from participant.state.strict import StrictError
+from protocol import checks
 from protocol.errors import RecoveryError, Unsavable, describe
 from protocol.limits import VALUE_BYTES_MAX
 
@@ -311,12 +312,12 @@ class WholeCell(Cell):
 
     def _encode(self, captured: object) -> Any:  # noqa: ANN401 - a committed form
         """Encode what `capture` has returned, and note an enum in it."""
-        if self.state.mistakes.strict:
+        if checks.UNTYPED_ENUM in self.state.mistakes.enabled:
             try:
                 with refusing_enums():
                     return self.form.save(captured, self.state.agent_id, self.name)
             except UntypedEnum as error:
-                self.enum_error = (
+                self.enum_error = checks.UNTYPED_ENUM.describe(
                     f"agent {error.agent}: restore() would get the {error.type_name} in {error.path} as its plain "
                     "value. Return its .value from capture(), and convert it back in restore()"
                 )
@@ -335,7 +336,7 @@ class WholeCell(Cell):
                 "later turn commits. Make it in a handler, by sending the agent a message, or omit it from capture()"
             )
             log.warning("%s", mistake)
-            self.state.mistakes.report(agent, "outside change", mistake)
+            self.state.mistakes.alert(checks.OUTSIDE_CHANGE, agent, mistake)
 
     def capture_before_turn(self) -> None:
         """Capture the state for a rollback, and for cuts taken during the turn.
@@ -352,7 +353,8 @@ class WholeCell(Cell):
 
     def prepare(self) -> None:
         # With a log, `change` captures the state anyway. A pickle keeps its enums.
-        if self.state.mistakes.strict and not self.state.logged and self.serializer == "msgpack":
+        refuses_enums = checks.UNTYPED_ENUM in self.state.mistakes.enabled
+        if refuses_enums and not self.state.logged and self.serializer == "msgpack":
             self._try_capture()
             if self.enum_error:
                 raise StrictError(self.enum_error)
@@ -403,9 +405,10 @@ class WholeCell(Cell):
             raise RecoveryError(f"agent {self.state.agent_id}: its restore() does not restore {lost} {hint}")
         if lost or other:
             unrestored = " and ".join(filter(None, (lost, other)))
-            if self.state.mistakes.strict:
-                raise RecoveryError(f"agent {self.state.agent_id}: its restore() does not restore {unrestored} {hint}")
-            log.warning("agent %s: its restore() does not restore %s %s", self.state.agent_id, unrestored, hint)
+            mistake = f"agent {self.state.agent_id}: its restore() does not restore {unrestored} {hint}"
+            if checks.PARTIAL_RESTORE in self.state.mistakes.enabled:
+                raise RecoveryError(checks.PARTIAL_RESTORE.describe(mistake))
+            log.warning("%s", mistake)
 
     def _try_capture(self) -> Any:  # noqa: ANN401 - a committed form
         """Return what the agent would save now, or `MISSING` if that fails."""

@@ -14,6 +14,8 @@ from participant.state.history import MISSING
 from participant.state.key_order import KeyOrder
 from participant.state.keyed_state import KeyedState
 from participant.state.long.split import Split, joined
+from participant.state.warn_once import warn_once
+from protocol import checks
 from protocol.errors import LocalProtocolError, Unsavable
 
 if TYPE_CHECKING:
@@ -33,7 +35,7 @@ class CommittedState:
         self._reader = reader
         self._copies: list[tuple[Any, Any, Any]] = []
         """(Cell, committed form, decoded copy) for each mutable value that was read."""
-        self._strict = state.mistakes.strict
+        self._watches_opaque = checks.CHANGE_IN_READ in state.mistakes.enabled
         self._opaque: list[tuple[Any, Callable[[], object], bytes]] = []
         """(Cell, function that returns its copy, first encoding of that copy) for pickled and captured state."""
         self.cells: dict[str, Any] = {}
@@ -56,13 +58,13 @@ class CommittedState:
         """Under ``strict``, watch a copy of pickled or captured state.
 
         A copy may encode differently from its original, so it is compared with itself. Filling a cache inside it counts
-        as a change, which is why other participants do not check.
+        as a change, which is why that only warns.
         """
-        if self._strict:
+        if self._watches_opaque:
             self._opaque.append((cell, read, cell.form.save(read(), self._reader, cell.name)))
 
     def check_unchanged(self) -> None:
-        """Raise if the handler modified a copy in place, since the change would be silently discarded."""
+        """Report a copy that the handler has modified in place, since the change would be silently discarded."""
         for cell, stored, value in self._copies:
             if not _is_unchanged(cell, stored, value):
                 self.refuse(cell.name)
@@ -70,7 +72,12 @@ class CommittedState:
             after = cell.form.save(read(), self._reader, cell.name)
             # A pickle also depends on reference counts, which are equal again in two fresh copies.
             if after != before and _reencoded(cell, after) != _reencoded(cell, before):
-                self.refuse(cell.name)
+                warn_once(
+                    checks.CHANGE_IN_READ.describe(
+                        f"{self._reader} is read-only, but modified self.{cell.name}. That change is discarded. Unless "
+                        "it only fills a cache, remove read_only=True"
+                    )
+                )
 
     def refuse(self, field: str) -> NoReturn:
         """Raise for a write."""

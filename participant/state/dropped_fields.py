@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from participant.state.fields import TURN_CONTEXT
+from protocol import checks
 
 if TYPE_CHECKING:
     from collections.abc import Container, Sequence
@@ -35,11 +36,12 @@ def refuse_renamed(unknown: Sequence[UnknownField]) -> None:
 
 def check_result(unknown: Sequence[UnknownField]) -> None:
     """Fail the running turn, if it is strict and one of these fields looks renamed."""
-    context = TURN_CONTEXT.get()
+    context: Any = TURN_CONTEXT.get()
     problem = _describe_rename(unknown)
     # A read-only handler's context has no turn to fail.
-    if problem and getattr(context, "strict", False) and (fail := getattr(context, "warn_or_fail", None)):
-        fail(f"a result does not fit its class: {problem}")
+    report = getattr(context, "report_mistake", None)
+    if problem and report is not None and checks.DROPPED_FIELD in context.enabled_checks:
+        report(checks.DROPPED_FIELD, f"a result does not fit its class: {problem}")
 
 
 def read_outcome(schema: Schema, data: bytes, *, is_message: bool = True) -> Any:  # noqa: ANN401 - the schema's type

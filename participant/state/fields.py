@@ -39,6 +39,7 @@ from participant.state.keyed_state import KeyedState
 from participant.state.long.values import LongCell
 from participant.state.retained_references import RetainedReferences
 from participant.state.strict import NOT_STRICT, Mistakes
+from protocol import checks
 from protocol.errors import LocalProtocolError, Unsavable
 
 if TYPE_CHECKING:
@@ -186,10 +187,11 @@ class AgentState:
         """
         touched = self.touched
         references = self.kept.references
-        strict = self.mistakes.strict
-        if references and strict:
+        enabled = self.mistakes.enabled
+        refuses_enums = checks.UNTYPED_ENUM in enabled
+        if references and checks.KEPT_REFERENCE in enabled:
             self.kept.refuse_lost_changes()
-        if len(touched) == 1 and not (self.logged or strict) and self.record_extras is None:
+        if len(touched) == 1 and not (self.logged or refuses_enums) and self.record_extras is None:
             # Most turns write one field, and the loops below would cost more than its change.
             cell = touched[0]
             cell.prepare()
@@ -198,7 +200,7 @@ class AgentState:
         elif touched:
             # Everything that can fail comes before the first `apply`, which makes the commit atomic.
             for cell in touched:
-                if strict and cell.spec.checks_enums:
+                if refuses_enums and cell.spec.checks_enums:
                     with refusing_enums():
                         cell.prepare()
                 else:
@@ -214,7 +216,7 @@ class AgentState:
             self.changes = []
         if references:
             self.kept.committed()
-            if strict and self.adopted:
+            if checks.LATE_TASK in enabled and self.adopted:
                 self.kept.turn_ended()
         self.open = False
 
@@ -369,7 +371,7 @@ class Value(Field[T]):
 
     def __set__(self, agent: StateOwner, value: T) -> None:
         cell = agent._cc_cells[self.name]  # noqa: SLF001 - the agent's state is ours
-        if self.checks_enums and cell.state.mistakes.strict:
+        if self.checks_enums and checks.UNTYPED_ENUM in cell.state.mistakes.enabled:
             with refusing_enums():
                 cell.set(value)
         else:

@@ -26,8 +26,8 @@ from participant.state.history import DELETED, MISSING
 from participant.state.keyed_state import KeyedState
 from participant.state.long.values import LongCell
 from participant.state.refcounts import UNSHARED, reference_counts
-from participant.state.strict import StrictError
 from participant.state.warn_once import warn_once
+from protocol import checks
 from protocol.limits import HELD_VALUES_MAX
 
 if TYPE_CHECKING:
@@ -38,10 +38,10 @@ _NO_STATE: Final = (str, bytes, int, float, type(None), type, enum.Enum, Functio
 
 def commit_and_keep(state: AgentState) -> None:
     """As `AgentState.commit`. Then open the next turn, with the working copies that the handler may hold."""
-    if state.mistakes.strict:
-        _refuse_lost_changes(state)
+    if checks.KEPT_REFERENCE in state.mistakes.enabled:
+        state.kept.refuse_lost_changes()
     for cell in state.touched:
-        if state.mistakes.strict and cell.spec.checks_enums:
+        if cell.spec.checks_enums and checks.UNTYPED_ENUM in state.mistakes.enabled:
             with refusing_enums():
                 cell.prepare()
         else:
@@ -90,26 +90,20 @@ def _apply_keyed(cell: KeyedState[Any, Any]) -> None:
     writes = cell.writes
     live = cell.live
     keys = _held_keys(cell)
-    if len(keys) > HELD_VALUES_MAX:
+    has_too_many = len(keys) > HELD_VALUES_MAX
+    if has_too_many:
         del keys[HELD_VALUES_MAX // 2 : -HELD_VALUES_MAX // 2]
-        warn_once(_too_many_held(cell), cell.spec)
+        warn_once(checks.HELD_VALUES.describe(_too_many_held(cell)), cell.spec)
     held = {key: writes[key] for key in keys}
     for key in held:
         writes[key] = None
         live.pop(key, None)
     cell.apply()
+    if has_too_many:
+        cell.state.kept.accept_no_copies(cell)
     if held:
         cell.writes.update(held)
         cell.touch()
-
-
-def _refuse_lost_changes(state: AgentState) -> None:
-    state.kept.refuse_lost_changes()
-    for cell in state.touched:
-        if not isinstance(cell, KeyedState) or len(cell.writes) <= HELD_VALUES_MAX:
-            continue
-        if len(_held_keys(cell)) > HELD_VALUES_MAX:
-            raise StrictError(_too_many_held(cell))
 
 
 def _held_keys(cell: KeyedState[Any, Any]) -> list[Any]:

@@ -30,6 +30,7 @@ import msgspec
 from participant.state.contents import ContentWatch, content_watch
 from participant.state.long.watch import NEAR_MAX, Watch, is_sampled, quick_watch
 from participant.state.warn_once import warn_once
+from protocol import checks
 from protocol.errors import LocalProtocolError
 
 if TYPE_CHECKING:
@@ -235,9 +236,9 @@ class StepWatch:
         if self._handler.detector is not None:
             self._handler.detector.after_handler()
         # The step may have any working copy in a closure.
-        strict = self._state.mistakes.strict
+        checks_all = checks.CHANGE_IN_STEP in self._state.mistakes.enabled
         argument_ids = set(map(id, arguments))
-        for cell in self._state.touched[: None if strict else NEAR_MAX]:
+        for cell in self._state.touched[: None if checks_all else NEAR_MAX]:
             values = cell.working_copies()
             if values and _shares_a_watch(cell):
                 (self._detector or self._join_detector()).add_entries(cell, values)
@@ -247,9 +248,11 @@ class StepWatch:
         if (whole := self._state.cells.get("capture")) is not None and whole.shape == "whole":
             detector = self._detector or self._join_detector()
             agent = whole.agent
-            if strict or self._sampled:
+            if checks_all or self._sampled:
                 for name in _captured(agent.__class__).intersection(vars(agent)):
-                    detector.add(name, name, type(agent), partial(_watch_attribute, agent, name, whole), always=strict)
+                    detector.add(
+                        name, name, type(agent), partial(_watch_attribute, agent, name, whole), always=checks_all
+                    )
         if self._detector is not None:
             for argument_id in argument_ids:
                 if (seen := self._detector.seen.get(argument_id)) is not None:

@@ -30,6 +30,7 @@ from participant.state.reachable import held_parts, reachable_from
 from participant.state.refcounts import UNSHARED, reference_counts
 from participant.state.strict import StrictError
 from participant.state.warn_once import warn_once
+from protocol import checks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -49,7 +50,7 @@ class _PendingState:
         """Whether the commit saves a retained object, or a copy of it."""
         if id(reference.objects[0]) in self._ids:
             return True
-        if not self._has_changed(reference.cell):
+        if not (reference.may_be_copied and self._has_changed(reference.cell)):
             return False
         rounds = encoded_rounds(reference.objects, pickled=reference.cell.is_pickled)
         return not reference.cell.is_fully_checked or all(data in self._encoded for data in rounds)
@@ -75,7 +76,19 @@ class _PendingState:
 class _Reference:
     """An object that a field has handed out."""
 
-    __slots__ = ("cell", "changed_by", "final_contents", "key", "late", "objects", "own", "stored", "turns", "watch")
+    __slots__ = (
+        "cell",
+        "changed_by",
+        "final_contents",
+        "key",
+        "late",
+        "may_be_copied",
+        "objects",
+        "own",
+        "stored",
+        "turns",
+        "watch",
+    )
 
     def __init__(self, cell: Cell, key: object, value: object) -> None:
         self.cell = cell
@@ -88,6 +101,8 @@ class _Reference:
         """The messages whose failed turns have changed the object. A retry that sets the same value shows no change."""
         self.late = False
         """Whether a task read the object after its turn had ended."""
+        self.may_be_copied = True
+        """Whether equal contents in the state show that a change to the object was saved."""
         self.turns = 0
         """Turns committed since the object was retained."""
         self.own = UNSHARED
@@ -137,7 +152,7 @@ class _Reference:
             "If other code shares the object, store a copy"
         )
         warn_once(mistake, self.cell.spec)
-        state.mistakes.report(state.agent_id, "late task", mistake)
+        state.mistakes.alert(checks.LATE_TASK, state.agent_id, mistake)
 
     def forget_parts(self) -> None:
         """Take a new baseline when the next turn starts."""
@@ -209,6 +224,12 @@ class RetainedReferences:
             self.references[id(value)] = _Reference(cell, key, value)
         return True
 
+    def accept_no_copies(self, cell: Cell) -> None:
+        """A handler holds more values of a field than it can save. It may make the saved and the lost ones equal."""
+        for reference in self.references.values():
+            if reference.cell is cell:
+                reference.may_be_copied = False
+
     def given_late(self, cell: Cell, value: object) -> None:
         """Watch a copy that was read by a task that outlived its turn."""
         if sum(reference.late for reference in [*self.references.values()]) < NEAR_MAX:
@@ -245,7 +266,7 @@ class RetainedReferences:
                 continue
             pending = pending or _PendingState(reference.cell.state)
             if not pending.includes(reference):
-                raise StrictError(reference.describe_loss())
+                raise StrictError(checks.KEPT_REFERENCE.describe(reference.describe_loss()))
             reference.changed_by.clear()
             reference.forget_parts()
 

@@ -19,16 +19,15 @@ class StrictError(LocalProtocolError):
 class Mistakes:
     """A participant's enabled checks, and the mistakes that they have found when there was no turn to fail."""
 
-    def __init__(self, *, strict: bool) -> None:
-        self.strict = strict
-        self.enabled = checks.enabled(strict=strict)
+    def __init__(self, enabled: frozenset[checks.Check]) -> None:
+        self.enabled = enabled
         self.found: dict[tuple[str, str], str] = {}
         """Descriptions, by kind of agent and by check. So the program bounds their number, and not its agents."""
 
-    def report(self, agent_or_kind: str, check: str, description: str) -> None:
-        """Under ``strict``, raise an alert. It lasts until the process ends, since the remedy is other code."""
-        if self.strict:
-            self.found.setdefault((agent_or_kind.partition("/")[0], check), description)
+    def alert(self, check: checks.Check, agent_or_kind: str, description: str) -> None:
+        """Raise an alert if the check is enabled. It lasts until the process ends, since the remedy is other code."""
+        if check in self.enabled:
+            self.found.setdefault((agent_or_kind.partition("/")[0], check.name), check.describe(description))
 
 
-NOT_STRICT: Final = Mistakes(strict=False)
+NOT_STRICT: Final = Mistakes(checks.NONE)

@@ -54,6 +54,7 @@ from participant.workflows.messages import (
     Tick,
     Unreceived,
 )
+from protocol import checks
 from protocol.envelope import OUTSIDE, starts_task
 from protocol.errors import describe
 from protocol.limits import KEYS_KEPT_SECONDS, TASK_CONTROL_KEPT_NS
@@ -131,7 +132,8 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
             await running.children.notice_cancellations()
             await sender.flush()
             with noting_mistakes(ctx):
-                result_type, encoded = self.definition.encode_result(result, self.id, strict=ctx.strict)
+                refuses_enums = checks.UNTYPED_ENUM in ctx.enabled_checks
+                result_type, encoded = self.definition.encode_result(result, self.id, refuses_enums=refuses_enums)
         except (Exception, CancelledError) as error:
             if ctx.closed:
                 raise

@@ -108,9 +108,9 @@ class Definition:
                     return arguments_digest(schema_of(declared).decode(body))
         return b""
 
-    def encode_result(self, result: object, agent: str, *, strict: bool) -> tuple[str, bytes]:
+    def encode_result(self, result: object, agent: str, *, refuses_enums: bool) -> tuple[str, bytes]:
         """Return the name of a result's type, and its encoding."""
-        return encode_answer(result, self.returns, agent, strict=strict)
+        return encode_answer(result, self.returns, agent, refuses_enums=refuses_enums)
 
     def result_of(self, outcome: Outcome, agent: str) -> Any:  # noqa: ANN401 - the workflow's own type
         """Return a saved result, or raise the error with which the workflow has ended."""

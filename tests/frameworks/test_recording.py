@@ -111,7 +111,7 @@ def test_a_failure_comes_without_its_key_and_the_next_attempt_waits_as_the_serve
 def test_bedrock_is_recorded_and_the_log_names_a_request_to_a_model_that_is_not(rig):
     process = rig.start(AT + "at_other_paths")
     assert process.result() == {"/model/m/invoke": 1, "/step": 1, "/gateway": 2, "/orders": 2, "/urllib": 2}
-    assert re.findall(r"127.0.0.1(\S+) looks like one to a model", process.output) == ["/gateway", "/urllib"]
+    assert re.findall(r"127.0.0.1(\S+) looks like one to a model", process.output) == ["/gateway"]
 
 
 @pytest.mark.parametrize("client", ["httpx", "aiohttp", "blocking"])

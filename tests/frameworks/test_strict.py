@@ -8,20 +8,19 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import TypedDict
 
 import agents
 import httpx
 import pydantic_ai
 import pytest
-import requests
 from langchain_core.tools import tool
 from langgraph.config import get_store
 from langgraph.func import task
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.runtime import get_runtime
 from langgraph.store.memory import InMemoryStore
-from langgraph.types import RetryPolicy, interrupt
 from pydantic_ai.capabilities import PrefixTools
 from pydantic_ai.models.test import TestModel as CallsEveryTool
 
@@ -43,6 +42,7 @@ from cleancut import pydantic_ai as pydantic_adapter
 from cleancut.adapters import identified_by, unrecorded
 from cleancut.adapters.recording import clients
 from cleancut.testing import StandInModel
+from participant.state.warn_once import warn_once
 from protocol.errors import ConfigError
 from tests.operator_world import shop
 from tests.waiting import until
@@ -186,44 +186,44 @@ async def test_a_blocking_call_in_an_async_node_can_be_fixed_and_retried(tmp_pat
 
 
 @pytest.mark.parametrize("work", [lambda: pay_tool.invoke({}), pay_once], ids=["tool", "once"])
-async def test_a_thread_needs_the_context_of_its_node(ask, work):
-    def quietly():
-        with contextlib.suppress(Exception):
-            work()
-
-    def in_thread(state):
-        thread = threading.Thread(target=quietly)
-        thread.start()
-        thread.join()
-
-    async def in_executor(state):
-        await asyncio.get_running_loop().run_in_executor(None, work)
-
+async def test_a_thread_without_the_context_of_its_node_is_only_warned_of(ask, work, caplog):
+    warn_once.cache_clear()
     with ThreadPoolExecutor(1) as pool:
-        for node in (in_thread, in_executor, lambda state: pool.submit(quietly).result()):
-            with pytest.raises(CallFailed, match="without the context variables"):
-                await ask(graph_kind(node))
-        assert not PAID
-        await ask(graph_kind(lambda state: pool.submit(contextvars.copy_context().run, quietly).result()))
-    assert len(PAID) == 1
+        await ask(graph_kind(lambda state: pool.submit(contextvars.copy_context().run, work).result() and None))
+        assert "outside of a turn" not in caplog.text
+        await ask(graph_kind(lambda state: pool.submit(work).result() and None))
+        assert "outside of a turn" in caplog.text
+    assert len(PAID) == 2
 
 
 @pytest.mark.parametrize(
     "run", [PLAIN_RUNS["pydantic-ai"], PLAIN_RUNS["langchain"], task(pay)], ids=["run", "tool", "task"]
 )
-async def test_runs_that_look_equal_need_a_declared_identity(ask, run):
-    async def twice(state):
+async def test_runs_that_look_equal_are_warned_of_only_if_they_have_no_order(ask, run, caplog):
+    async def once_more():
+        await run()
+
+    async def in_order(state):
         await run()
         await run()
+
+    async def in_successive_tasks(state):
+        await asyncio.create_task(once_more())
+        await asyncio.create_task(once_more())
+
+    async def together(state):
+        await asyncio.gather(once_more(), once_more())
 
     async def declared(state):
         with identified_by("samples"):
-            await twice(state)
+            await together(state)
 
-    await ask(graph_kind(declared))
-    assert len(PAID) == 2
-    with pytest.raises(CallFailed, match="input looks the same"):
-        await ask(graph_kind(twice))
+    warn_once.cache_clear()
+    for node in (in_order, in_successive_tasks, declared):
+        await ask(graph_kind(node))
+    assert "equal-runs" not in caplog.text
+    await ask(graph_kind(together))
+    assert (caplog.text.count("equal-runs"), len(PAID)) == (1, 8)
 
 
 async def test_the_retry_of_a_failed_call_needs_no_identity(ask):
@@ -311,29 +311,14 @@ async def test_changes_to_a_graphs_context_survive_a_restart(tmp_path):
     assert state["text"] == "node inner node tool"
 
 
-async def test_a_node_must_return_what_it_changes(ask):
-    def in_place(state):
-        state["order"]["status"] = "paid"
-
-    with pytest.raises(CallFailed, match="order in a graph's state was changed in place"):
-        await ask(graph_kind(in_place))
-    assert (await ask(graph_kind(lambda state: in_place(state) or state)))["order"] == {"status": "paid"}
-
-
-async def test_a_memory_store_may_only_be_read(ask):
-    class Scratch(InMemoryStore): ...
-
+async def test_a_memory_store_is_named_at_the_start_and_fails_no_turn(ask, caplog):
     def write(state):
         get_store().put(("users",), "ann", {})
 
-    async def write_async(state):
-        await get_store().aput(("users",), "ann", {})
-
-    for node in (write, write_async):
-        with pytest.raises(CallFailed, match="Use a persistent store"):
-            await ask(graph_kind(node, store=InMemoryStore()))
-    await ask(graph_kind(lambda state: get_store().get(("users",), "ann"), store=InMemoryStore()))
-    await ask(graph_kind(write, store=Scratch()))
+    warn_once.cache_clear()
+    desk = graph_kind(write, store=InMemoryStore())
+    assert "compile it with a persistent store" in caplog.text
+    await ask(desk)
 
 
 def kind_that_adds(framework, item, basket):
@@ -351,19 +336,44 @@ def kind_that_adds(framework, item, basket):
 
 
 @pytest.mark.parametrize("framework", ["pydantic-ai", "sdk", "langgraph"])
-async def test_a_context_may_hold_a_client_but_no_unsavable_change(ask, framework):
-    def basket(ctx):
-        return {"items": [], "client": threading.Lock()}
-
-    await ask(kind_that_adds(framework, "tea", basket))
-    with pytest.raises(CallFailed, match=r"changed items in \w+ to something that cannot be saved"):
-        await ask(kind_that_adds(framework, object(), basket))
+async def test_an_unsavable_change_of_a_context_only_warns(ask, framework, caplog):
+    warn_once.cache_clear()
+    await ask(kind_that_adds(framework, object(), lambda ctx: {"items": []}))
+    assert "Cannot save items in" in caplog.text
 
 
 @pytest.mark.parametrize("framework", ["pydantic-ai", "langgraph"])
 async def test_a_shared_context_may_not_change(ask, framework):
     with pytest.raises(CallFailed, match="all conversations"):
         await ask(kind_that_adds(framework, "tea", {"items": []}))
+
+
+@dataclass
+class Services:
+    folder: Path = Path("files")
+    client: object = None
+    token: str | None = None
+    _cache: dict = field(default_factory=dict)
+
+    def use(self):
+        self.client = self.client or threading.Lock()
+        self.token = self.token or "fetched"
+        self.folder /= "ann"
+        self._cache["ann"] = 1
+
+
+@pytest.mark.parametrize("is_shared", [True, False])
+@pytest.mark.parametrize(
+    ("make", "use"),
+    [(Services, Services.use), (lambda: Path("a") / "b", lambda path: (str(path), hash(path), path.parts))],
+    ids=["lazy parts", "path"],
+)
+async def test_deps_may_hold_paths_and_fill_in_lazily(ask, make, use, is_shared):
+    def look_up(ctx: pydantic_ai.RunContext) -> None:
+        use(ctx.deps)
+
+    agent = pydantic_ai.Agent(CallsEveryTool(), tools=[look_up])
+    await ask(pydantic_adapter.kind("desk", agent, deps=make() if is_shared else lambda ctx: make()))
 
 
 @pytest.mark.parametrize("own", [[], [pydantic_adapter.Cleancut()]])
@@ -376,40 +386,47 @@ async def test_a_wrapped_capability_needs_an_id(ask, own):
     assert not PAID
 
 
-async def test_a_nested_run_needs_steps_and_declared_approvals(ask):
+async def test_a_nested_run_needs_steps_and_declared_approvals(ask, caplog):
     async def stored_outside(state):
         await agents.Runner.run(sdk_agent(), "go", conversation_id="c")
 
     async def handles_approvals(state):
         assert (await agents.Runner.run(sdk_agent(needs_approval=True), "go")).interruptions
 
-    for node, remedy in ((stored_outside, "Remove it"), (handles_approvals, "nested_approvals")):
-        with pytest.raises(CallFailed, match=remedy):
-            await ask(graph_kind(node))
+    with pytest.raises(CallFailed, match="Remove it"):
+        await ask(graph_kind(stored_outside))
+    warn_once.cache_clear()
+    await ask(graph_kind(handles_approvals))
+    assert "nested_approvals" in caplog.text
     assert not PAID
 
 
-async def test_a_hidden_handoff_and_a_misspelled_limit_are_refused_at_the_start(ask):
+async def test_a_hidden_handoff_is_refused_at_the_start(ask):
     triage = agents.Agent("triage", handoffs=[replace(agents.handoff(sdk_agent()))])
     with pytest.raises(ConfigError, match="sticky_handoffs=False"):
         await ask(openai_agents.kind("desk", triage))
     await ask(openai_agents.kind("desk", triage, sticky_handoffs=False))
-    with pytest.raises(ConfigError, match="limits= names 'pya'"):
-        await ask(openai_agents.kind("desk", sdk_agent(), limits={"pya": Limit("bank", concurrency=1)}))
+
+
+async def test_an_unknown_name_in_limits_is_only_warned_of(ask, caplog):
+    await ask(openai_agents.kind("desk", sdk_agent(), limits={"pya": Limit("bank", concurrency=1)}))
+    assert "limits= names 'pya'" in caplog.text
 
 
 def prompt(text):
     return {"model": "any", "messages": [{"role": "user", "content": text}]}
 
 
-async def test_a_node_may_not_make_an_unrecorded_model_request(ask, model):
+async def test_a_request_that_looks_like_one_to_a_model_is_only_warned_of(ask, model, caplog):
     def request(state=None) -> None:
-        requests.post(f"{model.url}/v1/chat/completions", json=prompt("hi"), proxies={"http": ""}, timeout=60)
+        httpx.post(f"{model.url}/v1/chat/completions", json=prompt("hi"), trust_env=False, timeout=60)
 
-    with pytest.raises(CallFailed, match="in a model_step"):
-        await ask(graph_kind(request))
+    warn_once.cache_clear()
+    clients.watch_model_calls()
     await ask(graph_kind(lambda state: current().blocking.step(request, repeatable=True)))
-    assert len(model.calls) == 1
+    assert "unrecorded-request" not in caplog.text
+    await ask(graph_kind(request))
+    assert (caplog.text.count("unrecorded-request"), len(model.calls)) == (1, 2)
 
 
 @pytest.mark.parametrize(("strict", "second_order", "sent"), [(True, 2, 2), (True, 1, 1), (False, 2, 1)])
@@ -441,26 +458,6 @@ async def test_large_shared_deps_are_checked_in_every_call(tmp_path):
             await host.call("desk/bob", "change")
 
 
-def chat_kind(node):
-    return langgraph.kind("desk", StateGraph(MessagesState).add_node("n", node).add_edge(START, "n").compile())
-
-
-@pytest.mark.parametrize("update", [None, {"messages": [("ai", "done")]}], ids=["no reply", "reply"])
-@pytest.mark.parametrize("attribute", ["content", "name"])
-async def test_a_node_must_return_a_message_that_it_edits(ask, attribute, update):
-    def edits(state):
-        setattr(state["messages"][0], attribute, "redacted")
-        return update
-
-    def returns_it(state):
-        edits(state)
-        return {"messages": [state["messages"][0], ("ai", "done")]}
-
-    assert await ask(chat_kind(returns_it)) == "done"
-    with pytest.raises(CallFailed, match="a message in a graph's state was changed in place"):
-        await ask(chat_kind(edits))
-
-
 async def test_a_models_client_may_annotate_content_blocks(ask):
     def write(state):
         return {"messages": [("user", [{"type": "text", "text": "hi"}])]}
@@ -471,52 +468,6 @@ async def test_a_models_client_may_annotate_content_blocks(ask):
 
     graph = StateGraph(MessagesState).add_sequence([write, annotate]).add_edge(START, "write").compile()
     assert await ask(langgraph.kind("desk", graph)) == "done"
-
-
-async def test_each_failure_allows_one_repetition_of_a_run(ask):
-    @tool
-    def search() -> str:
-        """Always fails."""
-        raise LookupError
-
-    async def retries(state):
-        for _ in range(3):
-            await pay_tool.ainvoke({})
-            with contextlib.suppress(LookupError):
-                await search.ainvoke({})
-
-    async def continues(state):
-        await retries(state)
-        await pay_tool.ainvoke({})
-        await pay_tool.ainvoke({})
-
-    await ask(graph_kind(retries, cut_off="repeat"))
-    with pytest.raises(CallFailed, match="input looks the same"):
-        await ask(graph_kind(continues, cut_off="repeat"))
-
-
-@pytest.mark.parametrize("cause", ["question", "policy"])
-@pytest.mark.parametrize(("runs", "outcome"), [(1, "done"), (2, "failed")])
-async def test_a_node_that_runs_again_may_start_each_run_once(tmp_path, cause, runs, outcome):
-    outages = [ConnectionError(), ConnectionError()]
-
-    async def node(state):
-        await pydantic_ai.Agent(CallsEveryTool()).run("plan")
-        if cause == "question":
-            interrupt("Sure?")
-        elif outages:
-            raise outages.pop()
-        for _ in range(runs):
-            await pay_tool.ainvoke({})
-
-    policy = RetryPolicy(initial_interval=0, jitter=False, retry_on=ConnectionError) if cause == "policy" else None
-    graph = StateGraph(MessagesState).add_node(node, retry_policy=policy).add_edge(START, "node").compile()
-    async with Participant(hosts=[langgraph.kind("desk", graph)], folder=tmp_path, strict=True) as host:
-        await host.ingest(ANN, Say("go"), token="order")
-        if cause == "question":
-            await until(host.questions)
-            await host.answer(host.questions()[0].token, True)
-        assert ((await host.client.task("order").wait(timeout=60)).state, len(PAID)) == (outcome, 1)
 
 
 @pytest.mark.parametrize(

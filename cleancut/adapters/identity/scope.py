@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+import threading
 from collections import OrderedDict
 from collections.abc import Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 from cleancut.adapters.identity.definitions import Definition, Definitions, definitions_of
 from cleancut.adapters.identity.parts import MISSING, Parts, Shape, is_same, parts_of, shape_of
@@ -16,6 +19,8 @@ from participant import Context
 from participant.agents.steps.nested import InnerContext
 from participant.agents.steps.rules import INNER
 from participant.state.fields import TURN_CONTEXT
+
+Starter = asyncio.Task[Any] | threading.Thread
 
 _WATCHES_MAX: Final = 50_000
 """Bounds the memory of a long loop. Dropping a watch can cause a needless mismatch, but no wrong match."""
@@ -43,8 +48,8 @@ class Scope:
     """By a nested run's name: its declared key, or else the start of its prompt."""
     rendered: dict[str, tuple[object, dict[str, object]]] = field(default_factory=dict)
     """By a system prompt's text: the template from startup that has rendered it, and its variables."""
-    retry_round: int = 0
-    """Rises when a call fails or the node starts again. A run that equals one of an earlier round may be its retry."""
+    starters: WeakValueDictionary[str, Starter] = field(default_factory=WeakValueDictionary)
+    """By the digest of a nested run's input: the task or thread that has last started such a run."""
     shows_labels: bool = True
     """See `Watch`."""
     _watches: OrderedDict[int, Watch] = field(default_factory=OrderedDict)

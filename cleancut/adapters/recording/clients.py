@@ -21,18 +21,21 @@ from http.client import responses
 from importlib.util import find_spec
 from types import SimpleNamespace
 from typing import Any, Final
+from urllib.parse import urlsplit
 
 from cleancut.adapters.keys import info_without_keys, keys_of, without_keys
+from cleancut.adapters.patches import replace
 from cleancut.adapters.recording.exchange import Answer, Exchange, Head, Item
-from cleancut.adapters.recording.requests import Request, goes_to_a_model, model_request
-from cleancut.adapters.recording.unrecordable import in_step, report_post, watch_unrecordable_clients
+from cleancut.adapters.recording.requests import Request, goes_to_a_model, looks_like_model_request, model_request
 from cleancut.adapters.turns import awaited, in_turn
-from cleancut.adapters.unrecorded import RECORDS_REQUESTS, check_thread
+from cleancut.adapters.unrecorded import RECORDS_REQUESTS
 from participant import Context
+from participant.agents.hosting.running import report
 from participant.agents.steps.limit import Limit, limited_by
+from participant.agents.steps.rules import IN_STEP, INNER
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
-from protocol import LocalProtocolError
+from protocol import LocalProtocolError, checks
 
 _paths: Final[list[re.Pattern[str]]] = []
 _NEVER_FULL: Final = 1 << 40
@@ -61,29 +64,44 @@ def record_model_calls(*, paths: str | None = None, limit: Limit | Sequence[Limi
 
 @functools.cache
 def watch_model_calls() -> None:
-    """Log a warning whenever a turn makes an apparent model request that is not recorded. For adapters."""
+    """Warn when a turn sends an apparent model request through httpx, httpx2 or aiohttp that is not recorded."""
     for name, patch in (("httpx", _patch_httpx), ("httpx2", _patch_httpx), ("aiohttp", _patch_aiohttp)):
         if find_spec(name) is not None:
             patch(importlib.import_module(name))
-    watch_unrecordable_clients()
+
+
+def _in_step() -> bool:
+    """Whether the running code is recorded as a whole, so that its requests need no records of their own."""
+    # A step that buffers its sends, such as a graph node, is treated as part of the handler.
+    return bool(IN_STEP.get()) and getattr(INNER.get(), "held", None) is None
+
+
+def _report_post(url: str, body: bytes, remedy: str) -> None:
+    """Warn of an unrecorded POST if a turn has made it and it looks like a model request."""
+    address = urlsplit(url)
+    if TURN_CONTEXT.get() is not None and looks_like_model_request(address.path, body):
+        report(
+            checks.UNRECORDED_REQUEST,
+            f"a request to {address.hostname}{without_keys(address.path, set())} looks like one to a model, and is not "
+            f"recorded, so a turn that runs again pays for it again. {remedy}",
+        )
 
 
 def _recorded(sent: Any, body: bytes | None) -> tuple[Context, Request, set[str]] | None:
     """Return the context, request and API keys if a POST must be recorded. `body` is None for a streamed upload."""
     url = str(sent.url)
     if body is None:
-        report_post(url, b"", "Its body comes in pieces: send it whole, or make the request in a model_step")
+        _report_post(url, b"", "Its body comes in pieces: send it whole, or make the request in a model_step")
         return None
     if not RECORDS_REQUESTS.is_set():
-        report_post(url, body, "Call cleancut.record_model_calls() at the start of the program")
+        _report_post(url, body, "Call cleancut.record_model_calls() at the start of the program")
         return None
     if not goes_to_a_model(url, body, next(iter(_paths), None)):
-        report_post(url, body, "Name its path with record_model_calls(paths=...)")
+        _report_post(url, body, "Name its path with record_model_calls(paths=...)")
         return None
     turn: Any = TURN_CONTEXT.get()
     # A background task that outlives its turn may continue. `in_turn` stops a task whose turn was rolled back.
     if turn is None or turn.outlived:
-        check_thread("a model")
         warn_once(
             "a request to a model is made outside of a turn, so it is not recorded. If a handler caused it, a thread "
             "has not copied the context variables: start it with contextvars.copy_context().run"
@@ -182,11 +200,8 @@ def _in_thread(
 
 
 def _patch_httpx(httpx: Any) -> None:
-    send = httpx.Client.send
-    send_async = httpx.AsyncClient.send
-
     def recorded(request: Any) -> tuple[Context, Request, set[str]] | None:
-        if request.method != "POST" or in_step():
+        if request.method != "POST" or _in_step():
             return None
         # A JSON body is already in memory. A streamed upload must not be consumed here.
         return _recorded(request, request.read() if isinstance(request.stream, httpx.ByteStream) else None)
@@ -217,8 +232,7 @@ def _patch_httpx(httpx: Any) -> None:
         async def aclose(self) -> None:
             await _close(self._step)
 
-    @functools.wraps(send)
-    def blocking(client: Any, request: Any, *, stream: bool = False, **options: Any) -> Any:
+    def blocking(send: Any, client: Any, request: Any, *, stream: bool = False, **options: Any) -> Any:
         if (recording := recorded(request)) is None:
             return send(client, request, stream=stream, **options)
 
@@ -235,8 +249,7 @@ def _patch_httpx(httpx: Any) -> None:
             response.read()
         return response
 
-    @functools.wraps(send_async)
-    async def awaiting(client: Any, request: Any, *, stream: bool = False, **options: Any) -> Any:
+    async def awaiting(send_async: Any, client: Any, request: Any, *, stream: bool = False, **options: Any) -> Any:
         if (recording := recorded(request)) is None:
             return await send_async(client, request, stream=stream, **options)
 
@@ -253,14 +266,12 @@ def _patch_httpx(httpx: Any) -> None:
             await response.aread()
         return response
 
-    httpx.Client.send = blocking
-    httpx.AsyncClient.send = awaiting
+    replace(httpx.Client, "send", lambda send: functools.partial(blocking, send))
+    replace(httpx.AsyncClient, "send", lambda send: functools.partial(awaiting, send))
 
 
 def _patch_aiohttp(aiohttp: Any) -> None:
     from multidict import CIMultiDict, CIMultiDictProxy
-
-    send = aiohttp.ClientSession._request
 
     class Response(aiohttp.ClientResponse):  # type: ignore[misc]
         step: asyncio.Task[None]
@@ -274,7 +285,7 @@ def _patch_aiohttp(aiohttp: Any) -> None:
             await super().wait_for_close()
 
     async def middleware(request: Any, handler: Any) -> Any:
-        if request.method != "POST" or in_step():
+        if request.method != "POST" or _in_step():
             return await handler(request)
         body = await request.body.as_bytes() if isinstance(request.body, aiohttp.BytesPayload) else None
         if (recording := _recorded(request, body)) is None:
@@ -323,9 +334,8 @@ def _patch_aiohttp(aiohttp: Any) -> None:
         response.step = step
         return response
 
-    @functools.wraps(send)
-    async def awaiting(session: Any, *arguments: Any, middlewares: Any = None, **options: Any) -> Any:
+    async def awaiting(send: Any, session: Any, *arguments: Any, middlewares: Any = None, **options: Any) -> Any:
         existing = session._middlewares if middlewares is None else middlewares
         return await send(session, *arguments, middlewares=(middleware, *(existing or ())), **options)
 
-    aiohttp.ClientSession._request = awaiting
+    replace(aiohttp.ClientSession, "_request", lambda send: functools.partial(awaiting, send))

@@ -37,6 +37,7 @@ from participant.agents.steps.rules import INNER
 from participant.agents.steps.spec import StepSpec
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
+from protocol import checks
 
 _NAME: Final = "model request "
 _LANE: Final = "model requests"
@@ -231,7 +232,7 @@ class Exchange:
                 "has other ids than before, and the turn has more requests like it or has made it in another task. So "
                 "Cleancut cannot tell which recorded answer is its own. Wrap each in `with ctx.lane(name):`"
             )
-        elif self._ctx.strict and not self._has_same_subject(answer):
+        elif checks.CHANGED_REQUEST_ID in self._ctx.enabled_checks and not self._has_same_subject(answer):
             self._warn("has other ids or dates than before. If an id is random, draw it with ctx.uuid()")
         else:
             self._warn(

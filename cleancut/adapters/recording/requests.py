@@ -28,14 +28,6 @@ _PERHAPS_MODEL: Final = re.compile(
 """Paths that other services also use, for example to send an SMS. So the body must name a model as well."""
 _COSTS_NOTHING: Final = re.compile(r"(count_tokens|countTokens|input_tokens|tokenize)$")
 _ASKS: Final = frozenset({"messages", "input", "inputs", "prompt", "contents", "query"})
-_MODEL_RPC: Final = re.compile(
-    r"/google\.(ai\.generativelanguage|cloud\.aiplatform)\.[\w.]+"
-    r"/\w*(Generate(Content|Answer|Message|Text)|Embed(Contents?|Text)|Predict(LongRunning)?|ChatCompletions)"
-    r"|/xai_api\.\w+/(GetCompletion|StartDeferredCompletion|CompactContext|SampleText|Embed|Generate|ExtendVideo)\w*"
-)
-_MODEL_EVENTS: Final = ("response.create", "input_audio_buffer.append")
-"""The events of OpenAI's Responses and Realtime APIs that make a model answer."""
-_GEMINI_LIVE_INPUTS: Final = frozenset({"clientContent", "client_content", "realtimeInput", "realtime_input"})
 
 _LISTS: Final = ("messages", "input", "content")
 _DIGIT: Final = re.compile(r"[0-9]")
@@ -95,19 +87,6 @@ def goes_to_a_model(url: str, body: bytes, more: re.Pattern[str] | None) -> bool
     if _MODEL.search(path) or (more is not None and more.search(path)):
         return True
     return _PERHAPS_MODEL.search(path) is not None and "model" in _fields(body)
-
-
-def is_model_rpc(method: str) -> bool:
-    """Whether a gRPC method, given with its service, runs a model of Google or xAI."""
-    return _MODEL_RPC.fullmatch(method) is not None
-
-
-def is_model_message(message: bytes) -> bool:
-    """Whether a WebSocket message looks like a request to a model."""
-    fields = _fields(message)
-    if fields.get("type") in _MODEL_EVENTS or fields.keys() & _GEMINI_LIVE_INPUTS:
-        return True
-    return looks_like_model_request("", message)
 
 
 def _fields(body: bytes) -> dict[str, object]:

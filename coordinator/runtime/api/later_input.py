@@ -9,6 +9,7 @@ from msgspec import UNSET, UnsetType
 
 from coordinator.ledger.records import LOST
 from coordinator.runtime.http.errors import ApiError
+from protocol import checks
 from protocol.control.messages import Inspect, Inspected
 from protocol.errors import LimitExceeded
 from protocol.restore.leaving_out import InputExclusion
@@ -81,7 +82,7 @@ def guarded_logs(service: RunningCoordinator, epoch: int, choice: InputExclusion
     if service.driver.defers_restores:
         return frozenset()  # A command leads a stopped program. It reads the logs itself, and has made this check.
     records = run_since(service, epoch)
-    if not (choice.needs_order and _is_strict(records)):
+    if not (choice.needs_order and checks.REORDERED_INPUT in checks.enabled(strict=_is_strict(records))):
         return frozenset()
     base = service.ledger.state.epochs.get(epoch)
     departed = set()

@@ -11,6 +11,7 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from coordinator.runtime.http.errors import ApiError
+from protocol import checks
 from protocol.control.messages import Consult, Consulted
 from protocol.control.operator_requests import SaveOutsideEdits
 
@@ -37,7 +38,7 @@ async def save_outside_edits(hub: ParticipantHub) -> tuple[list[str], bool]:
         if failure:
             warnings.append(f"the epoch may lack files of {link.participant}: {failure}. Fix the cause and try again")
             log.warning("%a", warnings[-1])
-            has_strict_failure |= link.strict
+            has_strict_failure |= checks.UNSAVED_FILES in checks.enabled(strict=link.strict)
     return warnings, has_strict_failure
 
 

@@ -52,7 +52,7 @@ def returned_by(function: Callable[..., Any]) -> Any:  # noqa: ANN401 - a type f
         return Any
 
 
-def encode_answer(value: object, declared: Any, agent: str, *, strict: bool = False) -> tuple[str, bytes]:  # noqa: ANN401 - a type form
+def encode_answer(value: object, declared: Any, agent: str, *, refuses_enums: bool = False) -> tuple[str, bytes]:  # noqa: ANN401 - a type form
     """The name of a value's type, and its encoding.
 
     Raises:
@@ -60,7 +60,7 @@ def encode_answer(value: object, declared: Any, agent: str, *, strict: bool = Fa
     """
     if type(value) is declared and declared in PLAIN_TYPES:
         return _name_of(declared), schema_of(declared).encode(value, agent, "answer")
-    if strict:
+    if refuses_enums:
         with refusing_enums():
             return encode_answer(value, declared, agent)
     if type(value) is PrintedId:

@@ -19,6 +19,7 @@ from participant.agents.messaging.message_types import class_of, named, subclass
 from participant.agents.messaging.messages import too_long
 from participant.agents.steps.errors import decode_error, encode_error
 from participant.state.dropped_fields import read_outcome
+from protocol import checks
 from protocol.calls import ANSWER_TYPE, CANCELLED, SIGNAL, Answer, encode
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.errors import UndecodableMessage, describe
@@ -60,7 +61,9 @@ def answering(entry: Handler, agent: Agent) -> Handler:
         if type(value) is Refusal:
             body = rejection(request, value.error)
         else:
-            body = Answer(request.id, request_type, *encode_answer(value, declared, ctx.self_id, strict=ctx.strict))
+            refuses_enums = checks.UNTYPED_ENUM in ctx.enabled_checks
+            encoded = encode_answer(value, declared, ctx.self_id, refuses_enums=refuses_enums)
+            body = Answer(request.id, request_type, *encoded)
         delivery = signal(ctx.self_id, target, ANSWER_TYPE, body)
         if len(delivery[1]) > MESSAGE_BYTES_MAX:
             raise too_long(f"answer to {request.type}", len(delivery[1]))

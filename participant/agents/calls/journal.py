@@ -120,13 +120,13 @@ class RequestIds:
             return False
         return compare(recorded, identity) is not Match.DIFFERENT
 
-    def find_replaced(self, request: Request, lane: str, *, strict: bool) -> bytes | None:
+    def find_replaced(self, request: Request, lane: str, *, any_target: bool) -> bytes | None:
         """An unclaimed call that this one may be a changed version of: one to the same agent, preferably of its lane.
 
-        Under `strict`, the next call of its lane counts whatever its target.
+        With `any_target`, the next call of its lane counts whatever its target.
         """
         in_lane = self._first(self._by_lane.get((request.name, lane)))
-        if in_lane is not None and (strict or self.unclaimed[in_lane].target == request.target):
+        if in_lane is not None and (any_target or self.unclaimed[in_lane].target == request.target):
             return in_lane
         return self._first(self._by_target.get((request.name, request.target)))
 

@@ -28,6 +28,7 @@ from blake3 import blake3
 
 from participant.agents.steps.identity import Identity, Match, compare, decode_identity
 from participant.state.strict import StrictError
+from protocol import checks
 from protocol.errors import LocalProtocolError
 from protocol.ids import MESSAGE_ID_BYTES
 
@@ -62,7 +63,7 @@ class SendMatcher:
         turn: Identifies the agent and its turn.
         records: The sends of earlier runs by id, oldest first.
         has_same_input: Whether a record was made after the same messages and replies that this run has received.
-        strict: The participant's setting.
+        refuses_changes: Whether unchanged code must send the same content.
     """
 
     def __init__(
@@ -71,9 +72,9 @@ class SendMatcher:
         records: Mapping[bytes, RecordedRequest],
         has_same_input: Callable[[RecordedRequest], bool],
         *,
-        strict: bool = False,
+        refuses_changes: bool = False,
     ) -> None:
-        self._strict = strict
+        self._refuses_changes = refuses_changes
         self._turn = turn
         self._records = dict(records)
         self._has_same_input = has_same_input
@@ -127,10 +128,12 @@ class SendMatcher:
                     f"the {request.name} to {request.target} has diverged: an earlier attempt sent it to "
                     f"{record.target}. Build names from the workflow's arguments, ctx.uuid() or the result of a step"
                 )
-            if is_same_code and self._strict:
+            if is_same_code and self._refuses_changes:
                 raise StrictError(
-                    f"the {request.name} to {request.target} has diverged: an earlier run sent other content. Build it "
-                    "from the workflow's arguments, ctx.now(), ctx.random or the result of a step"
+                    checks.CHANGED_SEND.describe(
+                        f"the {request.name} to {request.target} has diverged: an earlier run sent other content. "
+                        "Build it from the workflow's arguments, ctx.now(), ctx.random or the result of a step"
+                    )
                 )
             del free[send_id]
             self._borrowers[send_id] = send

@@ -27,6 +27,7 @@ from participant.agents.replay import before_commit
 from participant.agents.replay.before_commit import BEFORE_COMMIT, WatchedField
 from participant.state.encoding.schema import ENCODER
 from participant.state.keyed_state import KeyedState
+from protocol import checks
 from protocol.calls import UNDO_FIELD, UNDO_PREFIX
 
 if TYPE_CHECKING:
@@ -62,7 +63,8 @@ def with_written_keys(host: AgentHost, message: Envelope, entry: FinishedStep | 
 
 def with_field_digests(host: AgentHost, message: Envelope, steps: tuple[FinishedStep, ...]) -> tuple[FinishedStep, ...]:
     """Return the journal that a message keeps as a dead letter."""
-    if not (message.commits and host.state.mistakes.strict) or _is_managed(host, message):
+    is_checked = checks.OVERTAKEN_RETRY in host.state.mistakes.enabled
+    if not (message.commits and is_checked) or _is_managed(host, message):
         return steps
     journal = {step.position: step for step in steps}
     before = before_commit.from_entry(journal.get(BEFORE_COMMIT))

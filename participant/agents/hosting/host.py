@@ -47,6 +47,7 @@ from participant.agents.failures.policies import (
 )
 from participant.agents.failures.retries import Fired, Retries, as_timer
 from participant.agents.hosting.placeholder import NO_STATE
+from participant.agents.hosting.plain_attributes import PlainAttributes
 from participant.agents.hosting.turn import Turn
 from participant.agents.messaging.message_types import nearest
 from participant.agents.messaging.messages import JSON_PREFIX, RESERVED_PREFIX, encode_envelope
@@ -65,6 +66,7 @@ from participant.agents.scheduling import timers as timing
 from participant.agents.steps.objects import Fixtures
 from participant.effects.coverage import added
 from participant.effects.parked import Parked
+from protocol import checks
 from protocol.calls import UNDO_PREFIX
 from protocol.envelope import MIGRATION_TYPE, OUTSIDE, Envelope
 from protocol.envelope import START_TYPE as START_TYPE  # noqa: PLC0414 - others take it from here
@@ -187,6 +189,7 @@ class AgentHost:
         "on_demand",
         "outputs",
         "parked",
+        "plain_attributes",
         "questions",
         "registry",
         "resolver_failures",
@@ -230,6 +233,8 @@ class AgentHost:
         """The agent was deleted, and the host only holds its outputs (`participant.agents.persistence.forgetting`)."""
         self.state = agent._cc_state  # noqa: SLF001 - the agent's state is ours
         self.state.adopt(clock, registry.mistakes)
+        is_watched = checks.CHANGED_ATTRIBUTE in registry.mistakes.enabled
+        self.plain_attributes = PlainAttributes.of(agent) if is_watched else None
         self.state.known_defaults = registry.state_defaults
         self.state_is_logged = False
         """Log replay can rebuild this state without this code (`participant.agents.persistence.logged_state`)."""

@@ -68,22 +68,13 @@ def current() -> Context:
     return cast("Context", IN_THREAD.get() or context)
 
 
-def warn_or_fail(mistake: str, about: object = None) -> None:
-    """Like `Context.warn_or_fail`, for the turn that has called this code. Outside a turn, it only warns."""
-    context = TURN_CONTEXT.get()
-    if isinstance(context, Context):
-        context.warn_or_fail(mistake, about)
-    else:
-        warn_once(mistake, about)
-
-
 def report(check: checks.Check, mistake: str, about: object = None) -> None:
     """Like `Context.report_mistake`, for the turn that has called this code. Outside a turn, it only warns."""
     context = TURN_CONTEXT.get()
     if isinstance(context, Context):
         context.report_mistake(check, mistake, about)
     else:
-        warn_once(mistake, about)
+        warn_once(check.describe(mistake), about)
 
 
 def is_enabled(check: checks.Check) -> bool:
@@ -100,7 +91,7 @@ def watched(
     if not isinstance(context, Context) or context.run is None:
         return call()
     state = context.host.state
-    on_change = partial(_fail_for_change, context, step) if state.mistakes.strict else None
+    on_change = partial(_fail_for_change, context, step) if checks.CHANGE_IN_STEP in state.mistakes.enabled else None
     return StepWatch(state, step.name, context.run.sequencer, on_change).around(call, arguments)
 
 
@@ -110,13 +101,15 @@ def _fail_for_change(context: Context, step: StepCall, culprit: str, field: str)
     if not context.closed or context.run.top.ended_uncommitted:
         step.state_change = _change_prefix(context) + field
     if not context.closed:
-        context.fail_turn(describe_change(culprit, context.self_id, field))
+        context.fail_turn(checks.CHANGE_IN_STEP.describe(describe_change(culprit, context.self_id, field)))
 
 
 def refuse_lost_change(context: Context, step: StepCall, notes: str) -> None:
     """Fail a turn that gets the outcome of a step which has changed state, until its code is corrected."""
-    if context.strict and not context.closed and (field := note_in(notes, _change_prefix(context))):
-        raise context.fail_turn(describe_change(step.name, context.self_id, field))
+    if context.closed or checks.CHANGE_IN_STEP not in context.enabled_checks:
+        return
+    if field := note_in(notes, _change_prefix(context)):
+        raise context.fail_turn(checks.CHANGE_IN_STEP.describe(describe_change(step.name, context.self_id, field)))
 
 
 def _change_prefix(context: Context) -> str:

@@ -59,6 +59,7 @@ from participant.agents.steps.rules import Parking
 from participant.effects.parked import Parked
 from participant.state.held import commit_and_keep
 from participant.state.strict import StrictError
+from protocol import checks
 from protocol.calls import UNDO_FIELD
 from protocol.control.alerts import one_line
 from protocol.envelope import Envelope
@@ -169,9 +170,11 @@ class Turn(msgspec.Struct, eq=False):
         """
         host = self._host
         if host.capture_cell is not None:
-            if self.context.strict:  # it costs a second capture in each turn
+            if checks.OUTSIDE_CHANGE in self.context.enabled_checks:  # it costs a second capture in each turn
                 host.capture_cell.check_unchanged()
             host.capture_cell.capture_before_turn()
+        elif host.plain_attributes is not None:
+            host.plain_attributes.begin(self.envelope.type)
         handler = self._handler
         function = handler.function  # called as an attribute, it would be looked for as a method first
         result = function(host.agent, self.context, self.message)
@@ -205,8 +208,10 @@ class Turn(msgspec.Struct, eq=False):
         context = self.context
         calls = context.calls
         state = host.state
-        if context.forgets and context.strict:
+        if context.forgets and checks.FORGOTTEN_OUTPUT in context.enabled_checks:
             refused_outputs.check_none_left(context)
+        if host.plain_attributes is not None:
+            host.plain_attributes.check(context)
         if calls is None and not (
             handler_continues or state.logged or host.may_step or context.commit_count or context.timers
         ):

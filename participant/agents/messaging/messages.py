@@ -44,6 +44,7 @@ from participant.state.encoding.schema import Schema, released_encoding, type_na
 from participant.state.encoding.untyped_enums import refusing_enums
 from participant.state.strict import NOT_STRICT, StrictError
 from participant.state.warn_once import warn_once
+from protocol import checks
 from protocol.calls import UNDO_PREFIX
 from protocol.envelope import POSTED_JSON
 from protocol.errors import ConfigError, LimitExceeded, UndecodableMessage, Unsavable
@@ -200,7 +201,7 @@ class MessageRegistry:
                     self._encoders[cls] = entry
                     if not hasattr(cls, _OPTIONAL) and (shortcut := entry.schema.shortcut()) is not None:
                         self._shortcuts[cls] = entry.name, entry.version, *shortcut
-        if self.mistakes.strict and entry.schema.may_hold_any:
+        if entry.schema.may_hold_any and checks.UNTYPED_ENUM in self.mistakes.enabled:
             with refusing_enums():
                 body = entry.schema.encode(value, agent, entry.shown)
         else:
@@ -236,8 +237,8 @@ class MessageRegistry:
         earlier = self._by_name.get(named(declared)[:2])
         if earlier is None or _path(earlier.cls) != _path(declared) or not was_replaced(class_of(earlier.cls)):
             return None
-        if self.mistakes.strict and is_in_notebook(class_of(earlier.cls)):
-            raise StrictError(_old_definition(earlier.cls))
+        if checks.REDEFINED_CLASS in self.mistakes.enabled and is_in_notebook(class_of(earlier.cls)):
+            raise StrictError(checks.REDEFINED_CLASS.describe(_old_definition(earlier.cls)))
         warn_once(_old_definition(earlier.cls), earlier.cls)
         return MessageType(declared)
 
@@ -310,7 +311,7 @@ class MessageRegistry:
 
     def reader(self, entry: MessageType) -> Callable[..., Any]:
         """`Schema.read` for a message that goes to a handler. Under ``strict``, it raises rather than lose a field."""
-        if not self.mistakes.strict:
+        if checks.DROPPED_FIELD not in self.mistakes.enabled:
             return entry.schema.read
         if entry not in self._strict_readers:
             self._strict_readers[entry] = partial(entry.schema.read, check=partial(self.check_unknown, entry))

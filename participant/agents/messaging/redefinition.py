@@ -10,13 +10,14 @@ from typing import TYPE_CHECKING, Final
 from weakref import WeakKeyDictionary
 
 from participant.state.warn_once import warn_once
+from protocol import checks
 from protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
 _running: Final[WeakKeyDictionary[object, tuple[frozenset[str], bool]]] = WeakKeyDictionary()
-"""For each running participant, the names of its agents' classes, and whether it is strict."""
+"""For each running participant, the names of its agents' classes, and whether it refuses a redefinition."""
 definitions = 0
 """How many agent classes have been defined. Caches that depend on all classes include this in their key."""
 
@@ -39,8 +40,9 @@ def is_in_notebook(cls: type) -> bool:
     return cls.__module__ == "__main__"
 
 
-def starts(participant: object, classes: Iterable[type], *, strict: bool) -> None:
+def starts(participant: object, classes: Iterable[type], enabled: frozenset[checks.Check]) -> None:
     """Register a starting participant's agent classes, and report any that were redefined."""
+    refuses = checks.REDEFINED_CLASS in enabled
     # Classes from a factory function share one name, but do not replace each other.
     named = [cls for cls in classes if "<locals>" not in cls.__qualname__]
     for cls in filter(was_replaced, named):
@@ -48,9 +50,9 @@ def starts(participant: object, classes: Iterable[type], *, strict: bool) -> Non
             f"{_name(cls)} was defined again, as in a notebook, and this participant has the earlier class "
             "with its old code. Recreate the agents and the participant",
             cls,
-            strict=strict,
+            refuses=refuses,
         )
-    _running[participant] = frozenset(map(_name, named)), strict
+    _running[participant] = frozenset(map(_name, named)), refuses
 
 
 def ends(participant: object) -> None:
@@ -62,19 +64,19 @@ def defined(cls: type) -> None:
     """Called while an agent class is being defined, when its module still holds any earlier definition."""
     global definitions  # noqa: PLW0603 - classes belong to the process
     definitions += 1
-    strict_settings = [strict for names, strict in list(_running.values()) if _name(cls) in names]
-    if strict_settings and was_replaced(cls):
+    refusals = [refuses for names, refuses in list(_running.values()) if _name(cls) in names]
+    if refusals and was_replaced(cls):
         _report(
             f"{_name(cls)} was defined again, as in a notebook, while a participant runs the earlier class. "
             "Its agents keep the old code. Stop that participant, and start a new one on the same folder",
             cls,
-            strict=any(strict_settings),
+            refuses=any(refusals),
         )
 
 
-def _report(mistake: str, cls: type, *, strict: bool) -> None:
-    if strict and is_in_notebook(cls):
-        raise ConfigError("strict", mistake)
+def _report(mistake: str, cls: type, *, refuses: bool) -> None:
+    if refuses and is_in_notebook(cls):
+        raise ConfigError("strict", checks.REDEFINED_CLASS.describe(mistake))
     warn_once(mistake, cls)
 
 

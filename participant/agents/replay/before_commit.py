@@ -110,12 +110,12 @@ class Repetition(Enum):
 
 
 def judge_repetition(
-    effect: SideEffect, *, something_else_came_next: bool, has_read_committed: bool, strict: bool
+    effect: SideEffect, *, something_else_came_next: bool, has_read_committed: bool, stops_if_unsure: bool
 ) -> Repetition:
     """Apply the table above."""
     if something_else_came_next and not effect.in_loop:
         return Repetition.STOP if effect.outcome is None else Repetition.REPLAY
-    return Repetition.STOP if strict and not has_read_committed else Repetition.RUN
+    return Repetition.STOP if stops_if_unsure and not has_read_committed else Repetition.RUN
 
 
 def entry_of(host: MailboxHost, turn_id: bytes) -> FinishedStep | None:

@@ -15,9 +15,10 @@ import msgspec
 from blake3 import blake3
 
 from participant.agents.messaging.messages import MessageRegistry
+from protocol import checks
 from protocol.envelope import BY_CLASS, Schedule
 from protocol.errors import ConfigError
-from protocol.settings import bare, other_meaning, read_duration_ms, warn_ambiguous
+from protocol.settings import bare, read_duration_ms, warn_ambiguous
 
 NS_PER_SECOND: Final = 1_000_000_000
 DELAY_SECONDS_MAX: Final = 100 * 366 * 24 * 3600
@@ -96,7 +97,7 @@ def read_schedule(schedule: float | str | timedelta, zone: str | tzinfo) -> Sche
         if len(fields) in {_CRON_FIELDS, _CRON_FIELDS + 1}:
             rule = " ".join(fields)
             for warning in _cron_warnings(rule, name):
-                warn_ambiguous(f"every({rule!r}): {warning}")
+                warn_ambiguous(checks.AMBIGUOUS_SCHEDULE.describe(f"every({rule!r}): {warning}"))
             return rule, name
         period = 0
     if period < _PERIOD_NS_MIN:
@@ -109,17 +110,6 @@ def read_schedule(schedule: float | str | timedelta, zone: str | tzinfo) -> Sche
             f"every({schedule!r}): a period starts now, so the zone {name} does nothing; specify a cron line"
         )
     return period, ""
-
-
-def ambiguity_of(typed: object, schedule: Schedule) -> str:
-    """Why ``strict`` refuses a schedule that `read_schedule` has read from `typed`, or "" if it does not."""
-    rule, zone = schedule
-    if isinstance(rule, str):
-        for warning in _cron_warnings(rule, zone):
-            return f"every({rule!r}): {warning}. If you mean it, write ranges such as 0-23/5, or two schedules"
-    elif isinstance(typed, str) and (meaning := other_meaning(typed)):
-        return f"every({typed!r}) is read as {meaning}"
-    return ""
 
 
 @lru_cache(1024)
@@ -209,8 +199,6 @@ class Every(NamedTuple):
     key: str
     mark: str
     """A digest of this declaration, stored in its timer as `Timer.set_by`."""
-    ambiguity: str = ""
-    """See `ambiguity_of`."""
 
 
 def every(
@@ -234,7 +222,7 @@ def every(
     rule = read_schedule(schedule, zone)
     content = MessageRegistry().encode(message)
     next_time(rule, _SOME_TIME, _SOME_TIME)  # so an invalid expression fails at import, not in each agent
-    return Every(rule, content, "" if key is None else checked_key(key), "", ambiguity_of(schedule, rule))
+    return Every(rule, content, "" if key is None else checked_key(key), "")
 
 
 def schedules_of(cls: type) -> dict[str, Every]:

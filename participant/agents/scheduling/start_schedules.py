@@ -8,6 +8,7 @@ from weakref import WeakSet
 
 from participant.agents.persistence.code_digest import start_digest
 from participant.agents.scheduling.timers import ticks
+from protocol import checks
 from protocol.envelope import BY_START, format_schedule
 from protocol.errors import ABOUT_PROGRAM
 
@@ -35,4 +36,4 @@ def warn_if_outdated(host: AgentHost) -> None:
                 f"declare it on the class: name = every(..., key={timer.key!r})"
             )
             log.warning("%s", mistake, extra=ABOUT_PROGRAM)
-            host.state.mistakes.report(host.id, "outdated schedule", mistake)
+            host.state.mistakes.alert(checks.OUTDATED_SCHEDULE, host.id, mistake)

@@ -126,7 +126,7 @@ def _add_bound_values(evidence: Evidence, past: Past, call: Call, record: Record
         return  # it needs no guess: it accepts any record, or runs again and has its nested steps compared
     evidence.has_arguments = bound.is_beside_arguments
     # The hidden values of an ``intent=`` are among the bound ones.
-    evidence.is_strict = bound.is_strict or call.declares_intent
+    evidence.compares_objects = bound.compares_objects or call.declares_intent
     if recorded.situation:
         evidence.is_unchanged = recorded.situation == call.identity.situation
     elif past.matcher.has_ended(record):  # release 0.5.0 recorded no situation

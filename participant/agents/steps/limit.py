@@ -18,6 +18,7 @@ from participant.agents.steps.rules import IN_RESOLVER, IN_STEP
 from participant.effects.entries import plain_name
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
+from protocol import checks
 from protocol.control.permits import (
     LABEL_NAME,
     LIMIT_NAME,
@@ -96,7 +97,7 @@ class Limit:
             raise ValueError(f"limit {name}: overrides= needs per=, the label whose values it names")
         if burst is not None and rate is None and tokens is None:
             raise ValueError(f"limit {name}: burst= is a share of rate= or tokens=; set one of them")
-        if mistake := unclear_pace(self._definition):
+        if mistake := _unclear_pace(self._definition):
             warn_once(mistake)
 
     @property
@@ -138,13 +139,13 @@ def _checked_overrides(overrides: object) -> dict[str, Quota]:
     return quotas
 
 
-def unclear_pace(definition: LimitDefinition) -> str:
+def _unclear_pace(definition: LimitDefinition) -> str:
     """Explain why a limit needs ``burst=``, or return "". A long period may mean a pace or a budget."""
     for override in (Quota(), *definition.overrides.values()):
         quota = definition.quota.overridden_by(override)
         for rate in filter(None, (quota.rate, quota.tokens)):
             if quota.burst is None and parse_rate(rate).period_ns >= LONG_PERIOD_NS:
-                return (
+                return checks.UNCLEAR_PACE.describe(
                     f"limit {definition.name} spreads {rate} evenly over its period, so steps wait although quota is "
                     "left. Set burst='100%' to allow all of it at once, or burst='2%' to keep an even pace"
                 )
@@ -234,4 +235,4 @@ def _check_permit(function: Callable[..., Any], needed: Limited) -> None:
     if IN_RESOLVER.get():
         warn_once(mistake)  # a resolver cannot get a permit
     else:
-        context.warn_or_fail(mistake)
+        context.report_mistake(checks.BYPASSED_LIMIT, mistake)

@@ -2,8 +2,7 @@
 
 A keyword may be both an option of the step and a parameter of its function. ``key``, ``timeout``, ``repeatable`` and
 ``codec`` go to the function if it accepts them. The others go to the step, unless the function requires them. If the
-author may have meant the opposite, a warning is logged once. Under ``strict``, it is an error to give an option to a
-function that takes it only through ``**keywords``.
+author may have meant the opposite, a warning is logged once.
 
 A new option must be of the first sort, because programs may already pass a keyword of its name to their functions.
 """
@@ -49,6 +48,7 @@ from participant.agents.steps.spec import NO_SPEC, StepSpec, spec_of
 from participant.effects.entries import Kind, intent_digest, shown_arguments
 from participant.state.encoding.lenient import encode_equal
 from participant.state.encoding.schema import Schema, type_name
+from protocol import checks
 from protocol.errors import LimitExceeded
 from protocol.limits import QUESTION_BYTES_MAX, STEP_SECONDS
 
@@ -87,15 +87,9 @@ def accepted_options(parameters: Mapping[str, Parameter], bound: Container[str])
     return {name: taken for name, taken in accepted.items() if name not in bound}
 
 
-def goes_to_function(function: str, option: str, taken: AcceptedKeyword, *, strict: bool = False) -> bool:
+def goes_to_function(function: str, option: str, taken: AcceptedKeyword) -> bool:
     """Whether the function gets an option that was given, and that it could take."""
     if option in _FUNCTION_FIRST:
-        if strict and not taken.named:
-            raise TypeError(
-                f"step {function}: {option}= may be an option of the step, or belong to the function's **keywords. For "
-                f"the function, write functools.partial({function}, {option}=...). For the step, call it from a "
-                "function without **keywords"
-            )
         if option in {"key", "repeatable"} and not taken.named:
             _warn_once(
                 function,
@@ -116,7 +110,7 @@ def goes_to_function(function: str, option: str, taken: AcceptedKeyword, *, stri
 
 @functools.lru_cache(maxsize=1024)
 def _warn_once(function: str, option: str, what: str) -> None:
-    log.warning("step %s: %s=... %s", function, option, what)
+    log.warning("%s", checks.AMBIGUOUS_OPTION.describe(f"step {function}: {option}=... {what}"))
 
 
 # --- making calls -----------------------------------------------------------------------------------------------------
@@ -147,7 +141,6 @@ def step_call(
     repeatable: object = NOT_GIVEN,
     codec: object = NOT_GIVEN,
     fixtures: Fixtures | None = None,
-    strict: bool = False,
 ) -> StepCall:
     """Validate a step before it has any effect, and assign its position in the turn.
 
@@ -177,7 +170,7 @@ def step_call(
             if given[option] is not _DEFAULTS[option]
             and len(arguments) <= taken.after
             and not isinstance(given[option], Codec)
-            and goes_to_function(signature.name, option, taken, strict=strict)
+            and goes_to_function(signature.name, option, taken)
         }
         if "timeout" in for_function and isinstance(timeout, int | float) and 0 < timeout < TIMEOUT_SECONDS_MAX:
             # Let the function's own timeout expire first. The default is a backstop in case it does not.

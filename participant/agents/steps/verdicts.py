@@ -53,7 +53,7 @@ class Evidence(msgspec.Struct, kw_only=True):
     keeps_order: bool = False
     """The run has not skipped the record, and no later one fits better."""
     has_arguments: bool = False
-    is_strict: bool = False
+    compares_objects: bool = False
     is_unchanged: bool = False
     """The code, the state and the replies are the same as when the record was made."""
     follows_deploy: bool = False
@@ -86,7 +86,7 @@ def judge(evidence: Evidence) -> Verdict:
 
 def is_incidental(evidence: Evidence) -> bool:
     """Whether another ``self`` or closure is taken for a rotated key or a temporary folder."""
-    if evidence.is_strict:
+    if evidence.compares_objects:
         return False
     # Without arguments, only the bound values can say whom it pays.
     return evidence.has_arguments and evidence.is_unchanged

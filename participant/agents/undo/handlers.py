@@ -26,6 +26,7 @@ from participant.agents.scheduling.schedules import CANCEL_TIMER_TYPE
 from participant.agents.undo.queries import add_conflicts, summary, timer_rows, without_declared
 from participant.agents.undo.stack import messages_in
 from participant.agents.undo.values import StateOverlay
+from protocol import checks
 from protocol.calls import CHAT_PREFIX, encode
 from protocol.envelope import OUTSIDE, Timer
 from protocol.errors import Refused, describe
@@ -98,7 +99,8 @@ class _CommandTurn:
     async def lead(self, command: Undo | Redo) -> list[AgentChange]:
         """Plan an undo or redo across agents and start the chain, retrying while the obstacles are temporary."""
         view = self._stack.view()
-        if self._ctx.strict and isinstance(command, Undo) and not command.before and newest_input(view):
+        needs_input = checks.UNBOUND_UNDO in self._ctx.enabled_checks
+        if needs_input and isinstance(command, Undo) and not command.before and newest_input(view):
             raise Refused(
                 "bad-value",
                 "after a restore this undo could revert another input. "
@@ -156,7 +158,7 @@ class _CommandTurn:
         if command.revert_files is False:
             return set(files.cells)
         # A chat has no preview, and what a person saved while a tool ran would be reverted with the tool's work.
-        return files.shared if self._ctx.strict else set()
+        return files.shared if checks.SHARED_FILES in self._ctx.enabled_checks else set()
 
     async def restore_files(self, command: RestoreFiles) -> FileReport:
         """Reverse what a rewind has done to the files. To later undos, that is like a person's edit."""
@@ -230,7 +232,8 @@ class _CommandTurn:
             source: Whole = read_answer(await self._ask(command.source, query, _COPY_SECONDS), Whole)
             if source.version != host.agent.state_version:
                 raise Refused("does-not-fit", f"{command.source} has another state_version: try again after the deploy")
-            if command.timers is None and self._ctx.strict and any(source.timers.values()):
+            needs_choice = checks.COPIED_TIMERS in self._ctx.enabled_checks
+            if command.timers is None and needs_choice and any(source.timers.values()):
                 raise Refused(
                     "bad-value",
                     f"{command.source} has timers, whose work both agents would do. Leave them out with timers=False "

@@ -32,6 +32,7 @@ from participant.agents.versions.shapes import fields_read, is_default, unknown_
 from participant.agents.versions.state_types import StateTypes
 from participant.state.dropped_fields import refuse_renamed
 from participant.state.encoding.unknown_fields import listed
+from protocol import checks
 from protocol.calls import UNDO_PREFIX
 from protocol.epochs.contents import decode_value
 from protocol.errors import ObjectCorrupt, describe
@@ -204,7 +205,7 @@ class MessageVersions:
         return schema.read(body, self._registry.fields_elsewhere.get(message.type, ()), check)
 
     def _check_for(self, read_as: MessageType, *, is_received: bool) -> FieldCheck | None:
-        if self._registry.mistakes.strict:
+        if checks.DROPPED_FIELD in self._registry.mistakes.enabled:
             return partial(self._registry.check_unknown, read_as)
         return refuse_renamed if is_received else None
 

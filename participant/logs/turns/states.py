@@ -28,6 +28,7 @@ from participant.logs.turns.records import CommitRecord
 from participant.state.cells import WholeCell
 from participant.state.changes import NOTHING, UNSET
 from participant.state.keyed_state import KeyedState
+from protocol import checks
 from protocol.calls import UNDO_FIELD
 from protocol.envelope import MIGRATION_TYPE
 from protocol.errors import ABOUT_PROGRAM, RecoveryError, describe
@@ -205,7 +206,7 @@ class ReplayedState:
                 if host.may_carry_own_version:
                     host.carry_loaded_state(f"field {field} does not fit its declared type: {describe(error)}")
                     break
-                if host.state.mistakes.strict:
+                if checks.UNREADABLE_LOG in host.state.mistakes.enabled:
                     raise self._incompatible_field(field, error) from error
                 # Nobody else can run this agent, and its code may have dropped a nested field on purpose.
                 log.warning(

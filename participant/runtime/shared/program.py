@@ -25,6 +25,7 @@ from participant.runtime.shared.user_code.hooks import Hooks
 from participant.sources import Source, listed_sources
 from participant.state.fields import CutClock
 from participant.state.strict import Mistakes
+from protocol import checks
 from protocol.errors import ConfigError, RecoveryError, SnapshotError
 from protocol.ids import check_name
 from protocol.limits import HOSTED_KINDS_MAX
@@ -61,7 +62,7 @@ class Program:
         hooks: Context managers that wrap turns and steps.
         rules: Invariants over all agents.
         allow_cloudpickle: The participant's setting.
-        strict: The participant's setting.
+        enabled_checks: Those that the participant's ``strict`` and ``strict_await`` turn on.
 
     Raises:
         ConfigError: An agent cannot be hosted, or a hook is invalid.
@@ -79,7 +80,7 @@ class Program:
         hooks: Iterable[Hook] = (),
         rules: Iterable[Rule] = (),
         allow_cloudpickle: bool,
-        strict: bool = False,
+        enabled_checks: frozenset[checks.Check] = checks.NONE,
     ) -> None:
         check_agents(agents, allow_cloudpickle=allow_cloudpickle)
         self.agents = agents
@@ -114,10 +115,10 @@ class Program:
         self.declared_classes: dict[str, type[Agent]] = {agent.id: type(agent) for agent in agents}
         self.messages = tuple(messages)
         self.registry = MessageRegistry.of_agents((*agents, *classes), self.messages)
-        self.mistakes = self.registry.mistakes = Mistakes(strict=strict)
-        if strict:
+        self.mistakes = self.registry.mistakes = Mistakes(enabled_checks)
+        if checks.RUN_WITHOUT_STEPS in enabled_checks:
             _watch_frameworks()
-            check_classes(self.classes)
+        check_classes(self.classes, self.mistakes)
         self.versions = MessageVersions(self.classes, self.registry)
         self.cut_clock = CutClock()
         self.roster = Roster(AgentHost(agent, self.registry, self.cut_clock) for agent in agents)
@@ -366,6 +367,6 @@ def _is_agent_class(candidate: object) -> bool:
 def _watch_frameworks() -> None:
     """Enable the strict checks of the agent frameworks that are in use, even if the program imports no adapter."""
     # The adapters are a layer above this package, and a program without a framework must not pay for loading them.
-    modules = ("agents.run_config", "pydantic_ai", "langgraph.pregel", "cleancut.adapters.unrecorded")
+    modules = ("agents.run_config", "pydantic_ai", "langgraph.pregel")
     if any(module in sys.modules for module in modules):
-        import_module("cleancut.adapters.unrecorded").watch()
+        import_module("cleancut.adapters.tools").load_adapters()

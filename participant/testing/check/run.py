@@ -22,6 +22,7 @@ from participant.testing.check.assumptions import NoSteps
 from participant.testing.check.epoch import EpochTrial
 from participant.testing.check.report import Report
 from participant.testing.recorded import at_server, in_folder
+from protocol import checks
 from protocol.control.catalogs import Catalog, CatalogStatus
 from protocol.epochs.contents import decode_outputs
 from protocol.epochs.packs import ChunkReader
@@ -84,9 +85,8 @@ class Check(NamedTuple):
         agents, hosts = self._app(store, epoch, None, report)
         program = Program(agents, hosts=hosts, messages=(), takes=(), sinks=(), allow_cloudpickle=True)
         kinds = (cls.__cleancut_kinds__ for cls in program.classes)
-        program.mistakes.strict = bool(strict_kinds) and all(
-            any(kind in strict_kinds for kind in names) for names in kinds
-        )
+        strict = bool(strict_kinds) and all(any(kind in strict_kinds for kind in names) for names in kinds)
+        program.mistakes.enabled = checks.enabled(strict=strict)
         # This is the situation after the deploy, when no worker has another version.
         program.versions.update([CatalogStatus(catalog, live=False) for catalog in catalogs], 0)
         self._try(program, store, epoch, local, report)
@@ -120,7 +120,7 @@ class Check(NamedTuple):
         with report.sealed():
             failure = asyncio.run(_start_and_leave(participant, report))
         # Set only now, since a strict participant does not start on a copy.
-        program.mistakes.strict = last is not None and last.strict
+        program.mistakes.enabled = checks.enabled(strict=last is not None and last.strict)
         if newest := epoch if failure else newest_epoch(store):
             trial = self._try(program, store, newest, local, report)
             if not (logs or failure):

@@ -115,7 +115,10 @@ BUGS: Final[dict[str, tuple[str, Patch]]] = {
         "records after a commit do not show a repetition",
         _repetition(something_else_came_next=False),
     ),
-    "strict-repeats-after-commit": ("strict runs a possible repetition after a commit", _repetition(strict=False)),
+    "strict-repeats-after-commit": (
+        "strict runs a possible repetition after a commit",
+        _repetition(stops_if_unsure=False),
+    ),
     "patched-always-new": (
         "ctx.patched ignores the records of older code",
         _returns(_UNREACHED, "show_older_code", result=False),

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from cleancut import Agent, DeadLetter, Limit, LocalProtocolError, Rejected, Retry, Say, handler, keyed, limited, value
+from cleancut import Agent, DeadLetter, Limit, LocalProtocolError, Retry, Say, handler, keyed, limited, value
 from cleancut.sinks import MemorySink
 from cleancut.testing import Cluster
 
@@ -95,13 +95,24 @@ async def test_a_step_without_the_limit_may_not_call_a_limited_function(decorate
     assert await run_turn(lambda desk, ctx: ctx.step(outer), strict=False) == "text"
 
 
-async def test_a_long_period_needs_a_burst_only_under_strict():
+async def test_a_long_period_without_a_burst_is_only_warned_of(caplog):
     def script(**options):
         return lambda desk, ctx: ctx.step(limited(Limit("daily", rate="9/day", **options))(complete.__wrapped__))
 
-    with pytest.raises(Rejected, match="Set burst='100%'"):
-        await run_turn(script())
-    assert await run_turn(script(burst="100%")) == await run_turn(script(), strict=False) == "text"
+    assert await run_turn(script(burst="100%")) == "text"
+    assert "unclear-pace" not in caplog.text
+    assert await run_turn(script()) == "text"
+    assert "unclear-pace" in caplog.text
+
+
+async def test_an_option_that_goes_to_a_functions_keywords_is_only_warned_of(caplog):
+    def fetch_with_options(**options) -> str:
+        return str(options)
+
+    assert await run_turn(lambda desk, ctx: ctx.step(fetch_with_options, timeout=5)) == "{'timeout': 5}"
+    assert "ambiguous-option" not in caplog.text
+    assert await run_turn(lambda desk, ctx: ctx.step(fetch_with_options, key="k")) == "{'key': 'k'}"
+    assert "ambiguous-option" in caplog.text
 
 
 async def test_a_limited_function_runs_as_a_step_and_where_no_step_is_possible():

@@ -10,7 +10,6 @@ import pytest
 
 from cleancut import (
     Agent,
-    CallFailed,
     ConfigError,
     NotDone,
     Refused,
@@ -28,6 +27,7 @@ from participant.runtime.execution.replay import records
 from participant.runtime.execution.steps.interrupted_questions import InterruptedQuestions
 from participant.state.warn_once import warn_once
 from protocol.limits import HELD_VALUES_MAX
+from protocol.settings import warn_ambiguous
 from tests.redeployed import BOOK, pay
 
 SCRIPTS = {}
@@ -222,22 +222,60 @@ async def test_a_late_task_that_holds_state_raises_an_alert_only_if_it_changes_i
         assert ("Await the task in the handler" in mistakes_of(cluster)) == bool(added)
 
 
-async def test_an_inherited_plain_attribute_is_refused_at_the_start():
-    with pytest.warns(NotSaved):
+with pytest.warns(NotSaved, match="plain-attribute"):
 
-        class Base(Agent):
-            count: int = 0
+    class Annotated(Agent):
+        model: str = "small"
+        client: object = None
+        count: int = 0
+        done: bool = False
+        lines: list = []  # noqa: RUF012 - the mistake under test
 
-    class Wrong(Base): ...
 
-    class Corrected(Base):
+class Undeclared(Annotated, kind="desk"):
+    failure = Retry(attempts=3)
+
+    def __init__(self, name):
+        super().__init__(name)
+        self.model = "large"
+        self.lines = []
+
+    def on_start(self, ctx):
+        self.model += "r"
+
+    @handler
+    def on_say(self, ctx, say: Say) -> None:
+        self.client = self.client or object()
+        if say.text == "count":
+            self.count += 1
+        elif say.text == "done":
+            self.done = True
+        elif say.text == "lines":
+            self.lines.append(self.model)
+
+
+@pytest.mark.parametrize("name", ["count", "done", "lines"])
+async def test_an_inherited_plain_attribute_fails_only_the_turn_that_changes_it(name):
+    async with Cluster(Undeclared("main"), strict=True) as cluster:
+        await cluster.call("desk/main", Say("nothing"))
+        await cluster.send("desk/main", Say(name))
+        await cluster.advance(10)
+        assert f"{name} = value(" in failure_of(cluster)
+        await cluster.retry_dead_letters()
+        await cluster.advance(10)
+        assert "changed-attribute" in failure_of(cluster)
+        await cluster.call("desk/main", Say("nothing"))
+    async with Cluster(Undeclared("main")) as cluster:
+        await cluster.call("desk/main", Say(name))
+
+
+async def test_a_plain_attribute_that_a_subclass_declares_is_saved():
+    class Declared(Undeclared, kind="declared"):
         count = value(int, default=0)
 
-    with pytest.raises(ConfigError, match=r"count = value\(int, default=0\)"):
-        async with Cluster(hosts=[Wrong], strict=True):
-            pass
-    async with Cluster(Corrected("main"), strict=True):
-        pass
+    async with Cluster(Declared("main"), strict=True) as cluster:
+        await cluster.call("declared/main", Say("count"))
+        assert cluster["declared/main"].count == 1
 
 
 class Wrapper(Agent, kind="wrapper"):
@@ -268,12 +306,14 @@ class Pickled(Agent, kind="pickled", serializer="cloudpickle"):
 
 
 @pytest.mark.parametrize("cls", [Wrapper, Pickled])
-async def test_a_read_may_not_change_captured_or_pickled_state(cls):
+async def test_a_read_that_changes_captured_or_pickled_state_is_only_warned_of(cls, caplog):
+    warn_once.cache_clear()
     agent = cls("main")
     async with Cluster(agent, strict=True) as cluster:
         assert await cluster.call(agent.id, Say("")) == 0
-        with pytest.raises(CallFailed, match="read-only, but modified"):
-            await cluster.call(agent.id, Say("x"))
+        assert "change-in-read" not in caplog.text
+        assert [await cluster.call(agent.id, Say("x")) for _ in range(2)] == [1, 1]
+    assert caplog.text.count("change-in-read") == 1
 
 
 async def test_a_change_of_captured_state_outside_a_turn_raises_an_alert():
@@ -379,7 +419,7 @@ async def test_a_key_that_is_added_to_a_finished_step_lasts_through_a_commit(run
 
 
 @pytest.mark.parametrize("count", [HELD_VALUES_MAX, HELD_VALUES_MAX + 1])
-async def test_a_commit_refuses_more_held_values_than_it_can_save(run, count):
+async def test_a_change_to_more_held_values_than_a_commit_can_save_fails(run, count):
     async def script(desk, ctx):
         desk.orders.update({number: [] for number in range(2 * count)})
         held = [desk.orders[number] for number in range(count)]
@@ -389,10 +429,26 @@ async def test_a_commit_refuses_more_held_values_than_it_can_save(run, count):
 
     async with run(script) as cluster:
         if count > HELD_VALUES_MAX:
-            assert "keep only the keys" in failure_of(cluster)
-            assert not cluster["desk/main"].orders
+            assert "kept-reference" in failure_of(cluster)
+            assert not any(cluster["desk/main"].orders.values())
         else:
             assert sum(map(len, cluster["desk/main"].orders.values())) == count
+
+
+@pytest.mark.parametrize("changes", [False, True])
+async def test_many_held_values_may_be_read_or_changed_through_their_field(run, changes):
+    async def script(desk, ctx):
+        desk.orders.update({number: ["new"] for number in range(2 * HELD_VALUES_MAX)})
+        held = dict(desk.orders.items())
+        await ctx.commit()
+        for number, order in held.items():
+            desk.total += len(order)
+            if changes:
+                desk.orders[number].append("shipped")
+
+    async with run(script) as cluster:
+        assert not cluster.dead_letters
+        assert {len(order) for order in cluster["desk/main"].orders.values()} == {1 + changes}
 
 
 # --- cleanups ---
@@ -548,22 +604,20 @@ async def test_an_equal_schedule_in_on_restored_keeps_its_next_time():
 
 
 @pytest.mark.parametrize(("unclear", "clear"), [("0 */5 * * *", "0 0-23/5 * * *"), ("1M", "1m")])
-async def test_a_schedule_that_is_easily_misread_must_be_spelled_out(run, unclear, clear):
+async def test_a_schedule_that_is_easily_misread_is_only_warned_of(run, unclear, clear, caplog):
+    warn_ambiguous.cache_clear()
+    every(clear, Say("report"))
+    assert not caplog.text
+
     class Report(Inbox):
         regular = every(unclear, Say("report"))
 
-    with pytest.raises(ConfigError, match=r"Report: every"):
-        async with Cluster(Report("main"), strict=True):
-            pass
-    schedules = iter([unclear, clear])
-
     async def script(desk, ctx):
-        ctx.cancel_timer(ctx.every(next(schedules), Say("report")))
+        ctx.cancel_timer(ctx.every(unclear, Say("report")))
 
-    async with run(script) as cluster:
-        assert unclear in failure_of(cluster)
-        await retry_with(cluster, script)
+    async with Cluster(Report("main"), strict=True), run(script) as cluster:
         assert not cluster.dead_letters
+    assert sum(unclear in message for message in caplog.messages) == 1
 
 
 async def test_a_schedule_without_an_agent_raises_an_alert_until_it_has_one():

@@ -24,6 +24,7 @@ from coordinator.cli.commands.epochs.restore_check import (
 from coordinator.cli.commands.epochs.savepoints import number_of
 from coordinator.cli.display.output import field, format_duration, items, note, plural, print_json, say
 from coordinator.cli.exits import Exit, Failure
+from protocol import checks
 from protocol.restore.plan import RestorePlan
 
 if TYPE_CHECKING:
@@ -117,7 +118,7 @@ def _plan_for_next_start(session: Session, number: int, wanted: RestoreOptions) 
     """Plan the restore of a stopped program. Its next start may allow lost input, so only ``strict`` refuses that."""
     plan = folder_plan(session, number, wanted.choice)
     last = session.home.last_program() if session.home is not None and plan.missing_input else None
-    if last is None or last.strict:
+    if last is None or checks.LOST_INPUT in checks.enabled(strict=last.strict):
         return plan
     note("some input after it is no longer in the log: the next start fails without allow_lost_input=True")
     return replace(plan, missing_input=())

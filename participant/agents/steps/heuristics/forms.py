@@ -258,7 +258,7 @@ class FormReader:
             return self.read(msgspec.msgpack.encode(protobuf_out(value)))
         if arrays.library_of(cls):
             return self.read(msgspec.msgpack.encode(arrays.written(value)))
-        if read_content := content_reader(cls, strict=self._compare_objects):
+        if read_content := content_reader(cls, compare_objects=self._compare_objects):
             return self.read(read_content(value))
         return self._object(value, cls)
 

@@ -106,10 +106,10 @@ def _readers_of(cls: Any) -> _Readers:
     return next((_TYPES[name] for name in names if name in _TYPES), _Readers())
 
 
-def content_reader(cls: Any, *, strict: bool) -> Callable[[Any], object] | None:
+def content_reader(cls: Any, *, compare_objects: bool) -> Callable[[Any], object] | None:
     """Return the function that reads the content of this class's instances, if there is one."""
     readers = _readers_of(cls)
-    return readers.content or (readers.strict_content if strict else None)
+    return readers.content or (readers.strict_content if compare_objects else None)
 
 
 def details_of(value: object) -> dict[str, object]:

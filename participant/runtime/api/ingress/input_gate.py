@@ -31,6 +31,7 @@ from participant.machine.events import MessageIngested
 from participant.runtime.api.ingress.input_log import DeadLetterReceipt, InputLog, Taken, refusal_code
 from participant.runtime.persistence.disk.folder import WriterId
 from participant.snapshots.takeover import renamed_delivery
+from protocol import checks
 from protocol.calls import CANCEL_TYPE, SIGNAL, UNDO_PREFIX, encode
 from protocol.control.messages import Ingested
 from protocol.envelope import OUTSIDE, Envelope
@@ -118,7 +119,8 @@ class InputGate:
         self._taken = taken
         self._wait_idle = wait_idle
         self._deliver_here = deliver_here
-        self._requires_log = config.strict and bool(config.coordinators)
+        is_checked = checks.INPUT_WITHOUT_LOG in checks.enabled(strict=config.strict)
+        self._requires_log = is_checked and bool(config.coordinators)
         """A test cluster has no coordinators, and needs no log."""
         self.closed = False
         """The participant is leaving, and takes no new input."""

@@ -39,6 +39,7 @@ from participant.runtime.shared.program import make_agent
 from participant.snapshots.loading import read_agent
 from participant.state.encoding.serializers import allow_own_pickle
 from participant.state.fields import CutClock
+from protocol import checks
 from protocol.calls import ANSWER_TYPE, FAILED, FOLLOW_TYPE, LOOK_TYPE, READ_TYPE, UNDO_PREFIX, Answer
 from protocol.control.alerts import one_line
 from protocol.envelope import OUTSIDE, Envelope
@@ -317,7 +318,8 @@ class Reads(Part):
                 raise TimeoutError(f"{entry.name} is read-only, and has taken more than {READ_SECONDS} s") from None
             finally:
                 THREAD_HOOKS.reset(before)
-        return _encoded(value, returned_by(entry.function), agent.id, strict=self._program.mistakes.strict)
+        refuses_enums = checks.UNTYPED_ENUM in self._program.mistakes.enabled
+        return _encoded(value, returned_by(entry.function), agent.id, refuses_enums=refuses_enums)
 
     def _open_work(self, agent: str) -> tuple[AgentHost | None, SleepingTurn | None]:
         record = self._record(agent)
@@ -470,8 +472,8 @@ class Reads(Part):
         return {"reads": self._count, "reads_failed": self._failures}
 
 
-def _encoded(value: object, declared: object, agent: str, *, strict: bool = False) -> tuple[str, bytes]:
-    named, data = encode_answer(value, declared, agent, strict=strict)
+def _encoded(value: object, declared: object, agent: str, *, refuses_enums: bool = False) -> tuple[str, bytes]:
+    named, data = encode_answer(value, declared, agent, refuses_enums=refuses_enums)
     if len(data) + len(named) + _HEAD_BYTES_MAX > MESSAGE_BYTES_MAX:
         raise LimitExceeded(f"an answer of {len(data)} bytes is too large; the limit is {MESSAGE_BYTES_MAX}")
     return named, data

@@ -13,6 +13,7 @@ import msgspec
 from participant.events import EpochPartFailed, Lost
 from participant.machine.events import ControlArrived
 from participant.runtime.shared.program import RENAMED_KIND_REMEDY
+from protocol import checks
 from protocol.control.messages import (
     AskCallbacks,
     AskRule,
@@ -206,7 +207,7 @@ class CoordinatorLink:
             strict=config.strict or msgspec.UNSET,
             renamed_from=_former_kinds(program) or msgspec.UNSET,
             new_kinds=_new_kinds(program, config) or msgspec.UNSET,
-            stateless=(config.strict and not _has_state(program)) or msgspec.UNSET,
+            stateless=(checks.RENAMED_KIND in program.mistakes.enabled and not _has_state(program)) or msgspec.UNSET,
             rules={rule.name: rule.otherwise == "hold" for rule in program.rules},
         )
 
@@ -300,7 +301,8 @@ class CoordinatorLink:
         elif isinstance(error, Refused) and error.code == "unfit":
             core.end(RecoveryError(str(error)))
         elif isinstance(error, Refused) and error.code == "renamed-kind":
-            core.end(ConfigError("strict", f"{error}, and its agents would start empty. {RENAMED_KIND_REMEDY}"))
+            mistake = f"{error}, and its agents would start empty. {RENAMED_KIND_REMEDY}"
+            core.end(ConfigError("strict", checks.RENAMED_KIND.describe(mistake)))
         elif isinstance(error, Refused) and error.code == "durability" and self.other_durability is not None:
             self.other_durability()
         elif not self._departure.over:
@@ -317,7 +319,7 @@ def _former_kinds(program: Program) -> dict[str, tuple[str, ...]]:
 
 def _new_kinds(program: Program, config: ParticipantConfig) -> tuple[str, ...]:
     """Return the kinds that the leader must not suspect of being renamed."""
-    if program.alone and config.strict:
+    if program.alone and checks.RENAMED_KIND in program.mistakes.enabled:
         # Folder mode has made its own check. It allows `renamed_from`, because its one host sees all old agents.
         return tuple(sorted({*program.factories, *(agent.partition("/")[0] for agent in program.declared)}))
     return tuple(config.new_kinds)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from participant.agents.hosting.host import START_TYPE
 from participant.agents.persistence.shard_notes import RENEWED
 from participant.runtime.base.part import Part
+from protocol import checks
 from protocol.errors import RecoveryError
 
 if TYPE_CHECKING:
@@ -70,7 +71,7 @@ class OnDemand(Part):
         return host
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
-        if not self._program.mistakes.strict:
+        if checks.RENAMED_KIND not in self._program.mistakes.enabled:
             return
         for host in hosts:
             if host.on_demand and len(host.agent.__cleancut_kinds__) > 1:

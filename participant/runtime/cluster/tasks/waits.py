@@ -23,6 +23,7 @@ import msgspec
 from participant.agents.calls.errors import CallDeadlock
 from participant.agents.steps.errors import decode_error
 from participant.runtime.execution.replay.run import run_of
+from protocol import checks
 from protocol.control.alerts import PROGRAM_MISTAKE, Alert
 from protocol.control.tasks import TaskStatus
 from protocol.envelope import task_of
@@ -111,7 +112,7 @@ class TaskWaits:
             self._timed.add(future)
             timeout = TimeoutError(f"task {token!r} has not finished in time, and continues")
             timer = clock.call_at(clock.now() + left_ns, partial(_fail, future, timeout))
-        elif context.strict:
+        elif checks.ENDLESS_WAIT in context.enabled_checks:
             self._alert_at[future] = clock.now() + _STALLED_MINUTES * 60 * 1_000_000_000
         asking = self._core.tasks.spawn(
             self._ask(future, token, exists=exists),

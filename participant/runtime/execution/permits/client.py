@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from msgspec.structs import replace
 
-from participant.agents.steps.limit import describe_limit, unclear_pace
+from participant.agents.steps.limit import describe_limit
 from protocol.control.messages import PermitReport
 from protocol.control.permits import PermitState
 from protocol.errors import LimitExceeded
@@ -78,8 +78,6 @@ class PermitClient:
         self._ids = count(1)
         self._definitions: dict[str, LimitDefinition] = {}
         self._new_definitions: list[LimitDefinition] = []
-        self.unclear_paces: dict[str, str] = {}
-        """Why a strict turn may not use a limit, by its name."""
         self.requests: dict[int, Request] = {}
         self._spares: dict[tuple[str, str], list[Request]] = {}
         """Granted spare permits, by limit and by the value of its ``per`` label."""
@@ -121,8 +119,6 @@ class PermitClient:
                 raise LimitExceeded(f"a worker can use {LIMITS_MAX} limits; use per= instead of one for each tenant")
             self._definitions[definition.name] = definition
             self._new_definitions.append(definition)
-            if mistake := unclear_pace(definition):
-                self.unclear_paces[definition.name] = mistake
         elif known != definition:
             raise ValueError(
                 f"two limits have the same name: {describe_limit(known)} and {describe_limit(definition)}. "

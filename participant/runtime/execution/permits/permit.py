@@ -100,10 +100,7 @@ class Permit:
         self._calling = False
         self._waits_outside = 0
         self.released = False
-        mistakes = [client.unclear_paces[name] for name in self._names if name in client.unclear_paces]
-        if mistakes and context.strict:
-            self.refuse(mistakes[0])
-        elif self._parent is None:
+        if self._parent is None:
             self._ask()
         else:
             self._parent._share_with(self)

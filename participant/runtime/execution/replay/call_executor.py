@@ -33,6 +33,7 @@ from participant.runtime.execution.replay.sequencer import Sequencer
 from participant.runtime.execution.replay.supervision import watch_child
 from participant.runtime.shared.user_code.hooks import WAITS
 from participant.state.warn_once import warn_once
+from protocol import checks
 from protocol.errors import LocalProtocolError, SnapshotError
 from protocol.system.uptime import read_clocks
 
@@ -195,8 +196,9 @@ class CallExecutor:
         if context.is_conversation:
             mistake += ". An adapter commits when it is cancelled, so clean up in an agent that calls this one"
         warn_once(mistake)
-        if context.strict and not context.closed:
-            context.fail_turn(mistake)  # without raising: that would skip the rest for certain
+        if checks.INCOMPLETE_CLEANUP in context.enabled_checks and not context.closed:
+            # Raising would skip the rest for certain.
+            context.fail_turn(checks.INCOMPLETE_CLEANUP.describe(mistake))
 
     async def _wait_for_position(self, operation: Operation) -> None:
         await self._store.wait_until_loaded()
@@ -243,7 +245,7 @@ class CallExecutor:
         if has_run_again or step.position_id not in self._records.nested.undone_callers:
             return
         is_ending = context.closed or self._cancelling.is_requested
-        if not context.strict or is_ending or ledger is None:
+        if checks.UNDONE_CALLS not in context.enabled_checks or is_ending or ledger is None:
             return
         # The mark lets an operator's retry pass, but not the run after another rollback.
         key = f"undone calls {step.position_id}".encode()
@@ -251,9 +253,11 @@ class CallExecutor:
         if history.reads.get(key) != mark:
             history.replace_read(key, mark)
             context.fail_turn(
-                f"agent {context.self_id}: step {plain_name(step.name)} called other agents and then raised, and a "
-                "rollback has undone those calls. Check these agents, then retry the message. To have such calls "
-                "repeated, let the step return its failure instead of raising it"
+                checks.UNDONE_CALLS.describe(
+                    f"agent {context.self_id}: step {plain_name(step.name)} called other agents and then raised, and a "
+                    "rollback has undone those calls. Check these agents, then retry the message. To have such calls "
+                    "repeated, let the step return its failure instead of raising it"
+                )
             )
 
     async def _wait_for_delivery(self, operation: Operation, error: Exception | None) -> None:

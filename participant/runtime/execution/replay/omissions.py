@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from participant.effects.entries import plain_name
+from protocol import checks
 from protocol.calls import CALL, CallNote, decode_note
 from protocol.epochs.journal import OUTPUT, SEND
 
@@ -62,7 +63,7 @@ class Omissions:
         No new message or output may leave while there is one, because its receiver may do the same thing.
         """
         records = self._records
-        if not (records.exist and self._context.strict):
+        if not (records.exist and checks.OMITTED_EFFECT in self._context.enabled_checks):
             return ""
         if self._context.is_conversation or self._cancelling.event is not None:
             return ""
@@ -91,9 +92,11 @@ class Omissions:
         if request.code_version == self._records.code_version:
             raise self._context.fail_turn(self._other_branch(_called(request)))
         raise self._context.fail_turn(
-            f"agent {self._context.self_id}: other code has {_called(request)} in this turn. {CALL_OMITTED}, "
-            f"and wants {wanted}, which may repeat it. Put the edit under ctx.patched, or deploy the other code again. "
-            "Then retry the message"
+            checks.OMITTED_EFFECT.describe(
+                f"agent {self._context.self_id}: other code has {_called(request)} in this turn. {CALL_OMITTED}, "
+                f"and wants {wanted}, which may repeat it. Put the edit under ctx.patched, or deploy the other code "
+                "again. Then retry the message"
+            )
         )
 
     def _is_automatic_retry(self) -> bool:
@@ -122,7 +125,7 @@ class Omissions:
         return None
 
     def _other_branch(self, effect: str) -> str:
-        return (
+        return checks.OMITTED_EFFECT.describe(
             f"agent {self._context.self_id}: a failed attempt has {effect}, and this attempt has taken another "
             "branch. Make the decision in a step, so that it is recorded. To accept the new branch, retry the "
             "message"

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Final
 from participant.agents.steps.rules import StepCall, TruthTest, TurnSteps
 from participant.effects.entries import plain_name
 from participant.state.warn_once import warn_once
+from protocol import checks
 
 if TYPE_CHECKING:
     from collections.abc import Generator
@@ -128,7 +129,7 @@ class WatchedResult(PendingResult):
         kind = context.self_id.partition("/")[0]
         mistake = f"workflow {kind}: {_describe(self._operation)} was never awaited, so it has not run. Add `await`"
         warn_once(mistake)
-        context.host.state.mistakes.report(kind, "never awaited", mistake)
+        context.host.state.mistakes.alert(checks.NEVER_AWAITED, kind, mistake)
 
 
 async def _guarded(
@@ -153,9 +154,7 @@ async def _guarded(
 
 
 def _fail_or_warn(context: Context, calls: TurnSteps, suspects: list[TruthTest]) -> None:
-    steps = context.host.steps
-    is_strict = steps is not None and steps.strict_await
-    if is_strict or any(test.proxy() is None for test in suspects):
+    if checks.MISSING_AWAIT in context.enabled_checks or any(test.proxy() is None for test in suspects):
         calls.fail_if_not_awaited(context.self_id)
         return
     kind = context.self_id.partition("/")[0]

@@ -60,6 +60,7 @@ from participant.runtime.execution.replay.repetitions import RestartedHandler
 from participant.runtime.execution.replay.sequencer import Sequencer
 from participant.runtime.execution.replay.state import RunState
 from participant.runtime.execution.replay.unreached import UnreachedSteps
+from protocol import checks
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -261,7 +262,7 @@ class HandlerRun(RunState):
 
     def _keep_watching_steps(self) -> None:
         detector = self.sequencer.detector
-        if detector is None or not self.context.strict:
+        if detector is None or checks.CHANGE_IN_STEP not in self.context.enabled_checks:
             return
         waiting = filter(awaited_future, self.sequencer.tasks)
         # A handler's thread cannot be cancelled, and its changes would look like those of a step.

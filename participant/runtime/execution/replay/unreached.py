@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from participant.agents.steps.identity import Match
 from participant.agents.steps.matching import differs_only_in_name, match_of
 from participant.effects.entries import Kind, State, step_around
+from protocol import checks
 from protocol.errors import ABOUT_PROGRAM
 
 if TYPE_CHECKING:
@@ -62,7 +63,7 @@ class UnreachedSteps:
     def is_on_other_branch(self, record: RecordedCall) -> bool:
         """Under ``strict``, whether a failed attempt has started this unreached side effect for no recorded cause."""
         records = self._records
-        if not self._state.context.strict or self._cancelling.is_requested:
+        if checks.OMITTED_EFFECT not in self._state.context.enabled_checks or self._cancelling.is_requested:
             return False
         if record.traits.failed_attempts == records.history.failures:
             return False

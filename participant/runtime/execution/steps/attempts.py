@@ -76,6 +76,7 @@ from participant.runtime.execution.steps.inner import InnerSteps, first_undecide
 from participant.runtime.execution.steps.thread_slots import STEP_POOL, Slot
 from participant.runtime.execution.steps.time_limit import LateTimers, TimeLimit
 from participant.runtime.shared.user_code.exits import EXITS, contained
+from protocol import checks
 from protocol.envelope import OUTSIDE
 from protocol.epochs.course import IN_DOUBT, RAN, RESOLVED
 from protocol.epochs.journal import REPORTS_FAILURE
@@ -656,7 +657,7 @@ class StepCaller:
         call = step.call
         token = step.token
         try:
-            if context.strict:
+            if checks.UNTYPED_ENUM in context.enabled_checks:
                 data, lost_enum = encode_with_note(context, call, value)
                 note = "\n".join(filter(None, (lost_enum, note)))  # the course must stay the last line
             else:

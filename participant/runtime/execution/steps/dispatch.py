@@ -64,6 +64,7 @@ from participant.runtime.execution.steps.gate import StepGate, StepSuspended
 from participant.runtime.execution.steps.inner import misses_calls
 from participant.runtime.execution.steps.parking_delay import is_settled_meanwhile
 from participant.runtime.execution.steps.running import RunningStep
+from protocol import checks
 from protocol.control.gaps import NO_GAPS
 from protocol.epochs.course import IN_DOUBT, RAN, Course, without_course
 from protocol.epochs.journal import CHANGED_STATE, LOST_ENUM
@@ -165,7 +166,8 @@ class Dispatcher:
                 await host.files.manager.steps.enter(context, call)
                 context.check_open()
                 state.facts = state.facts and self._facts(state)
-            if context.strict and run.top.records.exist and _is_new_side_effect(run, call):
+            is_checked = checks.OMITTED_EFFECT in context.enabled_checks
+            if is_checked and run.top.records.exist and _is_new_side_effect(run, call):
                 for behind in run.runs_at_risk():
                     await behind.omissions.require_earlier_calls(operation, f"step {plain_name(call.name)}")
                 self._facts(state)

@@ -14,6 +14,7 @@ from participant.agents.steps.rules import encode_result
 from participant.agents.steps.spec import NO_SPEC, spec_of
 from participant.state.encoding.json_schema import json_schema
 from participant.state.encoding.untyped_enums import UntypedEnum, refusing_enums
+from protocol import checks
 from protocol.epochs.journal import LOST_ENUM, note_in
 
 if TYPE_CHECKING:
@@ -39,11 +40,17 @@ def encode_with_note(context: Context, call: StepCall, value: object) -> tuple[b
 
 def refuse_lost_enum(context: Context, call: StepCall, notes: str) -> None:
     """Fail the turn if the running code has written such a note."""
-    if context.strict and not context.closed and (part := note_in(notes, _prefix(context, call))):
+    if (
+        checks.UNTYPED_ENUM in context.enabled_checks
+        and not context.closed
+        and (part := note_in(notes, _prefix(context, call)))
+    ):
         raise context.fail_turn(
-            f"agent {context.self_id}: the {part} is under Any, so it would come back as its plain value. Declare its "
-            "type in the function's return annotation, or return its .value. Then retry: the step's result is "
-            "recorded, and it will not run again"
+            checks.UNTYPED_ENUM.describe(
+                f"agent {context.self_id}: the {part} is under Any, so it would come back as its plain value. "
+                "Declare its type in the function's return annotation, or return its .value. Then retry: the step's "
+                "result is recorded, and it will not run again"
+            )
         )
 
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from participant.agents.calls.errors import repairable
 from participant.effects.entries import plain_name
 from participant.state.warn_once import warn_once
+from protocol import checks
 from protocol.limits import KEYS_KEPT_SECONDS
 
 if TYPE_CHECKING:
@@ -32,7 +33,7 @@ class ExpiredKeys:
         if not (is_earlier_use and context.origin and now_ns - entry.claimed_at >= self._lifetime_ns):
             return
         step = plain_name(entry.name)
-        if self._rejects or context.strict:
+        if self._rejects or checks.EXPIRED_TOKEN in context.enabled_checks:
             raise repairable(
                 f"token {context.origin!a} was used for an earlier input, whose step {step} is still recorded. "
                 "The token has expired, so its reply is gone. If this is a new request, send it with a new token"

@@ -52,6 +52,7 @@ from participant.runtime.execution.steps.step_slots import StepSlots
 from participant.runtime.execution.steps.token_lookup import TokenLookup
 from participant.runtime.execution.transactions.registry import TABLES, erase_records, expire_records
 from participant.state.encoding.untyped_enums import enum_values
+from protocol import checks
 from protocol.epochs.course import SETTLED, Course
 from protocol.errors import ConfigError, FencedError, Refused, StoreError
 from protocol.limits import ROLLBACK_NOTIFY_SECONDS, STEPS_MAX
@@ -170,8 +171,7 @@ class StepRunner(Part):
         self.tokens = TokenLookup(self._ledger, hosts)
         self._running = RunningSteps(self._ledger, self, StepSlots(max_steps, clock.now))
         self.stay = self._running.stay
-        self.strict = strict
-        self.strict_await = strict or strict_await
+        self.enabled_checks = checks.enabled(strict=strict, strict_await=strict_await)
         self.gate = StepGate(self._running, self, max_steps, permit_client)
         self._caller = StepCaller(self._ledger, self.tokens, self.gate, self._running, hooks, lease)
         self.times = self._caller.times
@@ -597,7 +597,7 @@ class StepRunner(Part):
                 "under-way", f"step {token[:64]!a} is still running; wait for it to finish, or give it a timeout=..."
             )
         data = encode_given(schema, value, "result") if state is State.DONE else b""
-        if self.strict:
+        if checks.UNTYPED_ENUM in self.enabled_checks:
             check_given_enums(schema, data, enum_values(value), "result")
         noted = self.extras.settled_with(Course(SETTLED, self._fence().incarnation, exact=False, by=by).after())
         settled = await self._ledger.ask(

@@ -14,6 +14,7 @@ import asyncio
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from participant.effects.entries import State
+from protocol import checks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Coroutine, Iterator
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
 class Runner(Protocol):
     """What is needed of `participant.runtime.execution.steps.runner.StepRunner`."""
 
-    strict: bool
+    enabled_checks: frozenset[checks.Check]
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
         """Do something in the background."""

@@ -21,6 +21,7 @@ from participant.state.encoding.lenient import encode_equal
 from participant.state.encoding.schema import Schema
 from participant.state.encoding.untyped_enums import refusing_enums
 from participant.state.fields import TURN_CONTEXT
+from protocol import checks
 from protocol.errors import ConfigError, LocalProtocolError
 
 P = ParamSpec("P")
@@ -52,7 +53,7 @@ class _Runner:
         async def work(opened: Transaction) -> bytes:
             result = await self._call(opened, arguments, keywords)
             # It is encoded before the commit, so a result that cannot be saved rolls the transaction back.
-            with refusing_enums() if context.strict else nullcontext():
+            with refusing_enums() if checks.UNTYPED_ENUM in context.enabled_checks else nullcontext():
                 if schema.declared is Any:
                     return encode_unannotated(result, context.self_id, label)
                 return encode_equal(schema, result, context.self_id, label)

@@ -22,6 +22,7 @@ from participant.agents.blocking import BlockingContext
 from participant.agents.hosting.in_threads import call_hooked
 from participant.agents.hosting.running import IN_THREAD
 from participant.runtime.execution.replay.run import run_of
+from protocol import checks
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -162,7 +163,7 @@ class BlockingTurns:
         result = None
         failure = None
         thread.in_call = True
-        if context.strict:
+        if checks.CHANGE_IN_STEP in context.enabled_checks:
             run_of(context).is_blocking = True
         try:
             if thread.interrupted:

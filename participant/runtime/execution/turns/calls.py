@@ -54,6 +54,7 @@ from participant.runtime.execution.replay.run import HandlerRun, is_busy, run_of
 from participant.runtime.execution.turns.other_threads import ThreadBridge
 from participant.runtime.execution.turns.outgoing_call import OutgoingCall
 from participant.runtime.execution.turns.replacements import ReplacementGuard
+from protocol import checks
 from protocol.calls import (
     ANSWER_TYPE,
     CALL,
@@ -494,7 +495,7 @@ class CallRunner:
         if run.top.records.exist and not (call.is_sent or read or name.startswith(UNDO_PREFIX)):
             confirmed = await call.confirm_id(operation, envelope.id)
             envelope = operation.request = msgspec.structs.replace(envelope, id=confirmed)
-            if context.strict and call.is_new(confirmed):
+            if checks.OMITTED_EFFECT in context.enabled_checks and call.is_new(confirmed):
                 await self.replacements.before_call(run, operation, f"a call of {envelope.target} with {name}")
         request_id = envelope.id
         if not call.is_sent:

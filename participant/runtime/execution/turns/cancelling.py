@@ -29,6 +29,7 @@ from participant.agents.replay.before_commit import BEFORE_COMMIT, entry_of
 from participant.logs.turns.writer import Committed
 from participant.runtime.execution.replay.resumed_cleanup import ResumedCleanup
 from participant.runtime.execution.replay.run import run_of
+from protocol import checks
 from protocol.calls import ANSWER_TYPE, CANCELLED, CHAT_PREFIX, REJECTED, Answer
 from protocol.envelope import OUTSIDE
 from protocol.epochs.journal import REPLAY_HISTORY
@@ -179,14 +180,18 @@ class Canceller:
         """Under ``strict``, make an error after a cleanup's commit final. An automatic retry would silently skip it."""
         context = turn.context
         cancellation = run_of(context).cancelling.event
-        if not context.strict or cancellation is None or not cancellation.seen or cancellation.is_cleaning_up:
+        if checks.INCOMPLETE_CLEANUP not in context.enabled_checks:
+            return error
+        if cancellation is None or not cancellation.seen or cancellation.is_cleaning_up:
             return error
         is_failure = isinstance(error, Exception) and rejection_in(error) is None
         if not is_failure or not has_cleaned_up(context.host, turn.envelope):
             return error
         final = context.fail_turn(
-            f"agent {context.self_id}: its cleanup raised {describe(error)} after ctx.commit(), which marks the turn "
-            "as cleaned up. Do the rest by hand, and drop this message. In the code, commit last"
+            checks.INCOMPLETE_CLEANUP.describe(
+                f"agent {context.self_id}: its cleanup raised {describe(error)} after ctx.commit(), which marks the "
+                "turn as cleaned up. Do the rest by hand, and drop this message. In the code, commit last"
+            )
         )
         final.__cause__ = error
         return final
@@ -209,7 +214,8 @@ class Canceller:
             parked and cancellation.was_seen and run.records.is_behind(run.sequencer.calls_started)
         )
         cleaning_up = cleaning_up or (isinstance(run.restarted, ResumedCleanup) and not run.follows_commit)
-        if context.strict and cancellation.seen and isinstance(error, Exception) and rejection_in(error) is None:
+        is_checked = checks.INCOMPLETE_CLEANUP in context.enabled_checks
+        if is_checked and cancellation.seen and isinstance(error, Exception) and rejection_in(error) is None:
             cleaning_up = True  # the error may have come just before a refund
         if (parked or isinstance(error, Exception)) and (cleaning_up or run.cancelling.later_attempt_got_further()):
             return False

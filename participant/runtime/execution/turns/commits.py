@@ -31,6 +31,7 @@ from participant.runtime.execution.turns.replacements import ReplacementGuard, h
 from participant.runtime.shared.user_code.exits import contained
 from participant.state.held import has_changed
 from participant.state.warn_once import warn_once
+from protocol import checks
 from protocol.errors import LocalProtocolError
 from protocol.limits import COMMIT_WAIT_WARNING_SECONDS
 
@@ -95,8 +96,9 @@ class Commits:
         host = context.host
         passed = set["Position"]()
         run = run_of(context)
+        is_checked = checks.OMITTED_EFFECT in context.enabled_checks
         # A handler that has restarted after a commit gets the more specific errors below.
-        if context.strict and has_sends(context) and (context.has_read_committed or not run.restarted):
+        if is_checked and has_sends(context) and (context.has_read_committed or not run.restarted):
             await self._replacements.before_sends(context)
         if context.sends:
             await run.store.record_beginning()
@@ -212,7 +214,7 @@ class Commits:
         if not unmatched or self._steps is None:
             _check_other_tasks(context, run, pending.lanes)
             # An adapter's conversation keeps its own position, and also commits when it fails halfway.
-            if context.strict and not context.is_conversation:
+            if checks.OMITTED_EFFECT in context.enabled_checks and not context.is_conversation:
                 run.omissions.fail_if_branch_changed()
             if restarted and not (run.cancelled or context.is_conversation):
                 _check_restarted_changes(context)
@@ -238,13 +240,15 @@ def _has_pending_changes(host: AgentHost, context: Context) -> bool:
 def _check_restarted_changes(context: Context) -> None:
     """Report a restarted handler that may have made a committed change again. A loop's next round looks the same."""
     if not context.has_read_committed and _has_pending_changes(context.host, context):
+        fails = checks.REPEATED_COMMIT in context.enabled_checks
         # A warning names the kind, so that it is logged once for all its agents.
-        who = f"agent {context.self_id}" if context.strict else f"an agent of kind {context.host.agent.kind}"
-        retry = ". Then retry the message" if context.strict else ""
-        context.warn_or_fail(
+        who = f"agent {context.self_id}" if fails else f"an agent of kind {context.host.agent.kind}"
+        retry = ". Then retry the message" if fails else ""
+        context.report_mistake(
+            checks.REPEATED_COMMIT,
             f"{who} has restarted from the top of its handler, and ctx.commit() may apply its "
             "changes a second time. Put what happens once under `if not ctx.committed:`. If the state holds the "
-            f"position of a loop, read ctx.committed once to say so{retry}"
+            f"position of a loop, read ctx.committed once to say so{retry}",
         )
 
 
@@ -266,7 +270,7 @@ def _check_other_tasks(context: Context, run: HandlerRun, committing: set[str]) 
         if run.cancelled:
             warn_once(mistake)  # a cancelled turn does not start its steps again
         else:
-            context.warn_or_fail(mistake)
+            context.report_mistake(checks.COMMIT_BESIDE_TASK, mistake)
         return
 
 

@@ -32,6 +32,7 @@ from participant.runtime.execution.turns.replacements import has_sends
 from participant.runtime.shared.user_code.exits import EXITS, contained
 from participant.runtime.shared.user_code.watch import WATCH
 from participant.state.fields import TURN_CONTEXT
+from protocol import checks
 from protocol.control.load import WINDOW_NS
 
 if TYPE_CHECKING:
@@ -221,7 +222,7 @@ class TurnExecutor:
         try:
             try:
                 await (handler.coroutine if self._hooks is None else self._hooks.finish(turn, handler.coroutine))
-                if turn.context.strict and has_sends(turn.context):
+                if checks.OMITTED_EFFECT in turn.context.enabled_checks and has_sends(turn.context):
                     await self._calls.replacements.before_sends(turn.context)
             except EXITS as error:
                 raise contained(error) from error
@@ -248,7 +249,7 @@ class TurnExecutor:
             # The turn was abandoned, and its message may already be running again, here or on another host. A handler
             # that has swallowed its cancellation must not commit that message a second time.
             return
-        if turn.context.attempt > 1 and failure is None and turn.context.strict:
+        if turn.context.attempt > 1 and failure is None and checks.OMITTED_EFFECT in turn.context.enabled_checks:
             run_of(turn.context).omissions.fail_if_branch_changed()
         if turn.context.calls is not None:
             failure = turn.context.calls.broken or failure
@@ -284,7 +285,7 @@ class TurnExecutor:
             retryable.save_with_commit(host, turn)
         inherited = before_commit.entry_of(host, turn.context.turn_id)
         effects = entry_after_commit(run, inherited)
-        if host.state.mistakes.strict:
+        if checks.OVERTAKEN_RETRY in host.state.mistakes.enabled:
             effects = overtaken.with_written_keys(host, turn.envelope, effects)
         run.is_committing = True
         try:

@@ -29,6 +29,7 @@ from participant.agents.steps.verdicts import Evidence, Verdict, is_edit
 from participant.effects.entries import intent_digest
 from participant.runtime.execution.replay.call_matching import report_edit
 from participant.runtime.execution.replay.identities import TurnSurroundings, in_workflow
+from protocol import checks
 from protocol.calls import CALL
 from protocol.errors import LocalProtocolError
 
@@ -163,7 +164,7 @@ class OutgoingCall:
         )
         # A write for each call would slow down a loop of calls. Their ids do not depend on their messages, so the other
         # agent still recognizes them after a rollback. Only `Context.patched` between two of them needs the record.
-        history.due |= run.context.strict or not (self.placed and follows_request)
+        history.due |= checks.OMITTED_EFFECT in run.context.enabled_checks or not (self.placed and follows_request)
 
     def _is_edit_of(self, request_id: bytes) -> bool:
         """Whether a deploy has only edited a workflow's recorded call."""
@@ -204,7 +205,8 @@ class OutgoingCall:
 
     def _replaced(self) -> bytes | None:
         """The id of an earlier call that this one may be a changed version of."""
-        in_journal = self._ids.find_replaced(self.request, self.lane, strict=self._run.context.strict)
+        any_target = checks.REDIRECTED_CALL in self._run.context.enabled_checks
+        in_journal = self._ids.find_replaced(self.request, self.lane, any_target=any_target)
         if in_journal is not None:
             return in_journal
         # After a rollback, unchanged code rightly makes other calls only if it has another state or other replies.

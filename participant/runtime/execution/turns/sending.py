@@ -25,6 +25,7 @@ from participant.agents.steps.rules import Parking
 from participant.runtime.execution.replay.identities import TurnSurroundings
 from participant.runtime.execution.replay.supervision import end_parked
 from participant.state.strict import StrictError
+from protocol import checks
 from protocol.calls import CALL, CHILD, CallNote, encode
 from protocol.envelope import Envelope
 from protocol.epochs.journal import OUTPUT, SEND, FinishedStep
@@ -54,7 +55,10 @@ class Sender:
         records = {key: record for key, record in requests if record.name.startswith((f"{SEND} ", f"{OUTPUT} "))}
         records.update((key, _decode_request(entry.identity)) for key, entry in self._entries.items())
         self._matcher = SendMatcher(
-            context.turn_id + host.id_bytes, records, run.records.has_same_input, strict=context.strict
+            context.turn_id + host.id_bytes,
+            records,
+            run.records.has_same_input,
+            refuses_changes=checks.CHANGED_SEND in context.enabled_checks,
         )
         self._contents: dict[Send, Envelope | bytes] = {}
         """The message or payload of each send that this run has not released."""

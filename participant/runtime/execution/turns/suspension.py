@@ -23,6 +23,7 @@ from participant.agents.hosting.cancelling import CANCELLATION
 from participant.runtime.execution.replay.run import is_busy, run_of
 from participant.snapshots.sleepers import without_bodies
 from participant.state.encoding.json_schema import json_schema
+from protocol import checks
 from protocol.calls import CALL
 from protocol.epochs.sleeping_turns import SleepingQuestion, SleepingTurn
 from protocol.limits import SLEEPING_MESSAGES_MAX
@@ -55,7 +56,9 @@ def _may_restart(context: Context) -> bool:
     """Whether a throttled turn may be suspended although its class has not asked for that."""
     # Without `strict`, only a turn that has done nothing yet is, since a handler may not expect the cancellation.
     run = run_of(context)
-    return context.strict or (not context.committed and run.sequencer.calls_started == run.calls.queued)
+    if checks.LONG_QUEUE in context.enabled_checks:
+        return True
+    return not context.committed and run.sequencer.calls_started == run.calls.queued
 
 
 def progress_of(host: AgentHost) -> tuple[int, ...]:

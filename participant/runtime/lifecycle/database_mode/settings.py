@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from participant.runtime.lifecycle.folder_mode.settings import NamedFolder
+from protocol import checks
 from protocol.errors import ConfigError
 from protocol.postgres.cluster import DEFAULT_NAME, VARIABLE
 from protocol.postgres_url import names_postgres
@@ -66,7 +67,8 @@ def complete(
         raise ConfigError("store", f"must be a URL that all workers can open, since they share {source}")
     if given["transport"] == "memory":
         raise ConfigError("transport", f"'memory' does not reach the other processes that share {source}. Leave it out")
-    if folder is not None and moved is None and given["strict"]:
+    is_checked = checks.FORGOTTEN_DATABASE in checks.enabled(strict=given["strict"])
+    if folder is not None and moved is None and is_checked:
         _mark_unused(NamedFolder(folder).path)
     defaults = {"id": mint_id(), "cluster": DEFAULT_NAME, "durability": "turn", "log": url}
     return given | {name: value for name, value in defaults.items() if not given[name]} | {"database": url}, moved

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from participant.agents.persistence.history import redactor_of
 from participant.runtime.lifecycle.folder_mode.strict_start import check_folder
+from protocol import checks
 from protocol.errors import ConfigError
 from protocol.restore.last_program import LastProgram, write_last_program
 from protocol.system.folder import COORDINATOR_NAME, STORE_NAME, FolderLock, how_to_grow, initialize_folder
@@ -66,8 +67,7 @@ def set_up(folder: NamedFolder, config: ParticipantConfig, program: Program) -> 
                 setting, f"{path} belongs to {key} {described.get(key)}, not {value}; {how_to_grow(path)}"
             )
     current = describe_program(program, config.id)
-    if config.strict:
-        check_folder(path, config, current)
+    check_folder(path, config, current)
     if not described:
         initialize_folder(path, config.cluster, config.id)
     for name in (STORE_NAME, COORDINATOR_NAME):
@@ -86,4 +86,5 @@ def describe_program(program: Program, participant: str) -> LastProgram:
         elif cls.__cleancut_history__ is False:
             history[cls.kind] = False
     here = dict.fromkeys(program.declared, participant)
-    return LastProgram(codes=codes, here=here, hosts=program.hosted, history=history, strict=program.mistakes.strict)
+    strict = program.mistakes.enabled == checks.enabled(strict=True)
+    return LastProgram(codes=codes, here=here, hosts=program.hosted, history=history, strict=strict)

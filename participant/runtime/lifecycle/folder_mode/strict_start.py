@@ -9,6 +9,7 @@ import shlex
 from typing import TYPE_CHECKING
 
 from participant.runtime.shared.program import RENAMED_KIND_REMEDY
+from protocol import checks
 from protocol.errors import ConfigError
 from protocol.restore.last_program import read_last_program
 from protocol.system.folder import DESCRIPTION_NAME, LOCAL_NAME, ORIGINAL_NAME, UNUSED_NAME, local_root
@@ -23,9 +24,13 @@ if TYPE_CHECKING:
 
 def check_folder(folder: Path, config: ParticipantConfig, program: LastProgram) -> None:
     """Raise `ConfigError` with the cause and the remedy. Blocks."""
-    _refuse_forgotten_database(folder)
-    _refuse_copy(folder, local_root(folder / LOCAL_NAME, config.cluster) / config.id)
-    _refuse_renamed_kind(folder, config, program)
+    enabled = checks.enabled(strict=config.strict)
+    if checks.FORGOTTEN_DATABASE in enabled:
+        _refuse_forgotten_database(folder)
+    if checks.COPIED_FOLDER in enabled:
+        _refuse_copy(folder, local_root(folder / LOCAL_NAME, config.cluster) / config.id)
+    if checks.RENAMED_KIND in enabled:
+        _refuse_renamed_kind(folder, config, program)
 
 
 def _refuse_forgotten_database(folder: Path) -> None:

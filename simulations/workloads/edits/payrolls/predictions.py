@@ -14,6 +14,7 @@ from participant.runtime.shared.program import Program
 from participant.testing.check.epoch import EpochTrial
 from participant.testing.check.report import Report
 from participant.testing.recorded import Ledger
+from protocol import checks
 from protocol.control.catalogs import CatalogStatus
 from protocol.epochs.stored import read_outline
 from protocol.offline.verify import newest_epoch
@@ -61,7 +62,7 @@ def predict(stopped: ParticipantProcess, payrolls: Mapping[str, Payroll], releas
     }
     hosts = dict.fromkeys(CLASSES[release], lambda name: make_agent(copies[name], release))
     program = Program((), hosts=hosts, messages=(), takes=(), sinks=(), allow_cloudpickle=False)
-    program.mistakes.strict = cluster.workload.strict
+    program.mistakes.enabled = checks.enabled(strict=cluster.workload.strict)
     catalogs = leader.ledger.state.catalogs.values()
     program.versions.update([CatalogStatus(catalog, live=False) for catalog in catalogs], 0)
     report = _ReportByAgent()
