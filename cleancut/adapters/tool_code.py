@@ -426,7 +426,8 @@ class _Scope:
             return self._enter(function.definition, function.around, given or [], named, awaited=awaited)
         # `functools.wraps` gives any wrapper the name and the attributes of what it wraps.
         package = getattr(function, "__globals__", {}).get("__name__", name).partition(".")[0]
-        name = name if package in {name.partition(".")[0], "cleancut", "contextlib", "typing_extensions"} else ""
+        known_wrappers = {"cleancut", "participant", "contextlib", "typing_extensions"}
+        name = name if package in {name.partition(".")[0], *known_wrappers} else ""
         if name in known.RUNS or name in known.OTHER_RUNS:
             is_async = inspect.iscoroutinefunction(function)
             _require_harmless(
