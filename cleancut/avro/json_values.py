@@ -10,6 +10,8 @@ from uuid import UUID
 
 import msgspec
 
+from cleancut.avro.unions import TYPE_KEY
+
 _LOGICAL: Final = {
     "decimal": Decimal,
     "uuid": UUID,
@@ -35,6 +37,8 @@ def from_json(schema: Any, value: Any, named: dict[str, Any], *, is_posted: bool
         return from_json(part, item, named, is_posted=is_posted)
 
     if isinstance(schema, list):
+        if isinstance(value, dict) and isinstance(name := value.get(TYPE_KEY), str) and name in named:
+            return convert(name, value)
         if isinstance(value, str) and "string" in schema:
             return value
         return next((result for member in schema if (result := convert(member, value)) != value), value)

@@ -11,6 +11,7 @@ import json
 import os
 import zlib
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import lru_cache
 from io import BytesIO
 from pathlib import Path
@@ -26,6 +27,8 @@ except ImportError as missing:
     raise ImportError("cleancut.avro needs the extra `avro`: pip install fastavro") from missing
 
 from cleancut.avro.json_values import from_json
+from cleancut.avro.registry_cache import RegistryCache
+from cleancut.avro.unions import UNKNOWN, Member, Unions, members_in
 
 SchemaSource: TypeAlias = Mapping[str, Any] | str | os.PathLike[str]
 """A schema, its JSON, or the path of an ``.avsc`` file."""
@@ -47,8 +50,34 @@ class _Schema:
         except Exception as error:  # noqa: BLE001 - fastavro's errors have no common base
             raise ValueError(f"this is not the Avro schema of a record: {describe(error)}") from None
         self.packed = zlib.compress(json.dumps(declared, separators=(",", ":"), sort_keys=True).encode())
+        self.unions = Unions(declared, self.parsed, self.named)
 
-    def write(self, values: dict[str, Any]) -> bytes:
+    def write(self, values: dict[str, Any], origin: tuple[_Schema, bytes] | None = None) -> bytes:
+        """Encode values. With the schema and the data from which they were read, unions keep their members."""
+        if not self.unions.are_ambiguous:
+            return self._write(values)
+        if origin is not None:
+            writer, data = origin
+            with suppress(ValueError):  # a changed record may no longer fit its member
+                return self._write(self.unions.for_writer(values, writer.unions.inspect(data)))
+        return self._write(self.unions.for_writer(values, UNKNOWN))
+
+    def for_comparison(self, values: dict[str, Any], origin: tuple[_Schema, bytes] | None) -> dict[str, Any]:
+        """Return values that are equal only if their unions have the same named members."""
+        if not self.unions.are_ambiguous:
+            return values
+        return dict(self.unions.for_comparison(values, self.unions.inspect(self.write(values, origin))))
+
+    def for_json(self, values: dict[str, Any], origin: tuple[_Schema, bytes] | None) -> dict[str, Any]:
+        """Name the records in unions, if the values alone would be read back as other members."""
+        if not self.unions.are_ambiguous:
+            return values
+        data = self.write(values, origin)
+        if data == self._write(values):
+            return values
+        return dict(self.unions.for_json(values, self.unions.inspect(data)))
+
+    def _write(self, values: dict[str, Any]) -> bytes:
         data = BytesIO()
         try:
             fastavro.validate(values, self.parsed)  # the writer would truncate 1.5 to an int
@@ -65,8 +94,10 @@ class _Schema:
             raise ValueError(f"the data cannot be read as {self.parsed['name']}: {describe(error):.300}") from None
         if stream.read(1):
             raise ValueError(f"the data is longer than a {self.parsed['name']}: pass writer= or registry= to decode")
-        # fastavro returns a default as the schema's own JSON object.
-        return dict(values if writer is self else copy.deepcopy(from_json(self.parsed, values, self.named)))
+        if writer is not self:
+            # fastavro returns a default as the schema's own JSON object.
+            values = copy.deepcopy(from_json(self.parsed, values, self.named))
+        return dict(values)
 
 
 _parse: Final = lru_cache(256)(_Schema)
@@ -75,7 +106,7 @@ _parse: Final = lru_cache(256)(_Schema)
 def _load(source: SchemaSource) -> _Schema:
     if isinstance(source, Mapping):
         return _parse(json.dumps({key: value for key, value in source.items() if not key.startswith("__")}))
-    if isinstance(source, str) and source.lstrip().startswith("{"):
+    if isinstance(source, str) and source.lstrip().startswith(("{", "[", '"')):
         return _parse(source)
     data = Path(source).read_bytes()
     return _parse(data.decode(json.detect_encoding(data)))
@@ -86,13 +117,20 @@ def _unpack(packed: bytes) -> _Schema:
     return _parse(zlib.decompressobj().decompress(packed, _SCHEMA_BYTES_MAX).decode())
 
 
-@lru_cache(256)
-def _registered(registry: Callable[[int], SchemaSource], schema_id: int) -> _Schema:
-    return _load(registry(schema_id))
+def _fetch(registry: Callable[[int], SchemaSource | None], schema_id: int) -> _Schema:
+    source = registry(schema_id)
+    if source is None:
+        raise ValueError(f"the registry has no schema with the id {schema_id}")
+    return _load(source)
+
+
+_REGISTERED: Final = RegistryCache(_fetch)
 
 
 class AvroRecord:
     """The base of a class whose attributes are the fields of an Avro schema. Nested records are dicts.
+
+    A union keeps the member that was read. To choose one, give a dict the item ``"-type": NAME``.
 
     ::
 
@@ -102,7 +140,7 @@ class AvroRecord:
         TypeError: A field is unknown, or is missing and has no default.
     """
 
-    __slots__ = ("__dict__", "_avro_saved")
+    __slots__ = ("__dict__", "_avro_members", "_avro_saved")
     _avro_schema: ClassVar[_Schema]
 
     def __init_subclass__(cls, *, schema: SchemaSource) -> None:
@@ -112,6 +150,7 @@ class AvroRecord:
         schema = self._avro_schema
         self._avro_saved: tuple[_Schema, bytes] | None = None
         """The schema and the data from which it was loaded."""
+        self._avro_members: list[Member] = []
         if unknown := values.keys() - schema.fields.keys():
             raise TypeError(f"{type(self).__name__} has no field {min(unknown)}. It has {', '.join(schema.fields)}")
         for name, field in schema.fields.items():
@@ -121,6 +160,11 @@ class AvroRecord:
                 vars(self)[name] = from_json(field["type"], copy.deepcopy(field["default"]), schema.named)
             else:
                 raise TypeError(f"{type(self).__name__} needs the field {name}")
+        self._hold_members()
+
+    def _hold_members(self) -> None:
+        if self._avro_schema.unions.are_ambiguous:
+            self._avro_members = members_in(vars(self))
 
     if TYPE_CHECKING:
 
@@ -128,13 +172,23 @@ class AvroRecord:
 
     def __setattr__(self, name: str, value: object) -> None:
         """Refuse an attribute that would not be saved."""
-        if name != "_avro_saved" and name not in self._avro_schema.fields:
+        if name not in AvroRecord.__slots__ and name not in self._avro_schema.fields:
             raise AttributeError(f"{type(self).__name__} has no field {name}: add it to its schema")
         super().__setattr__(name, value)
+        if name in self._avro_schema.fields:
+            self._hold_members()
 
     def __eq__(self, other: object) -> bool:
-        """Compare class and fields."""
-        return type(other) is type(self) and vars(other) == vars(self)
+        """Compare class, fields, and the named members of unions."""
+        if not isinstance(other, AvroRecord) or type(other) is not type(self) or vars(other) != vars(self):
+            return False
+        try:
+            return self._comparable() == other._comparable()
+        except ValueError:  # an invalid value belongs to no member
+            return True
+
+    def _comparable(self) -> dict[str, Any]:
+        return self._avro_schema.for_comparison(vars(self), self._avro_saved)
 
     __hash__ = None  # type: ignore[assignment]  # it is mutable
 
@@ -144,11 +198,15 @@ class AvroRecord:
     def encode(self, *, schema_id: int | None = None) -> bytes:
         """Return Avro's binary form, for a sink. With `schema_id`, it has the framing of Confluent's registry."""
         frame = b"" if schema_id is None else schema_id.to_bytes(_FRAME_BYTES)
-        return frame + self._avro_schema.write(vars(self))
+        return frame + self._avro_schema.write(vars(self), self._avro_saved)
 
     @classmethod
     def decode(
-        cls, data: bytes, *, writer: SchemaSource | None = None, registry: Callable[[int], SchemaSource] | None = None
+        cls,
+        data: bytes | None,
+        *,
+        writer: SchemaSource | None = None,
+        registry: Callable[[int], SchemaSource] | None = None,
     ) -> Self:
         """Read Avro's binary form, such as the value of a stream's record.
 
@@ -156,39 +214,51 @@ class AvroRecord:
             data: One record.
             writer: The schema that wrote it; default: this class's own.
             registry: Returns the schema with an id, for data with Confluent's framing. Its results are cached.
+                Its errors pass through, so that a source waits during an outage of the registry.
 
         Raises:
-            ValueError: The data is malformed, or the two schemas are incompatible.
+            ValueError: The data is malformed or a tombstone, or the two schemas are incompatible.
         """
+        if data is None:
+            raise ValueError(
+                f"the record is a tombstone, which has no value to decode as {cls.__name__}: "
+                "in route, test `record.value is None` first"
+            )
         schema = cls._avro_schema if writer is None else _load(writer)
         if registry is not None:
             if len(data) < _FRAME_BYTES or data[0]:
                 raise ValueError("the data does not start with a schema's id: decode it without registry=")
-            schema = _registered(registry, int.from_bytes(data[:_FRAME_BYTES]))
+            schema = _REGISTERED.get(registry, int.from_bytes(data[:_FRAME_BYTES]))
             data = data[_FRAME_BYTES:]
         return cls._loaded(schema, data)
 
     @classmethod
     def _loaded(cls, writer: _Schema, data: bytes) -> Self:
-        record = cls(**cls._avro_schema.read(data, writer))
+        schema = cls._avro_schema
+        values = schema.read(data, writer)
+        members: list[Member] = []
+        if schema.unions.are_ambiguous:
+            values, members = schema.unions.for_program(values, writer.unions.inspect(data))
+        record = cls(**values)
+        record._avro_members = members
         record._avro_saved = writer, data
         return record
 
     def _saved_form(self) -> tuple[_Schema, bytes]:
         own = self._avro_schema
-        data = own.write(vars(self))
+        data = own.write(vars(self), self._avro_saved)
         if self._avro_saved is None or self._avro_saved[0].packed == own.packed:
             return own, data
         writer, original = self._avro_saved
-        before = own.read(original, writer)
-        changes = {name: value for name, value in vars(self).items() if value != before[name]}
+        before = own.for_comparison(own.read(original, writer), self._avro_saved)
+        changes = {name: vars(self)[name] for name, value in self._comparable().items() if value != before[name]}
         if not changes:
             return writer, original  # so a step that was given it is still recognized after a deploy
         if own.fields.keys() < writer.fields.keys():
             # Newer code wrote it. Its fields must survive a rolling deploy, or the rollback of one.
             values = writer.read(original, writer) | changes
-            if fastavro.validate(values, writer.parsed, raise_errors=False):
-                merged = writer.write(values)
+            with suppress(ValueError):  # the changes may not fit that schema
+                merged = writer.write(values, self._avro_saved)
                 if own.read(merged, writer) == vars(self):
                     return writer, merged
         return own, data
@@ -207,7 +277,7 @@ class AvroRecord:
 
     def __cleancut_to_json__(self) -> object:
         """Return plain data, for the HTTP API and for sinks."""
-        return msgspec.to_builtins(vars(self))
+        return msgspec.to_builtins(self._avro_schema.for_json(vars(self), self._avro_saved))
 
     @classmethod
     def __cleancut_from_json__(cls, plain: object) -> Self:
