@@ -1,5 +1,6 @@
 """The page's Sources view."""
 
+import re
 import sys
 from contextlib import ExitStack
 
@@ -22,8 +23,12 @@ async def main():
         for number in range(1234):
             source.append(number, split="<b>eu</b>")
         source.trim(5, split="<b>eu</b>")
+        source.append("{<i>oops", key="zoë", split="us")
+        source.append(b"\\x00\\xff", key="a customer whose key is longer than 32 bytes", split="us")
         print("ready", flush=True)
-        await shop.run()
+        while True:
+            source.append(1, split="us")
+            await asyncio.sleep(0.2)
 
 asyncio.run(main())
 """
@@ -43,3 +48,15 @@ def test_stopped_split_shows_its_lag_and_the_remedy(shop, tab):
     tab.open("sources")
     for text in ("<b>eu</b>", "stopped", "1,234", "cleancut sources continue orders"):
         tab.shows(text, tab.card("orders"))
+
+
+@pytest.mark.timeout(300)
+def test_rate_and_unreadable_records_are_shown(shop, tab):
+    tab.open("sources")
+    rates = tab.card("orders").locator("table").first.locator("td:nth-last-child(2)")
+    tab.expect(rates).to_have_text(["0", re.compile(r"^[1-7](\.\d)?$"), "0"])
+    tab.shows("2 unreadable records", tab.card("orders"))
+    tab.shows("{<i>oops", tab.item("orders", "zoë"))
+    tab.shows("00ff", tab.item("orders", "a customer whose key is longer than 32 bytes"))
+    tab.follow("Retry or drop")
+    tab.shows('key: "zoë"', tab.card("Dead letters"))

@@ -1,6 +1,7 @@
 // Renders application values, as an expandable tree or on one line.
 import { formatBytes, formatNumber, plural } from "./format.js";
 import { AgentLink, Facts, html } from "./parts.js";
+import { readableBody } from "./records.js";
 import { useState } from "./vendor/hooks.js";
 
 const ENTRIES = 100;
@@ -116,7 +117,7 @@ export function Message({ message, note, open: initiallyOpen = false }) {
     <details class="message" open=${open} onToggle=${(event) => setOpen(event.currentTarget.open)}>
       <summary>
         <strong>${message.type}</strong>
-        <span class="dim mono cut">${open ? "" : summarize(message.body)}</span>
+        <span class="dim mono cut">${open ? "" : summarize(readableBody(message))}</span>
         <span class="dim small">${note}</span>
       </summary>
       ${open && html`<${MessageBody} message=${message} />`}
@@ -126,7 +127,7 @@ export function Message({ message, note, open: initiallyOpen = false }) {
 
 export const MessageBody = ({ message, query }) => html`
   <div class="stack">
-    <${Tree} value=${message.body} />
+    <${Tree} value=${readableBody(message)} />
     <${Facts} of=${[
       ["From", html`<${AgentLink} id=${message.source} query=${query} />`],
       ["To", html`<${AgentLink} id=${message.target} query=${query} />`],

@@ -17,6 +17,7 @@ import {
   TaskLink,
   Time,
 } from "./parts.js";
+import { readableBody } from "./records.js";
 import { entriesOf, Message, Tree } from "./tree.js";
 import { useRef } from "./vendor/hooks.js";
 
@@ -210,7 +211,7 @@ function DeadLetter({ row, decide }) {
           action=${() => sendCommand("retry", "is given to its agent again")}
         >
           <p>${row.target} will handle this ${row.type} again, and call the steps that are not done yet.</p>
-          <${Tree} value=${row.body} />
+          <${Tree} value=${readableBody(row)} />
         <//>
         <${ActionButton}
           label="Drop"
@@ -219,7 +220,7 @@ function DeadLetter({ row, decide }) {
           action=${() => sendCommand("drop", "is dropped")}
         >
           <p>${row.target} will never handle this ${row.type}. Steps that it has done stay done.</p>
-          <${Tree} value=${row.body} />
+          <${Tree} value=${readableBody(row)} />
         <//>
       </div>
     <//>
