@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Coroutine, Iterable
+from contextlib import AbstractContextManager
 from typing import Any, Protocol, runtime_checkable
 
 from participant.agents.agent import Agent
@@ -35,6 +36,14 @@ class SourceHost(Protocol):
         """Whether this agent runs here now, and the participant takes input."""
         ...
 
+    def may_receive(self, reader: str) -> bool:
+        """Whether this worker owns a queue's reader, and is not handing it over."""
+        ...
+
+    def connected(self, reader: str) -> AbstractContextManager[None]:
+        """Delay a graceful shutdown, or a move of this reader, until its queue has got all acknowledgements."""
+        ...
+
     def call_later(self, seconds: float, callback: Callable[[], None]) -> Callable[[], None]:
         """Set a timer on the participant's clock. Returns a function that cancels it."""
         ...
@@ -47,12 +56,28 @@ class SourceHost(Protocol):
         """Wait while these kinds have a backlog or the outbox is full. `on_pause` gets the reason."""
         ...
 
+    def pause_reason(self, kinds: Collection[str]) -> str:
+        """Return why `wait_for_capacity` would wait now, or ""."""
+        ...
+
+    def blocked_by(self, agents: Collection[str]) -> str:
+        """Return why a split that has just fed these agents must pause, or ""."""
+        ...
+
     def ingest_nowait(self, agent: str, message: object) -> None:
         """As `Participant.ingest_nowait`."""
         ...
 
     async def ingest(self, agent: str, message: object, token: str) -> None:
         """As `Participant.ingest`."""
+        ...
+
+    def unique_key(self) -> str:
+        """Return a text that no other call returns."""
+        ...
+
+    async def wait_saved(self, rollbacks: int) -> bool:
+        """Wait until all that was ingested survives the loss of this worker. False if `rollbacks` has changed first."""
         ...
 
 

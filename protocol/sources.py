@@ -36,3 +36,5 @@ class SplitStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Records that wait in the broker, if it can tell."""
     detail: str = ""
     """Why it is not reading."""
+    risk: str = ""
+    """Why its broker may have dropped records."""

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
         Split as Split,
     )
     from cleancut.streams.redis_source import RedisSource as RedisSource
+    from cleancut.streams.sessions import Session as Session
     from participant.sources import SourceHost as SourceHost
 else:
     __getattr__, __dir__, __all__ = lazy_exports(
@@ -38,6 +39,7 @@ else:
             "cleancut.streams.mqtt_source": ("MqttSource",),
             "cleancut.streams.records": ("Batch", "Chunk", "Cursor", "Record", "RecordsGone", "Split"),
             "cleancut.streams.redis_source": ("RedisSource",),
+            "cleancut.streams.sessions": ("Session",),
             "participant.sources": ("SourceHost",),
         },
     )

@@ -1,7 +1,7 @@
 """The two kinds of source, and the connections that an implementation provides.
 
 A *log* can be read again from any position, so the position is agent state and rolls back with everything else.
-A *queue* forgets what is acknowledged, so its records become durable input first.
+A *queue* forgets what is acknowledged, so its records first become input that survives the loss of their worker.
 """
 
 from __future__ import annotations
@@ -91,7 +91,8 @@ class LogSource(BaseSource, ABC):
 
     Args:
         name: Unique in the cluster. Positions are saved under it, so a new name reads everything again.
-        route: Returns a record's agent and message, or None to skip it. If it raises, the record is a dead letter.
+        route: Returns a record's agent and message, or None to skip it. If it raises an `OSError`, as in an outage of a
+            service that it uses, the record waits. After any other error it is a dead letter.
         start: Where a new source starts. Splits that appear later always start at their earliest record.
         batch: Send each agent its messages of one read as one `Batch`.
         reroute: Deliver a record that is read again even if `route` now gives it to another agent or batch. Its steps

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Coroutine
+from collections.abc import Collection, Coroutine
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from cleancut.streams.readers import WHOLE_SOURCE
@@ -76,6 +76,27 @@ class Driver(ABC, Generic[S]):
         reader_class: Any = self.source.reader_class
         reader: Agent = reader_class(name, self)
         return reader
+
+    def note_sent(self, reader: str, agents: Collection[str]) -> None:
+        """Called by a reader that has sent messages to these agents."""
+        del reader
+        self.kinds.update([agent.partition("/")[0] for agent in agents])
+
+    def note_outage(self, reader: str, error: Exception) -> str:
+        """Called by a reader whose ``route`` has met an outage. Returns a description."""
+        detail = self.describe_outage(error)
+        if (condition := self._condition_of(reader)) is not None:
+            condition.set("unavailable", detail)
+        return detail
+
+    def describe_outage(self, error: Exception) -> str:
+        return (
+            f"a record waits, because its routing has raised {self.source.redactor.describe(error)}. "
+            "If the record is at fault, raise ValueError in its place"
+        )
+
+    @abstractmethod
+    def _condition_of(self, reader: str) -> Condition | None: ...
 
     def refresh(self) -> None:
         self._changed.set()

@@ -6,11 +6,10 @@ Every worker lists the splits, and follows those whose readers it hosts. Nothing
 from __future__ import annotations
 
 import asyncio
-from bisect import bisect_right
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, runtime_checkable
 
-from cleancut.streams.driver import RETRY_SECONDS, Condition, Driver, wait_for
+from cleancut.streams.driver import RETRY_SECONDS, Condition, Driver, log, wait_for
 from cleancut.streams.readers import Offer, Poll, Progress
 from cleancut.streams.records import Chunk, Cursor, RecordsGone, Split
 from cleancut.streams.routing import RoutedRead, safe_name
@@ -20,9 +19,10 @@ from protocol.errors import Overloaded, Refused
 from protocol.sources import SplitStatus
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Collection, Mapping
 
     from cleancut.streams.base import Log, LogSource
+    from cleancut.streams.plans import Plan
 
 _RECORDS_PER_TURN: Final = 1_000
 _BATCHED_RECORDS_PER_TURN: Final = 5_000
@@ -31,11 +31,19 @@ _POLL_AGAIN_SECONDS_MAX: Final = 60.0
 _RECHECK_GONE_SECONDS: Final = 30.0
 
 
+@runtime_checkable
+class _ReportsProgress(Protocol):
+    """A `Log` that tells its broker how far it was read, for other tools to show."""
+
+    async def advanced(self, split: str, cursor: Cursor) -> None: ...
+
+
 class _Remainder(NamedTuple):
     """Fetched records that the reader has left, because its read ended earlier before a rollback."""
 
-    after: Cursor
+    after: Cursor | None
     chunk: Chunk
+    gap_end: int | None
     offer_size: int
     """Offered records are routed, so offering all of them for each short read would take quadratic time."""
 
@@ -45,15 +53,6 @@ def _head(chunk: Chunk, count: int) -> Chunk:
         return chunk
     last = chunk.records[count - 1]
     return Chunk(chunk.records[:count], Cursor(last.position, last.offset))
-
-
-def _remainder(chunk: Chunk, cursor: Cursor | None) -> _Remainder | None:
-    if cursor is None:
-        return None
-    taken = bisect_right(chunk.records, cursor.offset, key=lambda record: record.offset)
-    if taken in {0, len(chunk.records)}:
-        return None
-    return _Remainder(cursor, Chunk(chunk.records[taken:], chunk.end), 2 * taken)
 
 
 class LogDriver(Driver["LogSource"]):
@@ -68,6 +67,8 @@ class LogDriver(Driver["LogSource"]):
         self.congestion = Condition(f"source {source.name}")
         """Why the line waits."""
         self._listed = asyncio.Event()
+        """Set while the end of every split is known."""
+        self._published: dict[str, Cursor] = {}
 
     @property
     def records_steps(self) -> bool:
@@ -79,8 +80,17 @@ class LogDriver(Driver["LogSource"]):
 
     async def ends(self) -> dict[str, Cursor]:
         """Return the end of each split, by reader."""
-        await self._listed.wait()
+        while not self._listed.is_set():
+            await self._listed.wait()
         return {self._reader_of(name): split.end for name, split in self.splits.items()}
+
+    def note_sent(self, reader: str, agents: Collection[str]) -> None:
+        super().note_sent(reader, agents)
+        if agents:
+            self.followers[reader].agents = agents
+
+    def _condition_of(self, reader: str) -> Condition | None:
+        return self.followers[reader].condition if reader in self.followers else None
 
     def _reader_of(self, split: str) -> str:
         return f"{self.source.reader_class.kind}/{safe_name(split)}"
@@ -103,22 +113,45 @@ class LogDriver(Driver["LogSource"]):
                     seconds = RETRY_SECONDS
                 else:
                     self._condition.set("reading")
-                    self._listed.set()
+                    if any(split.problem for split in self.splits.values()):
+                        self._listed.clear()
+                    else:
+                        self._listed.set()
                 if connection is not None:
+                    await self._publish_progress(host, connection)
                     await self._assign(host, connection)
                 await wait_for(host, self._changed, seconds)
         except asyncio.CancelledError:
+            if connection is not None:
+                await self._publish_progress(host, connection)
             await self._stop(list(self.followers))
             if connection is not None:
                 await self._close(connection)
             raise
 
+    async def _publish_progress(self, host: SourceHost, connection: Log) -> None:
+        if host.fork or not isinstance(connection, _ReportsProgress):
+            return
+        for follower in self.followers.values():
+            cursor = follower.cursor
+            if cursor is None or cursor == self._published.get(follower.split):
+                continue
+            try:
+                await connection.advanced(follower.split, cursor)
+            except Exception as error:  # noqa: BLE001 - reading does not depend on it
+                problem = self.source.redactor.describe(error)
+                log.warning("source %s cannot tell its broker its position: %s", self.source.name, problem)
+            self._published[follower.split] = cursor
+
     async def _assign(self, host: SourceHost, connection: Log) -> None:
         await self._stop([agent for agent, follower in self.followers.items() if not follower.is_current()])
-        for split in self.splits:
-            agent = self._reader_of(split)
+        for name, split in self.splits.items():
+            agent = self._reader_of(name)
             if agent not in self.followers and host.owns(agent):
-                self.followers[agent] = Follower(self, host, connection, split, agent)
+                self.followers[agent] = Follower(self, host, connection, name, agent)
+            if agent in self.followers:
+                problem = one_line(split.problem)
+                self.followers[agent].listing.set("unavailable" if problem else "reading", problem)
 
     async def _stop(self, agents: list[str]) -> None:
         tasks = [self.followers.pop(agent).task for agent in agents]
@@ -146,15 +179,24 @@ class Follower:
         self._agent = agent
         self._identity = driver.splits[split].identity
         self._rollbacks = host.rollbacks
-        self._condition = Condition(f"split {one_line(split)} of source {driver.source.name}")
+        self.condition = Condition(f"split {one_line(split)} of source {driver.source.name}")
+        self.listing = Condition(f"split {one_line(split)} of source {driver.source.name}")
+        """Whether the last listing had a problem with this split."""
+        self.agents: Collection[str] = ()
+        """Those that the last read has fed."""
         self.offer: Offer | None = None
         self.routed: RoutedRead | None = None
         """The offer's messages, once the reader has routed it."""
+        self._taken: int | None = None
         self._remainder: _Remainder | None = None
         self._progress: Progress | None = None
         self._awaits_report = False
         self._reported = asyncio.Event()
         self.task = asyncio.create_task(self._run(), name=f"read {agent}")
+
+    @property
+    def cursor(self) -> Cursor | None:
+        return None if self._progress is None else self._progress.cursor
 
     def is_current(self) -> bool:
         """Whether its cached position still holds. After a rollback, it would wait beyond records that are due."""
@@ -163,9 +205,11 @@ class Follower:
             return False
         return self._rollbacks == self._host.rollbacks and self._host.owns(self._agent)
 
-    def report(self, progress: Progress) -> None:
-        """Called by the reader at the end of its turn."""
+    def report(self, progress: Progress, taken: int | None) -> None:
+        """Called by the reader at the end of its turn. `taken` counts its records, if it has advanced by the offer."""
         self._progress = progress
+        if self._awaits_report:
+            self._taken = taken
         self.offer = None
         self.routed = None
         self._awaits_report = False
@@ -173,7 +217,7 @@ class Follower:
 
     async def _run(self) -> None:
         await self._poll_reader(None)
-        self._condition.set("reading")
+        self.condition.set("reading")
         while True:
             progress = self._progress
             assert progress is not None, "the reader has reported"
@@ -182,48 +226,77 @@ class Follower:
             except RecordsGone as gone:
                 await self._stop_at(gone, progress)
             except Exception as error:  # noqa: BLE001 - any failure of the broker's client is retried
-                self._condition.set("unavailable", self._driver.source.redactor.describe(error))
+                self.condition.set("unavailable", self._driver.source.redactor.describe(error))
                 await self._host.sleep(RETRY_SECONDS)
 
     async def _advance(self, progress: Progress) -> None:
         if progress.identity not in {None, self._identity}:
-            raise RecordsGone(f"{progress.identity} was replaced by {self._identity}")
+            raise RecordsGone(f"{progress.identity} was replaced by {self._identity}", reuses_positions=True)
         after = progress.cursor
         if self._remainder is not None and self._remainder.after == after:
-            chunk = self._remainder.chunk
-            offered = _head(chunk, self._remainder.offer_size)
+            _, chunk, gap_end, offer_size = self._remainder
+            offered = _head(chunk, offer_size)
         else:
-            chunk = offered = await self._read(after)
+            chunk, gap_end = await self._fetch(progress)
+            offered = chunk
+        self._remainder = None
         if not chunk.records and chunk.end == after:
             await self._host.sleep(RETRY_SECONDS)  # a connection that does not wait must not cause turns
             return
-        self._condition.set("reading")
-        async with self._driver.turnstile:
-            await self._host.wait_for_capacity(self._driver.kinds, self._driver.congestion.pause)
-        progress = await self._poll_reader(Offer(after, self._identity, offered))
-        if progress.plan and progress.cursor == after and chunk.records:
-            chunk = await self._extend(chunk, chunk.records[0].offset + progress.plan.span - 1)
-            progress = await self._poll_reader(Offer(after, self._identity, chunk, is_complete=True))
-        self._remainder = _remainder(chunk, progress.cursor)
+        await self._wait_for_capacity()
+        progress = await self._poll_reader(Offer(after, self._identity, offered, gap_end))
+        if progress.plan is not None and progress.cursor == after:
+            chunk = await self._extend(chunk, progress.plan)
+            progress = await self._poll_reader(Offer(after, self._identity, chunk, gap_end, is_complete=True))
+        self.condition.set("reading")  # after an outage inside `route`
+        if self._taken is not None and self._taken < len(chunk.records):
+            rest = Chunk(chunk.records[self._taken :], chunk.end)
+            gap_end = gap_end if progress.may_skip else None
+            self._remainder = _Remainder(progress.cursor, rest, gap_end, 2 * max(1, self._taken))
+
+    async def _fetch(self, progress: Progress) -> tuple[Chunk, int | None]:
+        """Read the next chunk, and `Offer.gap_end` if an operator has accepted a gap before it."""
+        try:
+            return await self._read(progress.cursor), None
+        except RecordsGone as gone:
+            if not progress.may_skip or gone.reuses_positions:
+                raise
+            chunk = await self._read(None) if gone.resume is None else Chunk([], gone.resume)
+        return chunk, chunk.records[0].offset - 1 if chunk.records else chunk.end.offset
+
+    async def _wait_for_capacity(self) -> None:
+        self.condition.set("reading")
+        while True:
+            async with self._driver.turnstile:
+                await self._host.wait_for_capacity(self._driver.kinds, self._driver.congestion.pause)
+            # This wait is outside of the line, because it concerns only this split.
+            reason = self._host.blocked_by(self.agents)
+            if not reason:
+                self.condition.set("reading")
+                return
+            self.condition.pause(reason)
+            await self._host.sleep(RETRY_SECONDS)
 
     async def _read(self, after: Cursor | None) -> Chunk:
         limit = _BATCHED_RECORDS_PER_TURN if self._driver.source.batch else _RECORDS_PER_TURN
-        if self._condition.state != "unavailable":
+        if self.condition.state != "unavailable":
             return await self._connection.read(self.split, after, limit)
         # A read of an idle split does not return, so one that has not failed for a while counts as a recovery.
-        cancel = self._host.call_later(2 * RETRY_SECONDS, lambda: self._condition.set("reading"))
+        cancel = self._host.call_later(2 * RETRY_SECONDS, lambda: self.condition.set("reading"))
         try:
             return await self._connection.read(self.split, after, limit)
         finally:
             cancel()
 
-    async def _extend(self, chunk: Chunk, last_offset: int) -> Chunk:
+    async def _extend(self, chunk: Chunk, plan: Plan) -> Chunk:
         """Fetch the rest of a read that was longer before a rollback."""
-        if chunk.end.offset >= last_offset:
+        if plan.count_in(chunk)[1]:
             return chunk
-        splits = await self._connection.splits()
-        while chunk.end.offset < min(last_offset, splits[self.split].end.offset):
-            more = await self._connection.read(self.split, chunk.end, last_offset - chunk.end.offset)
+        split = (await self._connection.splits())[self.split]
+        if split.problem:
+            raise ConnectionError(split.problem)
+        while chunk.end.offset < split.end.offset and not plan.count_in(chunk)[1]:
+            more = await self._read(chunk.end)
             if more.end == chunk.end:
                 await self._host.sleep(RETRY_SECONDS)
             chunk = Chunk([*chunk.records, *more.records], more.end)
@@ -231,12 +304,15 @@ class Follower:
 
     async def _stop_at(self, gone: RecordsGone, progress: Progress) -> None:
         if progress.may_skip:
-            await self._poll_reader(Offer(progress.cursor, self._identity, gone))
-            self._condition.set("reading")
-        elif self._condition.state != "stopped" and await self._poll_reader(None) != progress:
+            if gone.reuses_positions:
+                await self._poll_reader(Offer(progress.cursor, self._identity, gone))
+            else:
+                await self._host.sleep(RETRY_SECONDS)  # the gap has grown while it was being crossed
+            self.condition.set("reading")
+        elif self.condition.state != "stopped" and await self._poll_reader(None) != progress:
             return  # the reader has advanced on another worker
         else:
-            self._condition.set("stopped", one_line(str(gone)))
+            self.condition.set("stopped", one_line(str(gone)))
             await wait_for(self._host, self._reported, _RECHECK_GONE_SECONDS)
 
     async def _poll_reader(self, offer: Offer | None) -> Progress:
@@ -255,14 +331,17 @@ class Follower:
         return self._progress
 
     def status(self, source: Condition) -> SplitStatus:
-        cursor = None if self._progress is None else self._progress.cursor
+        cursor = self.cursor
         split = self._driver.splits.get(self.split)
+        problem = "" if split is None else split.problem
         lag = None
-        if cursor is not None and split is not None and source.state != "unavailable":
+        if cursor is not None and split is not None and source.state != "unavailable" and not problem:
             lag = max(0, split.end.offset - cursor.offset)
-        condition = self._condition
+        condition = self.condition
         if condition.state != "stopped" and source.state == "unavailable":
             condition = source
+        elif condition.state != "stopped" and problem:
+            condition = self.listing
         elif condition.state == "reading" and lag != 0 and self._driver.turnstile.locked():
             condition = self._driver.congestion
         return SplitStatus(

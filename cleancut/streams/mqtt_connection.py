@@ -62,6 +62,7 @@ class MqttConnection:
         self.failure = ""
         self.disconnect_code = 0
         """The reason code with which the connection has ended."""
+        self.is_resumed = False
         self.limits: Any = None
         """The properties of the broker's CONNACK."""
         self.client = client = Client(
@@ -73,10 +74,11 @@ class MqttConnection:
             client.username_pw_set(broker.username, broker.password or None)
         if broker.tls is not None:
             client.tls_set_context(broker.tls)
-        client.on_connect = lambda _client, _data, _flags, code, limits: self._connected(code, limits)
+        client.on_connect = lambda _client, _data, flags, code, limits: self._connected(flags, code, limits)
         client.on_disconnect = lambda _client, _data, _flags, code, _more: self._disconnected(code)
         client.on_publish = lambda _client, _data, packet, code, _more: self._acknowledged(packet, [code])
         client.on_subscribe = lambda _client, _data, packet, codes, _more: self._acknowledged(packet, codes)
+        client.on_unsubscribe = lambda _client, _data, packet, codes, _more: self._acknowledged(packet, codes)
 
     async def open(self, session: Properties | None = None) -> None:
         """Connect. With `session`, resume the client id's persistent session."""
@@ -87,10 +89,11 @@ class MqttConnection:
         self.client.loop_start()
         await self.wait(lambda: self.limits is not None)
 
-    def _connected(self, code: Any, limits: object) -> None:  # noqa: ANN401 - paho's types
+    def _connected(self, flags: Any, code: Any, limits: object) -> None:  # noqa: ANN401 - paho's types
         if code.is_failure:
             self._fail(f"refuses the MQTT 5 connection: {code}")
             return
+        self.is_resumed = flags.session_present
         self.limits = limits
         self.notify()
 
@@ -132,4 +135,5 @@ class MqttConnection:
         client.disconnect()
         await asyncio.to_thread(client.loop_stop)
         # Paho closes its sockets when it is deleted, which these reference cycles would delay.
-        client.on_connect = client.on_disconnect = client.on_publish = client.on_subscribe = client.on_message = None
+        client.on_connect = client.on_disconnect = client.on_publish = client.on_message = None
+        client.on_subscribe = client.on_unsubscribe = None

@@ -8,7 +8,7 @@ A reader never waits for the broker in a turn. Its driver fetches a chunk, leave
 reader ignores an offer that does not start at its own position.
 
 Two decisions must be the same after a rollback: where ``start="latest"`` is, and how a read is divided into messages
-(its `Plan`). They are steps, because the effect ledger does not roll back.
+(`cleancut.streams.plans`). They are steps, because the effect ledger does not roll back.
 """
 
 from __future__ import annotations
@@ -20,15 +20,17 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 from blake3 import blake3
 
+from cleancut.streams import legacy
+from cleancut.streams.plans import Plan
 from cleancut.streams.records import Chunk, Cursor, Record, RecordsGone
-from cleancut.streams.routing import Plan, Router, Unreadable
+from cleancut.streams.routing import Remains, Router, Unreadable
 from participant import Agent, Context, DeadLetter, handler, message, value
 from protocol.errors import NoHost
 from protocol.sources import READER_KIND_PREFIX, RECEIVED_TYPE, SKIP_TYPE
 
 if TYPE_CHECKING:
     from cleancut.streams.driver import Driver
-    from cleancut.streams.log_driver import LogDriver
+    from cleancut.streams.log_driver import Follower, LogDriver
     from cleancut.streams.queue_driver import QueueDriver
 
 WHOLE_SOURCE: Final = "+all"
@@ -49,6 +51,8 @@ class Propose(msgspec.Struct, frozen=True):
     """Proposes the plan of the next read. A plan from before a rollback takes precedence."""
 
     plan: Plan
+    is_chained: bool = False
+    """Whether it is recorded under the cursor. Otherwise see `cleancut.streams.legacy`."""
 
 
 @message("source.start")
@@ -72,6 +76,14 @@ class Received(msgspec.Struct, frozen=True):
     """Where it was routed on arrival. Erasure finds an agent's records by this field."""
 
 
+@message("source.subscribed")
+class Subscribed(msgspec.Struct, frozen=True):
+    """A queue's session is about to get these filters, or has only these."""
+
+    filters: list[str]
+    is_complete: bool = False
+
+
 class Progress(NamedTuple):
     """A copy of a `LogReader`'s state."""
 
@@ -88,6 +100,9 @@ class Offer(NamedTuple):
     after: Cursor | None
     identity: str
     found: Chunk | RecordsGone
+    """`RecordsGone` only if the split starts again, with positions that may have been used before."""
+    gap_end: int | None = None
+    """If deleted records lie between the cursor and the chunk: the offset of the last one."""
     is_complete: bool = False
     """No more records of the planned read exist."""
 
@@ -119,7 +134,10 @@ class LogReader(_Reader, kind="source", history=False):
     plan = value(Plan | None, default=None)
     """The recorded plan of the next read."""
     is_planning = value(bool, default=False)
+    is_chained = value(bool, default=False)
+    """Whether it is past all plans of data format 6."""
     may_skip = value(bool, default=False)
+    """An operator has accepted the loss of the deleted records that come next."""
     starts = value(dict[str, Cursor], default={})
     """Only in `WHOLE_SOURCE`: the first cursor of each reader, with ``start="latest"``."""
 
@@ -156,7 +174,12 @@ class LogReader(_Reader, kind="source", history=False):
         async def plan_read() -> Plan:
             return proposal.plan
 
-        self.plan = await ctx.step(plan_read, repeatable=True, intent=ctx.origin, diverged="replay")
+        plan = await ctx.step(plan_read, repeatable=True, intent=ctx.origin, diverged="replay")
+        if plan.end is not None and not proposal.is_chained:
+            self.is_chained = True
+            self._propose(ctx, plan)
+            return
+        self.plan = plan
         self.is_planning = False
         self._take_offer(ctx)
 
@@ -169,6 +192,17 @@ class LogReader(_Reader, kind="source", history=False):
     @handler
     def on_unreadable(self, ctx: Context, unreadable: Unreadable) -> None:
         self._route_again(ctx, self._driver, unreadable)
+
+    @handler
+    async def on_remains(self, ctx: Context, remains: Remains) -> None:
+        if not ctx.committed:
+            await ctx.commit()  # tells the operator's retry from this first attempt
+            raise LookupError(
+                f"the broker has deleted {remains.deleted} of the records of a batch that was delivered before. "
+                f"Retry to deliver the other {len(remains.records)}: its steps and outputs are not repeated, "
+                "but a step that took the whole batch must be settled. For agents without either, set reroute=True"
+            )
+        Router(ctx, self._driver).send_remains(remains)
 
     def _cursor(self) -> Cursor | None:
         return None if self.position is None else Cursor(self.position, self.offset)
@@ -186,51 +220,63 @@ class LogReader(_Reader, kind="source", history=False):
         if not self.split:
             self.split = follower.split
         offer = follower.offer
+        taken = None
         if offer is not None and offer.after == self._cursor():
             if isinstance(offer.found, RecordsGone):
-                self._skip(offer.found, offer.identity)
-            else:
-                self._take_chunk(ctx, offer, offer.found)
+                self._start_again(offer.found, offer.identity)
+            elif offer.gap_end is None or self.may_skip:
+                taken = self._take_chunk(ctx, follower, offer, offer.found)
         if not self.is_planning:
-            follower.report(Progress(self._cursor(), self.identity, self.records, self.plan, self.may_skip))
+            follower.report(Progress(self._cursor(), self.identity, self.records, self.plan, self.may_skip), taken)
 
-    def _skip(self, gone: RecordsGone, identity: str) -> None:
+    def _start_again(self, gone: RecordsGone, identity: str) -> None:
         if not self.may_skip:
             return
-        if identity != self.identity:
-            self.resets = 0
-        elif gone.reuses_positions:
-            self.resets += 1
+        self.resets = self.resets + 1 if identity == self.identity else 0
         self.identity = identity
         self._move_to(gone.resume)
 
-    def _take_chunk(self, ctx: Context, offer: Offer, chunk: Chunk) -> None:
+    def _take_chunk(self, ctx: Context, follower: Follower, offer: Offer, chunk: Chunk) -> int | None:
+        """Send the records of one read, and advance. Returns how many, or None if the read must wait."""
         self.identity = offer.identity
-        records, end = chunk
-        prefix = self._token_prefix()
         # Any record may have been read before a rollback, so its turn may take over that work's steps.
         ctx.taken_in = 0
         router = Router(ctx, self._driver)
-        follower = self._driver.followers[self.id]
-        if not records or not self._driver.plans_reads:
-            router.send_all(router.route_all(records), prefix)
+        count, end = len(chunk.records), chunk.end
+        if not self._driver.plans_reads:
+            router.send_all(router.route_all(chunk.records), self._token_prefix())
         elif self.plan is None:
-            follower.routed = router.plan(records)
-            self.is_planning = True
-            ctx.send_input(self.id, Propose(follower.routed.plan), f"{prefix}{records[0].position}+plan")
-            return
+            follower.routed = router.plan(chunk)
+            self._propose(ctx, follower.routed.plan, None if self.is_chained or not chunk.records else chunk)
+            return None
         elif follower.routed is not None and follower.routed.plan == self.plan:
-            router.send_all(follower.routed.deliveries, prefix)
+            router.send_all(follower.routed.deliveries, self._token_prefix())
         else:
-            last_offset = records[0].offset + self.plan.span - 1
-            if end.offset < last_offset and not offer.is_complete:
-                return
-            if records[-1].offset > last_offset:
-                records = [record for record in records if record.offset <= last_offset]
-                end = Cursor(records[-1].position, records[-1].offset)
-            router.send_as_planned(records, self.plan, prefix)
-        self.records += len(records)
+            count, is_whole = self.plan.count_in(chunk)
+            if not is_whole and not offer.is_complete:
+                return None
+            end = self._send_as_planned(router, self.plan, chunk, count)
+        self._driver.note_sent(self.id, router.agents)
+        self.records += count
         self._move_to(end)
+        # The chain may have several links within one gap.
+        self.may_skip = offer.gap_end is not None and not count and end.offset < offer.gap_end
+        return count
+
+    def _propose(self, ctx: Context, plan: Plan, unchained: Chunk | None = None) -> None:
+        self.is_planning = True
+        prefix = self._token_prefix()
+        if unchained is None:
+            ctx.send_input(self.id, Propose(plan, is_chained=True), f"{prefix}{self.position}+{self.offset}+next")
+        else:
+            ctx.send_input(self.id, Propose(plan), legacy.plan_token(prefix, unchained))
+
+    def _send_as_planned(self, router: Router, plan: Plan, chunk: Chunk, count: int) -> Cursor:
+        groups, end = plan.decoded_groups(), plan.end
+        if end is None:
+            groups, end = legacy.upgraded(groups, chunk, count)
+        router.send_as_planned(chunk.records[:count], groups, self._token_prefix())
+        return end
 
     def _token_prefix(self) -> str:
         prefix = self.id.removeprefix(READER_KIND_PREFIX).replace("/", ":")
@@ -242,16 +288,28 @@ class LogReader(_Reader, kind="source", history=False):
 class QueueReader(_Reader, kind="source", history=False):
     """Routes the records of a queue. The input log keeps them unrouted, so a restore applies a corrected route."""
 
+    filters = value(list[str], default=[])
+    """All that the broker's session may have, oldest first."""
+
     def __init__(self, name: str, driver: QueueDriver) -> None:
         super().__init__(name)
         self._driver = driver
 
     @handler
     def on_received(self, ctx: Context, received: Received) -> None:
-        Router(ctx, self._driver).send_or_set_aside(received.record, ctx.origin, received.agent)
+        router = Router(ctx, self._driver)
+        router.send_or_set_aside(received.record, ctx.origin, received.agent)
+        self._driver.note_sent(self.id, router.agents)
         self.position = received.record.position
         self.records += 1
         self._driver.report(self.position, self.records)
+
+    @handler
+    def on_subscribed(self, ctx: Context, subscribed: Subscribed) -> None:
+        earlier = list(self.filters)
+        kept = [] if subscribed.is_complete else earlier
+        self.filters = list(dict.fromkeys([*kept, *subscribed.filters]))
+        self._driver.report_filters(ctx.origin, earlier)
 
     @handler
     def on_poll(self, ctx: Context, _: Poll) -> None:

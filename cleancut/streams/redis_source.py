@@ -76,7 +76,8 @@ def _record(stream: str, offset: int, entry_id: bytes, fields: dict[bytes, bytes
     key = fields.pop(b"key", None)
     value = fields.pop(b"value", None)
     headers: dict[str, bytes | None] = {name.decode(errors="backslashreplace"): data for name, data in fields.items()}
-    return Record(key, value, stream, entry_id.decode(), offset, headers)
+    milliseconds = int(entry_id.partition(b"-")[0])
+    return Record(key, value, stream, entry_id.decode(), offset, headers, milliseconds / 1000)
 
 
 class _RedisLog:

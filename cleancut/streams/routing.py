@@ -3,10 +3,11 @@
 Each message's id derives from its record's *token*: source, split and position. Steps and outputs derive their ids
 from the message's and the agent's, so they are recognized when the record is read again, but only by the same agent
 and in the same batch. A `Plan` records both. A record that new code sends elsewhere is *rerouted*: it becomes a dead
-letter unless its source allows that.
+letter unless its source allows that. So do the `Remains` of a batch of which the broker has deleted records.
 
 A record that cannot be routed goes to a second agent, where it fails again and becomes a dead letter. An agent with
-too many dead letters stops, which must not happen to the reader.
+too many dead letters stops, which must not happen to the reader. An outage inside ``route`` is not the record's fault,
+so it fails the reader's whole turn, which is retried.
 """
 
 from __future__ import annotations
@@ -21,10 +22,13 @@ from zlib import crc32
 import msgspec
 from blake3 import blake3
 
-from cleancut.streams.records import Batch, Record, Route
+from cleancut.streams.plans import Group, Plan
+from cleancut.streams.records import Batch, Chunk, Record, Route
 from participant import Context, message
+from participant.agents.failures.policies import Outage
 from protocol.errors import LimitExceeded, NoHost
 from protocol.ids import agent_id
+from protocol.outages import is_outage
 
 if TYPE_CHECKING:
     from cleancut.streams.driver import Driver
@@ -52,21 +56,22 @@ class Unreadable(msgspec.Struct, frozen=True):
         return Unreadable(excerpt, self.token, "the record is too large to keep: publish a smaller one, and drop this")
 
 
+@message("source.remains")
+class Remains(msgspec.Struct, frozen=True):
+    """What the broker still has of a batch that was read before."""
+
+    records: list[Record]
+    token: str
+    """That of the whole batch."""
+    deleted: int
+
+
 class Delivery(msgspec.Struct, gc=False):
     """An encoded message, and the records that it was made from. An unreadable record has no agent."""
 
     records: list[Record]
     agent: str = ""
     message: object = None
-
-
-class Plan(msgspec.Struct, frozen=True):
-    """How one read was divided into messages."""
-
-    span: int
-    """The number of offsets from its first record to its last."""
-    groups: bytes
-    """For each message, a checksum of its agent and its records' offsets from the first, in MessagePack."""
 
 
 class RoutedRead(msgspec.Struct):
@@ -77,11 +82,13 @@ class RoutedRead(msgspec.Struct):
 
 
 def agent_of(route: Route, record: Record) -> str:
-    """Return a record's agent, or "" if it is skipped or unreadable."""
+    """Return a record's agent, or "" if it is skipped or unreadable. Raises an outage."""
     try:
         return agent_id(_pair(route(record))[0])
-    except Exception:  # noqa: BLE001 - the reader's turn reports it
-        return ""
+    except Exception as error:
+        if is_outage(error):
+            raise
+        return ""  # the reader's turn reports it
 
 
 def safe_name(text: str) -> str:
@@ -103,6 +110,17 @@ def _pair(routed: object) -> tuple[str, object]:
     raise TypeError(f'route must return ("kind/name", message) or None, got {routed!r:.80}')
 
 
+def _token_of(prefix: str, positions: Sequence[int | str]) -> str:
+    if len(positions) == 1:
+        return f"{prefix}{positions[0]}"
+    # A batch with other records must have another id, or sinks would drop its outputs as duplicates.
+    return f"{prefix}{positions[0]}+{blake3(msgspec.msgpack.encode(positions)).hexdigest(length=8)}"
+
+
+def _checksum(agent: str) -> int:
+    return crc32(agent.encode())
+
+
 def _batch_of(items: list[Any]) -> object:
     generic: Any = Batch
     return generic[type(items[0])](items)
@@ -117,6 +135,8 @@ class Router:
         self._route = driver.source.route
         self._batch = driver.source.batch
         self._may_reroute = driver.source.reroute
+        self.agents: set[str] = set()
+        """Those that have got a message."""
 
     def send(self, record: Record, token: str) -> None:
         """Send one record, or raise why it is unreadable."""
@@ -134,60 +154,77 @@ class Router:
             else:
                 self._set_aside(Unreadable(record, token, is_rerouted=True))
         except Exception as error:  # noqa: BLE001 - the user's route may raise anything
-            self._raise_if_host_is_expected(error)
+            self._raise_if_temporary(error)
             self._set_aside(Unreadable(record, token))
+
+    def send_remains(self, remains: Remains) -> None:
+        """Send them as the batch that they are from, so that its steps and outputs are recognized."""
+        deliveries = self._route_batches(remains.records)
+        if len(deliveries) != 1 or not deliveries[0].agent:
+            raise ValueError("route no longer gives these records to one agent in one batch: route them as before")
+        self._send(deliveries[0], remains.token)
 
     def route_all(self, records: Sequence[Record]) -> list[Delivery]:
         """Make the messages for some records, without sending them."""
         return self._route_batches(records) if self._batch else self._route_each(records)
 
-    def plan(self, records: Sequence[Record]) -> RoutedRead:
+    def plan(self, chunk: Chunk) -> RoutedRead:
         """Route the records of one read, and describe the result."""
-        deliveries = self.route_all(records)
-        first = records[0].offset
-        groups = [
-            (crc32(delivery.agent.encode()), [record.offset - first for record in delivery.records])
+        deliveries = self.route_all(chunk.records)
+        groups: list[Group] = [
+            (_checksum(delivery.agent), [record.position for record in delivery.records])
             for delivery in deliveries
             if delivery.agent
         ]
-        return RoutedRead(Plan(records[-1].offset - first + 1, msgspec.msgpack.encode(groups)), deliveries)
+        if sum([len(positions) for _, positions in groups]) < len(chunk.records):
+            routed = {position for _, positions in groups for position in positions}
+            groups.append((None, [record.position for record in chunk.records if record.position not in routed]))
+        return RoutedRead(Plan.of(groups, chunk.end), deliveries)
 
     def send_all(self, deliveries: list[Delivery], prefix: str) -> None:
         """Send routed messages. `prefix` and a record's position make its token."""
         for delivery in deliveries:
             records = delivery.records
-            token = f"{prefix}{records[0].position}"
+            token = _token_of(prefix, [record.position for record in records])
             if not delivery.agent:
                 self._set_aside(Unreadable(records[0], token))
                 continue
-            if len(records) > 1:
-                # A batch with other records must have another id, or sinks would drop its outputs as duplicates.
-                positions = msgspec.msgpack.encode([record.position for record in records])
-                token += f"+{blake3(positions).hexdigest(length=8)}"
             try:
                 self._send(delivery, token)
             except (LimitExceeded, NoHost):
                 for record in records:
                     self.send_or_set_aside(record, f"{prefix}{record.position}")
 
-    def send_as_planned(self, records: Sequence[Record], plan: Plan, prefix: str) -> None:
+    def send_as_planned(self, records: Sequence[Record], groups: Sequence[Group], prefix: str) -> None:
         """Send records that are read again, in the messages of their first read."""
-        remaining = {record.offset - records[0].offset: record for record in records}
+        remaining = {record.position: record for record in records}
         deliveries = []
-        for checksum, offsets in msgspec.msgpack.decode(plan.groups):
-            group = [remaining.pop(offset) for offset in offsets if offset in remaining]
-            for delivery in self.route_all(group):
-                is_same = crc32(delivery.agent.encode()) == checksum and len(delivery.records) == len(offsets)
-                is_unreadable = not delivery.agent and len(offsets) == 1
-                if is_same or is_unreadable or self._may_reroute:
-                    deliveries.append(delivery)
-                    continue
-                for record in delivery.records:
-                    self._set_aside(Unreadable(record, f"{prefix}{record.position}", is_rerouted=True))
+        for checksum, positions in groups:
+            if checksum is not None:
+                found = [remaining.pop(position) for position in positions if position in remaining]
+                deliveries += self._route_again(found, checksum, positions, prefix)
         # These were skipped or unreadable. Each goes alone, with the id that a retry of its dead letter has had.
         deliveries += self._route_each(list(remaining.values()))
         deliveries.sort(key=lambda delivery: delivery.records[0].offset)
         self.send_all(deliveries, prefix)
+
+    def _route_again(self, found: list[Record], checksum: int, planned: list[int | str], prefix: str) -> list[Delivery]:
+        """Route the records of one planned message. Sets aside those whose steps or outputs could happen again."""
+        deliveries = self.route_all(found)
+        if self._may_reroute:
+            return deliveries
+        safe = []
+        for delivery in deliveries:
+            is_same = _checksum(delivery.agent) == checksum and len(delivery.records) == len(found)
+            is_unreadable = not delivery.agent and len(planned) == 1
+            if is_unreadable or (is_same and len(found) == len(planned)):
+                safe.append(delivery)
+            elif is_same:
+                remains = Remains(found, _token_of(prefix, planned), len(planned) - len(found))
+                self._set_aside_remains(remains, prefix)
+            else:
+                self._set_aside_rerouted(delivery.records, prefix)
+        return safe
 
     def _route_one(self, record: Record) -> Delivery | None:
         routed = self._route(record)
@@ -203,7 +240,7 @@ class Router:
                 if delivery := self._route_one(record):
                     deliveries.append(delivery)
             except Exception as error:  # noqa: BLE001 - the user's route may raise anything
-                self._raise_if_host_is_expected(error)
+                self._raise_if_temporary(error)
                 deliveries.append(Delivery([record]))
         return deliveries
 
@@ -218,7 +255,8 @@ class Router:
                     continue
                 agent, content = routed
                 group = by_agent.get(agent)
-            except Exception:  # noqa: BLE001 - the user's route may raise anything
+            except Exception as error:  # noqa: BLE001 - the user's route may raise anything
+                self._raise_if_temporary(error)
                 deliveries.append(Delivery([record]))
                 continue
             if group is None:
@@ -244,11 +282,25 @@ class Router:
 
     def _send(self, delivery: Delivery, token: str) -> None:
         self._ctx.send_input(delivery.agent, delivery.message, token)
-        self._driver.kinds.add(delivery.agent.partition("/")[0])
+        self.agents.add(delivery.agent)
 
-    def _raise_if_host_is_expected(self, error: Exception) -> None:
-        if isinstance(error, NoHost) and (error.code != "unknown-kind" or self._driver.expects_hosts):
-            raise error  # the whole turn is retried when the host has joined, which keeps the order
+    def _raise_if_temporary(self, error: Exception) -> None:
+        """Fail the whole turn for an error that will pass. It is then retried, which keeps the order."""
+        if isinstance(error, NoHost):
+            if error.code != "unknown-kind" or self._driver.expects_hosts:
+                raise error
+        elif is_outage(error):
+            raise Outage(self._driver.note_outage(self._ctx.self_id, error)) from None
+
+    def _set_aside_rerouted(self, records: Sequence[Record], prefix: str) -> None:
+        for record in records:
+            self._set_aside(Unreadable(record, f"{prefix}{record.position}", is_rerouted=True))
+
+    def _set_aside_remains(self, remains: Remains, prefix: str) -> None:
+        try:
+            self._ctx.send_input(dead_letter_agent(self._ctx.self_id), remains, f"{remains.token}+remains")
+        except LimitExceeded:
+            self._set_aside_rerouted(remains.records, prefix)
 
     def _set_aside(self, unreadable: Unreadable) -> None:
         agent = dead_letter_agent(self._ctx.self_id)

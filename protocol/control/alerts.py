@@ -55,8 +55,12 @@ MISSING_AGENT: Final = "missing-agent"
 """Messages wait for an agent that nobody hosts."""
 OUTPUT_IN_DOUBT: Final = "output-in-doubt"
 """An output was recently set aside, and its sink cannot determine whether it took effect."""
+UNDERREPLICATED_JOURNAL: Final = "underreplicated-journal"
+"""The journal of a Kafka sink has fewer replicas than its topic."""
 RECORDS_GONE: Final = "records-gone"
 """A split of a source has stopped, because its broker has deleted records that were not read."""
+RECORDS_AT_RISK: Final = "records-at-risk"
+"""The broker of a source may drop records without notice, or may have done so lately."""
 SOURCE_UNAVAILABLE: Final = "source-unavailable"
 """A source cannot be read."""
 UNDONE_CALLS: Final = "undone-calls"
@@ -93,6 +97,7 @@ KINDS: Final = (
     DEAD_LETTERS,
     OUTPUT_IN_DOUBT,
     RECORDS_GONE,
+    RECORDS_AT_RISK,
     SOURCE_UNAVAILABLE,
     GAP,
     LOST_INPUT,
@@ -108,6 +113,7 @@ KINDS: Final = (
     INCOMPLETE_HISTORY,
     SAVEPOINT_INPUT,
     ASYNC_STANDBY,
+    UNDERREPLICATED_JOURNAL,
     RETRYING,
 )
 """All kinds, the most urgent first."""

@@ -29,6 +29,7 @@ from protocol.control.alerts import (
     OUTPUT_IN_DOUBT,
     PAUSED_LIMIT,
     PROGRAM_MISTAKE,
+    RECORDS_AT_RISK,
     RECORDS_GONE,
     RETRYING,
     RULE_BROKEN,
@@ -37,6 +38,7 @@ from protocol.control.alerts import (
     SOURCE_UNAVAILABLE,
     STOPPED,
     SUSPENDED,
+    UNDERREPLICATED_JOURNAL,
     UNDONE_CALLS,
     UNREACHABLE_PEER,
     UNSAVED_FILES,
@@ -132,6 +134,11 @@ _TEXTS: Final = {
         "splits stopped at deleted records",
         "to accept the loss and read what is left, run `cleancut sources continue {agent}`",
     ),
+    RECORDS_AT_RISK: AlertText(
+        "source may be missing records",
+        "sources may be missing records",
+        "the broker's log says whether it has dropped messages: if so, have them published again",
+    ),
     SOURCE_UNAVAILABLE: AlertText(
         "split of a source cannot be read",
         "splits of sources cannot be read",
@@ -153,6 +160,12 @@ _TEXTS: Final = {
         "participant's commits wait for no standby",
         "participants' commits wait for no standby",
         "a failover may lose what was acknowledged: set synchronous_standby_names, and synchronous_commit=on",
+    ),
+    UNDERREPLICATED_JOURNAL: AlertText(
+        "sink's journal has too few replicas",
+        "sinks' journals have too few replicas",
+        "the loss of a broker may stop the sink or repeat outputs: add replicas with kafka-reassign-partitions.sh, "
+        "and do not delete the journal",
     ),
     LOST_INPUT: AlertText(
         "participant may have lost input",
@@ -261,7 +274,7 @@ def alert(participant: str, reported: Alert) -> dict[str, Any]:
         name=shlex.quote(reported.detail.partition(" ")[0]),  # of a rule or a limit
     )
     return {
-        # disk-full, database-away, blocked-loop, unreachable-peer, not-joined, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, dead-letters, output-in-doubt, records-gone, source-unavailable, gap, lost-input, undone-calls, deadlock, suspended, missing-agent, held-message, paused-limit, max-steps, program-mistake, unsaved-files, incomplete-history, savepoint-input, async-standby or retrying  # noqa: E501, RUF100 - the docs generator reads one line
+        # disk-full, database-away, blocked-loop, unreachable-peer, not-joined, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, dead-letters, output-in-doubt, records-gone, records-at-risk, source-unavailable, gap, lost-input, undone-calls, deadlock, suspended, missing-agent, held-message, paused-limit, max-steps, program-mistake, unsaved-files, incomplete-history, savepoint-input, async-standby, underreplicated-journal or retrying  # noqa: E501, RUF100 - the docs generator reads one line
         "kind": reported.kind,
         "participant": participant,  # the reporting participant
         "agent": reported.agent or None,  # the affected agent, if any

@@ -170,6 +170,7 @@ def _reason(error: BaseException) -> str:
 _OUTBOX_BACKOFF: Final = Backoff(first=60.0, maximum=60.0, jitter=DEFAULT_JITTER)
 """Only a fallback: the wait ends as soon as the outbox has room."""
 _CAUSES_MAX: Final = 16
+_OUTAGE_PAUSE_NS: Final = NS_PER_SECOND
 
 
 def _outbox_full_in(error: BaseException | None) -> OutboxFull | None:
@@ -184,6 +185,10 @@ def _outbox_full_in(error: BaseException | None) -> OutboxFull | None:
 def is_backpressure(error: BaseException) -> bool:
     """Whether an attempt has failed only because an outbox is full, or a target has no host yet."""
     return isinstance(error, NoHost) or _outbox_full_in(error) is not None
+
+
+class Outage(SnapshotError):
+    """A service that a handler needs is down. The message is retried until it is back, whatever the failure policy."""
 
 
 class Unhandled(SnapshotError):
@@ -208,6 +213,8 @@ def decide(
         # This is backpressure, and not the message's fault. The count does not grow, so the attempts never run out.
         pause = _OUTBOX_BACKOFF.wait_ns(1, message.id)
         return RetryAfter(at=now + pause, attempt=max(1, attempt - 1), reason=describe(full))
+    if isinstance(error, Outage):
+        return RetryAfter(at=now + _OUTAGE_PAUSE_NS, attempt=max(1, attempt - 1), reason=str(error))
     if isinstance(error, Unhandled):
         return DeadLettered(agent=agent, message=message, data=data, reason=str(error), attempts=attempt, at=now)
     reason = _reason(error)

@@ -426,7 +426,7 @@ async def test_outside_input_is_refused_when_too_much_is_in_flight() -> None:
     thinker = Thinker("main")
     async with Cluster(thinker) as cluster:
         participant = cluster.participant_of("thinker/main")
-        participant._driver.input._backpressure._bytes_max = 1_000
+        participant._driver.input.backpressure.bytes_max = 1_000
         for _ in range(7):
             participant.ingest_nowait("thinker/main", Note("x" * 90))
         with pytest.raises(Overloaded, match="the limit is 1000"):
@@ -445,7 +445,7 @@ async def test_outside_input_to_agents_that_nobody_hosts_is_bounded(monkeypatch:
             participant.ingest_nowait("account/nobody", Pay(1))
         with pytest.raises(Overloaded, match="nobody hosts account/nobody"):
             participant.ingest_nowait("account/nobody", Pay(1))
-        participant._driver.input._backpressure._bytes_max = 1
+        participant._driver.input.backpressure.bytes_max = 1
         participant.ingest_nowait("account/main", Pay(1))  # what waits for nobody does not block other input
         with pytest.raises(Overloaded, match="in flight"):
             participant.ingest_nowait("account/main", Pay(1))

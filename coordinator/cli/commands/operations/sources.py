@@ -37,6 +37,9 @@ def sources(session: Session) -> None:
         say("no running worker reports a source; `cleancut epoch show latest` has the saved positions")
     for detail in dict.fromkeys(f"{split['source']}: {split['detail']}" for split in splits if split["detail"]):
         note(detail)
+    for split in splits:
+        if split.get("risk"):
+            note(f"{split['source']}: {split['risk']}")
     for source in dict.fromkeys(split["source"] for split in splits if split["state"] == "stopped"):
         note(f"to accept the loss and read what is left: `cleancut sources continue {shlex.quote(source)}`")
     if document["unknown"]:

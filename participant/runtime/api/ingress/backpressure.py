@@ -17,6 +17,8 @@ from protocol.ids import AgentId
 from protocol.limits import UNROUTED_BYTES_MAX, UNROUTED_MESSAGES_MAX
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     from participant.runtime.execution.turns.scheduler import TurnScheduler
     from participant.runtime.shared.core import Core
 
@@ -32,7 +34,7 @@ class Backpressure:
     def __init__(self, core: Core, *, scheduler: TurnScheduler, bytes_max: int) -> None:
         self._core = core
         self._scheduler = scheduler
-        self._bytes_max = bytes_max
+        self.bytes_max = bytes_max
         self._held: dict[str, int] = {}
         """Held bytes by agent. The agents of an unreachable participant are counted under its id."""
         self._held_bytes = 0
@@ -51,7 +53,7 @@ class Backpressure:
             waiting = f"{backlog.senders.total()} messages of {backlog.size} bytes"
             raise Overloaded(f"nobody hosts {agent}, and {waiting} are already waiting for it")
         in_flight = core.machine.outgoing_bytes + router.unrouted_bytes + self._scheduler.queue.mailbox_bytes
-        limit = self._bytes_max
+        limit = self.bytes_max
         if core.roster.backlog.size >= UNROUTED_BYTES_MAX + 3 * limit:
             self._check_backlog(agent)
         if in_flight <= limit:
@@ -63,7 +65,7 @@ class Backpressure:
             agent = host
         own = self._held.get(agent, 0)
         held_for_others = self._held_bytes - own
-        held_limit = UNROUTED_BYTES_MAX + 2 * limit
+        held_limit = self.held_bytes_max
         if in_flight - min(held_for_others, held_limit) <= limit and own * _SHARES <= max(
             0, held_limit - held_for_others
         ):
@@ -74,11 +76,21 @@ class Backpressure:
             reason += f". {self._held[cause]} of them wait for {cause}, {self._why(cause)}; see `cleancut doctor`"
         raise Overloaded(reason)
 
+    @property
+    def held_bytes_max(self) -> int:
+        """Beyond this total, held messages count against all input."""
+        return UNROUTED_BYTES_MAX + 2 * self.bytes_max
+
+    def held(self) -> Collection[str]:
+        """Return the agents, and the unreachable participants, whose messages are held."""
+        self._count()
+        return self._held.keys()
+
     def _check_backlog(self, agent: str) -> None:
         """Refuse input for the kinds that have filled the backlog. Others, such as a chat, still get through."""
         kind = agent.partition("/")[0]
         size = self._core.roster.backlog.bytes_by_kind[kind]
-        if size * _SHARES > self._bytes_max:
+        if size * _SHARES > self.bytes_max:
             raise Overloaded(
                 f"{size} bytes of messages wait for agents of kind {kind} at {self._core.id}; "
                 "retry when the backlog has shrunk, or raise in_flight_bytes_max"

@@ -112,7 +112,7 @@ class InputGate:
         self._core = core
         self._session_confirmed = session_confirmed
         self._program = program
-        self._backpressure = backpressure
+        self.backpressure = backpressure
         self._turn_log = turn_log
         self._about = about
         self._repeated = repeated
@@ -126,6 +126,8 @@ class InputGate:
         """The participant is leaving, and takes no new input."""
         self.taking = 0
         """Inputs that were let in, and wait for the log."""
+        self.open_queues: set[str] = set()
+        """The readers whose queues may still lack acknowledgements. They must not leave before that."""
         self._ids = process_message_ids(boot_id)
         """Generates the message ids of inputs without an idempotency key."""
         self.renames: Mapping[str, str] = {}
@@ -230,6 +232,10 @@ class InputGate:
         if named:
             self._enter_volatile(target, CANCEL_TYPE, SIGNAL, encode(named), by)
 
+    def unique_key(self) -> str:
+        """Return an idempotency key that no other input has."""
+        return next(self._ids).hex()
+
     def has_received(self, token: str) -> bool:
         """Whether an agent here has received an input with this idempotency key."""
         return self._received_digest(token_message_id(token_hash(self._core.cluster_identity(), token))) is not None
@@ -241,7 +247,7 @@ class InputGate:
     def take_volatile(self, agent: str, message: object, headers: Headers = ()) -> None:
         """See `Participant.ingest_nowait`."""
         self._require_accepting()
-        self._backpressure.require_capacity(agent)
+        self.backpressure.require_capacity(agent)
         name, version, body = self._program.registry.encode(message)
         self._enter_volatile(agent, name, version, body, headers)
 
@@ -346,7 +352,7 @@ class InputGate:
     def _require_capacity(self, agent: str) -> None:
         """Raise if no input can be taken now. This comes first, so that a refused input has had no effect."""
         self._require_accepting()
-        self._backpressure.require_capacity(agent)
+        self.backpressure.require_capacity(agent)
 
     def _require_accepting(self) -> None:
         core = self._core

@@ -146,6 +146,7 @@ class Departure:
                 if handle_messages and not self._scheduler.paused:
                     await self._handle_messages(until.messages)
                 await self._finish_steps(drain, until.steps)
+                await self._until(lambda: not self._gate.open_queues, until.steps)
                 await self._until(self._strands_no_messages, until.steps)
                 await self.save_outside_edits(None, until.outputs)
                 await self._file_agents(until.steps)
@@ -250,6 +251,10 @@ class Departure:
         soon = asyncio.get_running_loop().time() + _FOLLOW_UP_SECONDS
         await self._until(lambda: not scheduler.active or scheduler.executor.turns >= goal, deadline)
         await self._until(lambda: not scheduler.active, min(soon, deadline))
+
+    def has_open_queue(self, shards: Shards) -> bool:
+        """Whether a source's reader in these shards still has acknowledgements to finish."""
+        return any(reader in shards for reader in self._gate.open_queues)
 
     async def save_outside_edits(self, shards: Shards | None, deadline: float) -> None:
         """Save external edits to the workspaces of these shards (None: all), so that they move with the agents."""

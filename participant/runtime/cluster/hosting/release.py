@@ -205,6 +205,7 @@ class ShardRelease(Part):
         """Hand over those of the chosen shards that become ready within one round."""
         scheduler = self._scheduler
         scheduler.hold(chosen)
+        await self._wait_queues_closed(chosen)
         await self._wait_idle(chosen)
         await self._departure.save_outside_edits(chosen, asyncio.get_running_loop().time() + LEAVE_SECONDS)
         chosen -= self._busy(chosen)
@@ -222,6 +223,13 @@ class ShardRelease(Part):
             self._gone.clear()
             self._core.feed(ReleaseRequested(shards=chosen, shared_ledger=not self._departure.has_own_ledger))
             await self._gone.wait()
+
+    async def _wait_queues_closed(self, shards: Shards) -> None:
+        """The next host would get the unacknowledged records again, and count those without a key twice."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + LEAVE_SECONDS
+        while self._departure.has_open_queue(shards) and loop.time() < deadline:  # noqa: ASYNC110 - as `_wait_idle`
+            await asyncio.sleep(_POLL_SECONDS)
 
     async def _wait_idle(self, shards: Shards) -> None:
         loop = asyncio.get_running_loop()

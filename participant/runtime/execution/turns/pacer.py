@@ -81,8 +81,8 @@ class Pacer:
         self._start()
 
     def overloaded_elsewhere(self) -> set[str]:
-        """Return the kinds for which peers report a load."""
-        return {name.partition("/")[0] for _, loads in self._remote.values() for name in loads}
+        """Return the kinds and agents for which peers report a load."""
+        return {name for _, loads in self._remote.values() for name in loads}
 
     def _start(self) -> None:
         if self._timer is None:

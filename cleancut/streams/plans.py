@@ -1,0 +1,54 @@
+"""Plans: how each read of a log was divided into messages. No I/O.
+
+A plan is recorded under the cursor before its read, and holds the cursor after it. So the plans of a split form a
+chain, which a reader follows after a rollback, whichever records the broker still has. Every move of the cursor is a
+link, also one that passes only transaction markers or deleted records.
+
+A broker deletes records, but never inserts one. So what is read again is a subsequence of a plan's members, and a
+record that is no member lies beyond the plan's end. Positions need no order.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, TypeAlias
+
+import msgspec
+
+from cleancut.streams.legacy import count_by_span
+from cleancut.streams.records import Chunk, Cursor
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+Group: TypeAlias = tuple[int | None, list[int | str]]
+"""A checksum of a message's agent, and its records' positions. Skipped and unreadable records have no checksum."""
+
+
+class Plan(msgspec.Struct, frozen=True):
+    """How one read was divided into messages."""
+
+    span: int = 0
+    """Only in data format 6: see `cleancut.streams.legacy`."""
+    groups: bytes = b""
+    """Each `Group`, in MessagePack."""
+    end: Cursor | None = None
+    """Where the next read starts. None in data format 6."""
+
+    @classmethod
+    def of(cls, groups: Sequence[Group], end: Cursor) -> Plan:
+        return cls(groups=msgspec.msgpack.encode(groups), end=end)
+
+    def decoded_groups(self) -> list[Group]:
+        groups: list[Group] = msgspec.msgpack.decode(self.groups)
+        return groups
+
+    def count_in(self, chunk: Chunk) -> tuple[int, bool]:
+        """Return how many leading records of a chunk belong to this plan, and whether no member can follow them."""
+        records = chunk.records
+        if self.end is None:
+            return count_by_span(self.span, chunk)
+        members = {position for _, positions in self.decoded_groups() for position in positions}
+        found = [index for index, record in enumerate(records) if record.position in members]
+        count = found[-1] + 1 if found else 0
+        has_passed_end = count < len(records) or chunk.end.position == self.end.position
+        return count, has_passed_end or len(found) == len(members)

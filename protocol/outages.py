@@ -1,0 +1,43 @@
+"""Tells an outage of a service, such as a schema registry, from a bad record, when a user's function raises.
+
+That function is a source's ``route`` or ``token``, or a sink's ``encode``. An outage is waited for, so the order is
+kept. A bad record is set aside, so the later ones continue.
+"""
+
+from __future__ import annotations
+
+from gzip import BadGzipFile
+from http import HTTPStatus
+from typing import Final
+
+_ABOUT_THE_RECORD: Final = (ValueError, BadGzipFile, FileNotFoundError, IsADirectoryError, NotADirectoryError)
+"""Errors that say "this is malformed" or "there is no such thing", even if they are an `OSError`."""
+_DECODER_TEXTS: Final = ("Invalid data stream", "cannot identify image file")
+"""bz2 and Pillow report malformed data with these."""
+_TEMPORARY_STATUSES: Final = frozenset(
+    {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS}
+)
+_CAUSES_MAX: Final = 16
+
+
+def is_outage(error: BaseException) -> bool:
+    """Whether an error is an `OSError` that is not the record's fault, or a library's wrapper around one."""
+    cause: BaseException | None = error
+    for _ in range(_CAUSES_MAX):
+        if cause is None or _blames_the_record(cause):
+            return False
+        # Only a network error counts behind a wrapper, since a parser may wrap any `OSError`.
+        if isinstance(cause, OSError if cause is error else ConnectionError | TimeoutError):
+            return True
+        cause = cause.__cause__ or cause.__context__
+    return False
+
+
+def _blames_the_record(error: BaseException) -> bool:
+    if isinstance(error, _ABOUT_THE_RECORD) or str(error).startswith(_DECODER_TEXTS):
+        return True
+    # The errors of urllib have `status`, and those of requests have `response`.
+    status = getattr(error, "status", None) or getattr(getattr(error, "response", None), "status_code", None)
+    if not isinstance(status, int) or status in _TEMPORARY_STATUSES:
+        return False
+    return status < HTTPStatus.INTERNAL_SERVER_ERROR
