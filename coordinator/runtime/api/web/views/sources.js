@@ -1,7 +1,20 @@
 // The sources, each with the position, rate and lag of its splits, and the records that could not be read.
 import { useApi, v1 } from "../api.js";
 import { formatNumber, plural } from "../format.js";
-import { agentRoute, Badge, Card, Empty, ErrorNote, Heading, html, Loaded, Note, routeTo, Table, Time } from "../parts.js";
+import {
+  agentRoute,
+  Badge,
+  Card,
+  Empty,
+  ErrorNote,
+  Heading,
+  html,
+  Loaded,
+  Note,
+  routeTo,
+  Table,
+  Time,
+} from "../parts.js";
 import { readableBody } from "../records.js";
 import { summarize } from "../tree.js";
 import { useRef } from "../vendor/hooks.js";
