@@ -58,7 +58,7 @@ REFUSED_OUTPUT: Final = Check(
     Action.SAVES,
     finds="A sink refuses [an output](outputs.md) permanently.",
     remedy="Retry or drop its dead letter.",
-    otherwise="The output is dropped, and logged.",
+    otherwise="The output is dropped and logged, unless the sink has raised `BatchRefused`.",
 )
 SHARED_FILES: Final = Check(
     "shared-files",
@@ -238,7 +238,7 @@ FORGOTTEN_OUTPUT: Final = Check(
     Action.FAILS_TURN,
     finds="`ctx.forget()` would delete the dead letter of [a refused output](outputs.md).",
     remedy="Retry or drop that dead letter, and then retry the message.",
-    otherwise="There is no such dead letter.",
+    otherwise="The dead letter is deleted with the agent.",
 )
 
 # Failed turns: steps and replay

@@ -12,14 +12,27 @@ from paho.mqtt.packettypes import PacketTypes
 from cleancut.streams.credentials import Redactor, passwords_in
 from cleancut.streams.mqtt_connection import TOKEN_PROPERTY, Broker, MqttConnection, properties
 from cleancut.streams.records import to_bytes
-from participant.sinks.base import FencingToken, Outcome, Receipt, SinkError, SinkOutput, sink_name
+from participant.sinks.base import (
+    BatchRefused,
+    FencingToken,
+    Outcome,
+    Receipt,
+    SinkError,
+    SinkOutput,
+    sink_name,
+)
 from protocol.errors import ConfigError
+from protocol.outages import is_outage
 from protocol.outputs.output import FenceState
 
 _PACKET_OVERHEAD: Final = 64
 """The header and the token of a PUBLISH packet."""
 _INVALID: Final = {0x90, 0x95, 0x99}
 """The reason codes that no retry changes: the topic, the size or the payload's format is invalid."""
+_BAD_PACKET: Final = {0x81, 0x82, *_INVALID}
+"""The reason codes with which a broker closes the connection over a message. Mosquitto calls one that exceeds its
+``message_size_limit`` a protocol error."""
+_NOT_AUTHORIZED: Final = 0x87
 
 
 class MqttSink:
@@ -54,6 +67,8 @@ class MqttSink:
             raise ConfigError("encode", "must be a function that takes an output's payload")
         self._connection: MqttConnection | None = None
         self._fence = FenceState()
+        self._has_published = False
+        self._last_delivery_failed = False
         self._lock = asyncio.Lock()
         """Participants in one process may share a sink."""
 
@@ -64,10 +79,15 @@ class MqttSink:
         self._fence.admit(writer, f"sink {self.name}")
         async with self._lock:
             try:
-                return await self._publish_all(await self._connect(), outputs)
+                receipts = await self._publish_all(await self._connect(), outputs)
+            except BatchRefused:
+                raise
             except Exception as error:  # noqa: BLE001 - every failure is retried, and none may show a password
+                self._last_delivery_failed = True
                 await self.close()
                 raise SinkError(self.name, self._redactor.describe(error)) from None
+            self._last_delivery_failed = False
+            return receipts
 
     async def _connect(self) -> MqttConnection:
         if self._connection is None or self._connection.failure:
@@ -77,12 +97,42 @@ class MqttSink:
         return self._connection
 
     async def _publish_all(self, connection: MqttConnection, outputs: Sequence[SinkOutput]) -> list[Receipt]:
-        receipts = []
-        window = getattr(connection.limits, "ReceiveMaximum", 65_535)
-        for start in range(0, len(outputs), window):
-            packets = [self._publish(connection, output) for output in outputs[start : start + window]]
-            receipts += [await _receipt(connection, packet) for packet in packets]
-        return receipts
+        receipts: dict[str, Receipt] = {}
+        # A broker that closes the connection with messages unread resets it, and its reason may be lost. Sending one
+        # message at a time lets the reason arrive.
+        window = 1 if self._last_delivery_failed else getattr(connection.limits, "ReceiveMaximum", 65_535)
+        try:
+            for start in range(0, len(outputs), window):
+                sent = [(output.token, self._publish(connection, output)) for output in outputs[start : start + window]]
+                for token, packet in sent:
+                    if receipt := await self._receipt(connection, packet):
+                        receipts[token] = receipt
+        except ConnectionError as error:
+            if connection.disconnect_code not in _BAD_PACKET:
+                raise
+            reason = f"{error}; check the message's size and topic against the broker's limits"
+            raise BatchRefused(self.name, reason, receipts) from None
+        if all(output.token in receipts for output in outputs):
+            return [receipts[output.token] for output in outputs]
+        reason = "the broker refuses a message (Not authorized): check its access rules for the topic"
+        other_topics_work = callable(self._topic) and self._has_published
+        if other_topics_work:
+            raise BatchRefused(self.name, reason, receipts)
+        raise ConnectionError(reason)
+
+    async def _receipt(self, connection: MqttConnection, packet: int | Receipt) -> Receipt | None:
+        """Wait for the broker's answer. None means that its access rules forbid the topic."""
+        if isinstance(packet, Receipt):
+            return packet
+        (code,) = await connection.reason_codes(packet)
+        if code.value == _NOT_AUTHORIZED:
+            return None
+        if code.value in _INVALID:
+            return Receipt(Outcome.REFUSED, f"the broker refuses it: {code}")
+        if code.is_failure:
+            raise ConnectionError(f"the broker refuses a message ({code}): check its quotas")
+        self._has_published = True
+        return Receipt(Outcome.DELIVERED)
 
     def _publish(self, connection: MqttConnection, output: SinkOutput) -> int | Receipt:
         """Return the packet's id, or a refusal."""
@@ -90,7 +140,9 @@ class MqttSink:
         try:
             topic = _checked_topic(self._topic(value)) if callable(self._topic) else self._topic
             payload = to_bytes(self._encode(value))
-        except Exception as error:  # noqa: BLE001 - the user's functions may raise anything
+        except Exception as error:
+            if is_outage(error):
+                raise
             return Receipt(Outcome.REFUSED, f"topic= or encode= has failed: {error!r}")
         limit = getattr(connection.limits, "MaximumPacketSize", None)
         if limit is not None and len(payload) + len(topic.encode()) + _PACKET_OVERHEAD > limit:
@@ -107,17 +159,6 @@ class MqttSink:
         self._connection = None
         if connection is not None:
             await connection.close()
-
-
-async def _receipt(connection: MqttConnection, packet: int | Receipt) -> Receipt:
-    if isinstance(packet, Receipt):
-        return packet
-    (code,) = await connection.reason_codes(packet)
-    if code.value in _INVALID:
-        return Receipt(Outcome.REFUSED, f"the broker refuses it: {code}")
-    if code.is_failure:
-        raise ConnectionError(f"the broker refuses a message ({code}): check its access rules and quotas")
-    return Receipt(Outcome.DELIVERED)
 
 
 def _checked_topic(topic: object) -> str:

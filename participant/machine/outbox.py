@@ -15,6 +15,9 @@ Theory of operation:
     * Each sink has its own FIFO queue with at most one batch in flight, so a failing sink does not block others.
       Failures are retried indefinitely with exponential backoff. A permanently rejected output is set aside and
       reported.
+    * A sink may reject a batch without knowing which output is at fault. The receipts that it does have are kept, and
+      the other outputs are sent again at once, in batches of half the size. Only an output that is rejected alone is
+      set aside. Each accepted batch doubles the size again.
     * Delivery stops when a sink reports that this process is fenced. If a newer session fenced it, the process is a
       zombie and stops. If a newer incarnation did, it waits for `Restore` and stops only on a timeout, because fences
       are raised before that command is sent.
@@ -42,7 +45,7 @@ if TYPE_CHECKING:
 Durability = Literal["epoch", "turn"]
 
 BATCH_OUTPUTS_MAX: Final = 256
-"""Outputs in one batch, which costs a sink one fsync or one request."""
+"""Outputs in one batch, which costs a sink one fsync or one request. A sink may ask for another number."""
 BATCH_BYTES_MAX: Final = 1 * MIB
 RETRY_NS: Final = 100_000_000
 RETRY_NS_MAX: Final = 30_000_000_000
@@ -144,6 +147,16 @@ class BatchDelivered(Plain, frozen=True, kw_only=True):
     receipts: Sequence[Receipt]
 
 
+class BatchRejected(Plain, frozen=True, kw_only=True):
+    """The sink will never take this batch as it is, because of its size or of one of its outputs."""
+
+    sink: str
+    batch: int
+    reason: str
+    receipts: Sequence[Receipt | None]
+    """For each output, in order: its receipt, or None if the sink has not taken it."""
+
+
 class BatchFailed(Plain, frozen=True, kw_only=True):
     """The sink did not take the batch, or nobody knows whether it did."""
 
@@ -177,6 +190,7 @@ OutboxEvent: TypeAlias = (
     | ClearanceChanged
     | TurnsLogged
     | BatchDelivered
+    | BatchRejected
     | BatchFailed
     | SinkFenced
     | OutboxTimerFired
@@ -220,6 +234,8 @@ class PutOutputAside(Plain, frozen=True, kw_only=True):
 
     output: Output
     reason: str
+    must_be_kept: bool = False
+    """Whether it must become a dead letter. Otherwise the sink gave a receipt for it, and it may be dropped."""
 
 
 class ReportSinkFailing(Plain, frozen=True, kw_only=True):
@@ -279,9 +295,12 @@ class _Entry(NamedTuple):
 class _Queue:
     """One sink's outputs."""
 
-    __slots__ = ("backoff_ns", "batch", "entries", "failing", "in_flight", "retry_at")
+    __slots__ = ("backoff_ns", "batch", "entries", "failing", "in_flight", "retry_at", "size", "size_max")
 
-    def __init__(self) -> None:
+    def __init__(self, size_max: int) -> None:
+        self.size_max = size_max
+        self.size = size_max
+        """How many outputs the next batch may have. It is below `size_max` after a rejection."""
         self.entries: deque[_Entry] = deque()
         """Unacknowledged outputs, oldest first. The in-flight batch is at the front."""
         self.in_flight = 0
@@ -298,6 +317,7 @@ class Outbox:
 
     Args:
         sinks: Names of the participant's sinks.
+        batch_sizes: Sink -> the most outputs in one of its batches, if that is not `BATCH_OUTPUTS_MAX`.
         durability: The cluster's durability. It decides what releases an output.
         bytes_max: When more bytes than this wait here, agents cannot emit.
         wants_epoch_bytes: When more bytes than this are held, an epoch is asked for.
@@ -307,11 +327,13 @@ class Outbox:
         self,
         sinks: Iterable[str],
         *,
+        batch_sizes: Mapping[str, int] | None = None,
         durability: Durability = "epoch",
         bytes_max: int = OUTBOX_BYTES_MAX,
         wants_epoch_bytes: int = OUTBOX_WANTS_EPOCH_BYTES,
     ) -> None:
-        self._queues: Mapping[str, _Queue] = {sink: _Queue() for sink in sinks}
+        sizes = batch_sizes or {}
+        self._queues: Mapping[str, _Queue] = {sink: _Queue(sizes.get(sink, BATCH_OUTPUTS_MAX)) for sink in sinks}
         self._durability = durability
         self._bytes_max = bytes_max
         self._wants_epoch_bytes = wants_epoch_bytes
@@ -422,6 +444,8 @@ class Outbox:
                     self._release(event.through, now, out)
             case BatchDelivered():
                 self._delivered(event, now, out)
+            case BatchRejected():
+                self._rejected(event, now, out)
             case BatchFailed():
                 self._failed(event, now, out)
             case SinkFenced():
@@ -520,7 +544,7 @@ class Outbox:
             queue.retry_at = 0
             batch: list[Output] = []
             size = 0
-            for entry in islice(queue.entries, BATCH_OUTPUTS_MAX):
+            for entry in islice(queue.entries, queue.size):
                 size += len(entry.output.payload)
                 if entry.number > self.released or (batch and size > BATCH_BYTES_MAX):
                     break
@@ -541,24 +565,51 @@ class Outbox:
         queue = self._queues[event.sink]
         if event.batch != queue.batch or not queue.in_flight:
             return
-        assert len(event.receipts) == queue.in_flight, "one receipt per output"
+        queue.size = min(queue.size_max, 2 * queue.size)
+        self._acknowledge(queue, event.receipts, out)
+        self._deliver(now, out)
+
+    def _rejected(self, event: BatchRejected, now: Instant, out: list[OutboxEffect]) -> None:
+        queue = self._queues[event.sink]
+        if event.batch != queue.batch or not queue.in_flight:
+            return
+        suspects = event.receipts.count(None)
+        queue.size = max(1, suspects // 2)
+        # The last suspect of a larger batch is still tried alone, since the batch's size may have been the cause.
+        was_rejected_alone = suspects == queue.in_flight == 1
+        if was_rejected_alone:
+            self._acknowledge(queue, [Receipt(Outcome.REFUSED, event.reason)], out, keep_refused=True)
+        else:
+            self._acknowledge(queue, event.receipts, out)
+        self._deliver(now, out)
+
+    def _acknowledge(
+        self, queue: _Queue, receipts: Sequence[Receipt | None], out: list[OutboxEffect], *, keep_refused: bool = False
+    ) -> None:
+        """End the batch in flight. Outputs without a receipt stay at the front of the queue."""
+        assert len(receipts) == queue.in_flight, "one receipt per output"
         acknowledged: list[tuple[AgentId, int]] = []
-        for receipt in event.receipts:
+        unanswered: list[_Entry] = []
+        for receipt in receipts:
             entry = queue.entries.popleft()
+            if receipt is None:
+                unanswered.append(entry)
+                continue
             self.waiting_bytes -= entry.size
             acknowledged.append((entry.output.agent, entry.number))
             self._counts[receipt.outcome.value] += 1
             if receipt.outcome is Outcome.DIVERGED:
                 out.append(ReportDiverged(output=entry.output))
             elif receipt.outcome is Outcome.REFUSED:
-                out.append(PutOutputAside(output=entry.output, reason=receipt.reason))
+                out.append(PutOutputAside(output=entry.output, reason=receipt.reason, must_be_kept=keep_refused))
+        queue.entries.extendleft(reversed(unanswered))
         queue.in_flight = 0
         queue.backoff_ns = RETRY_NS
         queue.failing = False
-        out.append(DiscardOutputs(outputs=tuple(acknowledged)))
+        if acknowledged:
+            out.append(DiscardOutputs(outputs=tuple(acknowledged)))
         if self.waiting_bytes <= self._bytes_max:
             self._allow_emits(out)
-        self._deliver(now, out)
 
     def _failed(self, event: BatchFailed, now: Instant, out: list[OutboxEffect]) -> None:
         queue = self._queues[event.sink]

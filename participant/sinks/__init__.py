@@ -13,6 +13,7 @@ from protocol.lazy import lazy_exports
 if TYPE_CHECKING:
     # isort: off
     from participant.sinks.base import (
+        BatchRefused as BatchRefused,
         FencingToken as FencingToken,
         OlderIncarnation as OlderIncarnation,
         Outcome as Outcome,
@@ -31,6 +32,7 @@ else:
         __name__,
         {
             "participant.sinks.base": (
+                "BatchRefused",
                 "FencingToken",
                 "OlderIncarnation",
                 "Outcome",

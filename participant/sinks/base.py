@@ -8,7 +8,7 @@ A custom sink has two duties:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple, Protocol, runtime_checkable
 
 import msgspec
@@ -21,6 +21,7 @@ from protocol.outputs.output import FencingToken, OlderIncarnation
 from protocol.values import moments
 
 __all__ = [
+    "BatchRefused",
     "FencingToken",
     "OlderIncarnation",
     "Outcome",
@@ -51,6 +52,23 @@ class SinkError(SnapshotError):
         super().__init__(f"sink {sink}: {reason}")
 
 
+class BatchRefused(SinkError):
+    """The destination will never accept this batch as it is, because of its size or of some output in it.
+
+    The outputs are delivered again in smaller batches. One that is refused alone becomes a dead letter of its agent.
+    For an error that would hit any output, such as an outage or a missing right, raise `SinkError` instead.
+
+    Attributes:
+        reason: What the destination said.
+        receipts: Token -> receipt, for the outputs that the destination did accept. They are not delivered again.
+    """
+
+    def __init__(self, sink: str, reason: str, receipts: Mapping[str, Receipt] | None = None) -> None:
+        super().__init__(sink, reason)
+        self.reason = reason
+        self.receipts = dict(receipts or {})
+
+
 class SinkOutput(NamedTuple):
     """One output as a sink sees it."""
 
@@ -76,7 +94,10 @@ class SinkOutput(NamedTuple):
 
 @runtime_checkable
 class Sink(Protocol):
-    """Receives outputs. Called from one event loop, one call at a time; only `raise_fence` may run concurrently."""
+    """Receives outputs. Called from one event loop, one call at a time; only `raise_fence` may run concurrently.
+
+    A batch has up to 256 outputs and 1 MiB. A sink with an attribute ``outputs_per_batch`` gets up to that many.
+    """
 
     @property
     def name(self) -> str:
@@ -101,6 +122,7 @@ class Sink(Protocol):
         Raises:
             OlderIncarnation: A newer incarnation has started; nothing was written.
             FencedError: The writer is fenced for another reason; nothing was written.
+            BatchRefused: The destination rejects the batch, and would do so again.
             SinkError: The batch may or may not have been written, and will be retried.
         """
         ...

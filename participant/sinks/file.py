@@ -26,11 +26,12 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import msgspec
 
 from participant.machine.outbox import Receipt
-from participant.sinks.base import SinkError, SinkOutput, sink_name
+from participant.sinks.base import BatchRefused, SinkError, SinkOutput, sink_name
 from participant.sinks.expiry import Expiry, expire
 from participant.sinks.tables import Tables
 from participant.sinks.threads import OwnThread
 from protocol.errors import FencedError
+from protocol.outages import is_outage
 from protocol.outputs.output import FencingToken
 from protocol.settings import read_path
 from protocol.system.failpoints import fp
@@ -129,7 +130,11 @@ class FileSink:
 
     def _append(self, cursor: Cursor, outputs: list[SinkOutput]) -> None:
         end = self._cut_torn_tail(cursor)
-        data = memoryview(b"".join(map(self._encode, outputs)))
+        try:
+            data = memoryview(b"".join(map(self._encode, outputs)))
+        except Exception as error:
+            failure = SinkError if is_outage(error) else BatchRefused
+            raise failure(self.name, f"cannot encode an output: {type(error).__name__}: {error}") from error
         offset = end
         while data:
             written = os.pwrite(self._file, data, offset)
@@ -189,7 +194,6 @@ class FileSink:
             self._drop()
             raise SinkError(self.name, f"{self.path}: {error}") from error
         except Exception as error:
-            # Raised by the user's `encode`.
             self._drop()
             raise SinkError(self.name, f"{type(error).__name__}: {error}") from error
         return result

@@ -35,6 +35,7 @@ from participant.machine.outbox import DELIVERED, DUPLICATE, Outcome, Receipt
 from participant.sinks.base import IN_DOUBT, SinkError, SinkOutput, sink_name
 from protocol.errors import ConfigError, printable
 from protocol.lazy import LazyModule
+from protocol.outages import is_outage
 from protocol.outputs.output import FencingToken, OlderIncarnation
 from protocol.system.descriptors import keep_from_children
 
@@ -187,8 +188,11 @@ class HttpSink:
     async def _send(self, writer: FencingToken, output: SinkOutput) -> Receipt:
         try:
             body = self._encode(output)
-        except Exception as error:  # noqa: BLE001 - the user's code
-            return Receipt(Outcome.REFUSED, f"cannot encode the request body: {type(error).__name__}: {error}")
+        except Exception as error:
+            reason = f"cannot encode the request body: {type(error).__name__}: {error}"
+            if is_outage(error):
+                raise SinkError(self.name, reason) from error
+            return Receipt(Outcome.REFUSED, reason)
         key = self._key_format.replace("{token}", output.token)
         now = time.time()
         first = output.token not in self._first_sent

@@ -26,6 +26,7 @@ from participant.sinks.expiry import Expiry, expire
 from participant.sinks.tables import Tables
 from participant.sinks.threads import OwnThread
 from protocol.errors import FencedError
+from protocol.outages import is_outage
 from protocol.outputs.output import FencingToken
 from protocol.outputs.sql_fence import Connection
 from protocol.system.failpoints import fp
@@ -170,6 +171,8 @@ class SqlSink:
         try:
             rows = [tuple(self._row(output.value)) for output in outputs]
         except Exception as error:
+            if is_outage(error):
+                raise
             raise RowRefused(f"cannot convert the output to a row: {type(error).__name__}: {error}") from error
         with _refusing_wrong_rows():
             cursor.executemany(self._statement, rows)

@@ -1,4 +1,4 @@
-"""The dead letter of an output that its sink has refused, under ``strict``. No I/O.
+"""The dead letter of an output that its sink has refused. No I/O.
 
 It is an internal message to the agent that emitted the output. A retry emits the output again under its first id, so a
 service that did act on it can recognize the token.
@@ -12,6 +12,7 @@ import msgspec
 from blake3 import blake3
 
 from participant.agents.messaging.message_types import RESERVED_PREFIX
+from protocol import checks
 from protocol.envelope import Envelope
 from protocol.errors import ConfigError
 from protocol.ids import MESSAGE_ID_BYTES
@@ -53,10 +54,11 @@ def decode(sinks: Container[str], body: bytes) -> RefusedOutput:
 def check_none_left(ctx: Context) -> None:
     """Fail a turn that would delete refused outputs together with its agent."""
     if any(letter.message.type == OUTPUT_TYPE for letter in ctx.host.dead_letters.all()):
-        raise ctx.fail_turn(
+        mistake = (
             f"agent {ctx.self_id}: ctx.forget() would delete outputs that a sink has refused. Retry or drop their "
             "dead letters, and then retry this message"
         )
+        raise ctx.fail_turn(checks.FORGOTTEN_OUTPUT.describe(mistake))
 
 
 def emit_again(_agent: object, ctx: Context, refused: RefusedOutput) -> None:

@@ -17,8 +17,10 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any, Final, Protocol, assert_never
 
 from participant.machine.outbox import (
+    BATCH_OUTPUTS_MAX,
     BatchDelivered,
     BatchFailed,
+    BatchRejected,
     ClearanceChanged,
     CutTaken,
     DeliverBatch,
@@ -43,7 +45,7 @@ from participant.machine.outbox import (
     WantEpoch,
 )
 from participant.runtime.base.part import Part
-from participant.sinks.base import IN_DOUBT, SinkError, SinkOutput
+from participant.sinks.base import IN_DOUBT, BatchRefused, SinkError, SinkOutput
 from participant.sinks.expiry import Expiry
 from protocol.control.alerts import OUTPUT_IN_DOUBT, Alert
 from protocol.errors import ConfigError, FencedError, RecoveryError
@@ -57,7 +59,7 @@ if TYPE_CHECKING:
 
     from participant.agents.hosting.host import AgentHost
     from participant.machine.events import EnterTopology
-    from participant.machine.outbox import Durability, OutboxEffect, OutboxEvent, Receipt
+    from participant.machine.outbox import Durability, OutboxEffect, OutboxEvent
     from participant.runtime.base.clock import Cancellable, Clock
     from participant.runtime.base.tasks import TaskSet
     from participant.runtime.shared.lease import LeaseManager
@@ -105,7 +107,7 @@ class OutputDelivery(Part):
     """Delivers all outputs of one participant to their sinks.
 
     Raises:
-        ConfigError: Two sinks have the same name.
+        ConfigError: Two sinks have the same name, or one asks for an impossible size of batches.
     """
 
     def __init__(
@@ -124,16 +126,19 @@ class OutputDelivery(Part):
         changed: Callable[[], None] = lambda: None,
         delivered: Callable[[Sequence[bytes]], None] = lambda _: None,
         has_room: Callable[[], None] = lambda: None,
-        keep_refused: Callable[[Output, str], None] | None = None,
+        keep_refused: Callable[[Output, str], None] = lambda _output, _reason: None,
+        keeps_all_refused: bool = False,
         is_here: Callable[[str], bool] = lambda _: True,
         stands_in: bool = False,
     ) -> None:
         self._keep_refused = keep_refused
-        """Makes a dead letter of a refused output. None without ``strict``."""
+        """Makes a dead letter of a refused output."""
+        self._keeps_all_refused = keeps_all_refused
+        """Whether an output with the receipt `REFUSED` becomes a dead letter too, as under ``strict``."""
         self._expiring: dict[str, Any] = {}
         """The sinks that are told how old a restored output is, because their services forget keys."""
         # An old output may never have been sent, so it may be put in doubt only if it can be retried.
-        if keep_refused is not None:
+        if keeps_all_refused:
             self._expiring = {sink.name: sink for sink in sinks if getattr(sink, "forgets_keys", False)}
         self._restored_ids: set[bytes] = set()
         """Outputs for those sinks that an earlier process may have sent, and this one has not."""
@@ -162,7 +167,7 @@ class OutputDelivery(Part):
         """Not needed with durability ``epoch``: only a commit releases outputs, and a partitioned process sees none."""
         self.closes_sinks = True
         """False if another driver will keep using the sinks."""
-        self._outbox = Outbox(self._sinks, durability=durability)
+        self._outbox = Outbox(self._sinks, batch_sizes=_batch_sizes(sinks), durability=durability)
         self.expiry = TokenExpiry(self._sinks, cluster, tasks)
         self._writer = FencingToken(participant, 0, 0)
         self._doubts: dict[str, tuple[int, Alert]] = {}
@@ -306,10 +311,11 @@ class OutputDelivery(Part):
         return self._outbox.in_flight > 0
 
     def alerts(self) -> list[Alert]:
-        """Return an alert for each sink that had a delivery with an unknown outcome in the last day."""
+        """Return the sinks' own alerts, and one for each sink that had an output in doubt in the last day."""
         if self._doubts:
             self._doubts = {sink: doubt for sink, doubt in self._doubts.items() if self._clock.now() < doubt[0]}
-        return [alert for _, alert in self._doubts.values()]
+        own = [getattr(sink, "alert", None) for sink in self._sinks.values()]
+        return [alert for _, alert in self._doubts.values()] + [alert for alert in own if isinstance(alert, Alert)]
 
     def _record_doubt(self, output: Output, reason: str) -> None:
         count = self._doubts[output.sink][1].count + 1 if output.sink in self._doubts else 1
@@ -385,7 +391,7 @@ class OutputDelivery(Part):
                 log.error(
                     "agent %s: sink %s refuses output %s: %s", output.agent, output.sink, output.id.hex(), effect.reason
                 )
-                if self._keep_refused is not None:
+                if effect.must_be_kept or self._keeps_all_refused:
                     self._keep_refused(output, effect.reason)
                 if effect.reason.startswith(IN_DOUBT):
                     self._record_doubt(output, effect.reason)
@@ -442,10 +448,14 @@ class OutputDelivery(Part):
                 token = output_token(self._cluster(), output.sink, output.id)
                 self._expiring[output.sink].assume_sent(token, output.at / 1e9)
 
-    def _check_refusals_can_be_kept(self, outputs: Sequence[Output], receipts: Sequence[Receipt]) -> None:
+    def _check_refusals_can_be_kept(self, outputs: Sequence[Output], answer: BatchDelivered | BatchRejected) -> None:
         """Have a batch retried while a rollback or a move could lose a forgotten agent's new dead letter."""
-        for output, receipt in zip(outputs, receipts, strict=True):
-            if receipt.outcome is not Outcome.REFUSED:
+        for output, receipt in zip(outputs, answer.receipts, strict=True):
+            if receipt is None:
+                becomes_dead_letter = len(outputs) == 1
+            else:
+                becomes_dead_letter = self._keeps_all_refused and receipt.outcome is Outcome.REFUSED
+            if not becomes_dead_letter:
                 continue
             host = self._hosts.get(output.agent)
             if host is not None and host.forgotten and not self._is_here(output.agent):
@@ -468,9 +478,8 @@ class OutputDelivery(Part):
                 self._opened.add(effect.sink)
             if self._lease is not None:
                 await self._lease.wait()
-            receipts = _checked(effect.sink, await sink.deliver(writer, outputs), len(outputs))
-            if self._keep_refused is not None:
-                self._check_refusals_can_be_kept(effect.outputs, receipts)
+            answer = await _answer_of(sink, writer, effect.batch, outputs)
+            self._check_refusals_can_be_kept(effect.outputs, answer)
         except FencedError as error:
             self._fenced(effect.sink, effect.batch, error)
         except Exception as error:  # noqa: BLE001 - a user's sink may raise anything: it is tried again
@@ -478,15 +487,31 @@ class OutputDelivery(Part):
             self._step(BatchFailed(sink=effect.sink, batch=effect.batch, reason=reason))
         else:
             fp("output.after_deliver")
-            self.expiry.received(effect.sink, writer.incarnation, outputs)
-            self._step(BatchDelivered(sink=effect.sink, batch=effect.batch, receipts=receipts))
+            answered = [output for output, receipt in zip(outputs, answer.receipts, strict=True) if receipt is not None]
+            self.expiry.received(effect.sink, writer.incarnation, answered)
+            self._step(answer)
 
 
-def _checked(sink: str, receipts: Sequence[Receipt], count: int) -> Sequence[Receipt]:
-    """Check the number of receipts, since the sink may be a user's own."""
-    if len(receipts) != count:
-        raise SinkError(sink, f"gave {len(receipts)} receipts for {count} outputs")
-    return receipts
+async def _answer_of(
+    sink: Sink, writer: FencingToken, batch: int, outputs: Sequence[SinkOutput]
+) -> BatchDelivered | BatchRejected:
+    """Deliver a batch, and check the answer, since the sink may be a user's own."""
+    try:
+        receipts = await sink.deliver(writer, outputs)
+    except BatchRefused as refusal:
+        known = [refusal.receipts.get(output.token) for output in outputs]
+        return BatchRejected(sink=sink.name, batch=batch, reason=str(refusal.reason), receipts=known)
+    if len(receipts) != len(outputs):
+        raise SinkError(sink.name, f"gave {len(receipts)} receipts for {len(outputs)} outputs")
+    return BatchDelivered(sink=sink.name, batch=batch, receipts=receipts)
+
+
+def _batch_sizes(sinks: Iterable[Sink]) -> dict[str, int]:
+    sizes = {sink.name: getattr(sink, "outputs_per_batch", BATCH_OUTPUTS_MAX) for sink in sinks}
+    for name, size in sizes.items():
+        if not isinstance(size, int) or size < 1:
+            raise ConfigError("sinks", f"outputs_per_batch of sink {name} must be a positive integer, got {size!r}")
+    return sizes
 
 
 class TokenExpiry:

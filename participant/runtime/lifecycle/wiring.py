@@ -82,6 +82,7 @@ from participant.runtime.shared.event_stream import EventStream
 from participant.runtime.shared.lease import LeaseManager
 from participant.runtime.shared.lifetime import Lifetime
 from participant.runtime.shared.observer import observed_input
+from protocol import checks
 from protocol.channels.frames import FrameCodec
 from protocol.control.messages import TaskAnswered, TasksChanged
 from protocol.errors import OutboxFull
@@ -408,7 +409,8 @@ class Wiring(ABC):
             delivered=self._outputs_delivered,
             has_room=self._retry_emits,
             is_here=self._is_here,
-            keep_refused=self._keep_refused if self.config.strict else None,
+            keep_refused=self._keep_refused,
+            keeps_all_refused=checks.REFUSED_OUTPUT in self.program.mistakes.enabled,
             stands_in=bool(self.program.stands_in),
             lease=self.lease,
         )
@@ -656,7 +658,8 @@ class Wiring(ABC):
         suspects = None
         # A host with its log in PostgreSQL may have no disk that outlives its process.
         has_shared_turns = resources.shared_log is not None and turn_log is not None
-        if observer is None and (config.database or (config.strict and has_shared_turns)):
+        finds_fatal_messages = checks.FATAL_MESSAGE in self.program.mistakes.enabled
+        if observer is None and (config.database or (finds_fatal_messages and has_shared_turns)):
             from participant.runtime.execution.turns.shared_suspects import SharedSuspects
 
             suspects = SharedSuspects(core, cast("DatabaseFolder", resources.shared_log))

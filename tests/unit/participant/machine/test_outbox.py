@@ -13,6 +13,7 @@ from participant.machine.outbox import (
     RETRY_NS_MAX,
     BatchDelivered,
     BatchFailed,
+    BatchRejected,
     CutTaken,
     DeliverBatch,
     DiscardOutputs,
@@ -191,6 +192,55 @@ def test_a_success_resets_the_backoff():
     effects = box.step(BatchFailed(sink="receipts", batch=batch.batch, reason="down"), 0)
     assert SetOutboxTimer(at=RETRY_NS) in effects
     assert any(isinstance(effect, ReportSinkFailing) for effect in effects)
+
+
+def rejected(batch: DeliverBatch, *receipts: Receipt | None) -> BatchRejected:
+    receipts = receipts or (None,) * len(batch.outputs)
+    return BatchRejected(sink=batch.sink, batch=batch.batch, reason="too large", receipts=receipts)
+
+
+@pytest.mark.parametrize(
+    ("bad", "size_max", "attempts_max"),
+    [({1}, 256, 20), ({171}, 256, 35), ({256}, 256, 25), (set(range(1, 257)), 256, 265), (set(), 50, 20)],
+)
+def test_a_rejected_batch_is_halved_until_only_its_bad_outputs_are_set_aside(bad, size_max, attempts_max):
+    box = Outbox(["receipts"])
+    batch = released(box, *range(1, 257))
+    taken, aside = [], []
+    for _ in range(attempts_max):
+        if bad.intersection(numbers([batch])) or len(batch.outputs) > size_max:
+            effects = box.step(rejected(batch), 0)
+        else:
+            taken += numbers([batch])
+            effects = box.step(answered(batch), 0)
+        aside += [effect for effect in effects if isinstance(effect, PutOutputAside)]
+        if not box.waiting:
+            break
+        batch = batch_of(effects)
+    assert taken == [number for number in range(1, 257) if number not in bad]
+    assert [int.from_bytes(effect.output.id, "big") for effect in aside] == sorted(bad)
+    assert all(effect.must_be_kept and effect.reason == "too large" for effect in aside)
+    assert (box.waiting_bytes, box.statistics()["failures"]) == (0, 0)
+
+
+def test_outputs_with_a_receipt_are_not_sent_again_after_a_rejection():
+    box = Outbox(["receipts"])
+    effects = box.step(rejected(released(box, 1, 2, 3), DELIVERED, None, DUPLICATE), 0)
+    assert effects == [DiscardOutputs(outputs=((BUYER, 1), (BUYER, 3))), batch_of(effects)]
+    assert numbers(effects) == [2]
+
+
+def test_the_rejection_of_a_batch_from_before_a_rollback_is_ignored():
+    box = Outbox(["receipts"])
+    batch = released(box, 1)
+    box.step(OutboxReset(), 0)
+    box.step(OutputsRestored(agent=BUYER, outputs=batch.outputs), 0)
+    assert box.step(rejected(batch), 0) == []
+
+
+def test_a_sink_may_ask_for_larger_batches():
+    box = Outbox(["receipts"], batch_sizes={"receipts": 1_000})
+    assert len(released(box, *range(1, 1_200)).outputs) == 1_000
 
 
 def test_a_refused_output_is_set_aside_and_the_others_continue():
