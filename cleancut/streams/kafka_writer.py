@@ -3,37 +3,89 @@
 The outbox keeps an output until it is acknowledged. So no transaction spans an epoch, and none is resumed after a
 crash. Each one does this:
 
-1. Append the batch's tokens to the journal, as one record.
+1. Write the outputs whose tokens are not in the journal, and append those tokens to the journal as one record.
 2. Read the journal up to that record. With ``read_committed``, this waits until all earlier transactions have ended.
-3. Check the fence, write the outputs whose tokens were not there, and commit.
+3. Abort if that has shown a newer writer, or one of the tokens. Otherwise commit.
 
 The journal thus orders all writers, and an output is written once even while a replaced worker still delivers it.
-The tokens must be in the first record: a writer cannot read beyond its own open transaction.
+The tokens must be in the first record: a writer cannot read beyond its own open transaction. Only the third step needs
+a writer's turn, so writers send their outputs at the same time.
 """
 
 from __future__ import annotations
 
 import secrets
-from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final
+import time
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaException, Producer, TopicPartition
-from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic  # type: ignore[attr-defined]  # documented as public
 
+from cleancut.streams.credentials import Redactor
 from cleancut.streams.kafka_journal import Delivered, Entry, JournalIndex, Settled, Writer, decode_entry
 from cleancut.streams.kafka_settings import TIMEOUT_SECONDS, KafkaSettings
-from participant.sinks.base import Outcome, Receipt, SinkOutput
-from protocol.errors import FencedError
+from cleancut.streams.kafka_sink_topics import SinkTopics
+from participant.machine.outbox import DELIVERED, DUPLICATE
+from participant.sinks.base import BatchRefused, Outcome, Receipt, SinkOutput
+from protocol.errors import ConfigError, FencedError
+from protocol.outages import is_outage
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from participant.sinks.expiry import Expiry
     from protocol.outputs.output import FencingToken
 
 _DIGEST_BYTES: Final = 8
 _TOKENS_PER_NOTE: Final = 500
+_POLL_SECONDS: Final = 0.002
+"""How often a writer that waits for its turn looks at its position in the journal."""
+_FLUSH_SECONDS: Final = 0.05
+_ABORT_SECONDS: Final = 0.2
+_PRODUCER_DEFAULTS: Final = {
+    # A writer that dies in a transaction delays the others for this long.
+    "transaction.timeout.ms": 10_000,
+    # That of Java's client.
+    "partitioner": "murmur2_random",
+    # A topic's max.message.bytes limits a whole request, and the client's default of 1 MB exceeds many.
+    "batch.size": 65_536,
+}
+_REFUSALS: Final = {
+    "MSG_SIZE_TOO_LARGE": "raise the topic's max.message.bytes",
+    "RECORD_LIST_TOO_LARGE": "raise the topic's segment.bytes",
+    "INVALID_RECORD": "a compacted topic needs a key in each record",
+}
+"""The broker's errors that depend on what was written, each with its usual remedy."""
+_TOO_LARGE: Final = Receipt(Outcome.REFUSED, "it is too large: raise message.max.bytes in config= and at the broker")
+
+Encoded = tuple[bytes | None, bytes | None, list[tuple[str, bytes | None]] | None]
+"""A record's key, value and headers."""
+
+
+class _Record(NamedTuple):
+    digest: bytes
+    encoded: Encoded
+
+
+def check_producer_settings(settings: KafkaSettings) -> None:
+    """Raise `ConfigError` for settings that rule out transactions, such as ``acks=1``."""
+    # Without servers, the client connects to nothing.
+    ignored = {"bootstrap.servers", "metadata.broker.list", "oauth_cb"}
+    config = {name: value for name, value in _producer_settings(settings, "check").items() if name not in ignored}
+    try:
+        Producer(config)
+    except KafkaException as error:
+        reason = Redactor(settings.secrets).describe(ValueError(error.args[0].str())).removeprefix("ValueError: ")
+        raise ConfigError("config", f"a KafkaSink writes in transactions, so remove this setting: {reason}") from None
+
+
+def _producer_settings(settings: KafkaSettings, identity: str) -> dict[str, Any]:
+    return {**_PRODUCER_DEFAULTS, **settings.common(), "transactional.id": identity}
+
+
+def _writer_entry(writer: FencingToken) -> tuple[str, Entry]:
+    return f"writer/{writer.participant}", Writer(*writer)
 
 
 class KafkaWriter:
@@ -41,13 +93,19 @@ class KafkaWriter:
 
     def __init__(self, settings: KafkaSettings, sink: str, topic: str, journal: str, cluster: str) -> None:
         self.cluster = cluster
+        self.topics = SinkTopics(settings, topic, journal)
         self._settings = settings
         self._sink = sink
         self._topic = topic
         self._journal = journal
         self._prefix = f"{cluster}/{sink}/".encode()
         self._index = JournalIndex()
-        self._applied_offset = -1
+        self._next_offset = 0
+        """Everything before this offset of the journal was read."""
+        self._applied_offsets: set[int] = set()
+        """This writer's own records that are in the index, and have not been read back yet."""
+        self._uncontested_offset = -1
+        """The offset of the next record, if nobody else writes to the journal first."""
         self._producer: Any = None
         self._consumer: Any = None
 
@@ -55,37 +113,68 @@ class KafkaWriter:
         self._write_entries(writer, {})
 
     def deliver(
-        self,
-        writer: FencingToken,
-        outputs: Sequence[SinkOutput],
-        encode: Callable[[SinkOutput], tuple[bytes | None, bytes | None]],
+        self, writer: FencingToken, outputs: Sequence[SinkOutput], encode: Callable[[SinkOutput], Encoded]
     ) -> list[Receipt]:
         receipts: dict[str, Receipt] = {}
-        records = {}
-        digests = {}
+        records: dict[str, _Record] = {}
         for output in outputs:
             try:
-                records[output.token] = encode(output)
-            except Exception as error:  # noqa: BLE001 - the user's functions may raise anything
-                receipts[output.token] = Receipt(Outcome.REFUSED, f"key= or encode= has raised {error!r}")
-            else:
-                digests[output.token] = output.digest[:_DIGEST_BYTES]
-        with self._transaction(writer, secrets.token_hex(8), Delivered(digests)):
-            for token, (key, value) in records.items():
-                receipts[token] = self._produce(token, digests[token], key, value)
+                records.setdefault(output.token, _Record(output.digest[:_DIGEST_BYTES], encode(output)))
+            except Exception as error:
+                if is_outage(error):
+                    raise
+                receipts[output.token] = Receipt(Outcome.REFUSED, f"key=, encode= or headers= has raised {error!r}")
+        written = None
+        # Each repetition finds more of the tokens in the journal, so this ends.
+        while written is None:
+            with self._connected(writer):
+                written = self._write_outputs(writer, records)
+        receipts |= written
         return [receipts[output.token] for output in outputs]
 
-    def _produce(self, token: str, digest: bytes, key: bytes | None, value: bytes | None) -> Receipt:
-        known = self._index.digest_of(token)
-        if known is not None:
-            return Receipt(Outcome.DUPLICATE if known == digest else Outcome.DIVERGED)
+    def _write_outputs(self, writer: FencingToken, records: Mapping[str, _Record]) -> dict[str, Receipt] | None:
+        """Run one transaction. Returns None if it was aborted, because another writer had one of its outputs."""
+        known = self._index.digests_of(records)
+        receipts: dict[str, Receipt] = {}
+        self._producer.begin_transaction()
         try:
-            self._producer.produce(self._topic, value, key=key)
+            for token, record in records.items():
+                if token in known:
+                    receipts[token] = DUPLICATE if known[token] == record.digest else Receipt(Outcome.DIVERGED)
+                else:
+                    receipts[token] = self._produce(record.encoded)
+            # The token of a refused output stays out of the journal, or its retry would count as a duplicate.
+            new = {token: records[token].digest for token in records if receipts[token] is DELIVERED}
+            # An entry without tokens would never expire.
+            key, entry = (secrets.token_hex(8), Delivered(new)) if new else _writer_entry(writer)
+            offset = self._await_turn(writer, key, entry)
+            others_have_written = offset != self._uncontested_offset
+            if others_have_written and self._index.digests_of(new):
+                self._producer.abort_transaction(TIMEOUT_SECONDS)
+                return None
+            self._commit(offset, key, entry)
         except KafkaException as error:
-            if error.args[0].name() != "MSG_SIZE_TOO_LARGE":
-                raise
-            return Receipt(Outcome.REFUSED, "it is too large: raise message.max.bytes in config= and at the broker")
-        return Receipt(Outcome.DELIVERED)
+            # Once a record has failed, the others fail with errors that do not say why.
+            cause = self._first_failure() or error.args[0]
+            if cause.name() not in _REFUSALS:
+                raise KafkaException(cause) from None
+            # After a refusal, the client's abort may hang, and its next transaction would skip sequence numbers.
+            with suppress(KafkaException):
+                self._producer.abort_transaction(_ABORT_SECONDS)
+            self._start_producer(writer)
+            reason = f"topic {self._topic} refuses it ({cause.name()}): {_REFUSALS[cause.name()]}"
+            raise BatchRefused(self._sink, reason) from None
+        return receipts
+
+    def _produce(self, record: Encoded) -> Receipt:
+        key, value, headers = record
+        try:
+            self._producer.produce(self._topic, value, key=key, headers=headers)
+        except KafkaException as error:
+            if error.args[0].name() == "MSG_SIZE_TOO_LARGE":
+                return _TOO_LARGE
+            raise
+        return DELIVERED
 
     def expire(self, writer: FencingToken, expiry: Expiry) -> bool:
         """Record settled tokens, and delete some expired ones. Returns whether more may remain."""
@@ -98,34 +187,33 @@ class KafkaWriter:
         return bool(entries)
 
     def _write_entries(self, writer: FencingToken, entries: dict[str, Entry | None]) -> None:
-        with self._transaction(writer, f"writer/{writer.participant}", Writer(*writer)):
+        first_key, first = _writer_entry(writer)
+        with self._connected(writer):
+            self._producer.begin_transaction()
+            offset = self._await_turn(writer, first_key, first)
             for key, entry in entries.items():
                 self._append(key, entry)
+            self._commit(offset, first_key, first)
         for key, entry in entries.items():
             self._index.apply(key, entry)
 
+    # --- transactions -------------------------------------------------------------------------------------------------
+
     @contextmanager
-    def _transaction(self, writer: FencingToken, key: str, first: Entry) -> Iterator[None]:
+    def _connected(self, writer: FencingToken) -> Iterator[None]:
+        """Get ready for a transaction, and disconnect if its outcome is unknown."""
         try:
             self._index.check(writer, self._sink)
             if self._producer is None:
                 self._connect(writer)
+            self.topics.recheck(self._producer)
             # Catch up first. The open transaction holds up the other writers, and has a time limit.
             while self._apply(self._consumer.poll(0)):
                 pass
-            self._producer.begin_transaction()
-            offset = self._append_now(key, first)
-            self._read_journal(offset)
-            try:
-                self._index.check(writer, self._sink)
-            except FencedError:
-                self._producer.abort_transaction(TIMEOUT_SECONDS)
-                raise
+            self._index.check(writer, self._sink)
             yield
-            self._producer.commit_transaction(TIMEOUT_SECONDS)
-            # Everything before it was read, so this writer need not depend on the broker for its own entry.
-            self._index.apply(key, first)
-            self._applied_offset = offset
+        except BatchRefused:
+            raise
         except Exception as error:
             # The next producer ends this transaction, and the journal then shows its outcome.
             self._disconnect()
@@ -133,38 +221,25 @@ class KafkaWriter:
                 raise ConnectionError(f"topic {self._topic}: {self._settings.explain(error)}") from None
             raise
 
-    def _connect(self, writer: FencingToken) -> None:
-        self._prepare_topics()
-        self._consumer = Consumer(self._settings.for_consumer(self._sink, reset="earliest"))
-        self._consumer.assign([TopicPartition(self._journal, 0, self._index.next_offset or OFFSET_BEGINNING)])
-        self._read_journal(None)
-        self._index.check(writer, self._sink)  # a zombie must not take the transactional id from its successor
-        # A writer that dies in a transaction delays the others until this timeout. The partitioner is that of Java.
-        defaults = {"transaction.timeout.ms": 10_000, "partitioner": "murmur2_random"}
-        identity = f"cleancut.{self.cluster}.{self._sink}.{writer.participant}"
-        self._producer = Producer({**defaults, **self._settings.common(), "transactional.id": identity})
-        self._producer.init_transactions(TIMEOUT_SECONDS)
-
-    def _prepare_topics(self) -> None:
-        # A broker that creates the journal on first use would give it a retention time, and so lose tokens.
-        admin = AdminClient({**self._settings.common(), "allow.auto.create.topics": False})
+    def _await_turn(self, writer: FencingToken, key: str, first: Entry) -> int:
+        """Append a transaction's first record, and wait until the index has all earlier ones. Returns its offset."""
+        offset = self._append_now(key, first)
+        if offset != self._uncontested_offset:
+            self._read_up_to(offset)
         try:
-            if self._journal not in admin.list_topics(timeout=TIMEOUT_SECONDS).topics:
-                journal = NewTopic(self._journal, 1, config={"cleanup.policy": "compact"})
-                admin.create_topics([journal], request_timeout=TIMEOUT_SECONDS)[self._journal].result()
-            else:
-                self._require_compaction(admin)
-        except KafkaException as error:
-            admin.poll(0)
-            if error.args[0].name() != "TOPIC_ALREADY_EXISTS":
-                reason = self._settings.explain(error)
-                raise ConnectionError(f"cannot open or create the compacted topic {self._journal}: {reason}") from None
+            self._index.check(writer, self._sink)
+        except FencedError:
+            self._producer.abort_transaction(TIMEOUT_SECONDS)
+            raise
+        return offset
 
-    def _require_compaction(self, admin: AdminClient) -> None:
-        resource = ConfigResource("topic", self._journal)
-        config = admin.describe_configs([resource], request_timeout=TIMEOUT_SECONDS)[resource].result()
-        if config["cleanup.policy"].value != "compact":
-            raise ValueError(f"topic {self._journal} would lose the sink's tokens: set its cleanup.policy to compact")
+    def _commit(self, offset: int, key: str, first: Entry) -> None:
+        self._producer.commit_transaction(TIMEOUT_SECONDS)
+        # The index has everything before this entry, so this writer need not wait to read it back.
+        self._index.apply(key, first)
+        self._applied_offsets.add(offset)
+        # The transaction's marker takes one offset.
+        self._uncontested_offset = offset + 2
 
     def _append(self, key: str, entry: Entry | None, **options: object) -> None:
         value = None if entry is None else msgspec.msgpack.encode(entry)
@@ -173,26 +248,54 @@ class KafkaWriter:
     def _append_now(self, key: str, entry: Entry) -> int:
         reports: list[tuple[Any, Any]] = []
         self._append(key, entry, on_delivery=lambda error, message: reports.append((error, message)))
-        self._producer.flush(TIMEOUT_SECONDS)
-        if not reports:
-            raise TimeoutError(f"the broker has not acknowledged a write to {self._journal}")
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        # Once a record has failed, the client may neither send nor fail the others.
+        while self._producer.flush(_FLUSH_SECONDS) or not reports:
+            if (failure := self._first_failure()) is not None:
+                raise KafkaException(failure)
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"the broker has not acknowledged the writes to {self._topic} and {self._journal}")
         error, message = reports[0]
         if error is not None:
             raise KafkaException(error)
-        if message.offset() < self._index.next_offset:
-            self._index.next_offset = 0
-            self._applied_offset = -1
+        if message.offset() < max(self._next_offset, self._uncontested_offset):
+            self._next_offset = 0
             raise ConnectionError(f"{self._journal} was truncated or created again, and is read from its start")
         return int(message.offset())
 
-    def _read_journal(self, end: int | None) -> None:
-        """Read up to an offset, or with None, up to the first open transaction."""
-        while end is None or self._index.next_offset < end:
+    def _first_failure(self) -> Any:  # noqa: ANN401 - the library's KafkaError
+        """Return the error that has made the open transaction fail, if there is one."""
+        # The client has no call that asks for it. This one is invalid in a transaction, so it changes nothing.
+        try:
+            self._producer.begin_transaction()
+        except KafkaException as error:
+            if error.args[0].txn_requires_abort() or error.args[0].fatal():
+                return error.args[0]
+        return None
+
+    # --- the journal --------------------------------------------------------------------------------------------------
+
+    def _read_committed(self) -> None:
+        """Read up to the first open transaction."""
+        while True:
             message = self._consumer.poll(TIMEOUT_SECONDS)
             if not self._apply(message):
-                raise TimeoutError(f"another worker's transaction in {self._journal} is open, or the broker is down")
-            if end is None and message.error() is not None:
+                raise TimeoutError(f"the broker does not answer a read of {self._journal}")
+            if message.error() is not None and message.error().name() == "_PARTITION_EOF":
                 return
+
+    def _read_up_to(self, end: int) -> None:
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        while self._next_offset < end:
+            if self._apply(self._consumer.poll(_POLL_SECONDS)):
+                deadline = time.monotonic() + TIMEOUT_SECONDS
+                continue
+            # A transaction's marker is no message, and the broker holds back the empty fetch that would report the
+            # journal's end. Only the position shows at once that the marker was passed.
+            (position,) = self._consumer.position([TopicPartition(self._journal, 0)])
+            self._next_offset = max(self._next_offset, position.offset)
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"another worker's transaction in {self._journal} is open, or the broker is down")
 
     def _apply(self, message: Any) -> bool:  # noqa: ANN401 - the library's message
         """Add a polled message to the index. Returns whether there was one."""
@@ -200,21 +303,60 @@ class KafkaWriter:
             return False
         error = message.error()
         if error is not None:
-            if error.name() != "_PARTITION_EOF":
+            if error.name() == "_PARTITION_EOF":
+                self._next_offset = message.offset()
+            # The client looks up the coordinator of its group, although it never joins that group.
+            elif error.name() != "GROUP_AUTHORIZATION_FAILED":
                 raise KafkaException(error)
-            self._index.next_offset = message.offset()
             return True
         key = message.key() or b""
-        if key.startswith(self._prefix) and message.offset() != self._applied_offset:
+        if message.offset() in self._applied_offsets:
+            self._applied_offsets.remove(message.offset())
+        elif key.startswith(self._prefix):
             value = message.value()
             self._index.apply(key.removeprefix(self._prefix).decode(), decode_entry(value) if value else None)
-        self._index.next_offset = message.offset() + 1
+        self._next_offset = message.offset() + 1
         return True
+
+    # --- the connection -----------------------------------------------------------------------------------------------
+
+    def _connect(self, writer: FencingToken) -> None:
+        self.topics.prepare()
+        self._consumer = Consumer(self._settings.for_consumer(self._sink, reset="earliest"))
+        self._consumer.assign([TopicPartition(self._journal, 0, self._next_offset or OFFSET_BEGINNING)])
+        self._read_committed()
+        self._start_producer(writer)
+
+    def _start_producer(self, writer: FencingToken) -> None:
+        """Take over the transactional id, which aborts any transaction that is open under it."""
+        self._index.check(writer, self._sink)  # a zombie must not take the transactional id from its successor
+        identity = f"cleancut.{self.cluster}.{self._sink}.{writer.participant}"
+        self._producer = Producer(_producer_settings(self._settings, identity))
+        try:
+            # Without a connection, the client would look for its coordinator only half a second later.
+            self._producer.list_topics(self._journal, timeout=TIMEOUT_SECONDS)
+            self._producer.init_transactions(TIMEOUT_SECONDS)
+        except KafkaException as error:
+            raise ConnectionError(f"cannot begin transactions: {self._why_no_transactions(error)}") from None
+
+    def _why_no_transactions(self, error: KafkaException) -> str:
+        cause = error.args[0]
+        if cause.name() == "TRANSACTIONAL_ID_AUTHORIZATION_FAILED":
+            return "the sink's user needs the right Write on transactional ids with the prefix 'cleancut.'"
+        if cause.name() not in {"_TIMED_OUT", "COORDINATOR_NOT_AVAILABLE"}:
+            return self._settings.explain(error)
+        # The brokers have just answered other requests. They tell no client why they have no coordinator.
+        return (
+            "no broker coordinates them. The brokers' transaction.state.log.replication.factor (default 3) and "
+            f"transaction.state.log.min.isr (2) must not exceed their number, which is {self.topics.brokers}"
+        )
 
     def _disconnect(self) -> None:
         if self._consumer is not None:
             self._consumer.close()
         self._producer = self._consumer = None
+        self._applied_offsets.clear()
+        self._uncontested_offset = -1
 
     def close(self) -> None:
         self._disconnect()

@@ -1,0 +1,301 @@
+"""`KafkaSink` on Apache Kafka: its transactions, its journal, what the broker refuses, and wrong set-ups."""
+
+import asyncio
+import secrets
+from contextlib import AsyncExitStack, closing
+from dataclasses import dataclass
+
+import msgspec
+import pytest
+from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
+from confluent_kafka.admin import ConfigResource
+
+from cleancut import Agent, ConfigError, Context, FencedError, Participant, handler
+from cleancut.sinks import BatchRefused, Expiry, FencingToken, OlderIncarnation, SinkError, SinkOutput
+from cleancut.streams import KafkaSink, kafka_writer
+from cleancut.streams.kafka_writer import KafkaWriter
+from protocol.restore.ancestry import Ancestry
+from tests.brokers import kafka_cluster
+from tests.waiting import until
+
+WRITER = FencingToken("a", 1, 1)
+
+
+@dataclass
+class Emit:
+    values: list[str]
+
+
+class Emitter(Agent, kind="emitter"):
+    @handler
+    def on_emit(self, ctx: Context, emit: Emit) -> None:
+        for value in emit.values:
+            ctx.emit("receipts", value)
+
+
+def outputs(*numbers):
+    return [SinkOutput(f"{number:032x}", "account/ann", msgspec.msgpack.encode(number)) for number in numbers]
+
+
+async def outcomes(sink, writer, batch):
+    return [receipt.outcome.value for receipt in await sink.deliver(writer, batch)]
+
+
+@pytest.fixture
+async def new_sink(kafka):
+    defaults = {"servers": kafka.servers, "topic": kafka.topic()}
+    async with AsyncExitStack() as stack:
+
+        async def create(writer, **settings):
+            sink = KafkaSink("receipts", **(defaults | settings))
+            stack.push_async_callback(sink.close)
+            await sink.open(writer)
+            return sink
+
+        yield create
+
+
+# --- transactions and the journal -------------------------------------------------------------------------------------
+
+
+@pytest.mark.thorough
+async def test_successor_aborts_an_open_transaction_and_writes_its_outputs_once(kafka, new_sink, monkeypatch):
+    def die(*_):
+        raise ConnectionError
+
+    first, second = FencingToken("a", 1, 1), FencingToken("a", 1, 2)
+    sink = await new_sink(first)
+    await sink.deliver(first, outputs(1))
+    with monkeypatch.context() as patch:
+        patch.setattr(KafkaWriter, "_commit", die)
+        with pytest.raises(SinkError):
+            await sink.deliver(first, outputs(2, 3))
+    successor = await new_sink(second)
+    assert await outcomes(successor, second, outputs(1, 2, 3)) == ["duplicate", "delivered", "delivered"]
+    assert await outcomes(successor, second, outputs(3)) == ["duplicate"]
+    assert await outcomes(await new_sink(second), second, outputs(2)) == ["duplicate"]
+    assert kafka.values(sink.topic) == [b"1", b"2", b"3"]
+
+
+@pytest.mark.thorough
+async def test_racing_writers_write_each_output_once(kafka, new_sink):
+    writers = [FencingToken(name, 1, 1) for name in "abc"]
+    sinks = [await new_sink(writer) for writer in writers]
+    for number in range(10):
+        await asyncio.gather(*(outcomes(*pair, outputs(number)) for pair in zip(sinks, writers, strict=True)))
+    assert kafka.values(sinks[0].topic) == [b"%d" % number for number in range(10)]
+    changed = outputs(0)[0]._replace(payload=b"\x07")
+    assert await outcomes(sinks[0], writers[0], [changed]) == ["diverged"]
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("newer", "error"), [(FencingToken("b", 2, 2), OlderIncarnation), (FencingToken("a", 1, 2), FencedError)]
+)
+async def test_replaced_writer_is_fenced(kafka, new_sink, newer, error):
+    old = FencingToken("a", 1, 1)
+    zombie = await new_sink(old)
+    await new_sink(newer)
+
+    async def deliver_with_one_retry():
+        try:
+            await zombie.deliver(old, outputs(1))
+        except SinkError:
+            await zombie.deliver(old, outputs(1))
+
+    with pytest.raises(error):
+        await deliver_with_one_retry()
+    assert kafka.values(zombie.topic) == []
+
+
+@pytest.mark.thorough
+async def test_tokens_expire_unless_a_rollback_has_abandoned_their_epoch(new_sink):
+    writer = FencingToken("a", 1, 1)
+    sink = await new_sink(writer, encode=lambda number: str(6 // number))
+    batch = outputs(1, 2, 3, 0)
+    assert await outcomes(sink, writer, batch) == ["delivered"] * 3 + ["refused"]
+    for epoch in (1, 2):
+        await sink.expire_tokens(Expiry("c", epoch, [batch[epoch - 1].token], 0, Ancestry(incarnation=1)))
+    while await sink.expire_tokens(Expiry("c", 5, [], 4, Ancestry(incarnation=2, through=((1, 1),)))):
+        pass
+    assert await outcomes(await new_sink(writer), writer, batch) == ["delivered", "duplicate", "duplicate", "delivered"]
+
+
+@pytest.mark.thorough
+async def test_journal_with_a_retention_time_is_refused(kafka, new_sink):
+    with pytest.raises(SinkError, match="to compact"):
+        await new_sink(FencingToken("a", 1, 1), journal=kafka.topic())
+
+
+async def test_writer_that_loses_a_race_aborts_and_writes_only_the_rest(kafka, new_sink, monkeypatch):
+    rival = FencingToken("b", 1, 1)
+    loser, winner = await new_sink(WRITER), await new_sink(rival)
+    loop = asyncio.get_running_loop()
+    await_turn = KafkaWriter._await_turn
+
+    def let_the_rival_go_first(self, *arguments):
+        monkeypatch.undo()
+        asyncio.run_coroutine_threadsafe(winner.deliver(rival, outputs(1)), loop).result()
+        return await_turn(self, *arguments)
+
+    monkeypatch.setattr(KafkaWriter, "_await_turn", let_the_rival_go_first)
+    assert await outcomes(loser, WRITER, outputs(1, 2)) == ["duplicate", "delivered"]
+    assert kafka.values(loser.topic) == [b"1", b"2"]
+
+
+@pytest.mark.thorough
+async def test_a_turn_does_not_wait_for_an_empty_fetch(kafka, new_sink, monkeypatch):
+    writers = [WRITER, FencingToken("b", 1, 1)]
+    sinks = [await new_sink(writer, config={"fetch.wait.max.ms": 4_000}) for writer in writers]
+    monkeypatch.setattr(kafka_writer, "TIMEOUT_SECONDS", 3)
+    for number, turn in enumerate((0, 0, 1, 0, 1, 1)):
+        assert await outcomes(sinks[turn], writers[turn], outputs(number)) == ["delivered"]
+
+
+async def test_journal_of_an_earlier_release_is_honoured(kafka, new_sink):
+    journal = kafka.topic(config={"cleanup.policy": "compact"})
+    known, changed, _ = batch = outputs(1, 2, 3)
+    producer = Producer(kafka.config)
+    for key, entry in (
+        ("writer/a", ["writer", "a", 1, 1]),
+        ("0123456789abcdef", ["delivered", {known.token: known.digest[:8], changed.token: b"other..."}]),
+        (f"settled/1/{known.token}", ["settled", 1, 1, [known.token]]),
+    ):
+        producer.produce(journal, msgspec.msgpack.encode(entry), key=f"/receipts/{key}")
+    assert producer.flush(30) == 0
+    sink = await new_sink(WRITER, journal=journal)
+    assert await outcomes(sink, WRITER, batch) == ["duplicate", "diverged", "delivered"]
+    assert sink.alert is None
+
+
+async def test_headers_are_written_and_invalid_ones_refuse_only_their_output(kafka, new_sink):
+    headers = {1: {"text": "é", "raw": b"\xff", "number": 7, "null": None}, 2: {5: "x"}, 3: None}
+    sink = await new_sink(WRITER, headers=headers.get)
+    assert await outcomes(sink, WRITER, outputs(1, 2, 3)) == ["delivered", "refused", "delivered"]
+    with closing(Consumer(kafka.config | {"group.id": "test"})) as consumer:
+        consumer.assign([TopicPartition(sink.topic, 0, OFFSET_BEGINNING)])
+        first, second = consumer.consume(2, 30)
+    assert first.headers() == [("text", "é".encode()), ("raw", b"\xff"), ("number", b"7"), ("null", None)]
+    assert not second.headers()
+
+
+# --- refusals ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.thorough(but=["too large"])
+@pytest.mark.parametrize("cause", ["too large", "no key", "too many"])
+async def test_only_an_output_that_the_broker_refuses_alone_is_set_aside(kafka, tmp_path, cause):
+    topic = kafka.topic(config={"max.message.bytes": "10000", "cleanup.policy": "compact"})
+    good = [f"{number:02000}" for number in range(12 if cause == "too many" else 3)]
+    bad = {"too large": ["x" * 20_000], "no key": ["keyless"], "too many": []}[cause]
+    sink = KafkaSink("receipts", kafka.servers, topic=topic, key=lambda text: None if text == "keyless" else text[-9:])
+    async with Participant(hosts=[Emitter], sinks=[sink], folder=tmp_path) as shop:
+        await shop.call("emitter/a", Emit([*good[:2], *bad, *good[2:]]))
+        await until(lambda: shop.statistics()["outputs_delivered"] == len(good))
+        assert [topic in letter.reason for letter in shop.dead_letters] == [True] * len(bad)
+        assert shop.statistics()["outputs_failures"] == 0
+    assert kafka.values(topic) == [text.encode() for text in good]
+
+
+@pytest.mark.thorough
+async def test_refusal_is_recognized_while_other_records_are_still_queued(kafka, new_sink):
+    topic = kafka.topic(3, config={"max.message.bytes": "70000"})
+    sink = await new_sink(WRITER, topic=topic, key=str, encode=lambda number: "x" * (200 if number else 90_000))
+    for _ in range(3):
+        with pytest.raises(BatchRefused, match="MSG_SIZE_TOO_LARGE"):
+            await sink.deliver(WRITER, outputs(*range(4_096)))
+    assert await outcomes(sink, WRITER, outputs(*range(1, 4_096))) == ["delivered"] * 4_095
+    assert sum(len(kafka.values(topic, partition)) for partition in range(3)) == 4_095
+
+
+@pytest.mark.thorough
+async def test_output_that_the_client_refused_is_written_by_its_retry(kafka, new_sink):
+    strict = await new_sink(WRITER, config={"message.max.bytes": 1_000}, encode=lambda number: "x" * number)
+    assert await outcomes(strict, WRITER, outputs(1, 2_000)) == ["delivered", "refused"]
+    fixed = await new_sink(WRITER, encode=lambda number: "x" * number)
+    assert await outcomes(fixed, WRITER, outputs(1, 2_000)) == ["duplicate", "delivered"]
+    assert [len(value) for value in kafka.values(fixed.topic)] == [1, 2_000]
+
+
+@pytest.mark.thorough
+async def test_outage_in_encode_is_retried(new_sink):
+    def encode(_):
+        raise ConnectionRefusedError("the schema registry is down")
+
+    with pytest.raises(SinkError, match="registry is down") as failure:
+        await (await new_sink(WRITER, encode=encode)).deliver(WRITER, outputs(1))
+    assert not isinstance(failure.value, BatchRefused)
+
+
+# --- set-up -----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("config", [{"acks": 1}, {"request.required.acks": "0"}, {"enable.idempotence": False}])
+def test_settings_that_rule_out_transactions_are_refused(config):
+    with pytest.raises(ConfigError, match=r"transactions.*(acks|idempotence)"):
+        KafkaSink("receipts", "127.0.0.1:1", topic="receipts", config=config)
+    KafkaSink("receipts", "127.0.0.1:1", topic="receipts", config={"acks": "all", "group.id": "shared-with-a-source"})
+
+
+async def test_missing_topic_is_named_and_gets_no_journal(kafka, new_sink):
+    with pytest.raises(SinkError, match="topic misspelt does not exist"):
+        await new_sink(WRITER, topic="misspelt")
+    assert "misspelt.cleancut" not in kafka.admin.list_topics(timeout=30).topics
+
+
+@pytest.mark.thorough
+async def test_plain_connection_to_a_tls_port_is_named(kafka, new_sink):
+    if kafka.cluster is None:
+        pytest.skip("the broker is not ours")
+    with pytest.raises(SinkError, match=r"security\.protocol"):
+        await new_sink(WRITER, servers=kafka.cluster.secure_servers)
+
+
+@pytest.mark.thorough
+async def test_each_missing_right_is_named_and_none_for_groups_is_needed(kafka, new_sink):
+    if kafka.cluster is None:
+        pytest.skip("the broker is not ours")
+    topic, cluster = kafka.topic(), secrets.token_hex(4)
+    writer = WRITER.of(cluster)
+    settings = {"topic": topic, "servers": kafka.cluster.secure_servers, "config": kafka.cluster.login("shop")}
+    for named, *right in (
+        ("right Write on it", "WRITE", "TOPIC", topic),
+        ("Create, Read, Write and DescribeConfigs", "CREATE READ WRITE DESCRIBE_CONFIGS", "TOPIC", f"{topic}.cleancut"),
+        ("Write on transactional ids", "WRITE", "TRANSACTIONAL_ID", f"cleancut.{cluster}", "PREFIXED"),
+    ):
+        with pytest.raises(SinkError, match=named):
+            await new_sink(writer, **settings)
+        kafka.allow("shop", *right)
+    assert await outcomes(await new_sink(writer, **settings), writer, outputs(1)) == ["delivered"]
+
+
+@pytest.mark.thorough
+async def test_default_broker_creates_the_topic_and_its_lack_of_transactions_is_named(tmp_path):
+    defaults = {"transaction.state.log.replication.factor": 3, "transaction.state.log.min.isr": 2}
+    with kafka_cluster(tmp_path, settings=defaults) as kafka:
+        sink = KafkaSink("receipts", kafka.servers, topic="created-on-first-use")
+        with pytest.raises(SinkError, match=r"transaction\.state\.log\.replication\.factor.*which is 1"):
+            await sink.open(WRITER)
+        await sink.close()
+
+
+@pytest.mark.thorough
+async def test_journal_is_replicated_like_its_topic_and_one_with_fewer_replicas_raises_an_alert(tmp_path):
+    with kafka_cluster(tmp_path / "kafka", 2) as kafka:
+        topic = kafka.topic(replication_factor=2, config={"min.insync.replicas": "2"})
+        sink = KafkaSink("receipts", kafka.servers, topic=topic)
+        await sink.open(WRITER)
+        assert sink.alert is None
+        await sink.close()
+        journal = ConfigResource("topic", f"{topic}.cleancut")
+        assert len(kafka.admin.list_topics(timeout=30).topics[journal.name].partitions[0].replicas) == 2
+        assert kafka.admin.describe_configs([journal])[journal].result()["min.insync.replicas"].value == "2"
+
+        old = kafka.topic(replication_factor=1, config={"cleanup.policy": "compact"})
+        sink = KafkaSink("receipts", kafka.servers, topic=topic, journal=old)
+        async with Participant(hosts=[Emitter], sinks=[sink], folder=tmp_path / "shop") as shop:
+            await shop.call("emitter/a", Emit(["written all the same"]))
+            await until(lambda: shop.statistics()["outputs_delivered"])
+            (alert,) = shop._driver.output_delivery.alerts()
+        assert alert.kind == "underreplicated-journal"
+        assert f"{old} has a replication factor of 1" in alert.detail
