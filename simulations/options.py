@@ -68,6 +68,7 @@ OPT_IN_WORKLOADS: Final = (
     "fleet",
     "one-url",
     "rules",
+    "refused-outputs",
     "rota",
     "limits",
     "backlog",

@@ -59,6 +59,7 @@ def simulate() -> None:
             "fleet",
             "one-url",
             "rules",
+            "refused-outputs",
             "rota",
             "limits",
             "backlog",

@@ -81,6 +81,7 @@ class SeedRange(click.ParamType[range]):
             "fleet",
             "one-url",
             "rules",
+            "refused-outputs",
             "rota",
             "limits",
             "backlog",

@@ -33,6 +33,7 @@ from simulations.mutants.execution import limits as at_limits
 from simulations.mutants.execution import long_turns as at_long_turns
 from simulations.mutants.execution import mistakes as at_mistakes
 from simulations.mutants.execution import one_turn
+from simulations.mutants.execution import refused_outputs as at_refused_outputs
 from simulations.mutants.execution import replay as at_replay
 from simulations.mutants.execution import replay_rule as at_replay_rule
 from simulations.mutants.execution import sagas as at_sagas
@@ -817,6 +818,18 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a restore drops the epoch's pending outputs",
         patch=at_external.outputs_forgotten,
         **_OUTSIDE,
+    ),
+    "refused-batch-set-aside": Mutant(
+        what="all outputs of a refused batch are set aside",
+        patch=at_refused_outputs.batch_set_aside,
+        blind=False,
+        workload="refused-outputs",
+    ),
+    "refused-batch-not-halved": Mutant(
+        what="a refused batch is sent again as it is",
+        patch=at_refused_outputs.batch_not_halved,
+        blind=False,
+        workload="refused-outputs",
     ),
     "sinks-unfenced": Mutant(
         what="restore commands are sent before the sinks are fenced",

@@ -28,6 +28,7 @@ from simulations.faults.limited import generate_limited
 from simulations.faults.mixed import generate_mixed
 from simulations.faults.operators.asking import ASKS_ONE_OF, add_asks
 from simulations.faults.partitioned_host import CUT_OFF_ONE_OF, generate_partitioned_host
+from simulations.faults.refused_outputs import generate_refused_outputs
 from simulations.faults.replay import generate_replay
 from simulations.faults.routine import generate_routine, generate_routine_with_raft
 from simulations.faults.ruled import generate_rules
@@ -60,6 +61,7 @@ _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
     "fleet": generate_fleet,
     "one-url": generate_database_mode,
     "rules": generate_rules,
+    "refused-outputs": generate_refused_outputs,
     "rota": generate_rota,
     "limits": generate_limited,
     "backlog": generate_backlog,

@@ -28,6 +28,7 @@ from simulations.workloads.mistakes.workload import Mistakes
 from simulations.workloads.mixed.workload import Mixed
 from simulations.workloads.orders import Orders
 from simulations.workloads.pipeline import Pipeline
+from simulations.workloads.refused_outputs import RefusedOutputs
 from simulations.workloads.replay.long_turns import LongTurns
 from simulations.workloads.replay.workload import SameWay, Sooner
 from simulations.workloads.ring import Ring
@@ -89,6 +90,7 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "sooner": Sooner,
     "mixed": Mixed,
     "rules": Ruled,
+    "refused-outputs": RefusedOutputs,
     "rota": Rota,
     "limits": Limited,
     "backlog": Bursts,

@@ -1,0 +1,29 @@
+"""Mutants of what the outbox does with a refused batch. The `refused-outputs` workload catches them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from simulations.world.patcher import Patcher
+
+
+def batch_set_aside(patcher: Patcher) -> None:
+    """All outputs of a refused batch are set aside."""
+    from participant.machine.outbox import Outbox, Outcome, Receipt
+
+    def rejected(self: Any, event: Any, now: Any, out: Any) -> None:  # noqa: ANN401 - mirrors the patched method
+        queue = self._queues[event.sink]
+        if event.batch == queue.batch and queue.in_flight:
+            receipts = [receipt or Receipt(Outcome.REFUSED, event.reason) for receipt in event.receipts]
+            self._acknowledge(queue, receipts, out, keep_refused=True)
+            self._deliver(now, out)
+
+    patcher.method(Outbox, "_rejected", lambda _: rejected)
+
+
+def batch_not_halved(patcher: Patcher) -> None:
+    """A refused batch is sent again as it is, as after an outage."""
+    from participant.machine.outbox import Outbox
+
+    patcher.method(Outbox, "_rejected", lambda _: lambda self, event, now, out: self._failed(event, now, out))
