@@ -33,7 +33,8 @@ class PlainAttributes:
     @classmethod
     def of(cls, agent: Agent) -> PlainAttributes | None:
         """Return None if the agent's class has no such attributes."""
-        mistakes = _mistakes_of(type(agent))
+        agent_class: type = type(agent)
+        mistakes = _mistakes_of(agent_class)
         return cls(agent, mistakes) if mistakes else None
 
     def begin(self, message_type: str) -> None:

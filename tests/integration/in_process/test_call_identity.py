@@ -435,7 +435,7 @@ async def test_a_new_call_in_a_task_leaves_other_tasks_their_records(tmp_path):
 
 
 @pytest.mark.parametrize("option", ["key", "timeout", "repeatable", "codec"])
-async def test_strict_refuses_an_option_that_would_go_to_keywords(tmp_path, option):
+async def test_an_option_goes_to_keywords_also_under_strict(tmp_path, option):
     async def post(**keywords):
         return list(keywords)
 
@@ -445,4 +445,4 @@ async def test_strict_refuses_an_option_that_would_go_to_keywords(tmp_path, opti
     async with redeployed(tmp_path / "released", body) as turn:
         assert await turn.result() == [option]
     async with redeployed(tmp_path / "strict", body, strict=True) as turn:
-        assert f"functools.partial(post, {option}=...)" in await turn.failure()
+        assert await turn.result() == [option]

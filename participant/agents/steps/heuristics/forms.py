@@ -469,7 +469,7 @@ def _is_handle(cls: Any) -> bool:
 def _marks_client(cls: Any) -> bool:
     """Whether an object that holds an instance is a client. One that holds a database connection may be a row."""
     is_database = hasattr(cls, "cursor") or hasattr(cls, "fetchone")
-    is_data = issubclass(cls, BytesIO | StringIO | tzinfo) or content_reader(cls, strict=False) is not None
+    is_data = issubclass(cls, BytesIO | StringIO | tzinfo) or content_reader(cls, compare_objects=False) is not None
     return _is_handle(cls) and not (is_database or is_data)
 
 
