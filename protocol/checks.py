@@ -1,4 +1,4 @@
-"""The table of all checks of ``strict=True``. The reference page `strict.md` is generated from it. No I/O.
+"""The table of all checks of ``strict=True``. `docs/reference/strict.md` is generated from it. No I/O.
 
 Code never branches on ``strict`` itself. It reports a finding with ``report(check, message)``, which does what the
 check's `Action` says, or it asks whether a check is among those that are `enabled`.

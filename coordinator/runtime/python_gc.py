@@ -18,10 +18,18 @@ def collect_less() -> None:
     gc.set_threshold(YOUNG_OBJECTS)
 
 
-def collect_less_for(clients: int) -> None:
-    """Raise the threshold for a host with many clients, unless its program has set one.
+def collect_less_for(clients: int) -> int | None:
+    """Raise the threshold for a host with many clients, unless its program has set one. Returns the replaced one.
 
     Each open call holds some fifty objects. Collections that find only those would take a tenth of the host's CPU.
     """
-    if clients >= _MANY_CLIENTS and gc.get_threshold()[0] in _DEFAULTS:
-        gc.set_threshold(YOUNG_OBJECTS)
+    if clients < _MANY_CLIENTS or (threshold := gc.get_threshold()[0]) not in _DEFAULTS:
+        return None
+    gc.set_threshold(YOUNG_OBJECTS)
+    return threshold
+
+
+def restore_threshold(threshold: int | None) -> None:
+    """Undo `collect_less_for`, unless the program has set another threshold since."""
+    if threshold is not None and gc.get_threshold()[0] == YOUNG_OBJECTS:
+        gc.set_threshold(threshold)

@@ -505,12 +505,13 @@ class NotSaved(UserWarning):
 
 def warn_of_unsaved(cls: type, *, stacklevel: int) -> None:
     """Warn about each of a class's `unsaved_attributes`."""
-    for _, mistake in unsaved_attributes(cls):
-        warnings.warn(checks.PLAIN_ATTRIBUTE.describe(mistake), NotSaved, stacklevel=stacklevel + 1)
+    for _, mistake, as_constant in unsaved_attributes(cls):
+        message = checks.PLAIN_ATTRIBUTE.describe(f"{mistake}; if it never changes, {as_constant}")
+        warnings.warn(message, NotSaved, stacklevel=stacklevel + 1)
 
 
-def unsaved_attributes(cls: type) -> Iterator[tuple[str, str]]:
-    """Yield the annotated class attributes that look like saved state, each with the declaration that it needs.
+def unsaved_attributes(cls: type) -> Iterator[tuple[str, str, str]]:
+    """Yield the annotated class attributes that look like state, as (name, mistake, declaration as a constant).
 
     Constants (``ClassVar``, ``Final``, upper case) and names that start with ``_`` (caches, connections) are exempt.
     """
@@ -525,10 +526,9 @@ def unsaved_attributes(cls: type) -> Iterator[tuple[str, str]]:
             continue
         mistake = (
             f"{cls.__qualname__}.{name} is not saved: a restart or a rollback sets it back to {default!r:.40}. Write "
-            f"{name} = value({shown}, default={default!r:.40}); "
-            f"if it never changes, {name}: ClassVar[{shown}] = {default!r:.40}"
+            f"{name} = value({shown}, default={default!r:.40})"
         )
-        yield name, mistake
+        yield name, mistake, f"{name}: ClassVar[{shown}] = {default!r:.40}"
 
 
 def is_plain_default(value: object) -> bool:

@@ -656,8 +656,10 @@ class Participant(Lifecycle, UndoMethods):
                 own.require_process()
                 raise Refused(
                     "other-loop",
-                    "ingest_nowait from another thread cannot report a refused message, which would be lost. "
-                    "Use `await participant.ingest(...)`, or a BlockingClient",
+                    checks.UNCONFIRMED_INPUT.describe(
+                        "ingest_nowait from another thread cannot report a refused message, which would be lost. "
+                        "Use `await participant.ingest(...)`, or a BlockingClient"
+                    ),
                 )
             if own.accepts_work:
                 own.loop.call_soon_threadsafe(

@@ -35,19 +35,27 @@ class DescriptorShortage:
     """Logs one line when connections fail for lack of files, in place of asyncio's traceback for each attempt."""
 
     def __init__(self, loop: Any) -> None:  # noqa: ANN401 - asyncio is for drivers
+        self._loop = loop
+        self._users = 0
         self._clock = loop.time
         self._previous_handler = loop.get_exception_handler()
         self._due = -math.inf
 
     @classmethod
     def of(cls, loop: Any) -> DescriptorShortage:  # noqa: ANN401 - asyncio is for drivers
-        """Return this loop's instance, installing it as the exception handler. Other errors are passed on."""
-        current = loop.get_exception_handler()
-        if isinstance(current, cls):
-            return current
-        handler = cls(loop)
-        loop.set_exception_handler(handler)
+        """Return this loop's instance, installing it as the exception handler. Each call needs a `release`."""
+        handler: DescriptorShortage = loop.get_exception_handler()
+        if not isinstance(handler, cls):
+            handler = cls(loop)
+            loop.set_exception_handler(handler)
+        handler._users += 1
         return handler
+
+    def release(self) -> None:
+        """After the last user, put the previous handler back, unless the program has set another one since."""
+        self._users -= 1
+        if not self._users and self._loop.get_exception_handler() is self:
+            self._loop.set_exception_handler(self._previous_handler)
 
     def warn(self) -> None:
         """Log a rate-limited warning that a connection failed for lack of descriptors."""
@@ -60,7 +68,7 @@ class DescriptorShortage:
             )
 
     def __call__(self, loop: Any, context: dict[str, Any]) -> None:  # noqa: ANN401 - asyncio is for drivers
-        """Handle an error of the event loop."""
+        """Handle an error of the event loop. Other errors are passed on."""
         if "socket" in context and is_shortage(context.get("exception")):
             self.warn()
         elif self._previous_handler is None:

@@ -26,7 +26,7 @@ from coordinator.runtime.http.plain_posts import PlainPosts
 from coordinator.runtime.http.signed_requests import bearer_token
 from coordinator.runtime.participants.inputs import ANSWER_SECONDS_MAX
 from coordinator.runtime.participants.requests import Unanswered
-from coordinator.runtime.python_gc import collect_less_for
+from coordinator.runtime.python_gc import collect_less_for, restore_threshold
 from protocol.calls import NO_REPLY, PENDING
 from protocol.control.hosts import (
     CLUSTER_HEADER,
@@ -106,6 +106,8 @@ class AtHost:
         self._opening = 0
         self._preparing = asyncio.Lock()
         self._loop = asyncio.get_running_loop()
+        self._shortage = DescriptorShortage(self._loop)
+        self._replaced_threshold: int | None = None
         self._deadlines: dict[asyncio.Task[Any], float] = {}
         """Task of each request whose input is being accepted -> its deadline."""
         self._expiry_timer: asyncio.TimerHandle | None = None
@@ -138,9 +140,10 @@ class AtHost:
         loop = self._loop
         server = self._runner.server
         assert server is not None
-        collect_less_for(clients := self._opening + len(self._fast_connections) + len(server.connections))
+        clients = self._opening + len(self._fast_connections) + len(server.connections)
+        self._replaced_threshold = collect_less_for(clients) or self._replaced_threshold
         if clients >= self._connections_max:
-            DescriptorShortage.of(loop).warn()
+            self._shortage.warn()
             connected.close()
             return
         self._opening += 1
@@ -158,6 +161,7 @@ class AtHost:
 
     async def close(self) -> None:
         self.closed = True
+        restore_threshold(self._replaced_threshold)
         await self._tokens.close()
         if (server := self._runner.server) is not None:
             transports = [connection.transport for connection in server.connections]

@@ -115,6 +115,7 @@ class Listener:
                 ssl_shutdown_timeout=1.0 if self._tls is not None else None,
             )
         except OSError as error:
+            self._shortage.release()
             raise ConfigError("http", f"cannot listen on {self._wanted}: {_why(error)}") from None
         for listening in self._server.sockets:
             keep_from_children(listening.fileno())
@@ -134,6 +135,8 @@ class Listener:
         """Stop accepting connections. Open ones are unaffected."""
         if self._server is not None:
             self._server.close()
+            self._server = None
+            self._shortage.release()
 
 
 def _why(error: OSError) -> str:

@@ -50,7 +50,10 @@ class PlainAttributes:
             if now is before or not is_plain_default(now) or now == before:
                 continue
             setattr(self._agent, name, before)
-            mistake = f"agent {context.self_id} has changed self.{name}, but {self._mistakes[name]}"
+            mistake = (
+                f"agent {context.self_id} has changed self.{name}, but {self._mistakes[name]}. "
+                "If it is only a cache, start its name with _"
+            )
             raise context.fail_turn(checks.CHANGED_ATTRIBUTE.describe(mistake))
 
 
@@ -66,5 +69,5 @@ def _mistakes_of(cls: type[Agent]) -> dict[str, str]:
     if cls.__cleancut_captures__:
         return {}  # `capture` may save any attribute
     bases = [base for base in reversed(cls.__mro__) if issubclass(base, Agent)]
-    found = {name: mistake for base in bases for name, mistake in unsaved_attributes(base)}
+    found = {name: mistake for base in bases for name, mistake, _ in unsaved_attributes(base)}
     return {name: mistake for name, mistake in found.items() if name not in cls.__cleancut_fields__}

@@ -103,8 +103,10 @@ class _CommandTurn:
         if needs_input and isinstance(command, Undo) and not command.before and newest_input(view):
             raise Refused(
                 "bad-value",
-                "after a restore this undo could revert another input. "
-                f"Name the one to undo, such as the newest: before={newest_input(view)!r}",
+                checks.UNBOUND_UNDO.describe(
+                    "after a restore this undo could revert another input. "
+                    f"Name the one to undo, such as the newest: before={newest_input(view)!r}"
+                ),
             )
         why = ""
         for attempt, delay in enumerate((*UNDO_PAUSES, None)):
@@ -236,8 +238,10 @@ class _CommandTurn:
             if command.timers is None and needs_choice and any(source.timers.values()):
                 raise Refused(
                     "bad-value",
-                    f"{command.source} has timers, whose work both agents would do. Leave them out with timers=False "
-                    "(--no-timers), or accept that with timers=True (--timers)",
+                    checks.COPIED_TIMERS.describe(
+                        f"{command.source} has timers, whose work both agents would do. Leave them out with "
+                        "timers=False (--no-timers), or accept that with timers=True (--timers)"
+                    ),
                 )
             state = StateOverlay(host.state)
             state.forms = dict.fromkeys(state.slots()) | {(name, key): data for name, key, data in source.values}

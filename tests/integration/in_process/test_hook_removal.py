@@ -11,7 +11,9 @@ from functools import partial
 
 import pytest
 
+from cleancut.adapters.patches import replace
 from participant import Agent, Context, Participant, handler
+from participant.agents.library_patches import LIBRARY_PATCHES
 from participant.runtime.base.asyncio_internals import default_executor
 from participant.runtime.execution.turns.guarded_tasks import LoopGuard
 from participant.runtime.shared.user_code.exits import ExitCalled
@@ -106,3 +108,43 @@ async def test_the_hooks_of_the_application_are_kept(when):
     assert loop.get_task_factory() is factory
     assert loop.run_in_executor is wrapper
     assert await asyncio.to_thread(int) == 0
+
+
+class Library:
+    @staticmethod
+    def call_tool():
+        return "runs"
+
+
+@pytest.mark.parametrize("where", ["thread", "step", "task"])
+async def test_code_that_outlives_an_interrupted_turn_still_meets_the_replacements(monkeypatch, where):
+    monkeypatch.setattr(LIBRARY_PATCHES, "_registered", [])
+    monkeypatch.setattr(LIBRARY_PATCHES, "_layers", [])
+    replace(Library, "call_tool", lambda _: lambda: "is stopped")
+    started, has_ended, outcomes, tasks = threading.Event(), threading.Event(), [], []
+
+    def work() -> None:
+        started.set()
+        has_ended.wait(60)
+        outcomes.append(Library.call_tool())
+
+    async def in_background():
+        started.set()
+        await until(has_ended.is_set)
+        outcomes.append(Library.call_tool())
+
+    class Slow(Agent, kind="slow"):
+        @handler
+        async def on_check(self, ctx: Context, check: Check) -> None:
+            if where == "task":
+                tasks.append(asyncio.create_task(in_background()))
+                await asyncio.Event().wait()
+            await (asyncio.to_thread(work) if where == "thread" else ctx.step(work))
+
+    async with Cluster(Slow("a")) as cluster:
+        await cluster.send("slow/a", Check())
+        await until(started.is_set)
+        await cluster.participants["p1"].abort()
+    has_ended.set()
+    await until(lambda: outcomes and Library.call_tool() == "runs", "the removal of the replacement")
+    assert outcomes == ["is stopped"]

@@ -38,8 +38,10 @@ def _refuse_forgotten_database(folder: Path) -> None:
     if marker.exists() and not (folder / DESCRIPTION_NAME).exists():
         raise ConfigError(
             "CLEANCUT_DATABASE",
-            f"is not in use, but was when this program last ran, so its agents would start empty in {folder}. "
-            f"Set it again. To start empty, delete {marker}",
+            checks.FORGOTTEN_DATABASE.describe(
+                f"is not in use, but was when this program last ran, so its agents would start empty in {folder}. "
+                f"Set it again. To start empty, delete {marker}"
+            ),
         )
 
 
@@ -47,10 +49,12 @@ def _refuse_copy(folder: Path, local: Path) -> None:
     if is_proven_copy(local):
         raise ConfigError(
             "folder",
-            f"{folder} is a copy, such as a backup, and would repeat the steps that its original has done since. "
-            f"Run `cleancut recover --dir {shlex.quote(str(folder))}`, which holds unknown steps until you have "
-            f"checked them. If the folder was only moved, delete {local / ORIGINAL_NAME}. If a start script runs "
-            "chown or chmod on it, also make that skip the files that need no change",
+            checks.COPIED_FOLDER.describe(
+                f"{folder} is a copy, such as a backup, and would repeat the steps that its original has done since. "
+                f"Run `cleancut recover --dir {shlex.quote(str(folder))}`, which holds unknown steps until you have "
+                f"checked them. If the folder was only moved, delete {local / ORIGINAL_NAME}. If a start script runs "
+                "chown or chmod on it, also make that skip the files that need no change"
+            ),
         )
 
 
@@ -63,8 +67,10 @@ def _refuse_renamed_kind(folder: Path, config: ParticipantConfig, program: LastP
     if removed and added:
         raise ConfigError(
             "folder",
-            f"the last program in {folder} had the kind {min(removed)}. This one has {min(added)} instead, whose "
-            f"agents would start empty. {RENAMED_KIND_REMEDY}",
+            checks.RENAMED_KIND.describe(
+                f"the last program in {folder} had the kind {min(removed)}. This one has {min(added)} instead, whose "
+                f"agents would start empty. {RENAMED_KIND_REMEDY}"
+            ),
         )
 
 

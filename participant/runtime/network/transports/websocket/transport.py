@@ -209,9 +209,9 @@ class WebSocketTransport:
             ConfigError: The port is taken, or this computer does not have the address.
         """
         self._sink = sink
-        raise_limit(PARTICIPANTS_MAX + HANDSHAKES_MAX + _FILES_KEPT)
         loop = self._loop = asyncio.get_running_loop()
         self._shortage = DescriptorShortage.of(loop)
+        raise_limit(PARTICIPANTS_MAX + HANDSHAKES_MAX + _FILES_KEPT)
         if self._beside is not None:
             self._advertised = self._beside._advertised  # noqa: SLF001 - same class
             self._beside._guests[self._me] = self  # noqa: SLF001 - same class
@@ -319,6 +319,8 @@ class WebSocketTransport:
             async with asyncio.timeout(CLOSE_SECONDS):
                 for connection in connections:
                     await connection.drained.wait()
+        if self._sink is not None:
+            self._shortage.release()
         self._sink = None
         if self._beside is not None and self._beside._guests.get(self._me) is self:  # noqa: SLF001 - the same class
             del self._beside._guests[self._me]  # noqa: SLF001 - as above
