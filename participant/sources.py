@@ -40,7 +40,7 @@ class SourceHost(Protocol):
         """Whether this worker owns a queue's reader, and is not handing it over."""
         ...
 
-    def connected(self, reader: str) -> AbstractContextManager[None]:
+    def acknowledging(self, reader: str) -> AbstractContextManager[None]:
         """Delay a graceful shutdown, or a move of this reader, until its queue has got all acknowledgements."""
         ...
 

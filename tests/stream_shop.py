@@ -4,12 +4,13 @@ A test creates a source with `route`, runs it in a real participant (`worker`), 
 `until_booked`. The list `PAID` stands in for the payment service.
 """
 
+import asyncio
 import json
 from dataclasses import dataclass
 
 from cleancut import Agent, Context, Participant, handler, value
 from cleancut.sinks import MemorySink
-from cleancut.streams import Batch
+from cleancut.streams import Batch, QueueSource
 from cleancut.streams.readers import Skip
 from tests.waiting import until
 
@@ -52,6 +53,31 @@ class Account(Agent, kind="account"):
 
 def route(record):
     return f"account/{(record.key or b'ann').decode()}", Deposit(json.loads(record.value))
+
+
+class ListQueue(QueueSource):
+    """A queue that is its own connection."""
+
+    def __init__(self, *records, route=route):
+        super().__init__("queue", route=route)
+        self.records = list(records)
+
+    async def connect(self, host):
+        return self
+
+    async def receive(self):
+        if not self.records:
+            await asyncio.Event().wait()
+        return self.records.copy()
+
+    async def acknowledge(self, count):
+        del self.records[:count]
+
+    async def lag(self):
+        return len(self.records)
+
+    async def close(self):
+        pass
 
 
 def splits_of(*participants):

@@ -1,14 +1,14 @@
 """Moves a queue's records into the input log, on the worker that hosts the source's reader.
 
 A record is acknowledged only once it survives the loss of this worker. After a crash in between, the queue delivers it
-again, and its idempotency key makes it a duplicate. A graceful shutdown and a move of the reader wait until the
-connection is closed, so they repeat no record, even one without a key.
+again, and its idempotency key makes it a duplicate. A graceful shutdown and a move of the reader wait for the
+acknowledgements, so they repeat no record, even one without a key.
 """
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
@@ -93,7 +93,8 @@ class QueueDriver(Driver["QueueSource"]):
     async def _connect_and_drain(self, host: SourceHost) -> None:
         queue = await self.source.connect(host)
         measuring = asyncio.create_task(self._measure_lag(host, queue), name=f"lag of {self.source.name}")
-        with host.connected(self.whole_source):
+        # A session's broker does not answer acknowledgements, so only a graceful close makes them certain.
+        with host.acknowledging(self.whole_source) if isinstance(queue, Session) else nullcontext():
             try:
                 await self._drain(host, queue)
             finally:
@@ -111,7 +112,8 @@ class QueueDriver(Driver["QueueSource"]):
             records = await queue.receive()
             if session is not None:
                 self._watch.busy(host, session)
-            await self._transfer(host, queue, records)
+            with host.acknowledging(self.whole_source):
+                await self._transfer(host, queue, records)
             self._condition.set("reading")
 
     async def _subscribe(self, host: SourceHost, session: Session) -> None:

@@ -1,4 +1,4 @@
-"""Generates the runs of `--workload streams`: crashes, rollbacks and deploys, which move readers."""
+"""Generates the runs of `--workload streams`: crashes, lost disks, rollbacks, and deploys, which move readers."""
 
 from __future__ import annotations
 
@@ -9,7 +9,12 @@ from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import log_uniform, stream
 from simulations.world.topologies import names_of
 
-_KINDS: Final = ("crash", "crash", "deploy", "deploy", "restore", "restore", "crash-leader")
+_KINDS: Final = ("crash", "crash", "deploy", "deploy", "restore", "restore", "crash-leader", "disk-lost", "disk-lost")
+
+
+def is_routine(seed: int) -> bool:
+    """Whether a run has only deploys, and brokers that never fail."""
+    return stream(seed, "routine streams").chance(1, 5)
 
 
 def generate_streams(seed: int) -> Run:
@@ -22,6 +27,7 @@ def generate_streams(seed: int) -> Run:
         coordinators=random.pick((1, 1, 1, 3)),
         recovery=True,
         deploys=True,
+        losses=True,
         turns=bool(random.chance(1, 2)),
         latency_ns=random.pick((1, 10, 25)) * MS,
         interval_ns=2 * SECOND,
@@ -30,7 +36,7 @@ def generate_streams(seed: int) -> Run:
     )
     faults = []
     for at in sorted(random.between(1400 * MS, options.faults_ns) for _ in range(random.between(1, 2))):
-        kind = random.pick(_KINDS)
-        who = random.pick(names_of(options)) if kind in {"crash", "deploy"} else ""
+        kind = "deploy" if is_routine(seed) else random.pick(_KINDS)
+        who = random.pick(names_of(options)) if kind in {"crash", "deploy", "disk-lost"} else ""
         faults.append(Fault(kind=kind, at_ns=at, for_ns=log_uniform(random, 20 * MS, 400 * MS), who=who))
     return Run(options=options, faults=faults)

@@ -126,7 +126,7 @@ class Operator:
             and number not in self._cluster.oracles.collection.retired
         ]
 
-    def _with_input(self) -> list[int]:
+    def epochs_with_input(self) -> list[int]:
         """Return the restorable epochs whose later input still exists. After a disk loss, older ones are refused."""
         epochs = self.restorable_epochs()
         return epochs[max(0, sum(number <= self.disk_lost_in for number in epochs) - 1) :]
@@ -141,7 +141,7 @@ class Operator:
                 return self._named(epochs[-1])
         if not cluster.options.by_hand or not self._random.chance(1, 3):
             return None
-        epochs = self._with_input()
+        epochs = self.epochs_with_input()
         if len(epochs) < 2:
             return None
         cluster.probes.hit("restore.asked_for_older")
@@ -241,7 +241,7 @@ class Operator:
             case "give-up":
                 return self._given_up(goal, ledger)
             case "back" | "oldest":
-                epochs = self._with_input()[-2:] if goal.kind == "back" else self._with_input()[:1]
+                epochs = self.epochs_with_input()[-2:] if goal.kind == "back" else self._with_input()[:1]
                 if not epochs:
                     return None
                 epoch = self._named(self._goal_random.pick(epochs))

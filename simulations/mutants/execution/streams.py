@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
@@ -25,10 +26,10 @@ def _position_lags(patcher: Patcher) -> None:
     from cleancut.streams.records import Cursor
 
     def lagging(take: Any) -> Any:  # noqa: ANN401 - the method
-        def take_chunk(self: LogReader, ctx: object, offer: object, chunk: Any) -> None:  # noqa: ANN401 - its chunk
+        def take_chunk(self: LogReader, ctx: object, follower: object, offer: object, chunk: Any) -> object:  # noqa: ANN401 - its chunk
             if chunk.records:
                 chunk = chunk._replace(end=Cursor(chunk.records[0].position, chunk.records[0].offset))
-            take(self, ctx, offer, chunk)
+            return take(self, ctx, follower, offer, chunk) and None
 
         return take_chunk
 
@@ -67,6 +68,54 @@ def _acknowledges_volatile(patcher: Patcher) -> None:
     patcher.method(Sources, "ingest", lambda _: ingest)
 
 
+def _plan_by_first_record(patcher: Patcher) -> None:
+    from cleancut.streams.readers import LogReader, Propose
+
+    def propose(self: LogReader, ctx: Any, plan: Any, unchained: object = None) -> None:  # noqa: ANN401 - as the method
+        del unchained
+        self.is_planning = True
+        first = min((position for _, positions in plan.decoded_groups() for position in positions), default=plan.end)
+        ctx.send_input(self.id, Propose(plan, is_chained=True), f"{self.id}:{first}")
+
+    patcher.method(LogReader, "_propose", lambda _: propose)
+
+
+def _outage_blames_record(patcher: Patcher) -> None:
+    from cleancut.streams import routing
+
+    patcher.method(routing, "is_outage", lambda _: lambda _error: False)
+
+
+def _acknowledges_own_log(patcher: Patcher) -> None:
+    from participant.runtime.api.ingress.sources import Sources
+
+    async def wait_saved(_self: Sources, _rollbacks: int) -> bool:
+        return True
+
+    patcher.method(Sources, "wait_saved", lambda _: wait_saved)
+
+
+def _leaves_unacknowledged(patcher: Patcher) -> None:
+    from participant.runtime.api.ingress.sources import Sources
+
+    patcher.method(Sources, "acknowledging", lambda _: lambda _self, _reader: nullcontext())
+
+
+def _forgets_filters(patcher: Patcher) -> None:
+    from cleancut.streams.queue_driver import QueueDriver
+
+    def forgetful(report: Any) -> Any:  # noqa: ANN401 - the method
+        return lambda self, token, _filters: report(self, token, [])
+
+    patcher.method(QueueDriver, "report_filters", forgetful)
+
+
+def _counts_waiting_agents(patcher: Patcher) -> None:
+    from participant.runtime.api.ingress.sources import Sources
+
+    patcher.method(Sources, "_excused", lambda _: lambda _self: {})
+
+
 BUGS: Final = {
     "record-id-from-turn": ("a record's message id depends on the turn that has read it", _id_from_turn),
     "position-lags-records": ("a reader sends a whole chunk, but advances by one record", _position_lags),
@@ -74,4 +123,10 @@ BUGS: Final = {
     "batch-end-unrecorded": ("a batch that is read again may end elsewhere", _unrecorded_batches),
     "redelivery-counts-again": ("a queue's record is ingested without its idempotency key", _no_token),
     "acknowledged-before-durable": ("a queue's record is acknowledged while only in memory", _acknowledges_volatile),
+    "plan-by-first-record": ("a plan is lost when the broker deletes its first record", _plan_by_first_record),
+    "outage-blames-record": ("an outage inside `route` makes a dead letter", _outage_blames_record),
+    "acknowledged-on-own-disk": ("a queue's record is acknowledged before an epoch has it", _acknowledges_own_log),
+    "stop-skips-acknowledging": ("a graceful stop leaves saved records unacknowledged", _leaves_unacknowledged),
+    "old-filter-stays": ("a reader forgets the filters of its session", _forgets_filters),
+    "waiting-agent-blocks": ("one waiting agent's messages pause the whole source", _counts_waiting_agents),
 }

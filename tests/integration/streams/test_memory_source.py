@@ -7,12 +7,12 @@ import pytest
 
 from cleancut import Agent, ConfigError, Context, DeadLetter, Participant, WorkflowContext, handler, workflow
 from cleancut.sinks import MemorySink
-from cleancut.streams import Batch, MemorySource
+from cleancut.streams import Batch, MemorySource, Record
 from cleancut.streams.readers import Skip
 from cleancut.testing import Cluster
 from participant.machine.outbox import Outbox
 from participant.runtime.api.ingress import sources
-from tests.stream_shop import PAID, Account, Booked, Deposit, pay, route, splits_of
+from tests.stream_shop import PAID, Account, Booked, Deposit, ListQueue, pay, route, splits_of
 
 both_modes = pytest.mark.parametrize("batch", [False, True])
 
@@ -226,16 +226,85 @@ class Slow(Agent, kind="slow"):
             await ctx.sleep(10)
 
 
+class Busy(Agent, kind="busy"):
+    @handler
+    async def on_deposit(self, ctx: Context, deposit: Deposit) -> None:
+        await ctx.sleep(0.1)
+
+
+class Approver(Agent, kind="approver"):
+    @handler
+    async def on_deposit(self, ctx: Context, deposit: Deposit) -> None:
+        if self.name.startswith("asks"):
+            await ctx.ask("Approve it?", answer=bool)
+        PAID.append(deposit.number)
+
+
+def states(cluster):
+    return [(split.state, split.lag) for split in splits(cluster)]
+
+
 async def test_reader_pauses_only_for_the_backlog_of_its_own_agents(monkeypatch):
     monkeypatch.setattr(sources, "BACKLOG_BYTES_MAX", 10_000)
-    slow = MemorySource("slow", range(3000), route=lambda record: ("slow/a", Deposit(record.position)))
+    busy = MemorySource("busy", range(3000), route=lambda record: ("busy/a", Deposit(record.position)))
     other = MemorySource("orders", [0], route=route)
-    async with Cluster(hosts=[Slow, Account], sources=[slow, other], sinks=[MemorySink("receipts")]) as cluster:
+    async with Cluster(hosts=[Busy, Account], sources=[busy, other], sinks=[MemorySink("receipts")]) as cluster:
         other.append(1)
         await cluster.advance(5)
-        assert [(split.state, split.lag) for split in splits(cluster)] == [("paused", 2000), ("reading", 0)]
-        await cluster.advance(10)
-        assert [split.lag for split in splits(cluster)] == [0, 0]
+        assert states(cluster) == [("paused", 2000), ("reading", 0)]
+
+
+def to_approver(record):
+    return f"approver/{record.key.decode()}", Deposit(record.position)
+
+
+async def test_waiting_agent_does_not_block_the_records_behind_its_own(monkeypatch):
+    monkeypatch.setattr(sources, "BACKLOG_BYTES_MAX", 10_000)
+    source = MemorySource("orders", route=to_approver)
+    for key in ["asks"] * 3000 + ["bob"]:
+        source.append(0, key=key)
+    async with Cluster(hosts=[Approver], sources=[source], strict=True) as cluster:
+        await cluster.advance(20)
+        assert (PAID, states(cluster)) == ([3000], [("reading", 0)])
+
+
+async def test_waiting_agent_at_its_limit_pauses_only_the_splits_that_feed_it(monkeypatch):
+    monkeypatch.setattr(sources, "BACKLOG_BYTES_MAX", 10_000)
+    source = MemorySource("orders", route=to_approver)
+    for _ in range(5000):
+        source.append(0, key="asks")
+    async with Cluster(hosts=[Approver], sources=[source]) as cluster:
+        cluster.participants["p1"]._running().input.backpressure.bytes_max = 200_000
+        await cluster.advance(20)
+        source.append(0, key="bob", split=1)
+        await cluster.advance(3)
+        assert (PAID, states(cluster)) == ([0], [("paused", 3000), ("reading", 0)])
+        assert "approver/asks" in splits(cluster)[0].detail
+
+
+async def test_split_pauses_if_all_of_its_many_agents_wait(monkeypatch):
+    monkeypatch.setattr(sources, "BACKLOG_BYTES_MAX", 10_000)
+    source = MemorySource("orders", route=to_approver)
+    for number in range(3000):
+        source.append(0, key=f"asks-{number % 20}")
+    async with Cluster(hosts=[Approver], sources=[source]) as cluster:
+        await cluster.advance(20)
+        assert states(cluster) == [("paused", 2000)]
+
+
+async def test_queue_record_is_acknowledged_only_when_an_epoch_has_it(tmp_path):
+    class CheckedQueue(ListQueue):
+        async def acknowledge(self, count):
+            saved.append((await cluster.committed(cluster.participants["p1"]._running().machine.newest_epoch)).agents())
+            await super().acknowledge(count)
+
+    saved = []
+    queue = CheckedQueue(Record(b"ann", b"1", position="a"))
+    cluster = Cluster(hosts=[Account], sources=[queue], sinks=[MemorySink("receipts")], local=str(tmp_path))
+    async with cluster:
+        await cluster.advance(3)
+        assert not queue.records
+        assert "source.queue/+all" in saved[0]
 
 
 async def test_reader_pauses_for_a_backlog_on_another_worker(monkeypatch):

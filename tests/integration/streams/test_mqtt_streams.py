@@ -1,15 +1,18 @@
 """`MqttSource` and `MqttSink` on mosquitto."""
 
+import asyncio
 import json
 
 import msgspec
 import pytest
+from paho.mqtt.publish import multiple
 
 from cleancut.sinks import FencingToken, SinkOutput
-from cleancut.streams import MqttSink, MqttSource
+from cleancut.streams import MqttSink, MqttSource, sessions
 from cleancut.streams.mqtt_source import _Subscription
+from participant.runtime.api.ingress.sources import Sources
 from tests.brokers import mosquitto
-from tests.stream_shop import Deposit, until_booked, until_state, worker
+from tests.stream_shop import Deposit, splits_of, until_booked, until_state, worker
 from tests.waiting import until
 
 
@@ -20,11 +23,11 @@ def broker(tmp_path):
         yield server
 
 
-def start(tmp_path, broker, **settings):
+def start(tmp_path, broker, topic="orders/+", **settings):
     def route(record):
         return f"account/{record.split.removeprefix('orders/')}", Deposit(json.loads(record.value))
 
-    return worker(tmp_path / "shop", MqttSource("orders", broker.url, topic="orders/+", route=route, **settings))
+    return worker(tmp_path / "shop", MqttSource("orders", broker.url, topic=topic, route=route, **settings))
 
 
 async def publish(broker, values, topic="orders/ann"):
@@ -50,6 +53,70 @@ async def test_crash_before_the_acknowledgement_and_repeated_outputs_count_once(
     await publish(broker, range(290, 301))
     async with start(tmp_path, broker) as shop:
         await until_booked(shop, range(301))
+
+
+async def publish_without_tokens(broker, numbers, topic="orders/ann"):
+    await asyncio.to_thread(multiple, [(topic, number, 1) for number in numbers], "127.0.0.1", broker.port)
+
+
+def risk(shop):
+    return "".join(alert.detail for alert in shop._running().sources.alerts() if alert.kind == "records-at-risk")
+
+
+async def test_graceful_restarts_count_each_message_without_a_token_once(broker, tmp_path):
+    async with start(tmp_path, broker) as shop:
+        await until_state(shop, "reading")
+    await publish_without_tokens(broker, range(900))
+    for _ in range(2):
+        async with start(tmp_path, broker) as shop:
+            await until(lambda: shop.statistics()["inputs_taken"] > 1)
+    async with start(tmp_path, broker) as shop:
+        await until_booked(shop, range(900))
+        assert not risk(shop)
+
+
+async def test_changed_and_overlapping_filters_count_each_message_once(broker, tmp_path):
+    async with start(tmp_path, broker) as shop:
+        await until_state(shop, "reading")
+    await publish_without_tokens(broker, [0])
+    for count, topic in enumerate(["orders/#", ["+/ann", "orders/#"], "+/ann"], 1):
+        async with start(tmp_path, broker, topic) as shop:
+            await until_state(shop, "reading")
+            await publish_without_tokens(broker, [2 * count - 1, 2 * count])
+            await until_booked(shop, range(2 * count + 1))
+
+
+async def test_lost_session_raises_an_alert_and_a_kept_one_does_not(broker, tmp_path):
+    async def restart(*, loses_session):
+        broker.stop()
+        if loses_session:
+            (tmp_path / "mosquitto.db").unlink()
+        await until_state(shop, "unavailable")
+        broker.start()
+        await until_state(shop, "reading")
+
+    async with start(tmp_path, broker) as shop:
+        await until_state(shop, "reading")
+        await restart(loses_session=False)
+        assert not risk(shop)
+        await restart(loses_session=True)
+        assert "lost the session" in risk(shop)
+        await publish(broker, [0])
+        await until_booked(shop, [0])
+
+
+async def test_pause_raises_an_alert_which_stays_if_the_broker_had_to_keep_messages(broker, tmp_path, monkeypatch):
+    monkeypatch.setattr(sessions, "_PAUSE_SECONDS", 0.1)
+    async with start(tmp_path, broker) as shop:
+        for numbers, stays in ((range(3), False), (range(3, 600), True)):
+            await until_state(shop, "reading")
+            with monkeypatch.context() as patch:
+                patch.setattr(Sources, "pause_reason", lambda *_: "the sink is down")
+                await until_state(shop, "paused")
+                await publish_without_tokens(broker, numbers)
+                await until(lambda stays=stays: ("may have dropped" if stays else "is paused") in risk(shop))
+            await until_booked(shop, range(numbers.stop))
+            await until(lambda stays=stays: bool(splits_of(shop)[0].risk) == stays)
 
 
 @pytest.mark.thorough

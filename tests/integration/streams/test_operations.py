@@ -20,7 +20,7 @@ from tests.cli_cluster import ROOT, CliCluster
 from tests.databases import postgresql_server
 from tests.integration.streams.test_mqtt_streams import broker, publish  # noqa: F401 - a fixture
 from tests.stream_program import STREAMS
-from tests.stream_shop import PAID, Account, Deposit, route, splits_of, until_booked, until_state, worker
+from tests.stream_shop import PAID, Account, Deposit, ListQueue, route, splits_of, until_booked, until_state, worker
 from tests.waiting import until
 
 # ruff: noqa: F811 - a test takes the imported fixture
@@ -67,31 +67,6 @@ async def test_check_loads_the_readers_of_a_source(tmp_path):
     app = "tests.integration.streams.test_operations:APP"
     report = json.loads(await cleancut("check", "--app", app, "--dir", tmp_path / "shop", "--json"))
     assert report["findings"] == []
-
-
-class ListQueue(QueueSource):
-    """A queue that is its own connection."""
-
-    def __init__(self, *records):
-        super().__init__("queue", route=route)
-        self.records = list(records)
-
-    async def connect(self, host):
-        return self
-
-    async def receive(self):
-        if not self.records:
-            await asyncio.Event().wait()
-        return self.records.copy()
-
-    async def acknowledge(self, count):
-        del self.records[:count]
-
-    async def lag(self):
-        return len(self.records)
-
-    async def close(self):
-        pass
 
 
 async def test_erasure_removes_the_raw_records_of_only_its_agent(tmp_path):

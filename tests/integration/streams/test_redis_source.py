@@ -4,7 +4,9 @@ import pytest
 from redis import Redis
 
 from cleancut.streams import RedisSource
+from tests.integration.streams.test_operations import cleancut
 from tests.stream_shop import PAID, route, skip_deleted, until_booked, until_state, worker
+from tests.waiting import until
 
 
 @pytest.fixture
@@ -17,8 +19,30 @@ def add(redis, *numbers):
     return [redis.xadd("shop:orders", {"value": number}) for number in numbers]
 
 
-def start(tmp_path, url):
-    return worker(tmp_path / "shop", RedisSource("orders", url, streams=["shop:orders"], route=route))
+def start(tmp_path, url, **settings):
+    return worker(tmp_path / "shop", RedisSource("orders", url, streams=["shop:orders"], route=route, **settings))
+
+
+async def test_restore_after_xdel_and_trimming_repeats_no_batch(redis_server, redis, tmp_path):
+    ids = []
+    async with start(tmp_path, redis_server.url, batch=True) as shop:
+        await until_state(shop, "reading")
+        await cleancut("epoch", "trigger", "--name", "before", "--dir", tmp_path / "shop")
+        for first in range(0, 12, 3):
+            with redis.pipeline() as atomic:
+                add(atomic, first, first + 1, first + 2)
+                ids += atomic.execute()
+            await until_booked(shop, range(first + 3))
+        redis.xtrim("shop:orders", minid=ids[3], approximate=False)
+        redis.xdel("shop:orders", ids[6])
+        await cleancut("epoch", "restore", "before", "--yes", "--dir", tmp_path / "shop")
+        await skip_deleted(shop)
+        add(redis, 12)
+        await until_booked(shop, [3, 4, 5, 9, 10, 11, 12])
+        await until(lambda: shop.dead_letters)
+        await shop.retry_dead_letters()
+        await until_booked(shop, [3, 4, 5, 9, 10, 11, 12, 7, 8])
+    assert list(range(13)) == PAID
 
 
 async def test_only_the_loss_of_unread_entries_stops_a_stream(redis_server, redis, tmp_path):

@@ -126,7 +126,7 @@ class InputGate:
         """The participant is leaving, and takes no new input."""
         self.taking = 0
         """Inputs that were let in, and wait for the log."""
-        self.open_queues: set[str] = set()
+        self.open_queues: list[str] = []
         """The readers whose queues may still lack acknowledgements. They must not leave before that."""
         self._ids = process_message_ids(boot_id)
         """Generates the message ids of inputs without an idempotency key."""

@@ -157,12 +157,12 @@ class Sources(Part):
         return self.owns(reader) and reader not in self._scheduler.blocker.held
 
     @contextmanager
-    def connected(self, reader: str) -> Iterator[None]:
-        self._gate.open_queues.add(reader)
+    def acknowledging(self, reader: str) -> Iterator[None]:
+        self._gate.open_queues.append(reader)
         try:
             yield
         finally:
-            self._gate.open_queues.discard(reader)
+            self._gate.open_queues.remove(reader)
 
     def call_later(self, seconds: float, callback: Callable[[], None]) -> Callable[[], None]:
         clock = self._core.clock

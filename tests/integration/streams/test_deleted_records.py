@@ -1,0 +1,142 @@
+"""A restore repeats nothing, whichever records the broker has deleted since."""
+
+import pytest
+
+from cleancut import Agent, Context, handler, value
+from cleancut.sinks import MemorySink
+from cleancut.streams import Batch, Chunk, Cursor, MemorySource, Record, legacy
+from cleancut.streams.plans import Plan
+from cleancut.streams.readers import Skip
+from cleancut.testing import Cluster
+from tests.stream_shop import PAID, Account, Deposit, route, splits_of
+
+
+class CompactedSource(MemorySource):
+    """Leaves out single records without a stop, as compaction does."""
+
+    def __init__(self, **settings):
+        super().__init__("orders", route=route, batch=True, **settings)
+        self.removed = set()
+
+    async def connect(self, host):
+        log = await super().connect(host)
+        read = log.read
+
+        async def read_compacted(split, after, limit):
+            records, end = await read(split, after, limit)
+            return Chunk([record for record in records if record.position not in self.removed], end)
+
+        log.read = read_compacted
+        return log
+
+
+async def pay_all(numbers: list[int]) -> None:
+    PAID.extend(numbers)
+
+
+class BulkAccount(Agent, kind="account"):
+    numbers = value(list[int], default=[])
+
+    @handler
+    async def on_batch(self, ctx: Context, batch: Batch[Deposit]) -> None:
+        numbers = [deposit.number for deposit in batch]
+        await ctx.step(pay_all, numbers)
+        self.numbers += numbers
+        for number in numbers:
+            ctx.emit("receipts", number)
+
+
+def shop(source, account=BulkAccount):
+    return Cluster(hosts=[account], sources=[source], sinks=[MemorySink("receipts")], strict=True)
+
+
+async def append_in_threes(cluster, source, count):
+    for first in range(0, count, 3):
+        for number in range(first, first + 3):
+            source.append(number)
+        await cluster.wait_quiet()
+
+
+async def restore_and_continue(cluster, epoch):
+    await cluster.restore(epoch)
+    await cluster.advance(2)
+    for split in splits_of(*cluster.participants.values()):
+        if split.state == "stopped":
+            await cluster.send(split.agent, Skip(split.position))
+    await cluster.advance(5)
+    await cluster.wait_quiet()
+
+
+@pytest.mark.parametrize(
+    ("trimmed", "removed", "booked"),
+    [
+        pytest.param(1, [], range(3, 12), id="retention of the first record"),
+        pytest.param(6, [], range(6, 12), id="retention of two whole reads"),
+        pytest.param(7, [], range(9, 12), id="retention into the third read"),
+        pytest.param(12, [], [], id="retention of everything"),
+        pytest.param(0, [0], range(3, 12), id="compaction of a first record"),
+        pytest.param(0, [5], [0, 1, 2, *range(6, 12)], id="compaction of a last record"),
+        pytest.param(0, [3, 4, 5, 11], [0, 1, 2, 6, 7, 8], id="compaction of a read, and of the end"),
+    ],
+)
+@pytest.mark.parametrize("from_start", [False, True])
+async def test_restore_past_deleted_records_repeats_nothing(trimmed, removed, booked, from_start):
+    source = CompactedSource()
+    async with shop(source) as cluster:
+        saved = await cluster.epoch()
+        await append_in_threes(cluster, source, 12)
+        source.trim(trimmed)
+        source.removed.update(removed)
+        await restore_and_continue(cluster, None if from_start else saved)
+        source.append(12)
+        await cluster.advance(2)
+        await cluster.wait_quiet()
+        assert PAID == cluster.sinks["receipts"].values == list(range(13))
+        assert cluster["account/ann"].numbers == [*booked, 12]
+
+
+async def test_retry_delivers_the_remains_of_a_batch_without_repeating_it():
+    source = CompactedSource()
+    async with shop(source, Account) as cluster:
+        saved = await cluster.epoch()
+        await append_in_threes(cluster, source, 6)
+        source.removed.add(0)
+        await restore_and_continue(cluster, saved)
+        (letter,) = cluster.dead_letters
+        assert "deleted 1 of the records" in letter.reason
+        assert await cluster.retry_dead_letters() == 1
+        await cluster.wait_quiet()
+        assert (cluster["account/ann"].numbers, cluster.dead_letters) == ([3, 4, 5, 1, 2], ())
+        assert PAID == cluster.sinks["receipts"].values == list(range(6))
+
+
+async def test_with_reroute_the_remains_of_a_batch_arrive_in_order():
+    source = CompactedSource(reroute=True)
+    async with shop(source) as cluster:
+        saved = await cluster.epoch()
+        await append_in_threes(cluster, source, 6)
+        source.removed.add(0)
+        await restore_and_continue(cluster, saved)
+        assert (cluster["account/ann"].numbers, cluster.dead_letters) == ([1, 2, 3, 4, 5], ())
+
+
+async def test_accepting_one_gap_does_not_accept_the_next():
+    source = CompactedSource()
+    async with shop(source) as cluster:
+        saved = await cluster.epoch()
+        await append_in_threes(cluster, source, 6)
+        source.trim(6)
+        await restore_and_continue(cluster, saved)
+        source.append(6)
+        source.trim(7)
+        await cluster.advance(2)
+        assert [split.state for split in splits_of(*cluster.participants.values())] == ["stopped"]
+
+
+def test_plan_of_data_format_6_covers_its_span():
+    records = [Record(None, None, "0", f"id-{offset}", offset) for offset in (10, 12, 13)]
+    plan = Plan(span=3)
+    assert plan.count_in(Chunk(records[:1], Cursor("id-10", 10))) == (1, False)
+    chunk = Chunk(records, Cursor("id-13", 13))
+    assert plan.count_in(chunk) == (2, True)
+    assert legacy.upgraded([(7, [0, 2])], chunk, 2) == ([(7, ["id-10", "id-12"])], Cursor("id-12", 12))
