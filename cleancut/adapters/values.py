@@ -100,7 +100,7 @@ class Changes:
 
     def __init__(self, watched: Any, name: str = "context", *, shared: bool = False) -> None:
         # What changes in a library's object, such as a client's connection state, is not the program's data.
-        self._watched = None if shared and _is_library_object(watched) else watched
+        self._watched: Any = None if shared and _is_library_object(watched) else watched
         self._name = name
         self._shared = shared
         self.before = self._now()

@@ -2,7 +2,8 @@
 
 ::
 
-    app.mount("/chat", cleancut.chat.ag_ui("desk", Client(folder="./desk"), conversation=chat_of_user))
+    team = Client(folder="./desk")
+    app.mount("/chat", cleancut.chat.ag_ui("desk", team, conversation=chat_of_user, show_reasoning=False))
 
 Both need ``starlette``, and `ag_ui` also needs ``ag-ui-protocol``.
 """

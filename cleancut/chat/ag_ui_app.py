@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any, Final, Literal, Unpack
 
 import msgspec
@@ -298,6 +299,7 @@ class _Encoder:
         self._is_reply = is_reply
         self._shown = on_page
         self._open: dict[str, Part] = {}
+        self._page_ids: dict[str, str] = {}
         self._results_on_page = _results_in(body)
         """The calls whose events the page has applied."""
         self._own_results = set(self._results_on_page)
@@ -314,7 +316,7 @@ class _Encoder:
         return core.MessagesSnapshotEvent.model_validate({"messages": self._history(exchange) + _reply_messages(parts)})
 
     def show(self, exchange: Exchange) -> list[Event]:
-        parts = [part for part in exchange.parts if not part.is_bare_question]
+        parts = self._with_page_ids([part for part in exchange.parts if not part.is_bare_question])
         events: list[object] = []
         if self._shown is None or not grows(self._shown, parts):
             # The last part is sent as events, because it may be a text that is still growing.
@@ -332,6 +334,16 @@ class _Encoder:
                 attached += part.events_of((*_STATE_EVENTS, "CUSTOM"))
         self._shown = parts
         return [*map(_dump, events), *attached]
+
+    def _with_page_ids(self, parts: list[Part]) -> list[Part]:
+        """Rename a text that a guardrail has masked. CopilotKit redraws a message only if its id or length changes."""
+        renamed = []
+        for index, part in enumerate(parts):
+            old = self._shown[index] if self._shown and index < len(self._shown) else part
+            if not part.tool and len(old.text) == len(part.text) and old.text != part.text:
+                self._page_ids[part.id] = f"{old.id}-edited"
+            renamed.append(replace(part, id=self._page_ids.get(part.id, part.id)))
+        return renamed
 
     def _changes(self, old: Part, part: Part, parent: str | None) -> list[object]:
         events: list[object] = []

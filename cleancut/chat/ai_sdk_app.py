@@ -51,7 +51,8 @@ def ai_sdk(kind: str, client: Client, *, conversation: ConversationOf, **options
             ``context(request, page)`` returns settings from the page's context and state, and ``browser_tools`` names
             the page's tools that the model may call; by default, nothing. ``labels(request)`` returns a message's
             labels. ``owner(request)`` returns the user, whose chats can then be listed and deleted.
-            ``show_reasoning`` is true by default, unless there is a ``show_tool`` or a ``may_answer``.
+            ``show_reasoning`` is true by default, unless there is a ``show_tool`` or a ``may_answer``. The log
+            warns once if reasoning is sent by that default.
     """
     endpoint = _AiSdk(kind, client, conversation, options)
     return endpoint.app({"/{chat}/stream": endpoint.resume})

@@ -211,7 +211,7 @@ class Endpoint:
             may_answer,
             lambda tool: tool in self._options.get("browser_tools", ()) or show_tool(tool),
             revert_files=self._options.get("revert_files"),
-            show_reasoning=self._options.get("show_reasoning", not hides_something),
+            show_reasoning=self._options.get("show_reasoning", False if hides_something else None),
             history_agent=history_of(self._kind, name) if "owner" in self._options else "",
         )
 

@@ -23,6 +23,7 @@ from cleancut.chat.errors import RequestError
 from cleancut.chat.exchanges import Exchange, Part, exchanges_of, parsed, wants_browser
 from cleancut.chat.lists import ListExchanges, NoteReply, PlainExchange
 from participant import Question, Rejected, TranscriptItem
+from participant.state.warn_once import warn_once
 from protocol import Refused, Unsavable
 from protocol.calls import ANSWERED, CANCELLED, CHAT_PREFIX, PENDING, chat_message_id
 from protocol.following import Follow, item_id
@@ -59,13 +60,14 @@ class Session:
         show_tool: Callable[[str], bool],
         *,
         revert_files: bool | None = None,
-        show_reasoning: bool = True,
+        show_reasoning: bool | None = True,
         history_agent: str = "",
     ) -> None:
         self._history_agent = history_agent
         self._plain_history: dict[str, Exchange] = {}
         """By input token."""
         self._show_reasoning = show_reasoning
+        """None: it is shown by default, and the log says so."""
         self._client = client
         self._agent = agent
         self._may_answer = may_answer
@@ -86,11 +88,22 @@ class Session:
         """What this request's edit has done to files, as JSON for the page."""
 
     def _is_visible(self, item: TranscriptItem) -> bool:
+        if item.role == "reasoning":
+            return self._may_show_reasoning()
         if item.role != "question":
-            return item.role != "reasoning" or self._show_reasoning
+            return True
         if item.id in self._answered:
             return False
         return wants_browser(item) or self._may_answer(question_of(self._agent, item))
+
+    def _may_show_reasoning(self) -> bool:
+        if self._show_reasoning is not None:
+            return self._show_reasoning
+        warn_once(
+            f"a chat endpoint of kind {self._agent.partition('/')[0]} sends the model's reasoning to visitors, and "
+            "that may quote the system prompt. Pass show_reasoning=False to hide it, or show_reasoning=True to keep it"
+        )
+        return True
 
     def _apply(self, update: TranscriptUpdate) -> None:
         update.apply(self._items)

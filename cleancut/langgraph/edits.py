@@ -140,7 +140,8 @@ def _has_fields(value: object) -> bool:
 
 def _is_immutable(value: Any) -> bool:
     """Whether a value hashes by its contents, as a date, a UUID or a tuple of scalars does."""
-    if type(value).__hash__ is object.__hash__:
+    cls: Any = type(value)
+    if cls.__hash__ is object.__hash__:
         return False
     try:
         hash(value)

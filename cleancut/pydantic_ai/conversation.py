@@ -18,6 +18,7 @@ from cleancut.adapters.browser_tools import browser_tools_of
 from cleancut.adapters.limits import with_limits
 from cleancut.adapters.pinned import program_of
 from cleancut.adapters.settings import Configure, forget_overridden, options_for
+from cleancut.adapters.transcript import Transcript
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
 from cleancut.pydantic_ai.capability import Cleancut, outputs_of
@@ -192,7 +193,7 @@ def kind(
                     keep(_closed(so_far, past, answers))
 
             with ai.capture_run_messages() as so_far, setting(SHARED, shared):
-                async with self.exchange(ctx, say, remember):
+                async with self.exchange(ctx, say, remember) as transcript:
                     try:
                         prompt = [_content(part, model) for part in say.content] if say.parts else say.text
                         result = await agent.run(prompt, message_history=past, deps=run_deps, **options)
@@ -200,6 +201,7 @@ def kind(
                         if (rejection := verdict(error, lasting=_PERMANENT_ERRORS)) is None or rejection is error:
                             raise
                         raise rejection from error
+                    _show_output(transcript, result.output)
             keep(result.all_messages())
             return result.output
 
@@ -211,6 +213,13 @@ def kind(
     )
     Talk.on_say.__annotations__["return"] = reduce(or_, map(_returned, outputs))
     return with_limits(Talk, limits)
+
+
+def _show_output(transcript: Transcript, output: object) -> None:
+    """An output validator may have rewritten the model's last text. The history shows what the caller gets."""
+    last = transcript.entries[-1]
+    if isinstance(output, str) and isinstance(last, Answer) and last.text and not last.calls:
+        last.text = output
 
 
 def _returned(output: Any) -> Any:

@@ -20,7 +20,7 @@ def conversation(request: Request, chat_id: str) -> str | None:
 
 app = FastAPI()
 team = Client(folder=os.environ.get("CLEANCUT_DIR", "data"), strict=True)
-app.mount("/chat", ag_ui("chat", team, conversation=conversation))
+app.mount("/chat", ag_ui("chat", team, conversation=conversation, show_reasoning=False))
 
 
 @app.get("/")

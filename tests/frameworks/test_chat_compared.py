@@ -23,6 +23,7 @@ from starlette.routing import Mount, Route
 
 from cleancut import Participant, chat, langgraph, openai_agents
 from cleancut.pydantic_ai import kind
+from participant.state.warn_once import warn_once
 from tests.chat_desk import body, events_of, of_type
 from tests.frameworks.chat_server import serving
 from tests.prerequisites import leave_out, program
@@ -129,3 +130,27 @@ async def test_the_other_adapters_pass_reasoning_and_finish_reasons(framework, m
             assert events[-1]["finishReason"] == "length"
         update = await anext(host.client.follow("desk/c"))
         assert [(item.role, item.finish) for _, item in update.added] == [("user", ""), ("assistant", "")]
+
+
+@pytest.mark.parametrize(
+    ("options", "is_shown", "warnings"),
+    [
+        ({}, True, 1),
+        ({"show_reasoning": True}, True, 0),
+        ({"show_reasoning": False}, False, 0),
+        ({"show_tool": bool}, False, 0),
+    ],
+)
+async def test_reasoning_that_is_sent_by_default_is_logged_once(tmp_path, caplog, options, is_shown, warnings):
+    warn_once.cache_clear()
+    thoughtful = AIMessage([{"type": "reasoning", "reasoning": "Let me think."}, {"type": "text", "text": "Well."}])
+    responses = [AIMessage("Hello."), thoughtful]
+    desk = langgraph.kind("desk", create_agent(FakeMessagesListChatModel(responses=responses)))
+    async with Participant(hosts=[desk], folder=tmp_path) as host:
+        app = chat.ai_sdk("desk", host.client, conversation=lambda _, name: name, **options)
+        http = httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://127.0.0.1")
+        await http.post("/", json=body("hello"))
+        assert "show_reasoning" not in caplog.text
+        await http.post("/", json=body("think", name="m2"))
+        assert ("Let me think." in (await http.get("/c/messages")).text) == is_shown
+    assert sum("show_reasoning" in message for message in caplog.messages) == warnings

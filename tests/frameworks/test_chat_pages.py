@@ -11,7 +11,7 @@ import openai
 import pydantic_ai
 import pytest
 from langchain.agents import create_agent
-from langchain.agents.middleware import HumanInTheLoopMiddleware
+from langchain.agents.middleware import HumanInTheLoopMiddleware, after_agent, wrap_tool_call
 from langchain_core.tools import StructuredTool, ToolException
 from pydantic_ai.capabilities import AbstractCapability
 
@@ -40,6 +40,11 @@ def script(call):
 class Redact(AbstractCapability):
     async def after_tool_execute(self, ctx, *, result, **_):
         return "hidden" if result == "1050" else result
+
+
+@after_agent
+def rewrites_in_place(state, runtime):
+    state["messages"][-1].content = "Withheld."
 
 
 class Shop:
@@ -104,6 +109,8 @@ class Shop:
         middleware = [HumanInTheLoopMiddleware({"refund": True}), BrowserTools()]
         if self.framework == "langgraph without middleware":
             middleware = []
+        if self.framework == "langgraph with plain middleware":
+            middleware += [wrap_tool_call(lambda request, handler: handler(request), name="passes"), rewrites_in_place]
         return langgraph.kind("shop", create_agent("openai:any", [*tools, refund], middleware=middleware), undo=9)
 
     def connect(self, client):
@@ -137,7 +144,9 @@ async def shop(request, tmp_path, monkeypatch):
 
             async def restart():
                 await running.aclose()
-                shop.host = await running.enter_async_context(Participant(hosts=[shop.kind()], folder=tmp_path))
+                shop.host = await running.enter_async_context(
+                    Participant(hosts=[shop.kind()], folder=tmp_path, strict=True)
+                )
                 shop.connect(shop.host.client)
 
             shop.restart = restart
@@ -305,6 +314,17 @@ async def test_regenerate_tries_only_the_failed_tool_again(shop, error):
         await shop.say("postcode;charge", trigger="regenerate-message")
         assert shop.calls == ["postcode", "charge", "charge"]
         assert await shop.outputs() == ["1050", 7]
+
+
+@pytest.mark.parametrize("shop", ["langgraph with plain middleware"], indirect=True)
+async def test_a_page_runs_its_tool_beside_plain_middleware_and_shows_a_rewritten_answer(shop):
+    await shop.say("dim", tools={"dim": {}})
+    history = await shop.history()
+    await shop.restart()
+    history[-1]["parts"][-1] |= {"state": "output-available", "output": {"level": 3}}
+    await shop.say(messages=history)
+    assert await shop.outputs() == [{"level": 3}]
+    assert [part["text"] for part in (await shop.history())[-1]["parts"] if "text" in part] == ["Withheld."]
 
 
 async def test_a_page_runs_the_tools_that_the_application_allows(shop):

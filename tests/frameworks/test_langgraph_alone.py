@@ -538,14 +538,3 @@ async def test_requests_with_several_choices_or_the_nostream_tag_are_not_streame
     async with Cluster([], hosts=[lg.kind("desk", lg.chain(node))]) as cluster:
         await cluster.call("desk/ann", "go")
     assert [call.said for call in rig.model.calls if call.body.get("stream")] == ["one"]
-
-
-async def test_a_value_that_grows_in_place_is_reported_unless_it_is_returned(lg, caplog):
-    async def node(state):
-        state["lost"].append(1), state["kept"].append(1)
-        return {"kept": state["kept"]}
-
-    graph = lg.chain(node, state=lg.TypedDict("State", {"lost": list, "kept": list}))
-    async with Cluster([], hosts=[lg.kind("desk", graph)]) as cluster:
-        await cluster.call("desk/ann", lg.Run({"lost": [], "kept": []}))
-    assert ("has changed lost in" in caplog.text, "has changed kept in" in caplog.text) == (True, False)

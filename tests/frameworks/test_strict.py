@@ -458,6 +458,14 @@ async def test_large_shared_deps_are_checked_in_every_call(tmp_path):
             await host.call("desk/bob", "change")
 
 
+async def test_the_history_has_the_text_that_an_output_validator_returns(tmp_path):
+    agent = pydantic_ai.Agent(CallsEveryTool(custom_output_text="the code is 1234"))
+    agent.output_validator(lambda output: "withheld")
+    async with Participant(hosts=[pydantic_adapter.kind("desk", agent)], folder=tmp_path, strict=True) as host:
+        assert await host.call(ANN, "go") == "withheld"
+        assert [line.text for line in await host.call(ANN, History())] == ["go", "withheld"]
+
+
 async def test_a_models_client_may_annotate_content_blocks(ask):
     def write(state):
         return {"messages": [("user", [{"type": "text", "text": "hi"}])]}

@@ -127,3 +127,13 @@ test("CopilotKit runs its tool, reloads, stops, and keeps users apart", async ()
   await shows(other, "Read mine.");
   assert.equal(await other.getByText("dimmed").count(), 0);
 });
+
+for (const path of ["/use-chat#three", "/assistant-ui", "/copilotkit#four"]) {
+  test(`${path} ends with the answer that a guardrail has rewritten`, async () => {
+    const page = await open(path);
+    if (path.startsWith("/copilotkit")) await (await page.waitForResponse(/connect/)).finished();
+    await say(page, "card 4111");
+    await shows(page, "Read card XXXX.");
+    await page.getByText("Read card 4111").waitFor({ state: "detached" });
+  });
+}

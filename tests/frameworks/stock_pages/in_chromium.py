@@ -5,11 +5,14 @@ import os
 from pathlib import Path
 
 import pytest
-from pydantic_ai import Agent, Tool
+from langchain.agents import create_agent
+from langchain.agents.middleware import HumanInTheLoopMiddleware, after_agent, wrap_model_call, wrap_tool_call
+from pydantic_ai import Agent, Tool, capabilities
 from starlette.responses import Response
 from starlette.routing import Mount, Route
 
-from cleancut import Participant, chat
+from cleancut import Participant, chat, langgraph
+from cleancut.langgraph.browser import BrowserTools
 from cleancut.pydantic_ai import kind
 from cleancut.testing import StandInModel
 from tests.frameworks.chat_server import serving
@@ -17,30 +20,70 @@ from tests.prerequisites import program
 
 
 def weather() -> dict:
+    """Say how warm it is."""
     return {"degrees": 21}
 
 
 def refund() -> str:
+    """Refund the order."""
     return "refunded"
 
 
 def script(call):
     calls = [(word, {}) for word in call.said.split() if word in call.tools]
-    if calls and not call.results:
-        return calls
+    if call.round < len(calls):
+        # LangChain's approvals hold all calls of a response, and the pages expect the weather before theirs.
+        return [calls[call.round]]
     said = ", ".join(text for role, text in call.messages if role == "user")
     return " ".join([f"Read {said}.", *call.results])
 
 
+def pydantic_desk():
+    hooks = capabilities.Hooks()
+    hooks.on.before_model_request(lambda ctx, request: request)
+
+    @hooks.on.after_model_request
+    def guardrail(ctx, *, response, **_):
+        for part in response.parts:
+            if part.part_kind == "text":
+                part.content = part.content.replace("4111", "XXXX")
+        return response
+
+    agent = Agent("openai-chat:any", tools=[weather, Tool(refund, requires_approval=True)], capabilities=[hooks])
+    return kind("desk", agent, undo=20)
+
+
+def langgraph_desk():
+    def passes(request, handler):
+        return handler(request)
+
+    @after_agent
+    def guardrail(state, runtime):
+        state["messages"][-1].content = state["messages"][-1].text.replace("4111", "XXXX")
+
+    middleware = [
+        wrap_model_call(passes, name="model"),
+        wrap_tool_call(passes, name="tools"),
+        HumanInTheLoopMiddleware({"refund": True}),
+        BrowserTools(),
+        guardrail,
+    ]
+    return langgraph.kind("desk", create_agent("openai:any", [weather, refund], middleware=middleware), undo=20)
+
+
 @pytest.mark.timeout(300)
-async def test_stock_pages(tmp_path, monkeypatch):
+@pytest.mark.parametrize("desk", [pydantic_desk, langgraph_desk])
+async def test_stock_pages(tmp_path, monkeypatch, desk):
     with StandInModel(script, hold=lambda call: call.said == "slow") as model:
         for name, value in model.environment.items():
             monkeypatch.setenv(name, value)
-        agent = Agent("openai-chat:any", tools=[weather, Tool(refund, requires_approval=True)])
-        options = {"conversation": lambda request, name: f"{request.cookies['user']}:{name}", "browser_tools": ["dim"]}
+        options = {
+            "show_reasoning": False,
+            "conversation": lambda request, name: f"{request.cookies['user']}:{name}",
+            "browser_tools": ["dim"],
+        }
         async with (
-            Participant(hosts=[kind("desk", agent, undo=20)], folder=tmp_path) as host,
+            Participant(hosts=[desk()], folder=tmp_path, strict=True) as host,
             serving(
                 Mount("/api/chat", chat.ai_sdk("desk", host.client, **options)),
                 Mount("/agent", chat.ag_ui("desk", host.client, **options)),
