@@ -38,9 +38,8 @@ async def test_each_benchmark_runs_at_tiny_size_and_returns_rows_with_samples(na
     if name in {"batch", "batch-chat", "call-postgres", "one-url", "workflow"}:
         program("initdb")
         request.getfixturevalue("_in_an_open_folder")
-    if name == "stream":
+    if name.startswith("stream"):
         need_kafka()
-        program("redis-server")
     if name == "syncs":
         program("gcc")
     rows = await run_benchmark(name, Settings(size="tiny"))

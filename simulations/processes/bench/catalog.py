@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 NAMES: Final = (
     *("call-http", "call-folder", "call-postgres", "solo-start", "load", "syncs", "bucket", "sleepers", "workspace"),
     *("backlog", "one-url", "turn-path", "path-overhead", "latency-in-epoch"),
-    *("batch", "batch-chat", "workflow", "long-workflow", "stream"),
+    *("batch", "batch-chat", "workflow", "long-workflow", "stream", "stream-sink", "stream-delay"),
     *("capture-stall", "capture-memory", "incremental", "idle-epoch", "epoch-bulk"),
     *("age", "counts"),
     *("kill-to-work", "recover-all", "recover-one", "width"),

@@ -171,14 +171,6 @@ class Systems:
         # Not in a thread, because the broker ends with the thread that starts it.
         return self._stack.enter_context(cluster).servers
 
-    async def redis(self, program: str) -> str:
-        """Start Redis without persistence. Returns its URL."""
-        (port,) = free_ports(1)
-        folder = self.folder()
-        server = await self._server([program, "--bind", "127.0.0.1", "--port", port, "--save", ""], folder)
-        await _until(server, partial(run_to_end, [Path(program).with_name("redis-cli"), "-p", port, "ping"], folder))
-        return f"redis://127.0.0.1:{port}"
-
     async def _server(self, command: Sequence[object], folder: Path, **variables: str) -> Program:
         return await self._stack.enter_async_context(running(command, folder, variables, server=True))
 

@@ -1,7 +1,7 @@
 """Sums a topic by key in agents. Arguments: MODE SERVERS TOPIC COUNT.
 
 ``batch`` and ``single`` have the durability ``epoch`` and no history. The other modes have default settings:
-``default`` has a source, ``ingest`` a consumer of its own, and ``stalled`` reads Redis with agents that hang.
+``default`` has a source, ``ingest`` a consumer of its own, and ``stalled`` has agents that hang.
 """
 
 import asyncio
@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from cleancut.streams import Batch, KafkaSource, Record, RedisSource
+from cleancut.streams import Batch, KafkaSource, Record
 from participant import Agent, Context, Participant, handler, value
 
 from .plain_stream import read_orders
@@ -65,7 +65,7 @@ def route(record: Record) -> tuple[str, Order]:
 
 async def ingest_all(host: Participant) -> None:
     """Do a source's work by hand. The records of one read share a sync."""
-    for orders in read_orders(SERVERS, TOPIC):
+    for orders in read_orders(SERVERS, TOPIC, int(COUNT)):
         inputs = ((f"account/{order['customer']}", Order(order["cents"]), order["note"][-9:]) for order in orders)
         await asyncio.gather(*(host.ingest(agent, order, token=token) for agent, order, token in inputs))
 
@@ -78,7 +78,7 @@ async def report_memory() -> None:
         progressed.set()
         return route(record)
 
-    source = RedisSource("orders", SERVERS, streams=[TOPIC], route=watched_route)
+    source = KafkaSource("orders", SERVERS, topic=TOPIC, route=watched_route)
     async with Participant(hosts=[Stalled], sources=[source], folder="folder"):
         await progressed.wait()
         while progressed.is_set():

@@ -17,7 +17,7 @@ def value_of(number: int) -> bytes:
 
 
 def finish(figure: float) -> NoReturn:
-    """Print the result and exit. The topic has more records, so no program would end by itself."""
+    """Print the result and exit. A stream has no end, so no program would end by itself."""
     sys.stdout.write(f"{figure}\n")
     sys.stdout.flush()
     os._exit(0)
