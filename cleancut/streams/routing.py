@@ -26,6 +26,7 @@ from cleancut.streams.plans import Group, Plan
 from cleancut.streams.records import Batch, Chunk, Record, Route
 from participant import Context, message
 from participant.agents.failures.policies import Outage
+from participant.runtime.base.python_gc import collector_off
 from protocol.errors import LimitExceeded, NoHost
 from protocol.ids import agent_id
 from protocol.outages import is_outage
@@ -121,6 +122,22 @@ def _checksum(agent: str) -> int:
     return crc32(agent.encode())
 
 
+def _positions(records: list[Record]) -> list[int | str]:
+    # Without batches there is one, and a comprehension would cost several times as much.
+    return [records[0].position] if len(records) == 1 else [record.position for record in records]
+
+
+def _plan_of(deliveries: Sequence[Delivery], chunk: Chunk) -> Plan:
+    checksums = {agent: _checksum(agent) for agent in {delivery.agent for delivery in deliveries}}
+    groups: list[Group] = [
+        (checksums[delivery.agent], _positions(delivery.records)) for delivery in deliveries if delivery.agent
+    ]
+    if sum([len(positions) for _, positions in groups]) < len(chunk.records):
+        routed = {position for _, positions in groups for position in positions}
+        groups.append((None, [record.position for record in chunk.records if record.position not in routed]))
+    return Plan.of(groups, chunk.end)
+
+
 def _batch_of(items: list[Any]) -> object:
     generic: Any = Batch
     return generic[type(items[0])](items)
@@ -166,26 +183,21 @@ class Router:
 
     def route_all(self, records: Sequence[Record]) -> list[Delivery]:
         """Make the messages for some records, without sending them."""
-        return self._route_batches(records) if self._batch else self._route_each(records)
+        # A read's decoded messages live just long enough to make the collector scan the whole heap again and again.
+        with collector_off():
+            return self._route_batches(records) if self._batch else self._route_each(records)
 
     def plan(self, chunk: Chunk) -> RoutedRead:
         """Route the records of one read, and describe the result."""
-        deliveries = self.route_all(chunk.records)
-        groups: list[Group] = [
-            (_checksum(delivery.agent), [record.position for record in delivery.records])
-            for delivery in deliveries
-            if delivery.agent
-        ]
-        if sum([len(positions) for _, positions in groups]) < len(chunk.records):
-            routed = {position for _, positions in groups for position in positions}
-            groups.append((None, [record.position for record in chunk.records if record.position not in routed]))
-        return RoutedRead(Plan.of(groups, chunk.end), deliveries)
+        with collector_off():
+            deliveries = self.route_all(chunk.records)
+            return RoutedRead(_plan_of(deliveries, chunk), deliveries)
 
     def send_all(self, deliveries: list[Delivery], prefix: str) -> None:
         """Send routed messages. `prefix` and a record's position make its token."""
         for delivery in deliveries:
             records = delivery.records
-            token = _token_of(prefix, [record.position for record in records])
+            token = _token_of(prefix, _positions(records))
             if not delivery.agent:
                 self._set_aside(Unreadable(records[0], token))
                 continue
