@@ -150,7 +150,7 @@ def _bytes_or_none(value: object) -> bytes | None:
     return None if value is None else to_bytes(value)
 
 
-def _header_list(headers: Mapping[str, object]) -> list[tuple[str, bytes | None]]:
+def _header_list(headers: Mapping[Any, object]) -> list[tuple[str, bytes | None]]:
     for name in headers:
         # The client would raise in the middle of a transaction, which would hold up the other outputs.
         if not isinstance(name, str) or not name.isprintable():
