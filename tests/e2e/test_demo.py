@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.conformance.cos418_runner import OTHERS, script_file
+from tests.e2e.test_outside_checker import check
 from tests.prerequisites import program, small_disk
 from tests.waiting import block_until
 
@@ -91,6 +92,8 @@ def test_a_demo_that_charges_without_a_step_finds_its_duplicates_and_fails(tmp_p
     assert document["consistent"] is False
     assert "charged more than once: order-" in document["problems"][0]
     assert set(document["totals"]) == {document["total_expected"]}
+    code, report = check(tmp_path / "d/store/demo", tmp_path / "d/cluster.secret")
+    assert (code, report.count(f"have {document['total_expected']} cents")) == (0, len(document["totals"])), report
 
 
 @pytest.mark.thorough
