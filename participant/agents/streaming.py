@@ -106,16 +106,29 @@ class Event(NamedTuple):
     """For an item, its type name and its encoding. Otherwise the fields of `Restarted` or `Missed`."""
 
 
+class TokenCounter(Protocol):
+    """A step's permit, as far as reported usage is concerned."""
+
+    token_limits: frozenset[str]
+    """The names of its limits that count tokens."""
+
+    def adjust(self, tokens: int, cached: int) -> None:
+        """Count these tokens in addition to what its own step has reported. They may be negative."""
+        ...
+
+
 class StepSource:
     """One call of a step's function. It is the `STEP_SOURCE` inside the ``with`` block and the tasks started there."""
 
-    __slots__ = ("_before", "number", "outer", "over", "unheard", "usage")
+    __slots__ = ("_before", "number", "outer", "over", "permit", "unheard", "usage")
 
     def __init__(self, usage: dict[str, Any] | None = None) -> None:
         self.number = 0
         """Assigned when it streams its first item."""
         self.usage = {} if usage is None else usage
         """The reported usage (`participant.agents.steps.usage`), including earlier attempts."""
+        self.permit: TokenCounter | None = None
+        """Set if the step has a limit."""
         self.over = False
         self.unheard = False
         """No turn waits for the step."""

@@ -10,6 +10,7 @@ that the leader has answered. `coordinator.leader.limits.allocator` has the lead
 
 # No postponed annotations here: msgspec would compile each of them at every start.
 
+import math
 import re
 from typing import Annotated, Final, Literal, NamedTuple, TypeAlias
 
@@ -22,8 +23,7 @@ _RATE: Final = r"\A([1-9][0-9]{0,11})/([1-9][0-9]{0,3})?([smhd])\Z"
 _SECONDS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 _TYPED_RATE: Final = (
     r"(?P<whole>[0-9]{1,12}|[0-9]{1,3}(?:[,_ ][0-9]{3}){1,3})"
-    # A fraction needs a multiplier, because 200.000 means 200,000 in much of the world.
-    r"(?:(?:\.(?P<fraction>[0-9]{1,6}))? ?(?P<multiplier>k|m|b|thousand|million|billion))? ?"
+    r"(?:\.(?P<fraction>[0-9]{1,6}))?(?: ?(?P<multiplier>k|m|b|thousand|million|billion))? ?"
     r"(?:[rtq]p(?P<initial>[smhd])|(?:(?:request|req|call|step|token)s?)?"
     r"(?: ?/ ?| (?:per|an?|every) )(?P<periods>[0-9]{1,4})? ?(?P<unit>[a-z]+))"
 )
@@ -76,18 +76,23 @@ def _normalized_rate(text: object, setting: str) -> str:
         return typed
     match = re.fullmatch(_TYPED_RATE, typed.lower())
     could_mean_month = re.search(r"[/ 0-9]M\Z", typed)
-    if match and not could_mean_month and (match["initial"] or match["unit"]) in _UNITS:
+    could_mean_thousands = re.match(r"[1-9][0-9]{0,2}\.[0-9]{3}(?![0-9])", typed) and not (
+        match and match["multiplier"]
+    )
+    if match and not could_mean_month and not could_mean_thousands and (match["initial"] or match["unit"]) in _UNITS:
         fraction = match["fraction"] or ""
-        digits = int(re.sub("[,_ ]", "", match["whole"]) + fraction)
-        amount, remainder = divmod(digits * _MULTIPLIERS[match["multiplier"]], 10 ** len(fraction))
+        digits = int(re.sub("[,_ ]", "", match["whole"]) + fraction) * _MULTIPLIERS[match["multiplier"]]
+        # A fraction lengthens the period: 0.5/s is 1/2s.
+        divisor = math.gcd(digits, 10 ** len(fraction))
+        amount = digits // divisor
         periods, unit = _UNITS[match["initial"] or match["unit"]]
-        periods *= int(match["periods"] or 1)
+        periods *= int(match["periods"] or 1) * 10 ** len(fraction) // divisor
         rate = f"{amount}/{unit}" if periods == 1 else f"{amount}/{periods}{unit}"
-        if not remainder and re.match(_RATE, rate):
+        if re.match(_RATE, rate):
             return rate
     raise ValueError(
-        f"{setting} must be a positive whole number per second, minute, hour, day, week or month, such as '600/min', "
-        f"'100/10s' or '5M per month'; got {text!a:.60}"
+        f"{setting} must be a positive number per second, minute, hour, day, week or month, such as '600/min', "
+        f"'0.5/s', '100/10s' or '5M per month'; got {text!a:.60}"
     )
 
 

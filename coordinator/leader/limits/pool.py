@@ -22,6 +22,8 @@ _FIRST_GUESS: Final = 10
 """Before any step has finished, one without an estimate reserves the token quota divided by this."""
 _DURABLE_GUESS_MAX: Final = 10_000
 """Bounds that guess for a long period, where a crash or a cancellation would leave it standing for days."""
+_UNKNOWN_STEP_TOKENS: Final = 10_000
+"""Until a step has finished, each running one may use this much of a budget, whatever its estimate."""
 _KEPT_SLOT_NS: Final = 10_000_000_000
 """How long a slot stays free for a step that waits for another limit. The bound rules out deadlocks."""
 
@@ -109,6 +111,8 @@ class Pool:
         ticket = heir or self.queue.choose(heads, self._running(is_responsive) if free == 1 else {})
         # No smaller step overtakes the chosen one while it waits for tokens, or a large one would never start.
         ready_at, self.blocked_by = self._ready_at(ticket.state, now, requests=0 if heir else 1)
+        if self._awaits_first_usage(ticket, now):
+            ready_at, self.blocked_by = NEVER, "tokens"
         if ready_at > now:
             return ready_at
         if ticket.joint and take_turn is not None and not take_turn(ticket, now):
@@ -139,7 +143,11 @@ class Pool:
 
     def can_join(self, ticket: Ticket, now: int) -> bool:
         """Whether a step whose turn has come under another limit can have this one's permit too."""
-        if (self.queue and not ticket.had_turn) or not self.has_slot_for(ticket):
+        if (
+            (self.queue and not ticket.had_turn)
+            or not self.has_slot_for(ticket)
+            or self._awaits_first_usage(ticket, now)
+        ):
             return False
         # Two busy paces are never ready at the same instant. So one step at a time may run ahead of this one.
         borrows = bool(self.queue) and self._may_lend
@@ -188,6 +196,15 @@ class Pool:
             (self.requests.ready_at(requests, now, urgent=urgent, borrows=borrows), "rate"),
             (self.tokens.ready_at(self._reservation(state), now, urgent=urgent, borrows=borrows), "tokens"),
         )
+
+    def _awaits_first_usage(self, ticket: Ticket, now: int) -> bool:
+        """Whether one more step of unknown size could overshoot a budget, which has no pace to spread them out."""
+        rate = self.tokens.rate
+        if rate is None or not self.tokens.is_durable or self._excess:
+            return False
+        if not self._slots or self.shares_slot(ticket):
+            return False
+        return self.tokens.used(now) + (len(self._slots) + 1) * _UNKNOWN_STEP_TOKENS > rate.amount
 
     def _reservation(self, state: PermitState) -> int:
         """Return the step's estimate, plus the most by which a recent step has exceeded its own."""

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, SupportsFloat
 
 import msgspec
 
-from participant.agents.streaming import STEP_SOURCE
+from participant.agents.streaming import STEP_SOURCE, StepSource
 from participant.effects.entries import step_around
 from protocol.epochs.journal import INCLUDES, USED, note_in
 
@@ -45,6 +45,26 @@ def report_usage(
             raise ValueError(f"report_usage: {name} is {figure}; it must be a non-negative number below 2**53")
     if (step := STEP_SOURCE.get()) is not None:
         _add(step.usage, {**figures, "model": str(model).encode(errors="replace").decode()[:_MODEL_CHARS_MAX]})
+        _count_in_outer_limits(step, int(input_tokens) + int(output_tokens), int(cached_tokens))
+
+
+def _count_in_outer_limits(step: StepSource, tokens: int, cached: int) -> None:
+    """Count a step's tokens in the limits of the steps around it, and once in a limit that several of them have."""
+    counting = [] if step.permit is None else [step.permit]
+    outer = step.outer
+    while outer is not None and not outer.over:
+        permit = outer.permit
+        counted = {name for inner in counting for name in inner.token_limits}
+        if permit is not None and not permit.token_limits <= counted:
+            permit.adjust(tokens, cached)
+            # A permit reports one figure for all its limits, so the outer one replaces those that it includes.
+            for inner in [
+                inner for inner in counting if inner.token_limits and inner.token_limits <= permit.token_limits
+            ]:
+                inner.adjust(-tokens, -cached)
+                counting.remove(inner)
+            counting.append(permit)
+        outer = outer.outer
 
 
 def _add(usage: dict[str, Any], more: dict[str, Any]) -> None:

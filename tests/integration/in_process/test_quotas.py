@@ -1,13 +1,15 @@
 """Bursts, budgets, several limits on a step, and cached tokens."""
 
 from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
 
-from cleancut import Limit, Participant, limited, report_usage
+from cleancut import Limit, Participant, current, limited, report_usage
 from cleancut.adapters.recording import answers
 from coordinator.leader.events import CommandRequested
 from coordinator.ledger.commands import ChangeLimitCommand
+from coordinator.runtime.api.limits import current_limits
 from protocol.control.permits import Quota, checked_quota
 from tests.integration.in_process.test_limits import Go, Service, TooManyRequests, kind_with, named, running, send
 from tests.waiting import until
@@ -28,6 +30,9 @@ async def change(cluster, limit, **changes):
         ("200000/m", ["200k/m", "200,000/min", "200_000/m", "200K TPM", "0.2M tokens/minute"]),
         ("1500000/30d", ["1.5M/month", "1.5 million per month"]),
         ("100/10s", ["100 per 10 seconds", "100 every 10s"]),
+        ("1/2s", ["0.5/s", "0.50 per second", "0.5 rps"]),
+        ("5/2m", ["2.5/min"]),
+        ("1/8h", ["0.125/h"]),
     ],
 )
 def test_rates_parse_as_people_type_them(stored, typed):
@@ -37,7 +42,10 @@ def test_rates_parse_as_people_type_them(stored, typed):
 @pytest.mark.parametrize(
     ("settings", "reason"),
     [
-        *(({"rate": text}, "rate must be") for text in ("200.000/m", "1,5k/m", "5/M", "5/ms", "5/0s", "1.0001k/s")),
+        *(
+            ({"rate": text}, "rate must be")
+            for text in ("200.000/m", "1,5k/m", "5/M", "5/ms", "5/0s", "1.500/s", "0.0/s")
+        ),
         *(({"rate": "9/s", "burst": burst}, "burst must be") for burst in (1, 20, "0%", "150%", True)),
         ({"concurrency": 1, "burst": "5%"}, "share of rate="),
         ({"rate": "9/s", "overrides": {"a": {"rate": "1/s"}}}, "needs per="),
@@ -62,6 +70,60 @@ async def test_a_burst_starts_at_once(rate, burst, at_once):
     async with running(service.step, named("a", 22)) as cluster:
         await cluster.advance(1)
         assert len(service.names) == at_once
+
+
+TENANT = Limit("tenant", tokens="1M/d", burst="100%")
+PROVIDER = Limit("provider", tokens="1M/m")
+SLOTS = Limit("slots", concurrency=5)
+
+
+@pytest.mark.parametrize(
+    ("outer", "inner"),
+    [
+        ([TENANT], []),
+        ([TENANT], [SLOTS]),
+        ([TENANT], [PROVIDER]),
+        ([TENANT], [TENANT]),
+        ([TENANT, PROVIDER], [PROVIDER]),
+    ],
+    ids=["no inner limit", "slots", "other tokens", "the same", "one of two"],
+)
+async def test_each_limit_counts_the_tokens_of_a_nested_step_once(outer, inner):
+    async def request() -> None:
+        report_usage(input_tokens=100, output_tokens=1900)
+
+    @limited(*outer, tokens=200)
+    async def ask_twice() -> None:
+        for _ in range(2):
+            await current().step(limited(*inner, tokens=200)(request) if inner else request, repeatable=True)
+
+    async with running(lambda ctx, _: ctx.step(ask_twice, repeatable=True), ["ann"]) as cluster:
+        await cluster.advance(5)
+        used = tokens_by_limit(cluster)
+    assert {used[limit.name] for limit in (*outer, *inner) if limit is not SLOTS} == {4000}
+
+
+def tokens_by_limit(cluster):
+    coordinator = cluster.coordinator
+    api = SimpleNamespace(leads=True, driver=coordinator, ledger=coordinator.ledger, clock=cluster.clock)
+    return {status.limit: status.use.tokens for status in current_limits(api)}
+
+
+@pytest.mark.parametrize(("budget", "at_first", "in_all"), [(10_000, 1, 5), (1_000_000, 30, 30)])
+async def test_parallel_first_requests_do_not_overshoot_a_budget(budget, at_first, in_all):
+    started = []
+
+    @limited(Limit("budget", tokens=f"{budget}/d", burst="100%"), tokens=100)
+    async def request() -> None:
+        started.append(None)
+        await current().sleep(10)
+        report_usage(input_tokens=100, output_tokens=1900)
+
+    async with running(lambda ctx, _: ctx.step(request, repeatable=True), named("a", 30)) as cluster:
+        await cluster.advance(5)
+        assert len(started) == at_first
+        await cluster.advance("5m")
+        assert len(started) == in_all
 
 
 async def test_budgets_differ_by_tenant_and_leave_the_ledger_after_their_period():

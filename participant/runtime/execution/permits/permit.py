@@ -4,6 +4,7 @@ Rules:
     * It is held until the function has returned, even if a timeout has ended the attempt before that.
     * A nested step of the same limit shares its parent's concurrency slot. Several take turns in it, and each after the
       first counts as another request.
+    * The tokens of a nested step also count in the limits of the steps around it.
     * While the function waits for an agent or a person, it gives the permit up, and gets one again before it continues.
       Otherwise the agent that it calls could wait forever for the same permit.
 """
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
     from participant.agents.steps.rules import StepCall
+    from participant.agents.streaming import StepSource
     from participant.runtime.execution.permits.client import PermitClient, Request
 
 T = TypeVar("T")
@@ -57,6 +59,9 @@ class Permit:
             client.define(definition)
         limit = self._limit = limits[0]
         self._names = [definition.name for definition in limits]
+        self.token_limits = frozenset(definition.name for definition in limits if definition.quota.tokens)
+        self._adjustments: list[tuple[int, int]] = []
+        """Tokens and cached tokens. Steps in several threads append to it."""
         self._client = client
         self._wait = wait
         self._retry_now = retry_now
@@ -171,10 +176,11 @@ class Permit:
 
     # --- running ------------------------------------------------------------------------------------------------------
 
-    def use(
-        self, function: Callable[..., Any], usage: dict[str, Any], inner: InnerContext | None
-    ) -> Callable[..., Any]:
-        """Return the function, wrapped so that its start and end are reported. `usage` is where it reports tokens.
+    def adjust(self, tokens: int, cached: int) -> None:
+        self._adjustments.append((tokens, cached))
+
+    def use(self, function: Callable[..., Any], source: StepSource, inner: InnerContext | None) -> Callable[..., Any]:
+        """Return the function, wrapped so that its start and end are reported. It reports its tokens to `source`.
 
         Raises:
             Rejected: The step can never get a permit.
@@ -185,7 +191,8 @@ class Permit:
         self._wanted.slot = self._request.state.slot
         if inner is not None:
             inner.permit = self
-        self._usage = usage
+        source.permit = self
+        usage = self._usage = source.usage
         self._settled_tokens = _tokens_in(usage)  # of earlier attempts
         self._settled_cached = usage.get("cached_tokens", 0)
 
@@ -251,7 +258,7 @@ class Permit:
             return
         self._request = None
         if request.state.phase == "running":
-            cached = (self._usage or {}).get("cached_tokens", 0)
+            cached = (self._usage or {}).get("cached_tokens", 0) + sum(cached for _, cached in self._adjustments)
             request.state.cached = cached - self._settled_cached
             self._settled_cached = cached
             request.state.failed = isinstance(self._error, Exception)
@@ -263,18 +270,18 @@ class Permit:
             self._client.end(request)
 
     def _tokens_used(self) -> int | None:
-        used = _tokens_in(self._usage or {}) - self._settled_tokens
+        adjustment = sum(tokens for tokens, _ in self._adjustments)
+        used = _tokens_in(self._usage or {}) + adjustment - self._settled_tokens
         self._settled_tokens += used
-        if used or self._has_nested:
+        if used or self._has_nested or self._adjustments:
             return used
         if isinstance(self._error, Exception):
             return 0
         if self._error is not None:
             return None  # it was cancelled, and the service may still be working on it
-        counting = [limit.name for limit in self._limits if limit.quota.tokens]
-        if counting and not self._wanted.tokens and self.released:
+        if self.token_limits and not self._wanted.tokens and self.released:
             warn_once(
-                f"step {plain_name(self._call.name)} counts as 0 tokens of limit {counting[0]}. "
+                f"step {plain_name(self._call.name)} counts as 0 tokens of limit {min(self.token_limits)}. "
                 "Call report_usage() in it, or give it an estimate with tokens="
             )
         return self._wanted.tokens

@@ -297,7 +297,7 @@ class StepCaller:
             with InnerSteps(context, call, token, self.inner, self._gate.step_slots) as inner, source:
                 function = self._real_or_fake(call.function, call, context, token)
                 if permit is not None:
-                    function = permit.use(function, source.usage, inner.context)
+                    function = permit.use(function, source, inner.context)
                 keywords = self._keywords(call, token)
                 return await self._with_files(context, call, token, function, keywords, None, inner, slot)
         finally:
@@ -387,7 +387,7 @@ class StepCaller:
                 with self._hooked(context, call, token, attempt, source.usage), nesting as inner, source:
                     function = self._real_or_fake(call.function, call, context, token)
                     if permit is not None:
-                        function = permit.use(function, source.usage, None if inner is None else inner.context)
+                        function = permit.use(function, source, None if inner is None else inner.context)
                     keywords = self._keywords(call, token)
                     try:
                         if context.host.files is None:
