@@ -78,6 +78,7 @@ class Kafka:
 
     def _serves(self, topic, partitions):
         # The controller confirms a topic before the brokers have heard of it.
+        self.admin.list_topics(topic, timeout=30)  # `list_offsets` would keep using a cached "unknown topic"
         wanted = {TopicPartition(topic, number): OffsetSpec.latest() for number in range(partitions)}
         return not any(future.exception() for future in self.admin.list_offsets(wanted, request_timeout=5).values())
 
@@ -104,3 +105,11 @@ class Kafka:
             while (message := consumer.poll(30)).error() is None:
                 values.append(message.value())
         return values
+
+    def group_offsets(self, group, topic):
+        """Return a group's committed offsets, by partition."""
+        # Not `list_consumer_group_offsets`: it crashes the process if the group's coordinator is not ready.
+        numbers = self.admin.list_topics(topic, timeout=30).topics[topic].partitions
+        with closing(Consumer(self.config | {"group.id": group})) as consumer:
+            committed = consumer.committed([TopicPartition(topic, number) for number in numbers], timeout=30)
+        return {each.partition: each.offset for each in committed if each.offset >= 0}

@@ -67,7 +67,7 @@ class KafkaLog:
         self._topic = KafkaTopic(settings, topic)
         self._topic_id: str | None = None
         """As it was last listed. It is empty if the broker has no topic ids."""
-        self._lag_group = LagGroup(self._topic, lag_group) if lag_group else None
+        self._lag_group = LagGroup(settings, self._topic, lag_group) if lag_group else None
         self._consumer = Consumer(settings.for_consumer(source, reset="error"))
         self._thread = OwnThread(f"source {source}")
         self._buffers: dict[int, _Buffer] = {}

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from confluent_kafka import (
-    ConsumerGroupTopicPartitions,
     IsolationLevel,
     KafkaException,
     TopicCollection,
@@ -17,13 +17,14 @@ from confluent_kafka.admin import AdminClient, OffsetSpec  # type: ignore[attr-d
 from cleancut.streams.kafka_settings import TIMEOUT_SECONDS, KafkaSettings
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Sequence
     from concurrent.futures import Future
 
 T = TypeVar("T")
 
 _EARLIEST: Final = OffsetSpec.earliest()  # type: ignore[no-untyped-call]
 _LATEST: Final = OffsetSpec.latest()  # type: ignore[no-untyped-call]
+_FIND_BROKERS_SECONDS: Final = 3.0
 _MISSING: Final = "it does not exist: create it, or correct topic="
 _EXPLANATIONS: Final = {
     "UNKNOWN_TOPIC_OR_PART": _MISSING,
@@ -39,9 +40,16 @@ class KafkaTopic:
         self.name = name
         self._settings = settings
         self._admin = AdminClient({**settings.common(), "allow.auto.create.topics": False})
+        self._has_failed = False
 
     async def describe(self) -> tuple[str, dict[int, str]]:
-        """Return the topic's id, which is empty on an old broker, and why each partition is unavailable, if it is."""
+        """Return the topic's id, which is empty on an old broker, and why each partition is unavailable, if it is.
+
+        This also refreshes the client's cache of leaders, in which the other requests may find a stale "unknown topic".
+        """
+        if self._has_failed:
+            self._has_failed = False
+            await asyncio.to_thread(self._find_brokers)
         futures = self._admin.describe_topics(TopicCollection([self.name]), request_timeout=TIMEOUT_SECONDS)
         topic = await self._result(futures[self.name])
         has_id = bool(topic.topic_id.get_least_significant_bits())
@@ -51,6 +59,11 @@ class KafkaTopic:
             no_leader = f"partition {partition.id} of {self.name} has no leader: start a broker that has a replica"
             problems[partition.id] = "" if has_leader else no_leader
         return str(topic.topic_id) if has_id else "", problems
+
+    def _find_brokers(self) -> None:
+        """Ask any broker which ones are running. The client would keep sending requests to a dead one for minutes."""
+        with suppress(KafkaException):  # the next request reports it
+            self._admin.list_topics(self.name, timeout=_FIND_BROKERS_SECONDS)
 
     async def committed_ends(self, partitions: Sequence[int]) -> dict[int, int | str]:
         """Return the offset of each partition's first open transaction, or else its end; or why that is unknown.
@@ -82,15 +95,6 @@ class KafkaTopic:
         (future,) = self._admin.list_offsets(request, request_timeout=TIMEOUT_SECONDS).values()
         return int((await self._result(future)).offset)
 
-    async def commit(self, group: str, offsets: Mapping[int, int]) -> None:
-        """Set a group's offsets without joining it. The broker refuses this while the group has members."""
-        partitions = [TopicPartition(self.name, partition, offset) for partition, offset in offsets.items()]
-        request = [ConsumerGroupTopicPartitions(group, partitions)]
-        futures = self._admin.alter_consumer_group_offsets(request, request_timeout=TIMEOUT_SECONDS)
-        for partition in (await self._result(futures[group])).topic_partitions:
-            if partition.error is not None:
-                raise ConnectionError(self.explain(KafkaException(partition.error)))
-
     def explain(self, error: BaseException) -> str:
         """Describe an error of a client that reads this topic, with the remedy if the set-up is wrong."""
         if not isinstance(error, KafkaException):
@@ -105,5 +109,7 @@ class KafkaTopic:
             raise ConnectionError(self.explain(error)) from None
 
     async def _wait(self, futures: Iterable[Future[T]]) -> None:
-        await asyncio.gather(*map(asyncio.wrap_future, futures), return_exceptions=True)
+        results = await asyncio.gather(*map(asyncio.wrap_future, futures), return_exceptions=True)
+        if any(isinstance(result, Exception) for result in results):
+            self._has_failed = True
         self._admin.poll(0)  # runs the callbacks for errors and OAuth tokens

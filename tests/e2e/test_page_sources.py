@@ -60,3 +60,18 @@ def test_rate_and_unreadable_records_are_shown(shop, tab):
     tab.shows("00ff", tab.item("orders", "a customer whose key is longer than 32 bytes"))
     tab.follow("Retry or drop")
     tab.shows('key: "zoë"', tab.card("Dead letters"))
+
+
+@pytest.mark.thorough
+@pytest.mark.timeout(300)
+def test_risk_of_dropped_records_is_shown(open_tab, shop):
+    def add_risk(route):
+        listed = route.fetch().json()
+        listed["splits"][0]["risk"] = "the broker has lost the session"
+        route.fulfill(json=listed)
+
+    with open_tab(shop.link()) as tab:
+        tab.shows("operator")
+        tab.page.route("**/v1/sources", add_risk)
+        tab.open("sources")
+        tab.shows("Records may be lost: the broker has lost the session", tab.card("orders"))

@@ -18,7 +18,7 @@ def kafka(tmp_path_factory):
     if servers := os.environ.get("TEST_KAFKA_SERVERS"):
         yield Kafka(servers)
         return
-    settings = {"auto.create.topics.enable": "false"}
+    settings = {"auto.create.topics.enable": "false", "log.cleaner.backoff.ms": 1000}
     with kafka_cluster(tmp_path_factory.mktemp("kafka"), settings=settings, users=["shop", "guest"]) as broker:
         yield broker
 

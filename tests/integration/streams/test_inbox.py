@@ -1,5 +1,8 @@
 """`PostgresInbox` on a real server."""
 
+import json
+import re
+
 import psycopg
 import pytest
 from sqlalchemy import NullPool, create_engine
@@ -8,6 +11,7 @@ from sqlalchemy.orm import Session
 
 from cleancut.streams import PostgresInbox
 from tests.databases import postgresql_server
+from tests.prerequisites import ROOT
 from tests.stream_shop import Deposit, route, splits_of, until_booked, until_state, worker
 from tests.waiting import until
 
@@ -57,6 +61,22 @@ async def test_raw_rows_are_routed_after_an_outage(server, tmp_path):
         await until_booked(shop, [0, 1])
         await until(lambda: [(split.lag, split.records) for split in splits_of(shop)] == [(0, 3)])
         assert len(shop.dead_letters) == 1
+
+
+async def test_documented_insert_keeps_the_backslashes_of_json(server):
+    statement = re.search(r"INSERT INTO cleancut_inbox[^`]*", (ROOT / "docs/reference/streams.md").read_text())[0]
+    texts = [json.dumps({"name": name}) for name in ("Zo\u00eb", 'Ann "A" Lee', "C:\\temp", "\\101")]
+    inbox = PostgresInbox("signups", server.uri, route=route)
+    inbox.create_table()
+    with server.connect() as connection:
+        for text in texts:
+            connection.execute(re.sub(r"'\{.*\}'", "%s", statement), (text,))
+            inbox.enqueue(connection, "ann", text)
+    queue = await inbox.connect(None)
+    try:
+        assert [record.value.decode() for record in await queue.receive()] == [text for text in texts for _ in range(2)]
+    finally:
+        await queue.close()
 
 
 @pytest.mark.parametrize("password", ["hunter2%zz", "hunter2 x"])

@@ -3,21 +3,27 @@
 import asyncio
 import re
 import secrets
+import subprocess
+import sys
 from contextlib import asynccontextmanager, closing
 
 import pytest
-from confluent_kafka import Consumer, ConsumerGroupTopicPartitions, Producer, TopicPartition
+from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import NewPartitions
 
 from cleancut import Agent, ConfigError, Context, Participant, handler
 from cleancut.avro import AvroRecord
 from cleancut.streams import Batch, Cursor, KafkaSink, KafkaSource, RecordsGone, kafka_log, kafka_topic
+from simulations.processes.demo.ports import free_ports
 from tests.brokers import kafka_cluster
-from tests.integration.streams.test_operations import cleancut
-from tests.stream_shop import PAID, route, skip_deleted, splits_of, until_booked, until_state, worker
+from tests.stream_shop import PAID, Deposit, route, skip_deleted, splits_of, until_booked, until_state, worker
 from tests.waiting import until
 
 START = Cursor(-1, -1)
+
+
+async def cleancut(*arguments):
+    await asyncio.to_thread(subprocess.run, [sys.executable, "-m", "cleancut", *arguments], check=True)
 
 
 @asynccontextmanager
@@ -36,11 +42,6 @@ def open_transaction(kafka, topic, value):
     producer.produce(topic, value)
     producer.flush(30)
     return producer
-
-
-def group_offsets(kafka, group):
-    (future,) = kafka.admin.list_consumer_group_offsets([ConsumerGroupTopicPartitions(group)]).values()
-    return {partition.partition: partition.offset for partition in future.result().topic_partitions}
 
 
 @pytest.mark.parametrize(
@@ -175,10 +176,10 @@ async def test_lag_group_gets_the_offsets_once_it_may(secure_kafka, tmp_path, ca
         await until_booked(shop, [0, 1])
         await until(lambda: "Read on the group" in caplog.text)
         kafka.allow("shop", "READ", "GROUP", group)
-        await until(lambda: group_offsets(kafka, group) == {0: 2, 1: 0})
+        await until(lambda: kafka.group_offsets(group, topic) == {0: 2, 1: 0})
         kafka.produce(topic, [2], partition=1)
         await until_booked(shop, [0, 1, 2])
-    assert group_offsets(kafka, group) == {0: 2, 1: 1}
+    assert kafka.group_offsets(group, topic) == {0: 2, 1: 1}
 
 
 @pytest.mark.thorough
@@ -190,11 +191,11 @@ async def test_lag_group_is_neither_read_nor_moved_by_a_fork(kafka, tmp_path):
     source = KafkaSource("orders", kafka.servers, topic=topic, route=route, lag_group=group)
     async with worker(tmp_path / "shop", source) as shop:
         await until_booked(shop, [0])
-    print(await cleancut("epoch", "fork", "latest", "--into", tmp_path / "trial", "--dir", tmp_path / "shop"))
+    await cleancut("epoch", "fork", "latest", "--into", tmp_path / "trial", "--dir", tmp_path / "shop")
     kafka.produce(topic, [1])
     async with worker(tmp_path / "trial", source) as fork:
         await until(lambda: [split.records for split in splits_of(fork)] == [2])
-    assert group_offsets(kafka, group) == {0: 1}
+    assert kafka.group_offsets(group, topic) == {0: 1}
 
 
 @pytest.mark.thorough
@@ -206,7 +207,15 @@ async def test_lag_group_leaves_the_offsets_of_active_consumers_alone(kafka, tmp
         await until(lambda: consumer.poll(0) or consumer.assignment())
         async with worker(tmp_path, KafkaSource("orders", kafka.servers, topic=topic, route=route, lag_group=group)):
             await until(lambda: "choose an unused name" in caplog.text)
-    assert group_offsets(kafka, group) == {}
+    assert kafka.group_offsets(group, topic) == {}
+
+
+@pytest.mark.thorough
+async def test_lag_group_does_not_hold_up_a_stop_while_the_broker_is_down(caplog):
+    (port,) = free_ports(1)
+    async with open_log(f"127.0.0.1:{port}", "orders", lag_group="shop") as log:
+        await log.advanced("0", Cursor(4, 4))
+    assert "has not confirmed the last commit" in caplog.text
 
 
 @pytest.mark.parametrize("records", [0, 5])
@@ -307,11 +316,52 @@ async def test_deleted_records_and_a_recreated_topic_stop_the_partition(kafka, t
 
 
 @pytest.mark.thorough
-async def test_compacted_topic_is_read_in_batches(kafka, tmp_path):
-    topic = kafka.topic(config={"cleanup.policy": "compact"})
-    kafka.produce(topic, range(3))
-    async with worker(tmp_path, KafkaSource("orders", kafka.servers, topic=topic, route=route, batch=True)) as shop:
-        await until_booked(shop, range(3))
+@pytest.mark.parametrize("loss", ["retention", "compaction"])
+async def test_restore_past_deleted_records_repeats_no_batch(kafka, tmp_path, loss):
+    class Till(Agent, kind="till"):
+        @handler
+        async def on_batch(self, ctx: Context, numbers: Batch[Deposit]) -> None:
+            await ctx.step(pay_all, [deposit.number for deposit in numbers])
+            for deposit in numbers:
+                ctx.emit("receipts", deposit.number)
+
+    async def pay_all(numbers):
+        PAID.extend(numbers)
+
+    async def send_batch(first, keys):
+        producer = Producer(kafka.config | {"linger.ms": 1000})
+        producer.list_topics(orders, timeout=30)
+        for number, key in enumerate(keys, first):
+            producer.produce(orders, str(number), key)
+        producer.flush(30)
+        await until(lambda: first + len(keys) - 1 in PAID)
+
+    compacted = {"cleanup.policy": "compact", "segment.ms": "1", "min.cleanable.dirty.ratio": "0"}
+    orders, receipts = kafka.topic(config=compacted if loss == "compaction" else {}), kafka.topic()
+    source = KafkaSource(
+        "orders", kafka.servers, topic=orders, route=lambda record: ("till/a", Deposit(int(record.value))), batch=True
+    )
+    sink = KafkaSink("receipts", kafka.servers, topic=receipts)
+    where = ("--dir", tmp_path / "shop")
+    async with Participant(hosts=[Till], sources=[source], sinks=[sink], folder=where[1], strict=True) as shop:
+        await send_batch(0, "z")
+        await cleancut("epoch", "trigger", "--name", "before", *where)
+        # Compaction removes 1, the first record of its batch, and the whole batch of 4 and 5.
+        for first, keys in ((1, "abc"), (4, "de"), (6, "ade"), (9, "f"), (10, "g")):
+            await send_batch(first, keys)
+        if loss == "compaction":
+            await until(lambda: [int(value) for value in kafka.values(orders)] == [0, 2, 3, *range(6, 11)])
+        else:
+            for future in kafka.admin.delete_records([TopicPartition(orders, 0, 2)]).values():
+                future.result()
+        await cleancut("epoch", "restore", "before", "--yes", *where)
+        if loss == "retention":
+            assert "offsets 1 to 1" in await skip_deleted(shop)
+        await send_batch(11, "h")
+        await until(lambda: b"11" in kafka.values(receipts))
+        (remains,) = shop.dead_letters
+        assert "deleted 1 of the records" in remains.reason
+    assert [int(value) for value in kafka.values(receipts)] == PAID == list(range(12))
 
 
 @pytest.mark.thorough
@@ -320,7 +370,7 @@ async def test_broker_outage_needs_no_operator(tmp_path):
     with kafka_cluster(tmp_path / "kafka") as kafka:
         orders, receipts = kafka.topic(), kafka.topic()
         kafka.produce(orders, [0])
-        source = KafkaSource("orders", kafka.servers, topic=orders, route=route)
+        source = KafkaSource("orders", kafka.servers, topic=orders, route=route, lag_group="shop")
         async with worker(tmp_path / "shop", source, KafkaSink("receipts", kafka.servers, topic=receipts)) as shop:
             await until(lambda: shop.statistics()["outputs_delivered"] == 1)
             await asyncio.to_thread(kafka.cluster.stop, 0)
@@ -328,6 +378,11 @@ async def test_broker_outage_needs_no_operator(tmp_path):
             await asyncio.to_thread(kafka.cluster.start, 0)
             kafka.produce(orders, [1])
             await until(lambda: shop.statistics()["outputs_delivered"] == 2)
+
+            async def is_committed():
+                return await asyncio.to_thread(kafka.group_offsets, "shop", orders) == {0: 2}
+
+            await until(is_committed)
         assert kafka.values(receipts) == [b"0", b"1"]
 
 

@@ -115,9 +115,11 @@ function Unreadable({ kind }) {
 
 function Source({ name, splits, rateOf }) {
   const details = [...new Set(splits.map((split) => split.detail).filter(Boolean))];
+  const risks = [...new Set(splits.map((split) => split.risk).filter(Boolean))];
   return html`
     <${Card} title=${name}>
       ${details.map((detail) => html`<${Note} key=${detail}>${detail}<//>`)}
+      ${risks.map((risk) => html`<${Note} key=${risk} tone="warn"><strong>Records may be lost:</strong> ${risk}<//>`)}
       ${splits.some((split) => split.state === "stopped") && html`
         <${Note}>To accept the loss and read what is left: <code>cleancut sources continue ${name}</code><//>
       `}
