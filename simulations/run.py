@@ -36,6 +36,7 @@ from simulations.oracles.refusals import require_answers
 from simulations.oracles.stored.corruption import check_corruption
 from simulations.workloads.catalog import workload_of
 from simulations.world.event_queue import StepsExhausted
+from simulations.world.probes import StepEvent
 from simulations.world.trace import Trace
 from simulations.world.violations import Violation
 
@@ -76,6 +77,10 @@ class Outcome:
     """In-flight messages in the checked manifests."""
     probes: dict[str, int] = field(default_factory=dict)
     fired: dict[str, int] = field(default_factory=dict)
+    steps_hit: list[str] = field(default_factory=list)
+    """The names of the steps at which chosen faults have fired."""
+    steps: list[StepEvent] = field(default_factory=list)
+    """If a chosen fault has fired at a step: the events of all steps."""
     last: list[str] = field(default_factory=list)
     """The last trace lines of a failed run."""
 
@@ -261,3 +266,5 @@ def _fill(outcome: Outcome, cluster: SimulatedCluster, injector: Injector) -> No
         cluster.probes.hit("cut.message_in_flight")
     outcome.probes = dict(sorted(cluster.probes.hits.items()))
     outcome.fired = dict(sorted(injector.fired.items()))
+    outcome.steps_hit = [step.name for step in cluster.probes.steps_hit]
+    outcome.steps = cluster.probes.steps if outcome.steps_hit else []

@@ -158,18 +158,18 @@ class _Armed(NamedTuple):
 _armed: dict[str, _Armed] = {}
 _armed_text = ""
 _WATCHED: Final = "watched"
-_watcher: Callable[[str], object] = str
+_watcher: Callable[[str, tuple[str, str] | None], object] | None = None
 
 
-def fp(point: str) -> None:
-    """Pass a point.
+def fp(point: str, step: tuple[str, str] | None = None) -> None:
+    """Pass a point. At a point of a step, `step` is its agent and its name.
 
     Raises:
         OSError: The point is armed with ``error``.
     """
     armed = _armed.get(point)
     if armed is not None:
-        _pass(point, armed)
+        _pass(point, armed, step)
 
 
 def fp_store(point: str, key: str) -> None:
@@ -230,10 +230,10 @@ def disarm_failpoints() -> None:
     global _armed_text, _watcher  # noqa: PLW0603 - see above
     _armed.clear()
     _armed_text = ""
-    _watcher = str
+    _watcher = None
 
 
-def watch_failpoints(watcher: Callable[[str], object]) -> None:
+def watch_failpoints(watcher: Callable[[str, tuple[str, str] | None], object]) -> None:
     """Call `watcher` at every point, until `disarm_failpoints`. For simulations; the watcher may raise."""
     global _watcher  # noqa: PLW0603 - one simulated world at a time in a process
     _watcher = watcher
@@ -263,9 +263,10 @@ def _parse(part: str) -> tuple[str, _Armed]:
     return point, _Armed(match["action"], number, sleep_ms, nth, ticket, itertools.count(1))
 
 
-def _pass(point: str, armed: _Armed) -> None:
+def _pass(point: str, armed: _Armed, step: tuple[str, str] | None = None) -> None:
     if armed.action == _WATCHED:
-        _watcher(point)
+        assert _watcher is not None, "it is set with the points"
+        _watcher(point, step)
         return
     passed = next(armed.counter)
     if armed.nth and passed != armed.nth:

@@ -16,6 +16,7 @@ from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from participant.agents.hosting.host import AgentHost
+from participant.effects.entries import plain_name
 from participant.state.warn_once import warn_once
 from protocol.channels.frames import FrameCodec
 from protocol.control.messages import Registered, Restore, StartEpoch, TopologyChanged
@@ -49,7 +50,7 @@ from simulations.workloads.catalog import workload_of
 from simulations.world.event_queue import MS, SECOND, World
 from simulations.world.network import Network
 from simulations.world.prng import stream
-from simulations.world.probes import Probes
+from simulations.world.probes import Probes, StepEvent
 from simulations.world.replicated_log import ReplicatedLog
 from simulations.world.state_forms import AwaitingForms
 from simulations.world.storage.database import DatabaseLog
@@ -228,11 +229,14 @@ class SimulatedCluster:
         """Return the clocks of the executing process's machine."""
         return self.clocks("" if self.acting is None else self.acting.place)
 
-    def _on_failpoint(self, point: str) -> None:
+    def _on_failpoint(self, point: str, step: tuple[str, str] | None) -> None:
         """Handle a failpoint reached by a driver. An armed fault may kill the process here."""
         process = self.acting
         if process is None or not process.alive:
             return
+        if step is not None:
+            agent, name = step
+            self.probes.steps.append(StepEvent(process.now, process.name, point, agent, plain_name(name)))
         self.probes.point(point, process.name)
         if process.is_gone():
             raise Killed

@@ -30,6 +30,7 @@ class _FaultTable(msgspec.Struct, forbid_unknown_fields=True):
     target: str = ""
     at: float | str | None = None
     when: str | None = None
+    step: str | None = None
     duration: float | str = "1s"
 
 

@@ -2,6 +2,7 @@
 
 A chosen fault names its target by role, so it is resolved when it fires, into faults of `simulations.faults.injection`.
 It fires at the first opportunity from its start time on: when its target is running and its moment, if any, has come.
+At the moment of a step, `Fault.other` may name the step, which must then be one of the target.
 The fault phase lasts until every chosen fault has fired and ended. One that never fires fails the run.
 """
 
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from simulations.cluster.cluster import SimulatedCluster
+    from simulations.world.probes import StepEvent
 
 PREFIX: Final = "chosen-"
 """Distinguishes a chosen fault's kind from the simulator's own kinds, in a run and its replay file."""
@@ -36,6 +38,7 @@ MOMENTS: Final = {
     "rollback-loaded": "restore.loaded",
 }
 """Public name -> failpoint."""
+STEP_POINTS: Final = tuple(point for moment, point in MOMENTS.items() if moment.startswith("step-"))
 NEVER_FIRED: Final = "the rule that every chosen fault fires"
 WAIT_NS: Final = 30 * SECOND
 """How long a run waits for the next chosen fault: enough for an election, a lease expiry and a rollback."""
@@ -48,7 +51,19 @@ def describe_chosen(fault: Fault) -> str:
     if fault.at_ns or not fault.point:
         words.append(f"at {fault.at_ns / SECOND:g}s")
     words += [f"when {moment}" for moment, point in MOMENTS.items() if point == fault.point]
+    if fault.other:
+        words.append(f"of {fault.other}")
     return " ".join(filter(None, words))
+
+
+def is_of_target(step: StepEvent, target: str) -> bool:
+    """Whether a step is one of a fault's target: an agent or a participant. The leader stands for all."""
+    return target in {"", LEADER, step.agent, step.participant}
+
+
+def _is_aimed_at(fault: Fault, step: StepEvent) -> bool:
+    # An adapter names a step such as "tool charge".
+    return is_of_target(step, fault.who) and fault.other in {step.name, step.name.rpartition(" ")[2]}
 
 
 class ChosenFaults:
@@ -78,9 +93,24 @@ class ChosenFaults:
             busy_until = self._busy_until
             world.run(max(world.now, busy_until) + WAIT_NS, until=lambda: not self._pending)
             if self._pending and self._busy_until == busy_until:
-                raise LivenessViolation(NEVER_FIRED, "; ".join(map(_why_pending, self._pending)))
+                raise LivenessViolation(NEVER_FIRED, "; ".join(map(self._why_pending, self._pending)))
         if self._busy_until > world.now:
             world.run(self._busy_until)
+
+    def _why_pending(self, fault: Fault) -> str:
+        names = sorted({step.name for step in self._cluster.probes.steps if is_of_target(step, fault.who)})
+        if fault.other and names:
+            cause = f"no such step came, and the target's steps were {', '.join(names)}"
+        elif fault.point:
+            cause = (
+                "its moment did not come (a step needs a handler that runs one on the target, a rollback needs a crash)"
+            )
+        elif fault.kind == f"{PREFIX}deploy":
+            cause = "a participant did not leave and rejoin"
+        else:
+            cause = "its target was not running"
+        options = "`step`, `at` or `when`" if fault.other else "`at` or `when`"
+        return f"`{describe_chosen(fault)}` never happened: {cause}; change its target, {options}"
 
     def _arm(self, fault: Fault) -> None:
         self._cluster.probes.arm(fault.point, 1, lambda process: self._on_moment(fault, process))
@@ -89,15 +119,18 @@ class ChosenFaults:
         cluster = self._cluster
         target = self._resolve(fault.who)
         same_role = (target in cluster.participants) == (process in cluster.participants)
-        if target and same_role and target != process:
+        step = cluster.probes.steps[-1] if fault.point in STEP_POINTS else None
+        is_other_host = bool(target) and same_role and target != process
+        is_other_step = step is not None and bool(fault.other) and not _is_aimed_at(fault, step)
+        if is_other_host or is_other_step:
             self._arm(fault)
         elif target == process and fault.kind == f"{PREFIX}crash":
-            self._attempt(fault)
+            self._attempt(fault, step)
         else:
             # Only a crash of the process itself may interrupt the event that passes the failpoint.
-            cluster.world.at(cluster.world.now, self._random, self._attempt, fault)
+            cluster.world.at(cluster.world.now, self._random, self._attempt, fault, step)
 
-    def _attempt(self, fault: Fault) -> None:
+    def _attempt(self, fault: Fault, step: StepEvent | None = None) -> None:
         cluster = self._cluster
         target = self._resolve(fault.who)
         parts = [] if target is None else self._expand(fault, target)
@@ -109,6 +142,8 @@ class ChosenFaults:
                 cluster.world.after(_POLL_NS, self._random, self._attempt, fault)
             return
         self._note_fired(fault)
+        if step is not None:
+            cluster.probes.steps_hit.append(step)
         if fault.kind == f"{PREFIX}deploy" and not fault.who:
             self._continue_deploy(fault, cluster.participants[1:])
         else:
@@ -171,13 +206,3 @@ class ChosenFaults:
                 return [part("deploy", target or cluster.participants[0])]
             case kind:
                 return [part(kind)]
-
-
-def _why_pending(fault: Fault) -> str:
-    if fault.point:
-        cause = "its moment did not come (a step needs a handler that runs one on the target, a rollback needs a crash)"
-    elif fault.kind == f"{PREFIX}deploy":
-        cause = "a participant did not leave and rejoin"
-    else:
-        cause = "its target was not running"
-    return f"`{describe_chosen(fault)}` never happened: {cause}; change its target, `at` or `when`"

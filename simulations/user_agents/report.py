@@ -57,16 +57,19 @@ class ReportedRun:
         self.cuts = 0
 
     def execute(self) -> None:
-        """Execute the run.
-
-        Raises:
-            AssertionError: The run fails.
-        """
-        __tracebackhide__ = True  # pytest shows the user's own line
+        """Execute the run, and set `outcome`."""
         if self._alone:
             self._traced()
         else:
             self.outcome, self.cuts = run_plan(self._plan, self._run)
+
+    def report(self) -> None:
+        """Write what was asked for.
+
+        Raises:
+            AssertionError: The run has failed.
+        """
+        __tracebackhide__ = True  # pytest shows the user's own line
         if self.outcome.ok:
             if self._alone:
                 self._draw()
@@ -95,6 +98,8 @@ class ReportedRun:
             f"seed {self._run.options.seed}: {describe_invariant(outcome)} is broken ({outcome.kind}): {outcome.text}",
             f"faults that fired: {', '.join(f'{kind} {count}' for kind, count in outcome.fired.items()) or 'none'}",
         ]
+        if outcome.steps_hit:
+            lines.append(f"steps that were hit: {', '.join(outcome.steps_hit)}")
         if repeated.digest != outcome.digest:
             # Protocol events would bury the test's own failure, so they are shown only if a rerun cannot print them.
             lines += [

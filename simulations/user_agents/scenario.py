@@ -33,6 +33,8 @@ class Fault:
             outage affects all processes, and a deploy restarts the participants one after the other.
         at: Virtual time since the start of the run, in seconds or such as ``"2s"``. With `when`, the earliest time.
         when: A moment of an epoch, a step or a rollback, such as ``markers-sent`` or ``step-returned``.
+        step: With a moment of a step: the name of the target's step or tool, such as ``charge``. Without it, the first
+            seed takes the first step, and later seeds take the target's steps in turn.
         duration: How long the fault lasts, or how long a process stays down after a crash or in a deploy.
     """
 
@@ -41,6 +43,7 @@ class Fault:
     _: KW_ONLY
     at: float | str | timedelta | None = None
     when: str | None = None
+    step: str | None = None
     duration: float | str | timedelta = "1s"
 
     def __post_init__(self) -> None:
@@ -48,6 +51,10 @@ class Fault:
             raise ConfigError("faults", f"cannot choose the kind {self.kind!r}; choose from {', '.join(CHOSEN_KINDS)}")
         if self.when is not None and self.when not in MOMENTS:
             raise ConfigError("faults", f"unknown moment {self.when!r}; choose from {', '.join(MOMENTS)}")
+        if self.step is not None and not (isinstance(self.step, str) and self.step.strip()):
+            raise ConfigError("faults", f'step must be a name, as in step="charge"; got {self.step!r}')
+        if self.step is not None and not (self.when or "").startswith("step-"):
+            raise ConfigError("faults", 'step= needs a moment of a step: add when="step-returned"')
         if self.at is None and self.when is None:
             raise ConfigError("faults", f'{self.kind} needs a time or a moment: add at="2s" or when="markers-sent"')
         if self.kind in _NEED_A_TARGET and not self.target:
@@ -65,6 +72,7 @@ def scheduled(fault: Fault) -> ScheduledFault:
     return ScheduledFault(
         kind=PREFIX + fault.kind,
         who=fault.target,
+        other=(fault.step or "").strip(),
         at_ns=_nanoseconds("at", fault.at or 0),
         for_ns=_nanoseconds("duration", fault.duration),
         point=MOMENTS[fault.when] if fault.when else "",

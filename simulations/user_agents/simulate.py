@@ -65,6 +65,7 @@ from simulations.user_agents.on_demand import HostingPlan
 from simulations.user_agents.report import ReportedRun
 from simulations.user_agents.runs import generate_run
 from simulations.user_agents.scenario import Fault
+from simulations.user_agents.step_rotation import StepRotation
 from simulations.user_agents.workload import Cut, UserPlan
 from simulations.world.event_queue import SECOND
 
@@ -87,6 +88,8 @@ class Simulated:
     """Seed -> sink -> the payloads delivered by the end of the run, in order."""
     only_failed: dict[str, str] = field(default_factory=dict)
     """``Class.method`` -> how it failed, for each handler that never succeeded. Each is also a `RuntimeWarning`."""
+    steps_hit: dict[str, int] = field(default_factory=dict)
+    """The name of a step -> how often a `Fault` has fired at it."""
 
     def statistics(self) -> dict[str, int]:
         """Sums over all seeds."""
@@ -105,6 +108,8 @@ class Simulated:
         """Add an outcome."""
         self.outcomes.append(outcome)
         self.cuts += cuts
+        for name in outcome.steps_hit:
+            self.steps_hit[name] = self.steps_hit.get(name, 0) + 1
         for point in sorted({fault.point for fault in what.faults if fault.kind == "crash-at"}):
             fired = outcome.fired.get(f"crash-at {point}", 0)
             self.crash_points[point] = self.crash_points.get(point, 0) + fired
@@ -253,12 +258,17 @@ def simulate(
             runs = iter([replace(saved, user=replace(test_info, left_out=saved.user.left_out))])
     result = Simulated(crash_points=dict.fromkeys(points or (), 0))
     scheduled_kinds: set[str] = set()
+    rotation = StepRotation(plan, all_seeds if stored is None and replay is None else (), drawn)
     for run in runs:
         scheduled_kinds.update(fault.kind for fault in run.faults)
-        reported = ReportedRun(plan, run, test=test, alone=stored is not None or only is not None)
-        reported.execute()
+        reported = rotation.execute(
+            run, partial(ReportedRun, plan, test=test, alone=stored is not None or only is not None)
+        )
+        reported.report()
         result.add(run, reported.outcome, reported.cuts)
         result.outputs[run.options.seed] = plan.outside.delivered()
+    for sentence in rotation.warnings.values():
+        warnings.warn(f"simulate: {sentence}", RuntimeWarning, stacklevel=2)
     result.only_failed = plan.handlers.only_failed()
     if strict and result.only_failed and only is None and stored is None and replay is None:
         failures = "; ".join(result.only_failed.values())

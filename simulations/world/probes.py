@@ -6,10 +6,20 @@ no hits marks a state that was never tested.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+
+class StepEvent(NamedTuple):
+    """A step has passed one of its failpoints."""
+
+    at: int
+    participant: str
+    point: str
+    agent: str
+    name: str
 
 
 class Probes:
@@ -17,6 +27,10 @@ class Probes:
 
     def __init__(self) -> None:
         self.hits: dict[str, int] = {}
+        self.steps: list[StepEvent] = []
+        """In order. While the actions of a step's failpoint run, the last one is that step's."""
+        self.steps_hit: list[StepEvent] = []
+        """Those at which a chosen fault has fired."""
         self._armed: dict[str, list[tuple[int, Callable[[str], None]]]] = {}
 
     def hit(self, name: str) -> None:

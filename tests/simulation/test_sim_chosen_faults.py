@@ -69,6 +69,56 @@ def replay_folder(tmp_path, monkeypatch):
     monkeypatch.setenv("SIM_DIR", str(tmp_path))
 
 
+async def ask_model() -> str:
+    await asyncio.sleep(0.3)
+    return "fine"
+
+
+def reviewing_payer(**options):
+    class ReviewingPayer(Agent, kind="payer"):
+        paid = value(int, default=0)
+
+        @handler
+        async def on_bill(self, ctx: Context, bill: Bill) -> None:
+            await ctx.step(ask_model, repeatable=True)
+            await ctx.step(charge, **options)
+            self.paid += 1
+
+    return lambda: [ReviewingPayer("ann"), ReviewingPayer("bob")]
+
+
+def crash_in_steps(agents, seeds, **aim):
+    fault = Fault("crash", "payer/bob", when="step-returned", **aim)
+    checks = {"invariant": charged_once, "eventually": all_paid, "patience": 15}
+    return simulate(agents, start=START, reset=CHARGES.clear, faults=[fault], seeds=seeds, **checks)
+
+
+def test_a_fault_hits_the_step_that_it_names_and_the_picture_shows_it(tmp_path, monkeypatch):
+    monkeypatch.setenv("SIM_EXPLAIN", str(tmp_path / "run.svg"))
+    with pytest.raises(AssertionError, match="steps that were hit: charge") as failure:
+        crash_in_steps(reviewing_payer(idempotent=True), [1], step="charge")
+    assert "payer/bob: charge on p2" in str(failure.value)
+    assert (tmp_path / "run.svg").read_text().count(">payer/bob: charge</text>") >= 2
+
+
+def test_without_a_name_seeds_take_the_steps_in_turn(monkeypatch):
+    assert crash_in_steps(reviewing_payer(resolve=find), range(3)).steps_hit == {"ask_model": 2, "charge": 1}
+    monkeypatch.setenv("SIM_SEED", "1")
+    assert crash_in_steps(reviewing_payer(resolve=find), range(3)).steps_hit == {"charge": 1}
+
+
+def test_a_later_step_that_only_waits_in_doubt_gives_a_warning_unless_it_is_named():
+    with pytest.warns(RuntimeWarning, match="step='charge'"):
+        assert crash_in_steps(reviewing_payer(), range(2)).steps_hit == {"ask_model": 2}
+
+
+def test_a_wrong_step_is_reported_with_the_right_ones():
+    with pytest.raises(AssertionError, match="the target's steps were ask_model, charge"):
+        crash_in_steps(reviewing_payer(resolve=find), [1], step="chrage")
+    with pytest.raises(ConfigError, match="needs a moment of a step"):
+        Fault("crash", "payer/bob", at="2s", step="charge")
+
+
 EFFECTS = {
     "crash payer/bob": {"crash": 1},
     "crash leader": {"crash-coordinator": 1},

@@ -62,8 +62,8 @@ class Mark:
     who: str
     at: int
     kind: str
-    """On participants: ``cut``, ``othercut``, ``crash``, ``tick`` (it started, or ended by itself), ``stored``; on
-    coordinators: ``started``, ``sealed``, ``committed``, ``aborted``, ``leader``, ``crash``."""
+    """On participants: ``cut``, ``othercut``, ``crash``, ``tick`` (it started, or ended by itself), ``stored``,
+    ``step``; on coordinators: ``started``, ``sealed``, ``committed``, ``aborted``, ``leader``, ``crash``."""
     title: str
     label: str = ""
 
@@ -164,6 +164,7 @@ class _Picture:
         parts += self._cut_line()
         parts += self._bundles()
         parts += [self._mark(mark) for mark in scene.marks if mark.who != COORDINATORS]
+        parts += self._step_labels()
         parts += self._fault_row()
         parts.append("</g>")
         parts += self._coordinators()
@@ -307,9 +308,25 @@ class _Picture:
                 shape = f'<path class="crash" d="M{x - 7:.1f} {y - 7}l14 14m0 -14l-14 14"/>'
             case "stored":
                 shape = f'<rect class="stored" x="{x - 5:.1f}" y="{y - 5}" width="10" height="10"/>'
+            case "step":
+                shape = f'<path class="stored" d="M{x:.1f} {y - 5}l5 5l-5 5l-5 -5z"/>'
             case _:
                 shape = f'<path class="begin" d="M{x:.1f} {y - 8}v16"/>'
         return f"<g><title>{text(mark.title)}</title>{shape}</g>"
+
+    def _step_labels(self) -> Iterable[str]:
+        """Name each step beside its start, in the first row that has room."""
+        free = {name: dict.fromkeys((-11, 21, -24, 34), 0.0) for name in self.scene.participants}
+        for mark in self.scene.marks:
+            if mark.kind != "step" or not mark.label:
+                continue
+            width = len(mark.label) * _LETTER
+            begin = max(LEFT + 2.0, min(self.x(mark.at) - 5, WIDTH - RIGHT - width))
+            level = next((level for level, taken in free[mark.who].items() if taken <= begin), None)
+            if level is not None:
+                free[mark.who][level] = begin + width + 8
+                y = self.lanes[mark.who] + level
+                yield f'<text class="small" x="{begin:.1f}" y="{y}">{text(mark.label)}</text>'
 
     # --- coordinators, names, legend ----------------------------------------------------------------------------------
 

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Final
 
 from protocol.epochs.contents import decode_envelope
 from simulations.commands.pictures.diagram import COORDINATORS, Arrow, Mark, Scene, Span
-from simulations.faults.chosen import describe_chosen
+from simulations.commands.pictures.steps import VERBS, describe_steps, steps_concerned
+from simulations.faults.chosen import STEP_POINTS, describe_chosen
 from simulations.faults.injection import KINDS
 from simulations.world.event_queue import MS
 
@@ -69,6 +70,11 @@ class _SceneBuilder:
             self.end = max(self.end, self._chosen_end() + BEFORE_END_NS)
             # The margin of the epoch's own window is invisible at this scale, so the cut would lie on the edge.
             self.end += (self.end - self.begin) // 10
+        self.steps = steps_concerned(recorder, outcome)
+        if self.steps and epoch is None:
+            margin = (self.end - min(self.begin, self.steps[0].at)) // 20
+            self.begin = min(self.begin, max(0, self.steps[0].at - margin))
+            self.end = max(self.end, self.steps[-1].at + margin)
         self.begin = self.begin if begin is None else begin
         self.end = self.end if end is None else end
         if self.begin >= self.end:
@@ -150,7 +156,7 @@ class _SceneBuilder:
         centre = sum(middle) // len(middle)
         arrows.sort(key=lambda arrow: (_RANKS[arrow.role], abs(arrow.put - centre)))
         left_out = arrows[ARROWS_MAX:]
-        notes = []
+        notes = describe_steps(self.steps, self.recorder.cluster.probes.steps_hit)
         if left_out:
             notes.append(
                 f"{len(left_out)} of {len(arrows)} arrows in this window are left out, "
@@ -167,7 +173,7 @@ class _SceneBuilder:
             end=self.end,
             participants=list(self.recorder.cluster.participants),
             arrows=arrows,
-            marks=self._cut_marks() + self._process_marks() + self._log_marks(),
+            marks=self._cut_marks() + self._process_marks() + self._log_marks() + self._step_marks(),
             spans=self._alive() + self._fault_spans(),
             broken_at=None if self.outcome.ok else self.outcome.virtual_ns,
             notes=notes,
@@ -307,6 +313,16 @@ class _SceneBuilder:
                 kind = "crash" if event == "Crashed" else "tick"
                 title = f"{who} {event.lower()}: {detail}\n{_ms(at)}"
                 marks.append(Mark(who=lane, at=at, kind=kind, title=title, label=f"{who} {event.lower()}"))
+        return marks
+
+    def _step_marks(self) -> list[Mark]:
+        marks = []
+        for step in self.steps:
+            label = f"{step.agent}: {step.name}"
+            title = f"{label} {VERBS[step.point]}\n{_ms(step.at)}"
+            if self.begin <= step.at <= self.end:
+                shown = label if step.point == STEP_POINTS[0] else ""
+                marks.append(Mark(who=step.participant, at=step.at, kind="step", title=title, label=shown))
         return marks
 
     def _log_marks(self) -> list[Mark]:

@@ -198,7 +198,7 @@ class StepCaller:
         finally:
             if (answered := self._claiming.pop(entry.claim_id)) is not None:
                 answered.set()
-        fp("effect.claimed")
+        fp("effect.claimed", (entry.agent, entry.name))
         if not step.has_started:
             await asyncio.sleep(0)  # with an in-memory ledger, steps would otherwise never yield to the loop
         if isinstance(answer, Claimed):
@@ -407,7 +407,7 @@ class StepCaller:
                         self.times[name].add(self._ledger.now() - began)
                         if permit is not None:
                             permit.release()  # the next step need not wait until the outcome is recorded
-                fp("effect.called")
+                fp("effect.called", (step.agent, call.name))
             except _NotBegun:
                 if step.elsewhere:
                     raise asyncio.CancelledError from None  # as `RunningSteps.stay` does with a step that has not begun
@@ -850,7 +850,7 @@ class StepCaller:
         if not isinstance(response, Claimed) and not response.entry.ended:
             raise _taken_over(response.entry)
         if state is not State.RELEASED:
-            fp("effect.recorded")
+            fp("effect.recorded", (response.entry.agent, response.entry.name))
         return Known(response.entry)
 
     def _undecided(self, agent: str, call: StepCall, token: str, cause: str, detail: str = "") -> StepUndecided:
