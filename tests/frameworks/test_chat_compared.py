@@ -22,6 +22,8 @@ from starlette.responses import Response
 from starlette.routing import Mount, Route
 
 from cleancut import Participant, chat, langgraph, openai_agents
+from cleancut.chat import ag_ui_app
+from cleancut.chat.exchanges import Exchange, Part
 from cleancut.pydantic_ai import kind
 from participant.state.warn_once import warn_once
 from tests.chat_desk import body, events_of, of_type
@@ -154,3 +156,12 @@ async def test_reasoning_that_is_sent_by_default_is_logged_once(tmp_path, caplog
         await http.post("/", json=body("think", name="m2"))
         assert ("Let me think." in (await http.get("/c/messages")).text) == is_shown
     assert sum("show_reasoning" in message for message in caplog.messages) == warnings
+
+
+def test_a_masked_answer_reaches_an_ag_ui_page_under_a_new_id():
+    encoder = ag_ui_app._Encoder(ag_ui_app._Body("c", "run", []), lambda _: [], [])
+    encoder.show(Exchange("input", "m1", parts=[Part("answer", "card 4111")]))
+    events = encoder.show(Exchange("input", "m1", parts=[Part("answer", "card ****")]))
+    assert of_type(events, "MESSAGES_SNAPSHOT")[0]["messages"] == []
+    (content,) = of_type(events, "TEXT_MESSAGE_CONTENT")
+    assert (content["delta"], content["messageId"] != "answer") == ("card ****", True)
