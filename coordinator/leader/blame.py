@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from coordinator.leader.progress import FIRST_PHASE, PARTICIPANT_PHASES, ParticipantProgress
+from coordinator.leader.progress import FIRST_PHASE, PARTICIPANT_PHASES, SLOW_CHANNEL_NS, ParticipantProgress
 from coordinator.ledger.commands import OPEN_CHANNELS_MAX, WAITING_NOTES_MAX, WaitingNote
 from coordinator.ledger.records import ABORTED, COMMITTED, SEALED, STARTED
 
@@ -158,9 +158,9 @@ def _opening(record: EpochRecord) -> str:
     members = "1 process" if record.members_count == 1 else f"{record.members_count} members"
     reason = f" ({record.reason})" if record.reason else ""
     if record.state == COMMITTED:
-        return f"Epoch {record.epoch}{reason} committed after {_seconds(record.took_ns)} with {members}."
+        return f"Epoch {record.epoch}{reason} committed after {_seconds(record.duration_ns)} with {members}."
     if record.state == ABORTED:
-        return f"Epoch {record.epoch}{reason} was aborted after {_seconds(record.took_ns)}; it had {members}."
+        return f"Epoch {record.epoch}{reason} was aborted after {_seconds(record.duration_ns)}; it had {members}."
     return f"Epoch {record.epoch}{reason} is open: {record.reported_count} of {members} have reported."
 
 
@@ -204,15 +204,18 @@ def _in_progress(record: EpochRecord, notes: EpochNotes | None, now: Instant | N
 
 def _slowest_channel(record: EpochRecord) -> list[str]:
     """Name the channel for whose marker a member waited longest, if any wait was slow."""
-    waits = [
-        (member.timings.get("channels", 0), name, member.slow_sources)
-        for name, member in record.members.items()
-        if isinstance(member.slow_sources, tuple)
-    ]
-    if not waits:
+    waits = [(member.timings.get("channels", 0), name) for name, member in record.members.items()]
+    waited_ns, target = max(waits, default=(0, ""))
+    if waited_ns < SLOW_CHANNEL_NS:
         return []
-    waited_ns, target, sources = max(waits)
-    channels = " or ".join(f"{source}->{target}" for source in sources)
+    sources = record.members[target].slow_sources
+    if isinstance(sources, tuple):
+        channels = " or ".join(f"{source}->{target}" for source in sources)
+    elif len(record.terms) > 1:
+        # Only the old leader knew the source. A leader also ends idle channels, so those wait for the election.
+        channels = f"one to {target} during a change of leader"
+    else:
+        channels = f"one to {target}"
     return [f"Slowest channel: {channels}, which stayed open for {_milliseconds(waited_ns)}."]
 
 

@@ -310,6 +310,11 @@ class EpochRecord(msgspec.Struct, kw_only=True):
     """It was committed, but retention has released it for deletion (`coordinator.ledger.retirement`)."""
 
     @property
+    def duration_ns(self) -> int:
+        """Start to end, as people are told. No leader's clock measures an election, so then the wall clocks count."""
+        return max(self.took_ns, self.ended_at - self.started_at) if len(self.terms) > 1 else self.took_ns
+
+    @property
     def kept(self) -> bool:
         """Whether the epoch can still be restored."""
         return self.state == COMMITTED and not self.retired

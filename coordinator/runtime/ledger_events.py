@@ -273,7 +273,7 @@ class LedgerEvents:
         record = self._ledger.epochs.get(command.epoch)
         if record is not None:
             details |= {
-                "duration_ms": record.took_ns // 1_000_000,
+                "duration_ms": record.duration_ns // 1_000_000,
                 "state_bytes": record.state_bytes,
                 "in_flight": record.in_flight,
             }

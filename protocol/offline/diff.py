@@ -1,7 +1,12 @@
-"""Compares two epochs by agent and key. Fields with identical chunks in both are not read."""
+"""Compares two epochs by agent and key. Fields with identical chunks in both are not read.
+
+A pending timer or message counts by its content. One that an equal one has replaced is no change, as when a
+timer is set again.
+"""
 
 from __future__ import annotations
 
+from collections import Counter
 from functools import partial
 from itertools import zip_longest
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -24,6 +29,9 @@ if TYPE_CHECKING:
 ABSENT: Final = object()
 _COUNTDOWNS: Final = frozenset({"in_ms", "left_ns", "left_ms"})
 """Remaining-time fields, which are ignored because they differ between any two epochs."""
+_MESSAGE_LISTS: Final = frozenset({"mailbox", "timer", "in_flight", "unrouted"})
+_NOT_CONTENT: Final = _COUNTDOWNS | {"id"}
+_Item = tuple[str, dict[str, Any]]
 _Difference = tuple[tuple[Any, ...], Any, Any]
 
 
@@ -88,8 +96,24 @@ def _agent_changes(agent: str, old: _Side, new: _Side) -> Iterator[Change]:
             yield Change(agent, "state", *difference, workspace)
     old_items = old.listed(agent)
     new_items = new.listed(agent)
-    yield from (Change(agent, key[0], (), item, ABSENT) for key, item in old_items.items() if key not in new_items)
-    yield from (Change(agent, key[0], (), ABSENT, item) for key, item in new_items.items() if key not in old_items)
+    removed = [(key[0], item) for key, item in old_items.items() if key not in new_items]
+    added = [(key[0], item) for key, item in new_items.items() if key not in old_items]
+    yield from (Change(agent, kind, (), item, ABSENT) for kind, item in _without_equals(removed, added))
+    yield from (Change(agent, kind, (), ABSENT, item) for kind, item in _without_equals(added, removed))
+
+
+def _without_equals(items: list[_Item], others: list[_Item]) -> Iterator[_Item]:
+    """Yield the items, except messages for which `others` has one with the same content in the same list."""
+
+    def content(kind: str, item: dict[str, Any]) -> bytes:
+        return msgspec.json.encode([kind, [value for name, value in item.items() if name not in _NOT_CONTENT]])
+
+    available = Counter(content(kind, item) for kind, item in others if kind in _MESSAGE_LISTS)
+    for kind, item in items:
+        if kind in _MESSAGE_LISTS and available[key := content(kind, item)]:
+            available[key] -= 1
+        else:
+            yield kind, item
 
 
 class _Side:

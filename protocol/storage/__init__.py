@@ -24,6 +24,7 @@ from protocol.storage.keyring import VARIABLE, keyring_path
 from protocol.storage.listing import exists
 from protocol.storage.memory import MemoryStore, named_store
 from protocol.storage.probe import probe
+from protocol.storage.timeouts import warning_if_slow
 from protocol.storage.urls import (
     BUCKET_EXTRAS,
     HDFS_SCHEME,
@@ -75,10 +76,11 @@ def open_store(
             cluster. Says what to do.
         StoreError: The store failed.
     """
-    store = connect(url, cluster, writable=writable)
-    if writable:
-        probe(store)
-    return ready(store, cluster, writable=writable, secret_file=secret_file)
+    with warning_if_slow(url):
+        store = connect(url, cluster, writable=writable)
+        if writable:
+            probe(store)
+        return ready(store, cluster, writable=writable, secret_file=secret_file)
 
 
 def ready(store: ObjectStore, cluster: ClusterName, *, writable: bool, secret_file: str | Path | None) -> ObjectStore:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 import secrets
@@ -18,6 +19,8 @@ from protocol.storage.urls import bucket_of, scheme_of
 
 if TYPE_CHECKING:
     from obstore.store import AzureStore, GCSStore, S3Store
+
+log = logging.getLogger(__name__)
 
 Client: TypeAlias = "S3Store | GCSStore | AzureStore"
 T = TypeVar("T")
@@ -148,6 +151,8 @@ class BucketClient:
                 retryable = failure.transient if unanswered else failure.status in {409, 429, 503}
                 if not retryable or time.monotonic() > deadline:
                     raise
+                if time.monotonic() > deadline - self._silence:
+                    log.warning("the store %s has not answered for %g s, and is asked again", self.url, self._silence)
             backoff = _FIRST_PAUSE_MS << number
             time.sleep((backoff + secrets.randbelow(backoff)) / 2000)
         return attempt()

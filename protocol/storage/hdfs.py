@@ -9,16 +9,23 @@ from __future__ import annotations
 import secrets
 import time
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any, Final
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 from urllib.parse import urlsplit
 
 from protocol.errors import ConfigError, ObjectConflict, ObjectCorrupt, ObjectMissing, StoreError
+from protocol.limits import BUCKET_BYTES_PER_SECOND_MIN, BUCKET_SILENCE_SECONDS_MAX
 from protocol.ports import PutResult
 from protocol.storage.names import check_key, check_prefix
+from protocol.storage.timeouts import call_with_timeout
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
+T = TypeVar("T")
+
+_LISTED_AT_ONCE: Final = 200
 _DRAFTS: Final = ".drafts"
 _DRAFT_SECONDS_MAX: Final = 86_400
 """An older draft belongs to a writer that has crashed."""
@@ -46,45 +53,52 @@ class HdfsStore:
             raise ConfigError("store", f"{url}: {error}. Write hdfs://namenode:8020/path") from None
 
     def put(self, key: str, data: bytes) -> PutResult:
-        with self._path("put", key) as path:
-            try:
-                self._write(path, data, overwrite=False)
-            except FileExistsError:
-                with self._client.read(path) as file:
-                    if len(file) != len(data) or file.readall() != data:
-                        raise ObjectConflict("put", key, "it holds other bytes already") from None
-                return PutResult.ALREADY_THERE
+        return self._request("put", key, partial(self._create, key, data), size=len(data))
+
+    def _create(self, key: str, data: bytes, path: str) -> PutResult:
+        try:
+            self._write(path, data, overwrite=False)
+        except FileExistsError:
+            with self._client.read(path) as file:
+                if len(file) != len(data) or file.readall() != data:
+                    raise ObjectConflict("put", key, "it holds other bytes already") from None
+            return PutResult.ALREADY_THERE
         return PutResult.CREATED
 
     def replace(self, key: str, data: bytes) -> None:
-        with self._path("replace", key) as path:
-            self._write(path, data, overwrite=True)
+        self._request("replace", key, partial(self._write, data=data, overwrite=True), size=len(data))
 
     def get(self, key: str, *, size_max: int) -> bytes:
-        with self._path("get", key) as path, self._client.read(path) as file:
+        file = self._request("get", key, self._client.read)
+        with file:
             if len(file) > size_max:
                 raise ObjectCorrupt("get", key, f"it has more than {size_max} bytes")
-            return bytes(file.readall())
+            return bytes(self._request("get", key, lambda _: file.readall(), size=len(file)))
 
     def get_range(self, key: str, offset: int, length: int) -> bytes:
-        with self._path("get", key) as path, self._client.read(path) as file:
-            if offset + length > len(file):
-                raise ObjectCorrupt("get", key, f"it has fewer than {offset + length} bytes")
-            return bytes(file.read_range(offset, length)) if length else b""
+        def read(path: str) -> bytes:
+            with self._client.read(path) as file:
+                if offset + length > len(file):
+                    raise ObjectCorrupt("get", key, f"it has fewer than {offset + length} bytes")
+                return bytes(file.read_range(offset, length)) if length else b""
+
+        return self._request("get", key, read, size=length)
 
     def size(self, key: str) -> int:
-        with self._path("get", key) as path:
-            return int(self._client.get_file_info(path).length)
+        return int(self._request("get", key, self._client.get_file_info).length)
 
     def list(self, prefix: str) -> Iterator[str]:
         folder = self._root + check_prefix(prefix).rpartition("/")[0]
+        files = self._files_in(folder.rstrip("/"))
+        keys = []
         with _store_errors("list", prefix):
-            keys = [file.path.removeprefix(self._root) for file in self._files_in(folder.rstrip("/"))]
+            # The limit is for each page, since a large store has many.
+            while page := call_with_timeout(lambda: [*islice(files, _LISTED_AT_ONCE)], BUCKET_SILENCE_SECONDS_MAX):
+                keys += [file.path.removeprefix(self._root) for file in page]
         return iter(sorted(key for key in keys if key.startswith(prefix) and not key.startswith(".")))
 
     def delete(self, key: str) -> None:
-        with self._path("delete", key) as path:
-            self._client.delete(path)
+        self._request("delete", key, self._client.delete)
 
     def _files_in(self, folder: str) -> Iterator[Any]:
         with suppress(FileNotFoundError):  # folders are never deleted, so only this one can be missing
@@ -114,10 +128,12 @@ class HdfsStore:
                 self._client.delete(draft.path)
         self._has_removed_drafts = True
 
-    @contextmanager
-    def _path(self, operation: str, key: str) -> Iterator[str]:
+    def _request(self, operation: str, key: str, work: Callable[[str], T], *, size: int = 0) -> T:
+        """Call `work` with the key's path, within the time that a bucket gets. The client has no limit of its own."""
+        path = self._root + check_key(operation, key)
+        seconds = BUCKET_SILENCE_SECONDS_MAX + size / BUCKET_BYTES_PER_SECOND_MIN
         with _store_errors(operation, key):
-            yield self._root + check_key(operation, key)
+            return call_with_timeout(partial(work, path), seconds)
 
 
 @contextmanager

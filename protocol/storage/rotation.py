@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from protocol.data_format import DATA_FORMAT
+from protocol.data_format import UNIFIED_FORMAT_MIN
 from protocol.epochs.digests import DIGEST_PREFIX, FORMAT_KEY, LEDGER_KEY
 from protocol.epochs.documents import canonical_json
 from protocol.epochs.packs import is_pack
@@ -60,7 +60,9 @@ def encrypt_store(
         add_key(keyring)
     done = Rewritten(key=next(reversed(read_keyring(keyring))))
     if described.get("key") != done.key:
-        store.replace(FORMAT_KEY, canonical_json(described | {"format": DATA_FORMAT, "key": done.key}))
+        # A higher number would lock out an earlier release that still runs here, and that reads these objects.
+        number = max(described["format"], UNIFIED_FORMAT_MIN)
+        store.replace(FORMAT_KEY, canonical_json(described | {"format": number, "key": done.key}))
     encrypted = EncryptedStore(store, keyring)
     for prefix in PREFIXES:
         for key in store.list(prefix):

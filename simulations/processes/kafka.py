@@ -6,33 +6,23 @@ It needs Java 17 or later. ``python -m simulations.processes.kafka`` fetches the
 from __future__ import annotations
 
 import ctypes
-import os
 import secrets
 import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self
 
+from simulations.processes import maven
 from simulations.processes.demo.ports import free_ports
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
 VERSION: Final = "4.4.0"
-JARS: Final = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "cleancut" / f"kafka-{VERSION}"
-_POM: Final = f"""<project>
-  <modelVersion>4.0.0</modelVersion>
-  <groupId>cleancut</groupId><artifactId>broker</artifactId><version>1</version>
-  <dependencies>
-    <dependency><groupId>org.apache.kafka</groupId><artifactId>kafka_2.13</artifactId><version>{VERSION}</version></dependency>
-    <dependency><groupId>org.slf4j</groupId><artifactId>slf4j-simple</artifactId><version>1.7.36</version></dependency>
-  </dependencies>
-</project>"""
-_COPY_JARS: Final = "org.apache.maven.plugins:maven-dependency-plugin:2.8:copy-dependencies"
+JARS: Final = maven.CACHE / f"kafka-{VERSION}"
 QUICK_START: Final = ("-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1")
 """Options for a JVM that lives for seconds: without the optimizing compiler, it needs less CPU to start."""
 _STARTED: Final = "Kafka Server started"
@@ -55,12 +45,7 @@ def what_is_missing() -> str:
 
 def fetch_jars() -> None:
     """Fetch Kafka and its dependencies from the repository that Maven is configured for."""
-    JARS.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=JARS.parent) as folder:
-        Path(folder, "pom.xml").write_text(_POM)
-        _run(["mvn", "--quiet", "--batch-mode", "--strict-checksums", _COPY_JARS, "-DoutputDirectory=jars"], folder)
-        # The rename keeps an interrupted download from looking complete.
-        Path(folder, "jars").rename(JARS)
+    maven.fetch(JARS, f"org.apache.kafka:kafka_2.13:{VERSION}", "org.slf4j:slf4j-simple:1.7.36")
 
 
 class KafkaCluster:

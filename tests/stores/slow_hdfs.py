@@ -5,7 +5,6 @@ import json
 import shutil
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -14,6 +13,7 @@ from protocol.storage import connect, open_store
 from protocol.storage.conformance import CHECKS
 from simulations.processes.demo.ports import free_ports
 from tests.prerequisites import leave_out
+from tests.stores.hadoop import JARS
 from tests.waiting import block_until
 
 pytestmark = pytest.mark.timeout(300)
@@ -23,7 +23,8 @@ SERVER = "org.apache.hadoop.hdfs.server"
 @pytest.fixture(scope="module")
 def url(tmp_path_factory):
     java = shutil.which("java") or leave_out("Java is not installed")
-    jar = next(Path(sys.prefix, "hadoop").rglob("hadoop-hdfs-*.jar"), None) or leave_out("run `make hadoop`")
+    if not JARS.is_dir():
+        leave_out("run `make hadoop`")
     folder = tmp_path_factory.mktemp("hdfs")
     (port,) = free_ports(1)
     listeners = ("namenode.http-address", "datanode.address", "datanode.http.address", "datanode.ipc.address")
@@ -48,7 +49,7 @@ def url(tmp_path_factory):
     for name in ("hdfs", "datanode"):
         (folder / "webapps" / name).mkdir(parents=True)
     opens = [f"--add-opens=java.base/{package}=ALL-UNNAMED" for package in ("java.lang", "java.nio", "sun.nio.ch")]
-    command = [java, "-XX:TieredStopAtLevel=1", *opens, "-cp", f"{folder}:{jar.parent}/*"]
+    command = [java, "-XX:TieredStopAtLevel=1", *opens, "-cp", f"{folder}:{JARS}/*"]
     subprocess.run([*command, f"{SERVER}.namenode.NameNode", "-format"], check=True)
     with contextlib.ExitStack() as running:
         for server in ("namenode.NameNode", "datanode.DataNode"):

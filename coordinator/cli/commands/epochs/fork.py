@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import socket
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -40,6 +41,8 @@ class ForkTarget(NamedTuple):
     secret_file: Path
     program_folder: Path | None = None
     """Set for a fork in folder mode."""
+    cluster_folder: Path | None = None
+    """Set if `keys init` has made the fork's folder."""
 
 
 def fork(
@@ -126,7 +129,43 @@ def fork(
     if place.program_folder is not None:
         note(f"then start your program with folder={str(place.program_folder)!r}")
         return
-    note("then start its coordinators with this cluster, store and secret, and participants that host its agents")
+    folder = place.cluster_folder or Path(name)
+    note("then start its coordinators:")
+    for command in _start_commands(place, folder):
+        note(f"  {shlex.join(command)}")
+    note(f"and start your program with folder={str(folder)!r}")
+
+
+def _start_commands(place: ForkTarget, folder: Path) -> list[list[str]]:
+    """Return the commands that start a fork's coordinators. Without a folder of `keys init`, they first make one."""
+    from protocol.storage.keyring import keyring_path
+    from protocol.storage.urls import folder_of
+
+    if place.cluster_folder is not None:
+        return [["cleancut", "coordinator", "--config", str(path)] for path in sorted(folder.glob("*.toml"))]
+    store = str(Path(path).absolute()) if (path := folder_of(place.store)) else place.store
+    # The original's coordinator may have the usual ports.
+    with socket.create_server(("127.0.0.1", 0)) as raft, socket.create_server(("127.0.0.1", 0)) as http:
+        address = f"c1=127.0.0.1:{raft.getsockname()[1]}:{http.getsockname()[1]}"
+    commands = [
+        [
+            "cleancut",
+            "keys",
+            "init",
+            str(folder),
+            "--cluster",
+            place.cluster,
+            "--store",
+            store,
+            "--coordinators",
+            address,
+        ],
+        ["cp", str(place.secret_file), str(folder / "cluster.secret")],
+    ]
+    keyring = keyring_path(place.secret_file)
+    if keyring is not None and keyring.exists() and keyring != (copy := keyring_path(folder / "cluster.secret")):
+        commands.append(["cp", str(keyring), str(copy)])
+    return [*commands, ["cleancut", "coordinator", "--config", str(folder / "c1.toml")]]
 
 
 def open_target(place: ForkTarget, *, encrypt: bool) -> tuple[ClusterName, ObjectStore, ClusterKeys, str]:
@@ -193,7 +232,10 @@ def resolve_target(cluster: str | None, store: str | None, secret_file: Path | N
     secret = secret_file or description.get("secret_file")
     if secret is None:
         secret = Path(f"{name}.secret")
-    return ForkTarget(str(name), str(location), Path(secret), into if description.get("embedded") else None)
+    if description.get("embedded"):
+        return ForkTarget(str(name), str(location), Path(secret), program_folder=into)
+    is_as_described = not (cluster or store or secret_file)
+    return ForkTarget(str(name), str(location), Path(secret), cluster_folder=into if is_as_described else None)
 
 
 def _secret_of(path: Path, original: Path | None) -> bool:
