@@ -203,14 +203,12 @@ kafka-broker: $(STAMP) debian # Fetches Apache Kafka with Maven, once. Debian ha
 
 .PHONY: test-streams
 test-streams: $(STAMP) debian kafka-broker ## sources and sinks on real servers, and three Kafka brokers that are killed under load (minutes)
-	$(PY) -m pytest -q tests/integration/streams/{test,slow}_*.py $(PYTEST_ARGS)
+	$(PY) -m pytest -q -o faulthandler_timeout=1800 tests/integration/streams/{test,slow}_*.py $(PYTEST_ARGS)
 
 .PHONY: hadoop
-hadoop: $(STAMP) # The HDFS server of the tests. Debian has none, but this release of Apache Spark includes its jars.
-	@if [ -d $(VENV)/hadoop ]; then exit 0; fi; \
-	if command -v micromamba >/dev/null; then \
-	  echo "installing hadoop"; micromamba create -q -y -p "$(CURDIR)/$(VENV)/hadoop" -c conda-forge --no-deps pyspark=2.4.6 >/dev/null; \
-	else echo "not installed: Hadoop. The tests of HDFS are skipped; install micromamba" >&2; fi
+hadoop: $(STAMP) debian # Fetches the HDFS server of the tests with Maven, once. Debian has none.
+	@if command -v mvn >/dev/null; then $(PY) -m tests.stores.hadoop; \
+	else echo "not installed: Maven. The tests of HDFS are skipped" >&2; fi
 
 .PHONY: seaweedfs
 seaweedfs: $(STAMP) # The S3 server of the tests. Debian has none.
