@@ -311,6 +311,8 @@ REBALANCE_WAIT_NS: Final = 250_000_000
 """How long stopped shards wait for those of other hosts. An idle host needs a round trip; a busy one may take long."""
 MOVED_WAIT_NS: Final = 5_000_000_000
 """How long the epoch after a move waits for further moves. Until then a rollback needs the old host's effect ledger."""
+REACH_NS: Final = 3_000_000_000
+"""How long a member tries the address of a newcomer."""
 NEIGHBOURS: Final = 4
 """Peers on each side, in id order, that a participant connects to without traffic, so that a bad address is noticed."""
 OPEN_CHANNELS_LISTED: Final = 16

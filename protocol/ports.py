@@ -159,3 +159,16 @@ class ConnectsOnFirstUse(Protocol):
     def call_back(self, peer: str) -> None:
         """Keep this peer connected from now on. An unknown peer is ignored."""
         ...
+
+
+@runtime_checkable
+class DialsPeers(Protocol):
+    """A `Transport` that connects to the addresses of its peers."""
+
+    async def try_address(self, address: str) -> str:
+        """Return why no participant answers at this address, or "" if one does."""
+        ...
+
+    def dial_both_ways(self, peers: frozenset[str]) -> None:
+        """From now on, exactly these peers may be connected by either end, since the usual direction fails."""
+        ...

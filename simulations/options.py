@@ -80,6 +80,7 @@ OPT_IN_WORKLOADS: Final = (
     "keys",
     "erasure",
     "skew",
+    "strays",
     "undo",
     "left-out",
     "routine",

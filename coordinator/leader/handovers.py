@@ -10,6 +10,9 @@ than their even share. Shards tied to their former host (`SuspendedPart.bound`) 
 The member loads the agents first, and only then does the ledger place them. Incompatible code therefore loses
 nothing: the agents stay suspended, and the status shows why.
 
+A drained member whose shards have gone is asked to leave and join again, if other hosts can run its named agents. They
+get them without a wait. It is asked once per drain command, since agents that nobody can load return to it.
+
 A member *declines* shards that contain an agent it cannot decode. They are then offered to the other hosts. When all
 have been tried, the shards are offered again as a last resort, so that only that agent waits.
 
@@ -20,12 +23,13 @@ it runs without them. Shards would not allow that, which is why ``takes=`` does 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from coordinator.leader.ages import epoch_started
 from coordinator.leader.rebalancing import Rebalancing
+from coordinator.ledger.balancing import movable_agents
 from coordinator.ledger.commands import (
     BeginCommand,
     ReleaseNote,
@@ -38,7 +42,7 @@ from coordinator.ledger.commands import (
 from coordinator.ledger.handovers import share_of, undeclared
 from coordinator.ledger.records import MEMBER
 from protocol.control.alerts import MISSING_AGENT
-from protocol.control.messages import Resume
+from protocol.control.messages import HandOver, Resume
 from protocol.epochs.suspension import SuspendedPart
 from protocol.ids import AGENT_PATTERN, Instant
 from protocol.limits import ALERTS_LISTED_MAX, COMMAND_BYTES_MAX, MOVED_WAIT_NS, RESUME_RETRY_NS, UNDECLARED_NS
@@ -52,6 +56,9 @@ if TYPE_CHECKING:
     from coordinator.ledger import ParticipantRecord
     from protocol.control.alerts import Alerts
     from protocol.control.messages import Release, ResumeReady, Suspend
+
+_ORDINARY_MOVE_NS: Final = 15_000_000_000
+"""Agents that are suspended for longer raise an alert, even if a host is there."""
 
 
 class _Attempt(msgspec.Struct):
@@ -93,6 +100,10 @@ class Handovers:
         self._planned = -1
         """The ledger's `membership` version at the last planning pass."""
         self._plan_at: Instant | None = None
+        self._asked_to_leave: dict[str, tuple[str, ...]] = {}
+        """Drained member -> the named agents that it was asked to hand over."""
+        self._drains_checked = -1
+        """The ledger's `membership` version when the drained members were last looked at."""
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
@@ -121,6 +132,17 @@ class Handovers:
         """Why a member could not load agents of this part; "" if none has failed."""
         return next((cause for (key, _), (_, cause) in self._failures.items() if key == part.key), "")
 
+    def is_on_its_way(self, part: SuspendedPart, now: Instant) -> bool:
+        """Whether a part was suspended a moment ago, and participants that can run all of it are there."""
+        age_ns = self._context.ages.of(epoch_started(part.epoch), now)
+        if age_ns is None or age_ns > _ORDINARY_MOVE_NS or part.bound or self.last_error(part):
+            return False
+        records = self._context.ledger.state.participants.values()
+        hosts = [record for record in records if record.live and not (record.hands_over or record.stands_in)]
+        agents = set(part.agents).difference(*(share_of(part, host, adopt=True) for host in hosts))
+        kinds = set(part.shards.kinds).difference(*(host.hosts for host in hosts))
+        return bool(hosts) and not agents and not kinds
+
     def next_instant(self) -> Iterator[Instant]:
         """Yield the instants at which this component needs a timer."""
         for instant in (self._plan_at, self._rebalancing.due, self._epoch_by):
@@ -140,6 +162,11 @@ class Handovers:
             shards = self._own(lease.session, message.shards)
             note = ReleaseNote(session=lease.session, shards=shards, shared_ledger=message.shared_ledger)
             self._rebalancing.requested(note, now)
+
+    def drain_requested(self, participant: str) -> None:
+        """An operator has drained this participant, perhaps again."""
+        self._asked_to_leave.pop(participant, None)
+        self._drains_checked = -1
 
     def moved(self, now: Instant) -> None:
         """Agents have a new host. Until the next epoch, a rollback would need the effect ledger of their former one."""
@@ -214,6 +241,8 @@ class Handovers:
         if self._suspend_requests:
             self._propose_suspensions()
         self._rebalancing.reconcile(now)
+        if self._drains_checked != state.membership and context.leases.all_ready:
+            self._ask_drained_to_leave()
         if not (state.suspended or self._attempts) or self.is_placing:
             return
         between_epochs = not context.ledger.epochs.open() and not context.proposals.busy("start")
@@ -239,6 +268,16 @@ class Handovers:
         due = self._plan_at is not None and now >= self._plan_at
         if state.incarnation_begun and (due or self._planned != state.membership):
             self._plan(now)
+
+    def _ask_drained_to_leave(self) -> None:
+        state = self._context.ledger.state
+        self._drains_checked = state.membership
+        for member in state.topology.members:
+            record = self._eligible(member.session) if member.cordoned and not member.shards else None
+            agents = () if record is None or not record.cordoned else movable_agents(state, record)
+            if agents and agents != self._asked_to_leave.get(member.id):
+                self._asked_to_leave[member.id] = agents
+                self._context.send(member.session, HandOver(session=member.session))
 
     def _proposed(self, session: int) -> bool:
         return self._context.proposals.busy("resume", str(session))
@@ -328,6 +367,11 @@ class Handovers:
     ) -> Iterator[tuple[ParticipantRecord, bool]]:
         """Members that can have agents of a part now, best first, and whether they adopt them."""
         candidates = self._not_failed(part, members, now)
+        former = self._context.ledger.state.participants.get(part.participant)
+        if former is not None and former.cordoned and not (part.need_ledger or part.bound):
+            others = [record for record in candidates if not record.cordoned]
+            yield from ((record, False) for record in others if share_of(part, record, adopt=False))
+            yield from ((record, True) for record in others if share_of(part, record, adopt=True))
         yield from ((record, False) for record in candidates if share_of(part, record, adopt=False))
         shares = EvenShares(candidates)
         for record in sorted(candidates, key=lambda record: record.id != part.participant):

@@ -75,6 +75,7 @@ from coordinator.leader.handovers import Handovers
 from coordinator.leader.live import LiveNotes
 from coordinator.leader.load_balancer import LoadBalancer
 from coordinator.leader.members import Members
+from coordinator.leader.reachability import Reachability
 from coordinator.leader.recovery_workers import RecoveryWorkers
 from coordinator.leader.rollbacks import Rollbacks
 from coordinator.leader.rules import Rules
@@ -90,7 +91,7 @@ from coordinator.ledger import (
     StartCommand,
     UnpinCommand,
 )
-from coordinator.ledger.commands import RetainCommand, sentence
+from coordinator.ledger.commands import CordonCommand, RetainCommand, sentence
 from coordinator.ledger.records import SEALED, STARTED
 from coordinator.policy import PolicySettings, earliest_for_caller, earliest_start, exceeds_tolerable_failures
 from coordinator.retention import Retention
@@ -104,6 +105,7 @@ from protocol.control.messages import (
     Heartbeat,
     Leave,
     LocalReport,
+    PeerReached,
     PermitReport,
     Register,
     Release,
@@ -190,8 +192,15 @@ class Leader:
         self._effect_leases = EffectLeases(self._context, needed=effect_leases, is_sole_leader=is_sole_leader)
         self._recovery_workers = RecoveryWorkers(self._context)
         self.fitness = Fitness(self._context, can_commit=is_sole_leader)
+        self.reachability = Reachability(self._context)
         self._members = Members(
-            self._context, self._epochs.where, settle_ns, self._effect_leases, self._recovery_workers, self.fitness
+            self._context,
+            self._epochs.where,
+            settle_ns,
+            self._effect_leases,
+            self._recovery_workers,
+            self.fitness,
+            self.reachability,
         )
         self._rollbacks = Rollbacks(self._context, fences, self._recovery_workers)
         self._handovers = Handovers(self._context)
@@ -249,6 +258,16 @@ class Leader:
     def moves_agents(self) -> bool:
         """Whether agents are on their way to a member, so that no member may report them yet."""
         return self._handovers.has_arrivals or not self._context.leases.all_ready
+
+    @property
+    def other_release(self) -> str:
+        """The id of a live member that runs another release of Cleancut, or ""."""
+        return self._members.other_release
+
+    @property
+    def unheard(self) -> str:
+        """The id of a live member that has not registered with this leader, or ""."""
+        return min((lease.participant for lease in self._context.leases.all() if not lease.has_registered), default="")
 
     def waits_for(self, now: Instant) -> str:
         """Explain what is blocking the next epoch, or return "" if only the policy is."""
@@ -326,6 +345,7 @@ class Leader:
             lease.backlogs = message.backlogs or ()
             self._members.wrote(lease.participant, message.written)
             self.fitness.reported(lease.session, message.alerts, now)
+            self.reachability.reported(lease.session, message.alerts, now)
             self._epochs.heartbeat(lease.session, message.open_epochs)
         else:
             self._epochs.progress(lease, message, now)
@@ -588,7 +608,7 @@ class Leader:
             if self._fork is not None and self._ledger.state.origin is None:
                 self._members.refuse_for_now(connection, self._not_founded)
             else:
-                self._members.register(connection, message)
+                self._members.register(connection, message, now)
             return
         lease = self._context.leases.lease_of(connection)
         if lease is None or lease.session != message.session:
@@ -601,11 +621,14 @@ class Leader:
                 lease.backlogs = message.backlogs or ()
                 self._members.wrote(lease.participant, message.written)
                 self.fitness.reported(lease.session, message.alerts, now)
+                self.reachability.reported(lease.session, message.alerts, now)
                 if message.load:
                     self.balancer.reported(lease, message.load, now)
                 if MISSING_AGENT in message.alerts.totals:
                     self._handovers.missing(message.alerts, now)
                 self._epochs.heartbeat(lease.session, message.open_epochs)
+            case PeerReached():
+                self.reachability.answered(lease, message)
             case RenewLease():
                 self._effect_leases.renew(lease, message.asked_at, now)
             case PermitReport():
@@ -754,6 +777,8 @@ class Leader:
         elif self._context.proposals.full:
             self._context.refuse(event.request, "busy", "too many changes are in progress; try again")
         else:
+            if isinstance(event.command, CordonCommand):
+                self._handovers.drain_requested(event.command.participant)
             self._context.propose(("request", event.request), event.command, request=event.request)
 
     def _forget_requested(self, event: ForgetRequested) -> None:
@@ -778,6 +803,7 @@ class Leader:
                 self._catch_up(session, now)
         self._members.expire_leases(now)
         self._members.run_probes(now)
+        self._abort_epochs_before_a_drain(now)
         self._effect_leases.reconcile()
         self._rules.reconcile(now)  # before commits are announced, so that a new rule holds back their outputs
         self._members.broadcast_gaps()
@@ -801,6 +827,14 @@ class Leader:
         wanted = asked or (due is not None and now >= due)
         if wanted and self._members.ready and not self._start_blocker(now)[0]:
             self._start(leaving or self._requested or self.schedule.reason)
+
+    def _abort_epochs_before_a_drain(self, now: Instant) -> None:
+        """An epoch that waits for a broken channel would hold back the topology which tells both ends of the drain."""
+        for drained in self.reachability.take_unannounced_drains():
+            for record in self._ledger.epochs.open():
+                if record.state == STARTED and not self._context.proposals.full:
+                    cause = f"{drained} is being drained, and one of its channels does not work"
+                    self._epochs.abort(record, participant=drained, phase="operator", cause=cause, now=now)
 
     @property
     def _leaving(self) -> str:

@@ -81,6 +81,10 @@ class LiveNotes:
         """Why a member could not load these suspended agents; "" if none has failed."""
         return self._handovers.last_error(part)
 
+    def is_on_its_way(self, part: SuspendedPart) -> bool:
+        """Whether these suspended agents are in an ordinary move between two hosts."""
+        return self._handovers.is_on_its_way(part, self._now)
+
     def connected(self, session: int) -> bool:
         """Whether the session has a control connection here."""
         lease = self._context.leases.lease(session)

@@ -9,6 +9,7 @@ Rules:
     * An ended session never resumes. A process that still uses it is fenced.
     * A failed participant without agents is *dismissed*, which needs no rollback. If it delayed an epoch, that epoch
       starts before another such participant registers.
+    * A member of another release keeps its session for as long as it tries to register. Nobody joins meanwhile.
 
 A registration with `stands_in` comes from a recovery worker: another host acting for a lost participant, from its log.
 
@@ -79,6 +80,7 @@ if TYPE_CHECKING:
     from coordinator.leader.events import Disconnected, Probed, ProcessEnded
     from coordinator.leader.fitness import Fitness
     from coordinator.leader.leases import Lease
+    from coordinator.leader.reachability import Reachability
     from coordinator.leader.recovery_workers import RecoveryWorkers
     from coordinator.ledger import ParticipantRecord, Result
     from coordinator.ledger.commands import WaitingNote
@@ -103,6 +105,7 @@ class Members:
         effect_leases: Provides the lease rule that is sent at registration.
         recovery_workers: Knows which host may register for a lost participant.
         fitness: Knows which workers cannot commit or cannot be reached.
+        reachability: Knows which participants of standalone coordinators their peers cannot reach.
     """
 
     def __init__(
@@ -113,8 +116,10 @@ class Members:
         effect_leases: EffectLeases,
         recovery_workers: RecoveryWorkers,
         fitness: Fitness,
+        reachability: Reachability,
     ) -> None:
         self._fitness = fitness
+        self._reachability = reachability
         self._recovery_workers = recovery_workers
         self._effect_leases = effect_leases
         self._context = context
@@ -145,6 +150,8 @@ class Members:
         """When the pending membership changes are batched into the next topology. None if there are none."""
         self._members: dict[str, int] = {}
         """Participant -> session in the newest topology seen, used to find the newcomers of the next one."""
+        self._other_release: set[int] = set()
+        """Sessions whose processes speak another protocol version."""
         self._epoch_first: tuple[int, Instant] = (0, Instant(0))
         """Participants without agents wait until this epoch has started, or until this instant."""
 
@@ -157,6 +164,7 @@ class Members:
         self._gaps = ledger.state.gaps
         self._prober.clear()
         self._fitness.clear()
+        self._reachability.clear()
         self._context.leases.begin(
             ((record.id, record.session) for record in ledger.participants.all() if record.live), now
         )
@@ -176,15 +184,36 @@ class Members:
 
     # --- registration -----------------------------------------------------------------------------------------------
 
-    def register(self, connection: int, message: Register) -> None:
+    def register(self, connection: int, message: Register, now: Instant) -> None:
         """Validate a registration, and queue or reject it."""
         refusal = self._check(message)
+        if refusal is not None and self._keeps_member_of_other_release(message, now):
+            refusal = ("full", refusal[1])  # any final refusal would end it in the middle of its steps
+        if refusal is None and not message.session and (other := self.other_release):
+            refusal = ("full", f"participant {other} runs another release of Cleancut, and must be stopped first")
         if refusal is None and (self._context.leases.lease_of(connection) or connection in self._waiting):
             refusal = ("wrong-version", "this connection has registered already")
         if refusal is not None:
             self._refuse(connection, *refusal)
         else:
             self._waiting[connection] = message, self._context.ledger.state.session
+
+    def _keeps_member_of_other_release(self, message: Register, now: Instant) -> bool:
+        record = self._context.ledger.participants.by_session(message.session)
+        lease = self._context.leases.lease(message.session)
+        if message.protocol == PROTOCOL_VERSION or record is None or lease is None:
+            return False
+        if (record.id, record.boot_id) != (message.participant, message.boot_id):
+            return False
+        lease.heard(now)
+        self._other_release.add(lease.session)
+        return True
+
+    @property
+    def other_release(self) -> str:
+        """The id of a live member that speaks another protocol version, or ""."""
+        leases = map(self._context.leases.lease, self._other_release)
+        return min((lease.participant for lease in leases if lease is not None), default="")
 
     def disconnected(self, event: Disconnected, now: Instant) -> None:
         """Drop a closed connection's queued registration, and probe whether its process has died."""
@@ -287,6 +316,9 @@ class Members:
             if context.proposals.full:
                 return
             refusal_reason = self._fitness.refusal_reason(message, now)
+            if refusal_reason == "":
+                joining = (other for _, other in self._proposed.values())
+                refusal_reason = self._reachability.refusal_reason(message, joining, now)
             if refusal_reason is None:
                 continue
             del self._waiting[connection]
@@ -481,6 +513,7 @@ class Members:
         record = context.ledger.participants.by_session(session)
         self._prober.attached(session, "" if record is None else record.address, now)
         self._fitness.attached(session, message, now)
+        self._reachability.attached(participant)
         context.send(
             session,
             Registered(
@@ -575,7 +608,7 @@ class Members:
     def run_probes(self, now: Instant) -> None:
         """Probe the addresses of participants whose connection has closed, and evict workers that are unfit."""
         self._prober.start_due(now)
-        for lease, cause in self._fitness.check(now):
+        for lease, cause in (*self._fitness.check(now), *self._reachability.check(now)):
             self._mark_lost(lease, cause, now)
 
     def probed(self, event: Probed, now: Instant) -> None:
@@ -755,6 +788,8 @@ class Members:
     def not_ready(self) -> str:
         """Why no epoch can start now; "" if one can."""
         ledger = self._context.ledger
+        if other := self.other_release:
+            return f"{other} runs another release of Cleancut: stop all such participants"
         if not ledger.state.incarnation_begun:
             return f"incarnation {ledger.state.incarnation} has not begun"
         if not ledger.state.topology.members and not ledger.participants.topology_is_stale:

@@ -13,13 +13,14 @@ from typing import TYPE_CHECKING
 
 from msgspec import UNSET
 
+from coordinator.ledger.records import MEMBER
 from coordinator.ledger.results import Result, no, yes
 from protocol.shards import NO_SHARDS
 
 if TYPE_CHECKING:
     from coordinator.ledger.commands import CordonCommand, ReserveCommand
     from coordinator.ledger.participants import Participants
-    from coordinator.ledger.records import LedgerState
+    from coordinator.ledger.records import LedgerState, ParticipantRecord
 
 
 def cordon(state: LedgerState, participants: Participants, command: CordonCommand) -> Result:
@@ -52,3 +53,12 @@ def reserve(state: LedgerState, participants: Participants, command: ReserveComm
         record.reserved = (record.reserved or NO_SHARDS) | shards
     participants.membership_changed()
     return yes()
+
+
+def movable_agents(state: LedgerState, record: ParticipantRecord) -> tuple[str, ...]:
+    """The named agents of a participant that another member, which is not drained, declares or takes."""
+    others = [other for other in state.participants.values() if other.state == MEMBER and other is not record]
+    hosts = [other for other in others if not (other.cordoned or other.hands_over or other.stands_in)]
+    declared = {agent for host in hosts for agent in host.declared}
+    kinds = {kind for host in hosts for kind in host.kinds}
+    return tuple(agent for agent in record.agents if agent in declared or agent.partition("/")[0] in kinds)

@@ -475,6 +475,8 @@ class Service:
             reasons.append(self._admission.waiting or "the replica has not caught up")
         if self.leader_id is None:
             reasons.append("no leader")
+        if self.driver.leader.other_release:
+            reasons.append("participants of another release of Cleancut still run")
         return reasons
 
     def probe_store(self) -> None:

@@ -425,6 +425,7 @@ class Participant(Lifecycle, UndoMethods):
                 it leaves with the next epoch that commits.
             SnapshotError: The participant has ended instead.
         """
+        await self._drained_restart.wait()
         async with self._leaving() if keep_agents else nullcontext():
             departure = self._running().departure
             await (departure.hand_over if keep_agents else departure.discard)(seconds=timeout, drain=drain)

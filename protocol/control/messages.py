@@ -110,6 +110,8 @@ class Register(Control, frozen=True, kw_only=True, tag="register"):
     """Kinds whose agents are meant to start empty."""
     stateless: bool | msgspec.UnsetType = msgspec.UNSET
     """Set under ``strict`` if none of its agent classes has state."""
+    dials: bool | msgspec.UnsetType = msgspec.UNSET
+    """Its transport connects to the addresses of peers, so its own address is checked (`ReachPeer`)."""
 
 
 class WaitingAgent(msgspec.Struct, frozen=True, kw_only=True):
@@ -436,6 +438,16 @@ class AskCallbacks(Control, frozen=True, kw_only=True, tag="ask-callbacks"):
     peer_sessions: tuple[int, ...]
 
 
+class PeerReached(Control, frozen=True, kw_only=True, tag="peer-reached"):
+    """The answer to `ReachPeer`."""
+
+    session: int
+    peer: str
+    address: str
+    problem: str = ""
+    """Why the address has not answered; empty if it has."""
+
+
 class AskTasks(Control, frozen=True, kw_only=True, tag="ask-tasks"):
     """Requests about tasks. Each gets a `TaskAnswered`, unless it is withdrawn or the connection is lost."""
 
@@ -528,6 +540,19 @@ class DialPeer(Control, frozen=True, kw_only=True, tag="dial-peer"):
     """A forwarded `AskCallbacks`: `peer` is waiting for the receiver to connect to it."""
 
     peer: str
+
+
+class ReachPeer(Control, frozen=True, kw_only=True, tag="reach-peer"):
+    """Asks a member to try the address of a participant that wants to join."""
+
+    peer: str
+    address: str
+
+
+class HandOver(Control, frozen=True, kw_only=True, tag="hand-over"):
+    """Asks a drained member to leave and join again, so that its named agents move to other hosts."""
+
+    session: int
 
 
 class TaskAnswered(Control, frozen=True, kw_only=True, tag="task-answered"):
@@ -894,6 +919,7 @@ ToCoordinator: TypeAlias = (
     | StandInFailed
     | StreamBroken
     | RuleAnswered
+    | PeerReached
 )
 ToParticipant: TypeAlias = (
     Registered
@@ -917,7 +943,16 @@ FromParticipant: TypeAlias = (
 )
 """Every message that a participant sends."""
 FromLeader: TypeAlias = (
-    ToParticipant | PermitsGranted | StandIn | AskRule | OutputsCleared | GapsChanged | CatalogsChanged | TasksChanged
+    ToParticipant
+    | PermitsGranted
+    | StandIn
+    | AskRule
+    | OutputsCleared
+    | GapsChanged
+    | CatalogsChanged
+    | TasksChanged
+    | ReachPeer
+    | HandOver
 )
 """What the leader's machine sends. A participant's machine gets only `ToParticipant`."""
 FromCoordinator: TypeAlias = FromLeader | Ingest | Inspect | Consult | Revoked | TaskAnswered | DialPeer | Coordinators

@@ -170,7 +170,7 @@ class ParticipantProcess(Process):
         sinks = cluster.workload.sinks(self)
         cluster.workload.connect(self, sinks)
         self.observer = ParticipantObserver(self)
-        self._wire = SimulatedTransport(cluster, self)
+        self._wire = (cluster.workload.transport or SimulatedTransport)(cluster, self)
         hosted = {cls: self._agent_factory(cls.kind) for cls in cluster.workload.hosted_by(self)}
         # No workload renames a kind, but one that spreads its kinds unevenly could look as if it did.
         new_kinds = {agent.kind for agent in self.agents} | {cls.kind for cls in (*hosted, *self.takes)}

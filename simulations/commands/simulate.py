@@ -71,6 +71,7 @@ def simulate() -> None:
             "keys",
             "erasure",
             "skew",
+            "strays",
             "undo",
             "left-out",
             "routine",

@@ -93,6 +93,7 @@ class SeedRange(click.ParamType[range]):
             "keys",
             "erasure",
             "skew",
+            "strays",
             "undo",
             "left-out",
             "routine",

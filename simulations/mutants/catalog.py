@@ -52,6 +52,7 @@ from simulations.mutants.hosting import keys as at_keys
 from simulations.mutants.hosting import mixed_versions as at_versions
 from simulations.mutants.hosting import placement as at_placement
 from simulations.mutants.hosting import shards as at_shards
+from simulations.mutants.hosting import strays as at_strays
 from simulations.mutants.recovery import carried
 from simulations.mutants.recovery import detection as at_detection
 from simulations.mutants.recovery import disasters as at_disasters
@@ -1504,6 +1505,21 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "uneven-shares": Mutant(what="the last host gets too few shards", patch=at_shards.uneven, **_SHARDS, world=_SLOW),
     "cordon-ignored": Mutant(
         what="a drained host keeps its shards", patch=at_shards.cordon_ignored, blind=False, workload="skew"
+    ),
+    "admitted-unreached": Mutant(
+        what="a host joins that no peer has reached", patch=at_strays.admitted_unreached, blind=False, workload="strays"
+    ),
+    "other-release-replaced": Mutant(
+        what="a running member of another release is declared lost",
+        patch=at_strays.other_release_replaced,
+        blind=False,
+        workload="strays",
+    ),
+    "cut-off-never-evicted": Mutant(
+        what="a host without peers cannot be drained",
+        patch=at_strays.cut_off_never_evicted,
+        blind=False,
+        workload="strays",
     ),
     "reservation-ignored": Mutant(
         what="a rebalancing moves nothing", patch=at_shards.reservation_ignored, blind=False, workload="skew"

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from simulations.cluster.api.world import ApiWorld
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantProcess
+    from simulations.cluster.transport import SimulatedTransport
     from simulations.faults.operators.forking import Forked
     from simulations.options import Options
 
@@ -68,6 +69,8 @@ class Workload(ABC):
     """Whether agents begin no new work once the switch is off."""
     strict = False
     """The participants' setting of this name."""
+    transport: type[SimulatedTransport] | None = None
+    """Replaces the participants' transport."""
     brief = False
     """Whether to end the run after `check_liveness`, skipping the general liveness checks, which double its cost."""
     real_threads: ClassVar[bool] = False

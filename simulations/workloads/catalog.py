@@ -37,6 +37,7 @@ from simulations.workloads.routine.workload import Routine
 from simulations.workloads.ruled import Ruled
 from simulations.workloads.sagas.workload import Sagas
 from simulations.workloads.skew import Skew
+from simulations.workloads.strays import Strays
 from simulations.workloads.streams import Streams
 from simulations.workloads.sub_agents import SubAgents
 from simulations.workloads.tasks import Tasks
@@ -97,6 +98,7 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "keys": Keys,
     "erasure": Erasing,
     "skew": Skew,
+    "strays": Strays,
     "waiters": Waiters,
     "workflows": Workflows,
     "batches": Batches,

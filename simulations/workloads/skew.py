@@ -97,11 +97,11 @@ class Skew(Customers):
         state = leader.ledger.state
         return not state.suspended and not state.topology.leaving and is_balanced(state.topology.members)
 
-    def _require(self, condition: Callable[[], bool], otherwise: str) -> None:
+    def _require(self, condition: Callable[[], bool], otherwise: str, invariant: str = "I50") -> None:
         world = self._cluster.world
         deadline = world.now + SETTLED_NS
         while world.now < deadline:
             world.run(world.now + 500 * MS)
             if condition():
                 return
-        raise LivenessViolation("I50", otherwise)
+        raise LivenessViolation(invariant, otherwise)

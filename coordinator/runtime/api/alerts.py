@@ -84,12 +84,16 @@ class ClusterAlerts:
             if (live.heartbeat_age_ms(record.session) or 0) > SILENT_MS_MAX:
                 unknown[record.id] = "silent"
         for part in service.ledger.state.suspended:
+            if live.is_on_its_way(part):
+                continue
             suspended = _suspended(part, live.resume_error(part), records)
             known[part.participant] = known.get(part.participant, Alerts()).plus([suspended])
         for participant, undone in undone_in_ended_sessions(service).items():
             known[participant] = known.get(participant, Alerts()).plus(undone)
         for participant, alert in (*rule_alerts(service.ledger), *limit_alerts(service)):
             known[participant] = known.get(participant, Alerts()).plus([alert])
+        for participant, not_joined in service.driver.leader.reachability.alerts().items():
+            known[participant] = known.get(participant, Alerts()).plus([not_joined])
         unjoined_workers = getattr(service, "unjoined_workers", None)  # only a worker's coordinator has them
         if unjoined_workers is not None:
             for worker, not_joined in unjoined_workers.alerts.items():

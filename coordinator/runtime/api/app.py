@@ -70,6 +70,7 @@ from coordinator.runtime.http.errors import (
     query_number,
 )
 from coordinator.runtime.http.leader_client import LEADER
+from protocol.control.same_version import OTHER_RELEASE_HEADER, PROTOCOL_HEADER, PROTOCOL_VERSION, UNHEARD_HEADER
 from protocol.version import __version__
 
 if TYPE_CHECKING:
@@ -372,7 +373,7 @@ class Api:
         newest = ledger.epochs.newest_committed()
         if newest is not None:
             out.gauge("epoch_committed_timestamp_seconds", "When the last epoch committed.", newest.ended_at / 1e9)
-            out.gauge("epoch_duration_seconds", "How long the last committed epoch took.", newest.took_ns / 1e9)
+            out.gauge("epoch_duration_seconds", "How long the last committed epoch took.", newest.duration_ns / 1e9)
             out.gauge("epoch_state_bytes", "State in the last committed epoch.", newest.state_bytes)
             out.gauge("epoch_new_bytes", "Bytes written for the last committed epoch.", newest.new_bytes)
             out.gauge("epoch_in_flight", "In-flight messages in the last committed epoch.", newest.in_flight)
@@ -407,17 +408,21 @@ def build_app(service: RunningCoordinator) -> web.Application:
     async def add_cluster_headers(_: web.Request, response: web.StreamResponse) -> None:
         """Add the headers to every response, including a participant's WebSocket handshake."""
         response.headers.setdefault(LEADER, "1" if service.leads else "0")
+        response.headers.setdefault(PROTOCOL_HEADER, str(PROTOCOL_VERSION))
         if urls := service.coordinator_urls():
             response.headers.setdefault("Cleancut-Coordinators", ",".join(urls))
         response.headers.setdefault("X-Content-Type-Options", "nosniff")
 
     async def serve_participant(request: web.Request) -> web.StreamResponse:
-        """Serve a control connection, or just report the durability mode to a participant that is starting."""
+        """Serve a control connection, or just tell a participant that is starting what it must know first."""
         if request.query.get("only") != "durability":
             return await service.driver.hub.serve(request)
         policy = service.ledger.state.policy if service.caught_up else None
         durability = "unknown" if policy is None else policy.durability
-        return web.Response(status=204, headers={"Cleancut-Durability": durability, "Cache-Control": "no-store"})
+        leader = service.driver.leader
+        members = {OTHER_RELEASE_HEADER: leader.other_release, UNHEARD_HEADER: leader.unheard}
+        headers = {"Cleancut-Durability": durability, "Cache-Control": "no-store"}
+        return web.Response(status=204, headers=headers | {name: member for name, member in members.items() if member})
 
     hosts = {service.config.http.host, *service.config.hosts}
     hosts |= {service.config.member(name).http.host for name in service.config.members}

@@ -9,6 +9,7 @@ import msgspec
 
 from coordinator.leader.events import CommandRequested
 from coordinator.leader.load_plan import loads_after, plan_moves
+from coordinator.ledger.balancing import movable_agents
 from coordinator.ledger.commands import CordonCommand
 from coordinator.runtime.api import views
 from coordinator.runtime.api.operations import require_accepted
@@ -18,6 +19,7 @@ from coordinator.runtime.http.errors import ApiError, json_answer, read_object
 if TYPE_CHECKING:
     from aiohttp import web
 
+    from coordinator.ledger import ParticipantRecord
     from coordinator.ledger.commands import ReserveCommand
     from coordinator.runtime.api.running import RunningCoordinator
 
@@ -53,17 +55,19 @@ class BalancingRequests:
         self._service = service
 
     async def drain(self, request: web.Request) -> web.Response:
-        """Start to [move all shards off a participant](docs/reference/on-demand.md#draining-a-host), and keep them off.
+        """Start to [move all agents off a participant](docs/reference/on-demand.md#draining-a-host), and keep them off.
 
         Returns:
-            `views.participant`.
+            `views.participant`, and ``moving``: its named agents that another participant can run.
 
         Refusals:
             last-host: No other participant can take one of its kinds.
         """
         if not self._service.leads:
             return await self._service.forward.pass_on(request)
-        return await self._cordon(request.match_info["participant"], cordoned=True)
+        record = await self._cordon(request.match_info["participant"], cordoned=True)
+        moving = movable_agents(self._service.ledger.state, record)
+        return json_answer(views.participant(record, self._service.live) | {"moving": list(moving)})
 
     async def undrain(self, request: web.Request) -> web.Response:
         """Give a drained participant its share of the shards again.
@@ -73,7 +77,8 @@ class BalancingRequests:
         """
         if not self._service.leads:
             return await self._service.forward.pass_on(request)
-        return await self._cordon(request.match_info["participant"], cordoned=False)
+        record = await self._cordon(request.match_info["participant"], cordoned=False)
+        return json_answer(views.participant(record, self._service.live))
 
     async def rebalance(self, request: web.Request) -> web.Response:
         """Start to [move shards by their load](docs/reference/on-demand.md#rebalancing-by-load).
@@ -101,13 +106,13 @@ class BalancingRequests:
         rows = [RebalancedHost(name, host.total, after[name], swapped[name]) for name, host in hosts.items()]
         return json_answer(msgspec.to_builtins(RebalancePlan(dry_run, len(moves), rows)))
 
-    async def _cordon(self, name: str, *, cordoned: bool) -> web.Response:
+    async def _cordon(self, name: str, *, cordoned: bool) -> ParticipantRecord:
         service = self._service
         if name not in service.ledger.state.participants:
             hint = "`cleancut participants` lists them"
             raise ApiError(404, "no-participant", f"there is no participant {name[:80]!a}", hint)
         await self._commit(CordonCommand(participant=name, cordoned=cordoned))
-        return json_answer(views.participant(service.ledger.state.participants[name], service.live))
+        return service.ledger.state.participants[name]
 
     async def _commit(self, command: CordonCommand | ReserveCommand) -> None:
         ask = self._service.driver.ask

@@ -71,6 +71,10 @@ class LiveView(Protocol):
         """What holds up an open epoch; "": nothing."""
         ...
 
+    def is_on_its_way(self, part: SuspendedPart) -> bool:
+        """Whether these suspended agents are in an ordinary move between two hosts."""
+        ...
+
     def resume_error(self, part: SuspendedPart) -> str:
         """Why a member could not load these suspended agents; "": none has failed."""
         ...
@@ -91,7 +95,7 @@ def milliseconds(ns: int) -> int:
 
 def epoch_short(record: EpochRecord, live: LiveView | None = None, ledger: Ledger | None = None) -> dict[str, Any]:
     """One row of the list of epochs."""
-    duration: int | None = milliseconds(record.took_ns) if not record.open else None
+    duration: int | None = milliseconds(record.duration_ns) if not record.open else None
     if record.open and live is not None:
         record = live.with_reports(record)
         duration = live.elapsed_ms(record.epoch)

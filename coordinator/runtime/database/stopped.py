@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import time
+from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 from coordinator.runtime.database.service import DatabaseService
 from coordinator.runtime.http.leader_client import NoLeader
 from protocol.errors import Refused
+from protocol.postgres.cluster import TABLES
+from protocol.postgres.earlier_release import POLL_SECONDS, EarlierRelease
+from protocol.postgres.pool import Pool
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -14,10 +19,26 @@ if TYPE_CHECKING:
     from protocol.postgres.cluster import Cluster
 
 
+def lock_out_earlier_release(url: str) -> None:
+    """Let a command write. Its workers may seem stopped only because they are out of reach, or elect a leader. Blocks.
+
+    Raises:
+        Refused: Workers of an earlier release run, and a write would end them.
+    """
+    release = EarlierRelease()
+    with closing(Pool(url, tables=TABLES)) as pool:
+        while reason := release.lock_out(pool):
+            if release.is_alive:
+                raise Refused("wrong-version", f"{reason}. Use the command of their version, or stop them all")
+            time.sleep(POLL_SECONDS)
+
+
 class StoppedService(DatabaseService):
     """Serves the API from the database, read-only unless `leading`. The history routes read `stored_logs`."""
 
     def __init__(self, url: str, cluster: Cluster, stored_logs: object, *, leading: bool) -> None:
+        if leading:
+            lock_out_earlier_release(url)
         super().__init__(url, cluster, candidate=leading, command=True)
         self.stored_logs = stored_logs
         self._leading = leading

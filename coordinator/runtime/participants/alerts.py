@@ -87,7 +87,7 @@ _TEXTS: Final = {
     NOT_JOINED: AlertText(
         "worker has not joined",
         "workers have not joined",
-        "the log of {participant} says why. Workers must reach each other on both ports: check the firewall, "
+        "the log of {participant} says why. Workers must reach each other's ports: check the firewall, "
         "`listen=`, `advertise=` and `http=`. On a platform without a private network, run only one worker",
     ),
     RULE_BROKEN: AlertText(

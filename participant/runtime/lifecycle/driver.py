@@ -234,7 +234,7 @@ class Driver(Wiring):
             await asyncio.to_thread(self._folder.close)
 
     async def close_for_restart(self, error: SnapshotError) -> None:
-        """Close before the first session, so that another driver can take over. Remaining users get `error`."""
+        """Close without a session, so that another driver can take over. Remaining users get `error`."""
         self.lifetime = Lifetime(self.id)
         object.__setattr__(self.core, "lifetime", self.lifetime)  # nothing else may change what all parts share
         self.lifetime.failure = error

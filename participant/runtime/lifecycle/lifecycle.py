@@ -1,7 +1,7 @@
 """Starts and stops a participant: opens its resources, creates its driver, and shuts down gracefully.
 
 A participant may use several drivers in sequence: to recover the log of an earlier program version, to switch to the
-cluster's durability mode, and to rejoin after being fenced.
+cluster's durability mode, to rejoin after being fenced, and to hand its named agents over when it is drained.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from participant.runtime.api.ingress.measures import measures
 from participant.runtime.base.clock import Clock
 from participant.runtime.base.own_loop import OwnLoop
 from participant.runtime.cluster.control.durability import DurabilityRestart, clusters_durability, has_turn_log
+from participant.runtime.lifecycle.drained_restart import DrainedRestart
 from participant.runtime.lifecycle.driver import Driver
 from participant.runtime.lifecycle.folder_mode.open_folder import OpenFolder
 from participant.runtime.network.connection.client import Control
@@ -92,12 +93,24 @@ class Lifecycle:
         self._driver: Driver | None = None
         self._second_start: DurabilityRestart | None = None
         self._rejoin: Rejoin | None = None
+        self._drained_restart = DrainedRestart(has_left=self._has_left, start=self._start_drained, failed=self._fail)
         self._earlier: Driver | None = None
         """The temporary driver that recovers an earlier program's log before `_driver` starts."""
 
     @property
     def _is_real(self) -> bool:
         return self._control is None and self._clock is None
+
+    @property
+    def _has_files_in_a_cluster(self) -> bool:
+        """Whether the start writes data that other processes share or inherit, before the coordinators accept it."""
+        is_alone = self._open_folder is not None and self._open_folder.alone
+        return not is_alone and bool(self.config.local or self.config.log)
+
+    @property
+    def _opens_again(self) -> bool:
+        """What the program has given as an object cannot be opened twice."""
+        return self._wire is None and self._folder is None and isinstance(self.config.effects, str)
 
     async def _open(self) -> Resources:
         pair = None if self._open_folder is None else self._open_folder.connections(self.config)
@@ -125,6 +138,10 @@ class Lifecycle:
             self.config = await database.open(self._given_up)
             self.id = self.config.participant_id
             self._rejoin = self._rejoin or rejoin.Rejoin(self._lifetime, self._events, self._start_again)
+        elif self._is_real and self._has_files_in_a_cluster:
+            from participant.runtime.lifecycle.other_release import wait_for_coordinators_release
+
+            await wait_for_coordinators_release(self.config, self._given_up)
         if folder is not None:
             await folder.open(self.config, self._program, self._given_up)
         resources = await self._open()
@@ -136,9 +153,7 @@ class Lifecycle:
             mode = await clusters_durability(self.config, resources, self._given_up)
             self.config = self.config if mode == self.config.durability else replace(self.config, durability=mode)
             self._program.check_durability(mode)
-            # What the program has given as an object cannot be opened twice.
-            opens_again = self._wire is None and self._folder is None and isinstance(self.config.effects, str)
-            if opens_again and not alone and resources.folder is not None and not await has_turn_log(resources):
+            if self._opens_again and not alone and resources.folder is not None and not await has_turn_log(resources):
                 self._second_start = DurabilityRestart(self._restart_with_other_durability)
         if self._is_real and self._wire is None and self.config.durability == "turn":
             from participant.runtime.lifecycle.previous_program import earlier_driver, hand_over_logged_agents
@@ -168,6 +183,8 @@ class Lifecycle:
         if self._rejoin is not None:
             self._rejoin.adopt(driver)
         driver.coordinators.other_durability = None if second_start is None else second_start.begin
+        if self._is_real:
+            driver.coordinators.on_drained = self._hand_over_and_return
         self._program.hooks.incarnation = lambda: driver.machine.incarnation
         driver.host_api.measure = lambda: measures(
             driver.statistics(), driver.roster.hosts, driver.scheduler, driver.steps
@@ -192,6 +209,21 @@ class Lifecycle:
         self._boot_id = secrets.token_hex(16) + NOTED
         await self._start()
 
+    def _hand_over_and_return(self) -> None:
+        if not self._opens_again:
+            log.warning("%s is drained, but its named agents move only when it stops: effects= is no URL", self.id)
+        elif not self._closed and not self._signalled:
+            self._drained_restart.begin(self._running())
+
+    def _has_left(self) -> None:
+        self._lifetime.member.clear()
+        if self._rejoin is not None:
+            self._rejoin.has_left()
+
+    async def _start_drained(self) -> None:
+        self._boot_id = secrets.token_hex(16) + NOTED
+        await self._start_driver(await self._open())
+
     def _leaving(self) -> AbstractAsyncContextManager[None]:
         return nullcontext() if self._rejoin is None else self._rejoin.leaving()
 
@@ -208,16 +240,20 @@ class Lifecycle:
             self.config = replace(self.config, durability=other)
             await self._start_driver(await self._open())
         except SnapshotError as error:
-            self._running().end(error)
-            self._lifetime.failure = error
-            self._lifetime.closed = True
-            self._lifetime.ended.set()
-            self._events.end()
+            self._fail(error)
+
+    def _fail(self, error: SnapshotError) -> None:
+        self._running().end(error)
+        self._lifetime.failure = error
+        self._lifetime.closed = True
+        self._lifetime.ended.set()
+        self._events.end()
 
     async def _close(self, *, leave: bool = True) -> None:
         if self._second_start is not None:
             self._running().coordinators.other_durability = None
             await self._second_start.wait()
+        await self._drained_restart.wait()
         driver = self._running()
         if self._closed:
             return
@@ -251,6 +287,7 @@ class Lifecycle:
     async def _release(self) -> None:
         redefinition.ends(self)
         try:
+            await self._drained_restart.wait()
             async with self._leaving():
                 if self._driver is not None:
                     await self._driver.close()
@@ -261,6 +298,7 @@ class Lifecycle:
                 await self._open_database.close()
 
     async def _leave_if_registered(self, seconds: float, *, after_signal: bool = True) -> None:
+        await self._drained_restart.wait()
         async with self._leaving():
             if self._driver is not None and self._driver.machine.session and not self._lifetime.ended.is_set():
                 self._signalled = True

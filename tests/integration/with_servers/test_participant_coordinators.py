@@ -248,9 +248,9 @@ async def test_coordinator_sending_malformed_messages_is_disconnected_and_retrie
     "said",
     ["protocol version 2; this coordinator speaks 1", other_version("participant 'a'", 3, "the coordinator")],
 )
-def test_a_refusal_for_the_version_is_final_and_names_the_remedy_once(said):
+def test_a_refusal_for_the_version_is_retried_and_names_the_remedy_once(said):
     client = control.ControlClient(coordinators=["127.0.0.1:1"], token="token")
-    with pytest.raises(Refused, match=said) as refused:
+    with pytest.raises(ConnectionRefusedError, match=said) as refused:
         client._refused(RegisterRefused(code="wrong-version", sentence=said))
     assert str(refused.value).count(REMEDY) == 1
 

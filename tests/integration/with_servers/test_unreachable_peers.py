@@ -50,8 +50,8 @@ async def test_an_idle_connection_that_falls_silent_is_an_alert_with_both_addres
 async def test_an_unreachable_address_raises_an_alert_but_an_exited_peer_does_not(tmp_path):
     (closed,) = free_ports(1)
     async with shop(tmp_path) as world:
+        await world.join("two", Archive("b"), advertise=f"127.0.0.1:{closed}")  # nobody checks the first one
         await world.join("one", Archive("a"))
-        await world.join("two", Archive("b"), advertise=f"127.0.0.1:{closed}")
         found = await listed(world, 2)
         assert f"two at ws://127.0.0.1:{closed}: ConnectionRefusedError" in found["one", "two"]["detail"]
         assert found["two", "one"]["detail"].endswith("it does not connect")

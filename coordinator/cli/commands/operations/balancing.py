@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -21,7 +22,7 @@ _RETRY_SECONDS: Final = 5.0
 """Long, because each refused request is a warning in the leader's log and an entry in the audit log."""
 _WAIT_SECONDS: Final = 120.0
 _POLL_SECONDS: Final = 0.25
-_no_wait_option = click.option("--no-wait", is_flag=True, help="Return before the shards have moved.")
+_no_wait_option = click.option("--no-wait", is_flag=True, help="Return before the agents have moved.")
 
 
 @click.command()
@@ -29,20 +30,38 @@ _no_wait_option = click.option("--no-wait", is_flag=True, help="Return before th
 @_no_wait_option
 @pass_session
 def drain(session: Session, *, name: str, no_wait: bool) -> None:
-    """Move all on-demand agents off a running participant, and keep it empty until `undrain`.
+    """Move all agents off a running participant, and keep it empty until `undrain`.
 
-    No step is interrupted. The command waits for two minutes, or for --timeout.
+    No step is interrupted. A named agent moves if another participant takes its kind. The
+    command waits for two minutes, or for --timeout.
     """
     row = session.client.call("POST", "participants", participant_id(name), "drain")
+    agents = set() if row["state"] == "left" else set(row["agents"])
+    moving = agents.intersection(row.get("moving", ()))  # a cluster of an earlier release moves none
     if not no_wait:
-        row = _wait(session, lambda host: sum(host["shards"].values()) if host["id"] == name else 0)[name]
-    if row["agents"] and row["state"] != "left":
-        problem = f"{name} takes no shards now, but keeps the agents that are placed by name: {listed(row['agents'])}"
-        raise Failure(Exit.FAILED, problem, "stop it with SIGTERM, which hands them over", code="named-agents")
+        row = _wait(session, partial(_still_to_drain, name, moving))[name]
+    if staying := sorted(agents - moving):
+        problem = f"{name} takes no shards now, but no other participant can run its named agents {listed(staying)}"
+        hint = "start one that lists their classes in takes=, and drain again; or stop this one with SIGTERM"
+        raise Failure(Exit.FAILED, problem, hint, code="named-agents")
     if session.as_json:
         print_json(row)
     else:
-        say(f"{name} is {'draining' if row['shards'] else 'drained'}")
+        say(f"{name} is {'draining' if row['shards'] or (moving and no_wait) else 'drained'}")
+
+
+def _still_to_drain(name: str, agents: set[str], hosts: list[dict[str, Any]]) -> str:
+    shards = sum(sum(host["shards"].values()) for host in hosts if host["id"] == name)
+    if shards:
+        return plural(shards, "shard")
+    others = (host for host in hosts if host["id"] != name and host["state"] == "member")
+    unmoved = agents.difference(*(host["agents"] for host in others))
+    return listed(sorted(unmoved)) if unmoved else ""
+
+
+def _still_to_rebalance(hosts: list[dict[str, Any]]) -> str:
+    shards = sum(host["shards_expected"] for host in hosts)
+    return plural(shards, "shard") if shards else ""
 
 
 @click.command()
@@ -69,7 +88,7 @@ def rebalance(session: Session, *, dry_run: bool, no_wait: bool) -> None:
     plan = _request_plan(session, dry_run=dry_run)
     verb = "would move" if dry_run else "moving"
     if plan["moves"] and not dry_run and not no_wait:
-        _wait(session, lambda host: host["shards_expected"])
+        _wait(session, _still_to_rebalance)
         verb = "moved"
     if session.as_json:
         print_json(plan)
@@ -98,18 +117,19 @@ def _request_plan(session: Session, *, dry_run: bool) -> dict[str, Any]:
         time.sleep(max(0, min(_RETRY_SECONDS, deadline - time.monotonic())))
 
 
-def _wait(session: Session, unmoved: Callable[[dict[str, Any]], int]) -> dict[str, dict[str, Any]]:
-    """Wait until no participant has `unmoved` shards, and return the participants by id."""
+def _wait(session: Session, unmoved: Callable[[list[dict[str, Any]]], str]) -> dict[str, dict[str, Any]]:
+    """Wait until `unmoved` finds nothing in the list of participants, and return the participants by id."""
     deadline = time.monotonic() + (session.given.timeout or _WAIT_SECONDS)
     while True:
         hosts = session.client.read("participants", strict=True)["participants"]
-        remaining = sum(map(unmoved, hosts))
+        remaining = unmoved(hosts)
         if not remaining:
             return {host["id"]: host for host in hosts}
         if time.monotonic() >= deadline:
             hint = (
                 "they move when they can. A shard stays while a step runs, while epochs fail (see `cleancut status`), "
-                "or if it needs its host's own effect ledger (see that host's log)"
+                "or if it needs its host's own effect ledger (see that host's log). "
+                "Named agents that stayed for such a reason need another `drain`"
             )
-            raise Failure(Exit.FAILED, f"{plural(remaining, 'shard')} did not move in time", hint, code="still-moving")
+            raise Failure(Exit.FAILED, f"{remaining} did not move in time", hint, code="still-moving")
         time.sleep(_POLL_SECONDS)

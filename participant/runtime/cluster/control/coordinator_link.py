@@ -24,14 +24,17 @@ from protocol.control.messages import (
     EpochCommitted,
     EpochFailed,
     GapsChanged,
+    HandOver,
     Ingest,
     Inspect,
     LeaseRenewed,
     Left,
     LocalReport,
     OutputsCleared,
+    PeerReached,
     PermitReport,
     PermitsGranted,
+    ReachPeer,
     Register,
     Registered,
     Revoked,
@@ -41,7 +44,7 @@ from protocol.control.messages import (
     TasksChanged,
 )
 from protocol.errors import ConfigError, RecoveryError, Refused
-from protocol.ports import ConnectsOnFirstUse
+from protocol.ports import ConnectsOnFirstUse, DialsPeers
 from protocol.system.failpoints import fp
 from protocol.version import __version__
 
@@ -136,6 +139,8 @@ class CoordinatorLink:
         """Called instead of stopping if the cluster uses the other durability mode."""
         self.on_recovery_command: Callable[[StandIn], None] = lambda _: None
         """Starts a recovery worker for a lost participant. Only used with a shared log."""
+        self.on_drained: Callable[[], None] = lambda: None
+        """Hands the named agents over, and joins again."""
 
     # --- outgoing -----------------------------------------------------------------------------------------------------
 
@@ -208,6 +213,7 @@ class CoordinatorLink:
             renamed_from=_former_kinds(program) or msgspec.UNSET,
             new_kinds=_new_kinds(program, config) or msgspec.UNSET,
             stateless=(checks.RENAMED_KIND in program.mistakes.enabled and not _has_state(program)) or msgspec.UNSET,
+            dials=isinstance(self._wire, DialsPeers) or msgspec.UNSET,
             rules={rule.name: rule.otherwise == "hold" for rule in program.rules},
         )
 
@@ -231,6 +237,13 @@ class CoordinatorLink:
         if isinstance(message, DialPeer):
             if isinstance(self._wire, ConnectsOnFirstUse):
                 self._wire.call_back(message.peer)
+            return
+        if isinstance(message, ReachPeer):
+            core.tasks.spawn(self._reach(message), name=f"reach {message.peer}")
+            return
+        if isinstance(message, HandOver):
+            if message.session == core.machine.session and not core.lifetime.ended.is_set():
+                self.on_drained()
             return
         if isinstance(message, TaskAnswered):
             self._task_message(message)
@@ -282,6 +295,14 @@ class CoordinatorLink:
             if not isinstance(message, LeaseRenewed):
                 self._activity.watch(message.triggers)
                 self._history.switch(on=message.history)
+
+    async def _reach(self, request: ReachPeer) -> None:
+        if isinstance(self._wire, DialsPeers):
+            problem = await self._wire.try_address(request.address)
+            session = self._core.machine.session
+            self._control.send(
+                PeerReached(session=session, peer=request.peer, address=request.address, problem=problem)
+            )
 
     def control_disconnected(self, reason: str) -> None:
         """Handle a lost connection. The client reconnects automatically."""

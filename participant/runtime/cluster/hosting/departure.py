@@ -81,6 +81,8 @@ class Departure:
         self._drain: Drain | None = None
         """The drain of the handover in progress."""
         self._last = False
+        self._then: Callable[[], None] | None = None
+        """See `hand_over`."""
         self._warns_of_suspended = False
         """A program that leaves without a signal may be a script that has no next process."""
         self._portable: dict[str, list[str]] = {}
@@ -95,6 +97,7 @@ class Departure:
     async def discard(self, *, seconds: float, drain: bool) -> None:
         """Leave, and take the agents out of the cluster. See `Participant.leave`."""
         core = self._core
+        self._then = None
         async with asyncio.timeout(seconds), self._one_caller:
             if not core.machine.suspending:
                 if drain:
@@ -102,12 +105,23 @@ class Departure:
                 core.feed(LeaveRequested())
             await core.lifetime.wait(core.lifetime.ended)
 
-    async def hand_over(self, *, seconds: float, drain: bool, last: bool = False, lead_in: bool = True) -> None:
+    async def hand_over(
+        self,
+        *,
+        seconds: float,
+        drain: bool,
+        last: bool = False,
+        lead_in: bool = True,
+        then: Callable[[], None] | None = None,
+    ) -> None:
         """Leave, and keep the agents for their next host. See `Participant.leave`.
 
         `last` means that the process exits regardless, so it gives up early if no coordinator is reachable.
         `lead_in` is False after a signal, so that no further step starts.
+        `then` is called in place of ending the participant. Since that one stays, it keeps its agents rather than
+        interrupt a step or part them from their effect ledger.
         """
+        self._then = then
         self._last = last
         self._warns_of_suspended = lead_in
         until = deadlines(asyncio.get_running_loop().time(), seconds, lead_in=lead_in)
@@ -152,6 +166,9 @@ class Departure:
                 await self._file_agents(until.steps)
                 await self._release_outputs(until.outputs)
                 need_ledger = await self._need_ledger(until.outputs)
+                if self._then is not None and (obstacle := self._obstacle(need_ledger)):
+                    log.warning("%s is drained, but keeps its named agents: %s", self._core.id, obstacle)
+                    return
                 if machine.incarnation == incarnation and not self._core.lifetime.ended.is_set():
                     self._suspend(need_ledger)
         finally:
@@ -159,6 +176,15 @@ class Departure:
             # Once the agents are suspended, the halted scheduler and the machine keep them so.
             self._gate.closed = self._scheduler.paused = self.in_progress = False
             self._core.wake()
+
+    def _obstacle(self, need_ledger: tuple[str, ...] | None) -> str:
+        """Say what a handover would harm now, or return ""."""
+        at_risk = set() if self._steps is None else self._steps.gate.agents_at_risk()
+        if at_risk or self._scheduler.active:
+            return "a step or a turn has not finished. Drain it again later"
+        if self.has_own_ledger and need_ledger != ():
+            return "they have steps with keys, open questions or dead letters in its own effect ledger"
+        return ""
 
     async def hand_over_without_running(self) -> None:
         """Hand over as soon as this is a member, without running a turn. Used after recovering a lost process's log."""
@@ -374,4 +400,7 @@ class Departure:
         # A participant without agents needs its log for input that no host has taken yet.
         if not (self._program.agentless and self._core.machine.router.unrouted):
             await self._left()
-        self._core.end(None)
+        if self._then is None:
+            self._core.end(None)
+        else:
+            self._then()

@@ -19,10 +19,12 @@ from participant.runtime.base.threads import in_thread
 from participant.runtime.lifecycle.database_mode.address import hosts_of
 from participant.runtime.lifecycle.database_mode.settings import mint_id
 from participant.runtime.lifecycle.folder_mode.claim import describe_program
+from participant.runtime.lifecycle.other_release import wait_for_other_release
 from participant.runtime.network.connection.in_database import LeaderUpdates, WorkerControl
 from protocol.errors import ConfigError, StoreError
 from protocol.lazy import import_quickly
 from protocol.postgres.cluster import TABLES, VARIABLE, create_cluster, has_table, read_cluster
+from protocol.postgres.earlier_release import EarlierRelease
 from protocol.postgres.pool import Pool
 from protocol.postgres.statements import UNSAFE, loses_commits
 from protocol.restore.last_program import PROGRAM_NAME
@@ -72,7 +74,9 @@ class OpenDatabase:
         self.coordinator: RunningWorker | None = None
 
     async def open(self, given_up: Callable[[], bool]) -> ParticipantConfig:
-        """Start the coordinator and return the complete settings. Waits while the database is unavailable.
+        """Start the coordinator and return the complete settings.
+
+        Waits while the database is unavailable, or while workers of an earlier release use it.
 
         Raises:
             SnapshotError: The database cannot be used, or has a cluster that the settings contradict.
@@ -85,12 +89,16 @@ class OpenDatabase:
             self._config = replace(self._config, id=mint_id(self._given_id))
         require_package("coordinator", "certificate_expiry")
         arm_failpoints(os.environ, self._config.hosts)
-        return await retry_startup(asyncio.sleep, self._open, given_up)
+        return await retry_startup(asyncio.sleep, partial(self._open, given_up), given_up)
 
-    async def _open(self) -> ParticipantConfig:
+    async def _open(self, given_up: Callable[[], bool]) -> ParticipantConfig:
         config = self._config
         with closing(await in_thread(partial(Pool, config.database, tables=TABLES))) as pool:
-            cluster = self._cluster = await in_thread(self._join, pool)
+            cluster = await in_thread(self._join, pool)
+            obstacle = partial(in_thread, EarlierRelease().lock_out, pool)
+            if await wait_for_other_release(config, obstacle, given_up, [self._port[:2]] if self._port else []):
+                cluster = await in_thread(self._join, pool)  # the store may have been moved meanwhile
+            self._cluster = cluster
             bound, known_as = await hosts_of(config, self._port, pool, cluster)
         self._leader_updates = LeaderUpdates(cluster.trust(), cluster.authority)
         self.coordinator = coordinator = await (await in_thread(import_quickly, _COORDINATOR)).start(

@@ -81,6 +81,10 @@ class Rejoin:
         self.driver.lifetime.check()
         self._since = self._clock()
 
+    def has_left(self) -> None:
+        """The driver of a drained worker is being replaced. Pending requests are retried with the next one."""
+        self._replaced += 1
+
     def _on_driver_end(self, error: SnapshotError | None) -> bool:
         if self._joining is not None:
             return True  # its start raises the error

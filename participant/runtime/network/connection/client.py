@@ -10,8 +10,8 @@ sent. The client searches its configured addresses for the leader instead.
 A message is sent on the current connection or lost. After each `Registered`, the participant's state machine resends
 its unanswered requests.
 
-Some errors are fatal: a duplicate participant id, a fenced session, a wrong secret, or a cluster or version mismatch.
-The listener receives such an error once.
+Some errors are fatal: a duplicate participant id, a fenced session, a wrong secret, or another cluster. The listener
+receives such an error once. Coordinators of another release are waited out, like those that are unavailable.
 """
 
 from __future__ import annotations
@@ -492,7 +492,9 @@ class ControlClient:
                 self._id_taken_since = None
                 raise ConnectionRefusedError(answer.sentence)
             case "wrong-version" if REMEDY not in answer.sentence:  # Protocol version 1 includes no remedy.
-                raise Refused(answer.code, f"this participant speaks {answer.sentence}: {REMEDY}")
+                raise ConnectionRefusedError(f"this participant speaks {answer.sentence}: {REMEDY}")
+            case "wrong-version":
+                raise ConnectionRefusedError(answer.sentence)
             case "durability":
                 remedy = "set the cluster's durability=; or omit it, pass local= and start while a coordinator runs"
                 raise Refused(answer.code, f"{answer.sentence}: {remedy}")

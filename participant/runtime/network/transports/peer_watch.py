@@ -4,7 +4,7 @@ A partition between two participants is otherwise invisible: both may reach the 
 wait. A peer that has exited or whose event loop is blocked is silent too; the leader knows and suppresses those alerts.
 
 A peer may also be silent only because our request for a callback cannot reach it, for example behind NAT. Such requests
-are repeated through the leader.
+are repeated through the leader. If one of two silent peers is drained, either may connect, so that its agents can go.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from participant.runtime.base.part import Part
 from protocol.channels.addresses import without_key
 from protocol.control.alerts import UNREACHABLE_PEER, Alert
 from protocol.limits import ALERTS_LISTED_MAX, PEER_CHECK_NS, PEER_SILENT_CHECKS
-from protocol.ports import ConnectsOnFirstUse
+from protocol.ports import ConnectsOnFirstUse, DialsPeers
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -73,12 +73,14 @@ class PeerWatch(Part):
         self._silent_polls: dict[str, int] = {}
         """Number of consecutive polls in which each peer was silent."""
         self._alerts: dict[str, Alert] = {}
+        self._drained: set[str] = set()
         self._timer: Cancellable | None = None
 
     def entered(self, effect: EnterTopology) -> None:
         """Watch the peers of this topology. The silence of an earlier session does not count."""
         before = self._peers
         self._peers = {member.id: member for member in effect.topology.members if member.id in effect.peers}
+        self._drained = {member.id for member in effect.topology.members if member.cordoned}
         same = {
             peer for peer, member in self._peers.items() if peer in before and before[peer].session == member.session
         }
@@ -109,6 +111,9 @@ class PeerWatch(Part):
         self._relay_callback_requests()
         gone = [peer for peer, count in self._silent_polls.items() if count >= PEER_SILENT_CHECKS]
         self._alerts = {peer: self._alert(self._peers[peer], silent[peer]) for peer in gone}
+        if isinstance(self._wire, DialsPeers):
+            is_drained = self._participant in self._drained
+            self._wire.dial_both_ways(frozenset(peer for peer in gone if is_drained or peer in self._drained))
         for peer in [peer for peer in gone if peer not in before][:ALERTS_LISTED_MAX]:
             log.warning("%s; messages between them wait", self._alerts[peer].detail)
         for peer in [peer for peer in before if peer not in self._alerts][:ALERTS_LISTED_MAX]:

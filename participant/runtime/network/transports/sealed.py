@@ -29,7 +29,7 @@ from participant.runtime.network.transports.shared_port import ServeRequests, Sh
 from protocol.channels.addresses import key_of, with_key, without_key
 from protocol.channels.frames import HEADER_BYTES
 from protocol.errors import ForgedFrame
-from protocol.ports import ConnectsOnFirstUse
+from protocol.ports import ConnectsOnFirstUse, DialsPeers
 from protocol.separate_keys import ParticipantKey
 
 if TYPE_CHECKING:
@@ -186,6 +186,13 @@ class SealedTransport:
     def call_back(self, peer: str) -> None:
         if isinstance(self.inner, ConnectsOnFirstUse):
             self.inner.call_back(peer)
+
+    async def try_address(self, address: str) -> str:
+        return await self.inner.try_address(address) if isinstance(self.inner, DialsPeers) else ""
+
+    def dial_both_ways(self, peers: frozenset[str]) -> None:
+        if isinstance(self.inner, DialsPeers):
+            self.inner.dial_both_ways(peers)
 
     def statistics(self) -> dict[str, int]:
         """Return the inner transport's counters and the number of undecryptable frames."""

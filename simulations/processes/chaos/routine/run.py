@@ -61,7 +61,7 @@ def operations(seed: int, *, raft: bool = False, transport: str = "websocket") -
     if transport == "mqtt":
         kinds.append("broker-restart")
     elif not raft:
-        kinds.append("unreachable-joiner")  # Only a leader that is a worker tests the ports of the others.
+        kinds.append("unreachable-joiner")  # With Raft, a joiner whose id sorts first is admitted.
     random = stream(seed, "routine operations")
     while True:
         yield from shuffled(random, kinds)

@@ -8,7 +8,8 @@ Peers connect on first use. Only the `NEIGHBOURS` on each side, in id order, con
 address is noticed without traffic. The others are *unused*: they are reported as connected, and the first frame for one
 is dropped, reports it as disconnected and starts the dialing. The channel machine then resends, as after any outage.
 The end that does not dial asks for a *callback*, by completing a handshake and hanging up. The dialer's address
-need not be reachable, so `PeerWatch` repeats an unanswered request through the leader.
+need not be reachable, so `PeerWatch` repeats an unanswered request through the leader. If the dialer cannot reach a
+drained participant or a drained dialer cannot reach its peer, that request's own connection carries the frames.
 
 Frames may get lost, since the channel machine sends items again. So nothing here waits: if the send buffer of a
 connection is full, frames are dropped and counted.
@@ -56,7 +57,15 @@ from participant.runtime.network.transports.websocket.framing import ABNORMAL, P
 from participant.runtime.network.transports.websocket.opening import NotUpgraded, accept, connect
 from protocol.errors import ConfigError, ForgedFrame, WireError
 from protocol.ids import ChannelId, ClusterName, ParticipantId
-from protocol.limits import HANDSHAKES_MAX, MIB, NEIGHBOURS, PARTICIPANTS_MAX, PEER_SILENT_CHECKS, SEND_BUFFER_BYTES
+from protocol.limits import (
+    HANDSHAKES_MAX,
+    MIB,
+    NEIGHBOURS,
+    PARTICIPANTS_MAX,
+    PEER_SILENT_CHECKS,
+    REACH_NS,
+    SEND_BUFFER_BYTES,
+)
 from protocol.settings import address_text
 from protocol.system.descriptors import keep_from_children
 from protocol.system.loopback import is_loopback
@@ -185,6 +194,7 @@ class WebSocketTransport:
         self._connections: dict[str, _Connection] = {}
         self._problems: dict[str, str] = {}
         """Peer -> why it was not reached when it was last dialed."""
+        self._both_ways: frozenset[str] = frozenset()
         self._handshakes = 0
         self._tasks = TaskSet(self._task_failed)
         self._accepted: dict[WebSocket, None] = {}
@@ -363,6 +373,23 @@ class WebSocketTransport:
         """See `protocol.ports.ConnectsOnFirstUse`."""
         self._connect(peer)
 
+    async def try_address(self, address: str) -> str:
+        """See `protocol.ports.DialsPeers`. A connection alone proves little: a proxy may accept all of them."""
+        try:
+            async with asyncio.timeout(REACH_NS / 1e9):
+                (await connect(f"http://{urlsplit(address).netloc}/livez", bytes_max=0)).abort()
+        except NotUpgraded as answer:
+            return "" if answer.status < 500 else f"HTTP status {answer.status}"
+        except TimeoutError:
+            return "no answer"
+        except (OSError, ValueError) as error:
+            return f"{type(error).__name__}: {error}"
+        return ""
+
+    def dial_both_ways(self, peers: frozenset[str]) -> None:
+        """See `protocol.ports.DialsPeers`."""
+        self._both_ways = peers
+
     def statistics(self) -> dict[str, int]:
         """Frames and connections since the start."""
         return dict(self._counts)
@@ -412,7 +439,7 @@ class WebSocketTransport:
             identified = await self._identify(socket) if await self._opens(socket) else None
             if identified is not None:
                 target, peer = identified
-                if target._me < peer:  # noqa: SLF001 - the same class
+                if target._me < peer and peer not in target._both_ways:  # noqa: SLF001 - the same class
                     target.call_back(peer)
                 elif target._sink is not None:  # noqa: SLF001 - the same class
                     await target._carry(_Connection(peer, socket))  # noqa: SLF001 - the same class
@@ -472,7 +499,10 @@ class WebSocketTransport:
         while self._lacks_connection(peer):
             with contextlib.suppress(WireError, OSError, ValueError):  # `PeerWatch` reports a lasting failure
                 async with asyncio.timeout(HANDSHAKE_SECONDS):
-                    (await self._introduce(peer, address)).abort()
+                    socket = await self._introduce(peer, address)
+                if peer in self._both_ways:
+                    await self._carry_dialed(peer, address, socket)
+                socket.abort()
             await asyncio.sleep(backoff.next())
         del self._dialing[peer]
 
@@ -500,13 +530,16 @@ class WebSocketTransport:
                 continue
             self._problems.pop(peer, None)
             backoff.reset()
-            connection = _Connection(peer, socket)
-            watch = self._tasks.spawn(self._drop_when_broken(connection, address), name=f"ping {peer}")
-            try:
-                await self._carry(connection)
-            finally:
-                watch.cancel()
+            await self._carry_dialed(peer, address, socket)
             await asyncio.sleep(backoff.next())
+
+    async def _carry_dialed(self, peer: str, address: str, socket: WebSocket) -> None:
+        connection = _Connection(peer, socket)
+        watch = self._tasks.spawn(self._drop_when_broken(connection, address), name=f"ping {peer}")
+        try:
+            await self._carry(connection)
+        finally:
+            watch.cancel()
 
     async def _drop_when_broken(self, connection: _Connection, address: str) -> None:
         pings = connection.socket.pings(PING_SECONDS)
