@@ -26,10 +26,10 @@ from cleancut.streams.plans import Group, Plan
 from cleancut.streams.records import Batch, Chunk, Record, Route
 from participant import Context, message
 from participant.agents.failures.policies import Outage
-from participant.runtime.base.python_gc import collector_off
 from protocol.errors import LimitExceeded, NoHost
 from protocol.ids import agent_id
 from protocol.outages import is_outage
+from protocol.system.python_gc import collector_off
 
 if TYPE_CHECKING:
     from cleancut.streams.driver import Driver

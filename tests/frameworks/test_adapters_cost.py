@@ -12,8 +12,8 @@ from cleancut import Agent, Context, Line, Participant, Say, Words, current, han
 from cleancut.adapters import model_step
 from cleancut.adapters.models import in_client
 from cleancut.testing import Cluster
-from participant.runtime.base.python_gc import collector_off
 from participant.state.long.watch import watch_of
+from protocol.system.python_gc import collector_off
 from tests.frameworks.adapters_cost import ADAPTERS, TEXT
 from tests.waiting import until
 

@@ -16,13 +16,13 @@ from msgspec.structs import replace
 from participant.agents.replay.cost import break_even_ns
 from participant.machine.events import EpochWanted
 from participant.runtime.base.part import Part
-from participant.runtime.base.python_gc import collector_off
 from participant.runtime.execution.sleep.filing import Filing, SleepingAgents
 from participant.runtime.execution.sleep.schedules import PAUSE_NS, OutdatedSchedules
 from participant.runtime.execution.turns.suspension import may_be_suspended, progress_of
 from participant.snapshots.sleepers import first_timer, is_quiet, turn_at_cut, waking
 from protocol.epochs.turn_index import turn_of
 from protocol.limits import WAKE_READERS_MAX
+from protocol.system.python_gc import collector_off
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence

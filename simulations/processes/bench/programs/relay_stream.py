@@ -11,9 +11,9 @@ import json
 import sys
 from dataclasses import dataclass
 
-from cleancut.sinks import MemorySink
 from cleancut.streams import Batch, KafkaSink, KafkaSource, Record
 from participant import Agent, Context, Participant, handler
+from participant.sinks import MemorySink
 
 MODE, SERVERS, INPUT, OUTPUT, FOLDER, WORKER = sys.argv[1:]
 _REPORT_SECONDS = 0.05

@@ -4,7 +4,7 @@ import gc
 
 import pytest
 
-from participant.runtime.base.python_gc import collector_off
+from protocol.system.python_gc import collector_off
 
 
 @pytest.fixture(autouse=True)
