@@ -382,7 +382,8 @@ class Client(UndoMethods):
     ) -> AsyncIterator[TaskHandle]:
         """Iterate over the tasks in the history, most recently changed first: ``async for job in team.tasks(...)``.
 
-        Pages are fetched as the loop proceeds. A task that changes before the loop has reached it may be missed.
+        Pages are fetched as the loop proceeds. Each task that matches from the loop's start to its end is yielded
+        exactly once, even if it changes meanwhile. Tasks that start later do not prolong the loop.
 
         Args:
             labels: Only tasks with all of these labels.
@@ -515,21 +516,16 @@ class Client(UndoMethods):
             if row["agent"].startswith(f"{definition.kind}/") and definition.is_input(row["type"]):
                 yield WorkflowHandle(self, definition, row["agent"], token=row["token"])
 
-    async def _task_rows(
+    def _task_rows(
         self, filters: dict[str, str], labels: Mapping[str, str] | None, timeout: float | None, *, partial: bool
     ) -> AsyncIterator[dict[str, Any]]:
+        from participant.clients.task_listing import task_rows
         from protocol.offline.tasks import parse_task_query
 
         query = filters | {"limit": str(_TASKS_PER_PAGE)}
         query |= {f"label.{name}": value for name, value in (labels or {}).items()}
         parse_task_query(query)
-        while True:
-            page = await self._page_of_tasks(query, timeout, partial=partial)
-            for row in page["tasks"]:
-                yield row
-            if not page["before"]:
-                return
-            query["before"] = page["before"]
+        return task_rows(functools.partial(self._page_of_tasks, timeout=timeout, partial=partial), query)
 
     async def _page_of_tasks(self, query: dict[str, str], timeout: float | None, *, partial: bool) -> dict[str, Any]:
         deadline = _Deadline(timeout, "tasks")

@@ -77,6 +77,8 @@ class TaskQuery(msgspec.Struct, frozen=True, kw_only=True):
     before: tuple[int, int] = (NO_END, 0)
     """Cursor: the `TaskMatch.place` of the previous page's last row."""
     limit: int = 50
+    all_running: bool = False
+    """Append the running tasks of all later pages. See `TaskReader.running`."""
     overrides: dict[str, str] = {}
     """Token -> state, for paused and cancelled tasks. The ledger decides their state, whatever their turns say."""
 
@@ -153,6 +155,24 @@ class TaskReader(HistoryReader):
             present: Progress records of the currently unhandled messages. They override stored ones.
         """
         return self._retried(lambda: self._page(wanted, _block_of([*present])))
+
+    def running(self, wanted: TaskQuery, present: Sequence[Turn]) -> list[TaskMatch]:
+        """Like `page`, but return all matches that have a record in `present`, without a limit.
+
+        These records are never stored, so such a task loses its place in the order when its turn ends.
+        """
+        tasks = {turn.message.origin for turn in present}
+        tasks -= {turn.message.origin for turn in present if wanted.before[0] < turn.number <= wanted.until}
+        if not tasks:
+            return []
+
+        def search() -> list[TaskMatch]:
+            unstored = self._start()
+            self._open_next(len(self._unopened))
+            unlimited = msgspec.structs.replace(wanted, limit=len(tasks))
+            return self._search(unlimited, unstored, _block_of([*present]), among=tasks)[0]
+
+        return self._retried(search)
 
     def children(self, parents: dict[str, int], present: Sequence[Turn]) -> dict[str, dict[str, str]]:
         """Return the children of some workflows with their states. `parents` has the time at which each began."""
@@ -255,8 +275,10 @@ class TaskReader(HistoryReader):
 
         return self._read_parallel(look_up, self._opened)
 
-    def _search(self, wanted: TaskQuery, unstored: _Block, present: _Block) -> tuple[list[TaskMatch], bool]:
-        """Find a page in all segments."""
+    def _search(
+        self, wanted: TaskQuery, unstored: _Block, present: _Block, among: set[str] | None = None
+    ) -> tuple[list[TaskMatch], bool]:
+        """Find a page in all segments. `among` restricts it to these tasks."""
         everything = [unstored, *chain.from_iterable(self._opened.values())]
 
         def blocks_of(tasks: Collection[str] | None) -> list[_Block]:
@@ -284,6 +306,8 @@ class TaskReader(HistoryReader):
         if wanted.parent:
             children = self._children_of(wanted.parent, wanted.since, unstored, present)
             only = children if only is None else only & children
+        if among is not None:
+            only = among if only is None else only & among
         candidates = blocks_of(only)
         for facet in _facets(wanted):
             having = chain.from_iterable(block.having(facet) for block in (present, *candidates))

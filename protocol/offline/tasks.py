@@ -32,6 +32,7 @@ _NAMES: Final = (
     "until_ms",
     "before",
     "limit",
+    "all_running",
     "progress",
 )
 _LISTED_STATES: Final = (*STATES, "paused", OPEN)
@@ -129,6 +130,7 @@ def parse_task_query(query: Mapping[str, str]) -> TaskQuery:
         until=until,
         before=(int(cursor[1]), int(cursor[2])),
         limit=max(1, min(number("limit", 50), CONSULT_ROWS_MAX)),
+        all_running=query.get("all_running") in {"1", "true"},
     )
 
 
@@ -161,10 +163,14 @@ def list_tasks(lookup: Lookup, wanted: TaskQuery, *, progress: bool = False) -> 
     present = [as_note(turn) for turn in lookup.unstored if turn.outcome == "open"]
     reader = TaskReader(*lookup.source, [turn for turn in lookup.unstored if turn.outcome != "open"])
     tasks, more = reader.page(wanted, present)
+    before = None
+    if more and tasks:
+        before = _cursor_of(tasks[-1])
+        if wanted.all_running:
+            tasks += reader.running(msgspec.structs.replace(wanted, before=tasks[-1].place), present)
     live = {turn_key(note): note for note in present}
     tasks = [_with_live_cause(task, live) for task in tasks]
     rows = [_row(task._replace(state=wanted.overrides.get(task.token, task.state)), reader) for task in tasks]
-    before = rows[-1].cursor if more and rows else None
     rows = [row for row in rows if wanted.status in {"", row.status}]
     # The index also has the labels that a send has added within its task.
     rows = [row for row in rows if wanted.labels.items() <= row.labels.items()]
@@ -231,5 +237,9 @@ def _row(task: TaskMatch, reader: TaskReader) -> ListedTask:
         at="" if task.cause is None else task.cause.message.target,
         reason=reason[:_REASON_CHARS_MAX],
         status=task.status,
-        cursor="{}-{}".format(*task.place),
+        cursor=_cursor_of(task),
     )
+
+
+def _cursor_of(task: TaskMatch) -> str:
+    return "{}-{}".format(*task.place)

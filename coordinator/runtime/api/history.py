@@ -126,6 +126,7 @@ class HistoryRoutes:
             until_ms: Likewise, at or before this time.
             limit: Page size, up to 1,000. Default: 50.
             before: The cursor from the page before.
+            all_running: ``1``: append the tasks of all later pages that have a running or queued turn.
             progress: ``1``: also count each task's messages.
 
         Returns:

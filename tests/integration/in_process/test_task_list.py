@@ -9,8 +9,10 @@ from dataclasses import dataclass
 import pytest
 
 from participant import Agent, Backoff, Context, DeadLetter, Participant, Rejected, Retry, handler
+from participant.clients import client
 from participant.runtime.execution import history as recording
 from protocol.errors import LimitExceeded
+from protocol.offline import tasks as task_queries
 from tests.cli_cluster import ENVIRONMENT, ROOT
 from tests.integration.in_process.test_history import cleancut, folder  # noqa: F401 - fixtures
 from tests.waiting import until
@@ -148,6 +150,37 @@ async def test_turns_that_sleep_are_listed_and_stay_asleep(folder, cleancut, lis
         await desk.answer(desk.questions()[0].token, True)
         await desk.wait_quiet()
         assert await listed() == {"asks": "done", "behind": "done", "sleeps": "cancelled"}
+
+
+@pytest.mark.parametrize("labels", [None, {"batch": "7"}])
+async def test_a_loop_yields_each_task_once_while_they_change_and_new_ones_start(folder, monkeypatch, labels):
+    monkeypatch.setattr(client, "_TASKS_PER_PAGE", 2)
+    # A question leaves a stored note. A sleeping turn and the messages behind it have no record yet.
+    inputs = {f"{way}-{number}": way for number in range(3) for way in ("plain", "asks", "sleeps")}
+    async with Participant(hosts=[Claim], folder=folder) as desk:
+        team = desk.client
+        for token, way in inputs.items():
+            await team.ingest(f"claim/{way}", Case(way), token=token, labels=labels)
+        await until(desk.questions)
+        at_rest = [job.token async for job in team.tasks(labels=labels)]
+        assert sorted(at_rest) == sorted(inputs)
+        yielded = []
+        async for job in team.tasks(labels=labels):
+            if not yielded:
+                await team.cancel_tasks(tokens=list(inputs))
+                await desk.wait_quiet()
+            yielded.append(job.token)
+            await team.call("claim/new", Case("plain"), token=f"after-{job.token}", labels=labels)
+        assert yielded == at_rest
+
+
+async def test_a_loop_works_with_a_coordinator_that_does_not_know_all_running(folder, monkeypatch):
+    monkeypatch.setattr(client, "_TASKS_PER_PAGE", 2)
+    monkeypatch.setattr(task_queries, "_NAMES", tuple(set(task_queries._NAMES) - {"all_running"}))
+    async with Participant(hosts=[Claim], folder=folder) as desk:
+        for token in "abcde":
+            await desk.call("claim/a", Case("plain"), token=token)
+        assert [job.token async for job in desk.client.tasks()] == [*"edcba"]
 
 
 async def die(path):
