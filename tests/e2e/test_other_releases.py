@@ -1,5 +1,6 @@
 """This version beside running processes of earlier releases, whose code comes from the repository's history."""
 
+import asyncio
 import json
 import signal
 import subprocess
@@ -14,6 +15,7 @@ from cleancut import BlockingClient, Say
 from simulations.processes.demo.ports import free_ports
 from tests.cli_cluster import ENVIRONMENT, ROOT
 from tests.databases import postgresql_server
+from tests.integration.broker import Broker
 from tests.prerequisites import program
 from tests.waiting import block_until
 
@@ -133,10 +135,16 @@ def test_a_worker_of_a_database_waits_for_the_last_worker_of_an_earlier_release(
         site.wait_for_log("late", "and this version of Cleancut reads up to")
 
 
-@pytest.mark.parametrize("log", ["disk", "database"])
-def test_a_worker_waits_for_coordinators_of_its_release_and_they_spare_a_member_of_another(site, log):
+@pytest.mark.parametrize("service", ["broker", "database"])
+def test_a_worker_waits_for_coordinators_of_its_release_and_they_spare_a_member_of_another(site, service):
     settings = ["folder=shop"]
-    if log == "database":
+    if service == "broker":
+        (site.folder / "broker").mkdir()
+        broker = Broker(site.folder / "broker")
+        asyncio.run(broker.start())
+        site.cleanup.callback(broker.kill)
+        settings.append(f"transport={broker.url}")
+    else:
         server = site.cleanup.enter_context(postgresql_server())
         settings.append(f"log=postgresql://postgres@127.0.0.1:{server.port}/postgres")
     site.make_cluster()
@@ -146,16 +154,19 @@ def test_a_worker_waits_for_coordinators_of_its_release_and_they_spare_a_member_
         site.start_payment(client)
         port = start_newcomer(site, *settings)
         site.run(site.new, "-m", "coordinator.cli", "status", "--dir=shop")
+        if service == "broker":
+            site.finish_payment(client)  # later, a member without a port gets no input
         coordinator.kill()
         coordinator.wait()
         site.coordinator(site.new, "new-coordinator")
         site.wait_for_log("old", "speaks protocol version")
-        site.finish_payment(client)
+        if service == "database":
+            site.finish_payment(client)
         assert (old.poll(), probe(port, "/healthz")[0]) == (None, 503)
         old.kill()
         old.wait()
         site.start(site.new, "successor", WORKER, *settings, "id=w1")
-        block_until(lambda: probe(port, "/healthz")[0] == 200, seconds=90)
+        site.wait_for_log("new-coordinator", "participant-registered participant=w2")
         site.finish_payment(client)
     assert site.run(site.old, "-c", ASK, "folder=shop") == "1\n"
     site.run(site.old, "-m", "coordinator.cli", "participants", "--dir=shop")

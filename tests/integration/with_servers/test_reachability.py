@@ -2,11 +2,13 @@
 
 import asyncio
 from contextlib import asynccontextmanager
+from urllib.parse import urlsplit
 
 import pytest
 
 from cleancut import Agent, Context, Participant, Say, handler, value
 from coordinator.cli.root import run
+from protocol.errors import FencedError
 from simulations.processes.demo.ports import free_ports
 from tests.integration.broker import Broker
 from tests.integration.relay import Relay
@@ -119,6 +121,26 @@ async def test_a_host_whose_port_has_become_unreachable_is_drained_without_a_rol
         assert await drain(world, "w2", "--timeout=45") == (0, "w2 is drained\n")
         assert (await waiting, await counts(first, agents), first.incarnation) == ({2}, {3}, 1)
         assert (await rows(world))["w1"]["agents"] == ["ledger/main"]
+
+
+@pytest.mark.thorough
+@pytest.mark.timeout(180)
+async def test_a_host_that_has_lost_the_broker_is_drained_by_a_takeover(tmp_path):
+    async with transport("mqtt", tmp_path) as url, Relay(urlsplit(url).port) as relay, shop(tmp_path) as world:
+        limits = ("--recovery=auto", "--silence-timeout=6s", "--takeover-after=1s")
+        assert (await cleancut(world.made, await world.made.leader(), "policy", "set", *limits))[0] == 0
+        first = await world.join("w1", hosts=[Clerk], transport=url)
+        await world.join("w2", hosts=[Clerk], transport=f"mqtt://127.0.0.1:{relay.port}")
+        await until(lambda: has_shards(world, "w2"))
+        assert await counts(first) == {1}
+        relay.stall()
+        for clerk in CLERKS:  # Without messages in flight, the handover would need no channel.
+            await first.ingest(clerk, Say(""))
+        await until(lambda: alerts(world))
+        assert await drain(world, "w2") == (0, "w2 is drained\n")
+        assert (await rows(world))["w1"]["shards"] == {"clerk": 1024}
+        with pytest.raises(FencedError, match="was drained, and could not reach its peers"):
+            await world.crash("w2")
 
 
 @pytest.mark.parametrize("wire", ["websocket", "mqtt"])
