@@ -51,7 +51,7 @@ class Fault:
             raise ConfigError("faults", f"cannot choose the kind {self.kind!r}; choose from {', '.join(CHOSEN_KINDS)}")
         if self.when is not None and self.when not in MOMENTS:
             raise ConfigError("faults", f"unknown moment {self.when!r}; choose from {', '.join(MOMENTS)}")
-        if self.step is not None and not (isinstance(self.step, str) and self.step.strip()):
+        if self.step is not None and not (type(self.step) is str and self.step.strip()):
             raise ConfigError("faults", f'step must be a name, as in step="charge"; got {self.step!r}')
         if self.step is not None and not (self.when or "").startswith("step-"):
             raise ConfigError("faults", 'step= needs a moment of a step: add when="step-returned"')

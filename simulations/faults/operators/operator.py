@@ -241,7 +241,7 @@ class Operator:
             case "give-up":
                 return self._given_up(goal, ledger)
             case "back" | "oldest":
-                epochs = self.epochs_with_input()[-2:] if goal.kind == "back" else self._with_input()[:1]
+                epochs = self.epochs_with_input()[-2:] if goal.kind == "back" else self.epochs_with_input()[:1]
                 if not epochs:
                     return None
                 epoch = self._named(self._goal_random.pick(epochs))
