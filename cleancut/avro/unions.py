@@ -20,7 +20,7 @@ import fastavro
 
 # ruff: noqa: ANN401 - schemas and values are JSON-like
 
-log = logging.getLogger("cleancut.avro")
+log = logging.getLogger("cleancut.streams")
 
 TYPE_KEY: Final = "-type"
 """Names the member in a dict. It is fastavro's convention, and no field can have this name."""

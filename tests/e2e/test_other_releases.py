@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 import signal
 import subprocess
 import sys
@@ -19,7 +20,7 @@ from tests.integration.broker import Broker
 from tests.prerequisites import program
 from tests.waiting import block_until
 
-pytestmark = [pytest.mark.timeout(300), pytest.mark.thorough]
+pytestmark = pytest.mark.timeout(300)
 
 RELEASES = {"0.4.0": "f819521", "0.5.0": "104bf25"}
 WORKER = Path(__file__).with_name("release_worker.py")
@@ -116,6 +117,12 @@ def start_newcomer(site, *settings):
     return port
 
 
+def test_the_releases_here_are_the_newest_two():
+    released = re.findall(r"^\| \[([\d.]+)\]\S+ \| commit (\w+) \|$", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
+    assert dict(released[:2]) == RELEASES
+
+
+@pytest.mark.thorough
 @pytest.mark.parametrize("ending", [signal.SIGTERM, signal.SIGKILL], ids=["stopped", "killed"])
 def test_a_worker_of_a_database_waits_for_the_last_worker_of_an_earlier_release(site, ending):
     server = site.cleanup.enter_context(postgresql_server())
@@ -135,6 +142,7 @@ def test_a_worker_of_a_database_waits_for_the_last_worker_of_an_earlier_release(
         site.wait_for_log("late", "and this version of Cleancut reads up to")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("service", ["broker", "database"])
 def test_a_worker_waits_for_coordinators_of_its_release_and_they_spare_a_member_of_another(site, service):
     settings = ["folder=shop"]

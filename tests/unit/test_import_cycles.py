@@ -85,6 +85,7 @@ def test_participant_and_coordinator_load_each_other_only_in_these_places(graph)
 def test_only_those_who_start_a_participants_driver_import_it(graph):
     assert graph.find_modules_that_directly_import("participant.runtime.lifecycle.driver") == {
         "participant.runtime.lifecycle.lifecycle",
+        "participant.runtime.lifecycle.drained_restart",
         "participant.runtime.lifecycle.recovery_worker",
         "participant.runtime.lifecycle.previous_program",
         "participant.runtime.lifecycle.folder_mode.open_folder",

@@ -103,7 +103,8 @@ def test_ci_runs_both_tiers_shows_all_failures_and_ends_with_a_closing_line(fail
     done = run_ci(tree, failing)
     assert done.returncode == bool(failing), done.stderr
     called = re.findall(r"(?<!\S)[a-z][a-z-]+", (tree / "calls").read_text())
-    assert called == ["venv", "debian", "check", "seaweedfs", "test-lowest", "source-seeds", "test", "test-long"]
+    in_background = ["check", "seaweedfs", "kafka-broker", "test-lowest", "source-seeds"]
+    assert called == ["venv", "debian", *in_background, "test", "test-long"]
     timed = re.findall(r"^(?: +\d+ s){2}  (.+)$", done.stdout, re.MULTILINE)
     assert {"install", "make test", "make test-long"} <= set(timed)
     summary = done.stdout[re.search(r"^make test.*:$", done.stdout, re.MULTILINE).start() :].splitlines()

@@ -297,5 +297,5 @@ async def test_journal_is_replicated_like_its_topic_and_one_with_fewer_replicas_
             await shop.call("emitter/a", Emit(["written all the same"]))
             await until(lambda: shop.statistics()["outputs_delivered"])
             (alert,) = shop._driver.output_delivery.alerts()
-        assert alert.kind == "underreplicated-journal"
+        assert alert.kind == "few-replicas"
         assert f"{old} has a replication factor of 1" in alert.detail
