@@ -371,14 +371,25 @@ MEMORY_STORE: Final = Check(
     "memory-store",
     Action.ALERTS,
     finds="A graph has [an `InMemoryStore`](langgraph.md#limits), so a restart loses what it writes there.",
-    remedy="Compile it with a persistent store, such as `SqliteStore` or `PostgresStore`.",
+    remedy="Compile it with `AsyncSqliteStore` or `AsyncPostgresStore`, opened on the participant's event loop. They "
+    "serve plain and `async` nodes.",
+)
+FORGOTTEN_MESSAGES: Final = Check(
+    "forgotten-messages",
+    Action.WARNS,
+    finds="A graph's [`messages` has no reducer](langgraph.md#limits), so each `Say` replaces the conversation.",
+    remedy="Declare it as `Annotated[list, add_messages]`. If the graph needs no earlier messages, or gets them with "
+    "`Run`, give `kind()` an `input=`.",
+    otherwise=SAME,
 )
 UNSAVABLE_VALUE: Final = Check(
     "unsavable-value",
     Action.WARNS,
     finds="A part of [`deps` or a context](openai-agents.md#context), or a change in place to a graph's state, cannot "
-    "be saved. That is harmless for a client.",
-    remedy="Keep state as plain data, dataclasses or pydantic models.",
+    "be saved. A crash loses its changes. So does the next message, unless all conversations share the object. That "
+    "is harmless for a client.",
+    remedy="Keep state as plain data, dataclasses or pydantic models, or write it to a file and keep the path. Make "
+    "`deps` or the context with a function.",
     otherwise=SAME,
 )
 SHARED_CHANGE: Final = Check(

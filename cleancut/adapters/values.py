@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Mapping, MutableMapping
 from contextlib import suppress
 from dataclasses import is_dataclass
+from operator import is_
 from pathlib import PurePath
 from types import SimpleNamespace
 from typing import Any, Final
@@ -45,6 +46,10 @@ def packed(value: object) -> bytes | None:
 
 
 _NONE: Final = packed(None)
+_SAVABLE_STATE: Final = (
+    "Keep state in attributes or string keys that hold only plain data, dataclasses or pydantic models. Convert "
+    'other values, as with a DataFrame\'s to_dict("list"), or write them to a file and keep its path.'
+)
 
 
 def unpacked(data: bytes) -> Any:
@@ -87,6 +92,13 @@ def _has_hidden_state(holder: object) -> bool:
     return packed(holder) is None and untyped.encode(holder) is None
 
 
+def _with_items(part: object) -> list[object]:
+    """A value and its direct items. If it cannot be saved, their identities are all that shows a change."""
+    if isinstance(part, dict):
+        return [part, *dict.values(part)]
+    return [part, *part] if type(part) in {list, set, deque} else [part]  # type: ignore[misc]
+
+
 class Changes:
     """Watches the attributes of an object, or the keys of a dict.
 
@@ -95,7 +107,8 @@ class Changes:
     Args:
         watched: The object that the framework passes to each tool.
         name: The framework's term for it, for log messages.
-        shared: The object outlives the turn and is never restored, so its unsavable parts do not matter.
+        shared: The object outlives the turn and is never restored, so its unsavable parts matter only if
+            they change.
     """
 
     def __init__(self, watched: Any, name: str = "context", *, shared: bool = False) -> None:
@@ -104,6 +117,7 @@ class Changes:
         self._name = name
         self._shared = shared
         self.before = self._now()
+        self._unsavable_before = self._unsavable_parts(self.before) if shared else {}
 
     def _now(self) -> dict[str, bytes | None]:
         """Each part as it would be saved, or None if it cannot be."""
@@ -122,26 +136,34 @@ class Changes:
                 self._unsavable(f"{key} in {self._name}")
         return parts
 
+    def _unsavable_parts(self, saved: Mapping[str, bytes | None]) -> dict[str, list[object]]:
+        parts = _parts(self._watched)
+        return {key: _with_items(parts.get(key)) for key, data in saved.items() if data is None}
+
     def _unsavable(self, what: str) -> None:
         if self._shared:
             return
         stay_awake()
         report(
             checks.UNSAVABLE_VALUE,
-            f"Cannot save {what} ({type(self._watched).__name__}). Its turn stays in memory while it waits, and "
-            "changes to it are lost in a crash and before the next message. That is harmless for a client or a "
-            "connection. "
-            "Keep state in attributes or string keys that hold plain data, dataclasses or pydantic models.",
+            f"Cannot save {what} ({type(self._watched).__name__}). Changes to it last only for this message, whose "
+            "turn stays in memory while it waits. The next message starts without them, even if nothing crashes, "
+            f"and a crash loses them at once. That is harmless for a client or a connection. {_SAVABLE_STATE}",
         )
 
     def found(self) -> dict[str, bytes]:
         """Return the changes since construction. A deleted part has an empty value."""
-        now = dict.fromkeys(self.before, b"") | self._now()
+        return self._changes(self._now())
+
+    def _changes(self, saved: dict[str, bytes | None]) -> dict[str, bytes]:
+        now = dict.fromkeys(self.before, b"") | saved
         return {key: data for key, data in now.items() if data is not None and data != self.before.get(key)}
 
     def report_shared(self, who: str, option: str) -> None:
         """Report changes to an object that all conversations share, and that `option` of ``kind()`` has given."""
-        changes = self.found()
+        now = self._now()
+        self._report_unsavable_changes(now, option)
+        changes = self._changes(now)
         if not changes:
             return
         mistake = (
@@ -153,6 +175,19 @@ class Changes:
             report(checks.SHARED_DEPS, mistake)
         else:
             warn_once(mistake)
+
+    def _report_unsavable_changes(self, now: Mapping[str, bytes | None], option: str) -> None:
+        """Only warn, since such a change may be a client that is made on first use."""
+        for key, objects in self._unsavable_parts(now).items():
+            before = self._unsavable_before.get(key, [])
+            if len(before) == len(objects) and all(map(is_, before, objects)):
+                continue
+            report(
+                checks.UNSAVABLE_VALUE,
+                f"Cannot save {key} in the {option} of all conversations ({type(self._watched).__name__}), which a "
+                "run has changed. All conversations see that change, and a restart loses it. That is harmless for a "
+                f"client or a connection. For state, give kind() a function: {option}=lambda ctx: ... {_SAVABLE_STATE}",
+            )
 
     def _is_data(self, key: str) -> bool:
         """Whether a changed part is the program's data. A private or a formerly empty one may be a lazy cache."""

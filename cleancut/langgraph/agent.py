@@ -20,7 +20,7 @@ from typing import Any, ClassVar, Final
 import msgspec
 from langchain_core.messages import BaseMessage
 from langchain_core.runnables import RunnableConfig
-from langgraph.channels import DeltaChannel, UntrackedValue
+from langgraph.channels import DeltaChannel, LastValue, UntrackedValue
 from langgraph.checkpoint.base import CheckpointTuple, empty_checkpoint
 from langgraph.constants import START
 from langgraph.errors import EmptyInputError, GraphRecursionError, InvalidUpdateError
@@ -321,7 +321,8 @@ class GraphAgent(Conversation):
                 cls,
                 checks.MEMORY_STORE,
                 f"graph {given.name} has an InMemoryStore, which is not part of snapshots and is lost at exit. "
-                "If the graph writes to it, compile it with a persistent store, such as SqliteStore or PostgresStore",
+                "If the graph writes to it, compile it with AsyncSqliteStore or AsyncPostgresStore, opened on the "
+                "participant's event loop. They serve plain and async nodes",
             )
 
     def _config(self, saver: Local, **more: Any) -> RunnableConfig:
@@ -565,4 +566,14 @@ def kind(
         async def on_run(self, ctx: Context, run: Run) -> Any:
             return plain(await self.run(ctx, run.input, **await run_options(ctx, None, run.context)))
 
+    # Passing the saved messages as input would change the answers of a graph that expects only the new one.
+    if input is None and isinstance(given.channels.get("messages"), LastValue):
+        report_class(
+            Graph,
+            checks.FORGOTTEN_MESSAGES,
+            f"the graph of {name} has no reducer for messages, so each Say replaces the earlier ones. The graph "
+            "forgets the conversation, although History() shows all of it. In its state, declare "
+            "messages: Annotated[list, add_messages]. If it needs no earlier messages, or gets them with Run, "
+            'give kind() input=lambda text: {"messages": [HumanMessage(text)]}',
+        )
     return with_limits(Graph, limits)

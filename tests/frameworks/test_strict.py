@@ -9,16 +9,17 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TypedDict
+from typing import Annotated, TypedDict
 
 import agents
 import httpx
 import pydantic_ai
 import pytest
+from langchain_core.messages import AIMessage, HumanMessage
 from langchain_core.tools import tool
 from langgraph.config import get_store
 from langgraph.func import task
-from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.graph import START, MessagesState, StateGraph, add_messages
 from langgraph.runtime import get_runtime
 from langgraph.store.memory import InMemoryStore
 from pydantic_ai.capabilities import PrefixTools
@@ -317,8 +318,31 @@ async def test_a_memory_store_is_named_at_the_start_and_fails_no_turn(ask, caplo
 
     warn_once.cache_clear()
     desk = graph_kind(write, store=InMemoryStore())
-    assert "compile it with a persistent store" in caplog.text
+    assert "compile it with AsyncSqliteStore" in caplog.text
     await ask(desk)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "options", "warnings", "seen"),
+    [
+        (list, {}, 1, "1"),
+        (Annotated[list, add_messages], {}, 0, "3"),
+        (list, {"input": lambda text: {"messages": [HumanMessage(text)]}}, 0, "1"),
+    ],
+    ids=["no reducer", "reducer", "own input"],
+)
+async def test_messages_without_a_reducer_are_named_at_the_start(tmp_path, caplog, annotation, options, warnings, seen):
+    def count(state):
+        state["messages"].append(AIMessage(str(len(state["messages"]))))
+        return state
+
+    warn_once.cache_clear()
+    builder = StateGraph(TypedDict("Chat", {"messages": annotation})).add_node(count).add_edge(START, "count")
+    desk = langgraph.kind("desk", builder.compile(), **options)
+    assert caplog.text.count("forgotten-messages") == warnings
+    async with Participant(hosts=[desk], folder=tmp_path, strict=True) as host:
+        assert [await host.call(ANN, text) for text in ("I am Ann", "Who am I?")] == ["1", seen]
+    assert caplog.text.count("forgotten-messages") == warnings
 
 
 def kind_that_adds(framework, item, basket):
@@ -340,6 +364,37 @@ async def test_an_unsavable_change_of_a_context_only_warns(ask, framework, caplo
     warn_once.cache_clear()
     await ask(kind_that_adds(framework, object(), lambda ctx: {"items": []}))
     assert "Cannot save items in" in caplog.text
+
+
+@pytest.mark.parametrize(("item", "kept"), [(object(), 0), ({"price": [1, 2]}, 1)], ids=["unsavable", "plain"])
+async def test_the_next_message_has_only_the_savable_changes_of_deps(tmp_path, caplog, item, kept):
+    made = []
+
+    def make_deps(ctx):
+        made.append({"items": []})
+        return made[-1]
+
+    def add(ctx: pydantic_ai.RunContext) -> None:
+        ctx.deps["items"].append(item)
+
+    warn_once.cache_clear()
+    agent = pydantic_ai.Agent(CallsEveryTool(), tools=[add])  # this model calls tools only for its first message
+    async with Participant(hosts=[pydantic_adapter.kind("desk", agent, deps=make_deps)], folder=tmp_path) as host:
+        await host.call(ANN, "add")
+        await host.call(ANN, "look")
+    assert [len(deps["items"]) for deps in made] == [1, kept]
+    assert caplog.text.count("The next message starts without them, even if nothing crashes") == 1 - kept
+
+
+@pytest.mark.parametrize("framework", ["pydantic-ai", "langgraph"])
+@pytest.mark.parametrize("items", [[], [object()]], ids=["savable before", "unsavable before"])
+async def test_an_unsavable_change_of_a_shared_context_warns_once(ask, framework, items, caplog):
+    warn_once.cache_clear()
+    desk = kind_that_adds(framework, object(), {"items": [*items], "unchanged": {"client": threading.Lock()}})
+    await ask(desk)
+    await ask(desk)
+    (warning,) = [line for line in caplog.messages if "unsavable-value" in line]
+    assert warning.startswith("Cannot save items in the")
 
 
 @pytest.mark.parametrize("framework", ["pydantic-ai", "langgraph"])
