@@ -199,8 +199,10 @@ class LogReader(_Reader, kind="source", history=False):
             await ctx.commit()  # tells the operator's retry from this first attempt
             raise LookupError(
                 f"the broker has deleted {remains.deleted} of the records of a batch that was delivered before. "
-                f"Retry to deliver the other {len(remains.records)}: its steps and outputs are not repeated, "
-                "but a step that took the whole batch must be settled. For agents without either, set reroute=True"
+                f"Retry to deliver the other {len(remains.records)}: its steps and outputs are not repeated. "
+                "The agent may then wait for `cleancut steps settle`: give --take-recorded for a step that took the "
+                "whole batch, and --did-not-happen for a deleted record's step that is left over, which does not "
+                "run it again. For agents without steps or outputs, set reroute=True"
             )
         Router(ctx, self._driver).send_remains(remains)
 

@@ -42,6 +42,7 @@ from protocol.epochs.stored import StoredEpoch
 from protocol.errors import describe
 from protocol.offline.reader import EpochReader
 from protocol.restore.ancestry import Ancestry, identity_of
+from protocol.sources import READER_KIND_PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -62,6 +63,16 @@ _BATCH_SIZE: Final = 256
 """Number of agents whose turns are replayed concurrently."""
 _LETTERS_MAX: Final = 16
 """The dead letters of one agent are replayed one after the other, so only this many are."""
+
+
+def _hint_for_missing(kind: str, *, on_demand: bool) -> str:
+    if kind.startswith(READER_KIND_PREFIX):
+        source = kind.removeprefix(READER_KIND_PREFIX)
+        return f"add the source {source} to that list, beside the agents. The check does not connect to its broker"
+    hint = f"add it, keep kind={kind!r} on a renamed class, or see --allow-unclaimed"
+    if on_demand:
+        hint += f"; `cleancut agent forget --match '{kind}/*'` deletes a kind's agents"
+    return hint
 
 
 class EpochTrial:
@@ -128,9 +139,7 @@ class EpochTrial:
                 if is_forgotten(record):
                     continue
                 if not (kind in self._program.hosted if on_demand else record.id in self._program.declared_classes):
-                    hint = f"add it, keep kind={kind!r} on a renamed class, or see --allow-unclaimed"
-                    if on_demand:
-                        hint += f"; `cleancut agent forget --match '{kind}/*'` deletes a kind's agents"
+                    hint = _hint_for_missing(kind, on_demand=on_demand)
                     self._report.add("warning" if allow_unclaimed else "problem", record.id, f"--app lacks it: {hint}")
                 elif (host := self._try(record, name, on_demand=on_demand)) is not None:
                     hosts.append(host)

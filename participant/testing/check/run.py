@@ -31,6 +31,7 @@ from protocol.errors import ConfigError, SnapshotError, describe
 from protocol.ids import cluster_name
 from protocol.limits import CONTENT_BYTES_MAX
 from protocol.offline.verify import newest_epoch
+from protocol.sources import READER_KIND_PREFIX
 from protocol.storage import open_store
 from protocol.system.folder import LOCAL_NAME, local_root, read_description
 
@@ -125,7 +126,10 @@ class Check(NamedTuple):
             trial = self._try(program, store, newest, local, report)
             if not (logs or failure):
                 trial.report_undone(epoch)
-        if failure and not any(finding.level == "problem" and finding.text in failure for finding in report.findings):
+        if f"the kind {READER_KIND_PREFIX}" in failure:
+            advice = "add each of the program's sources to that list, beside the agents"
+            report.add("problem", "", f"--app lacks a source whose records are in the turn log: {advice}")
+        elif failure and not any(finding.level == "problem" and finding.text in failure for finding in report.findings):
             report.failed("", f"the program could not resume from its folder: {failure.replace(str(folder), 'it')}", 0)
         return report
 

@@ -26,6 +26,7 @@ from tests.waiting import until
 # ruff: noqa: F811 - a test takes the imported fixture
 
 APP = [Account, MemorySource("orders", route=route)]
+AGENTS = [Account]
 
 
 async def cleancut(*arguments):
@@ -67,6 +68,21 @@ async def test_check_loads_the_readers_of_a_source(tmp_path):
     app = "tests.integration.streams.test_operations:APP"
     report = json.loads(await cleancut("check", "--app", app, "--dir", tmp_path / "shop", "--json"))
     assert report["findings"] == []
+
+
+async def test_check_without_a_source_asks_for_it_and_restore_check_states_its_limit(tmp_path):
+    where = ("--dir", tmp_path / "shop")
+    source = MemorySource("orders", [0], route=route)
+    async with worker(tmp_path / "shop", source) as shop:
+        await until_booked(shop, [0])
+        await cleancut("epoch", "trigger", "--name", "saved", *where)
+        source.append(1)
+        await until_booked(shop, [0, 1])
+        said = await cleancut("check", "--app", "tests.integration.streams.test_operations:AGENTS", *where)
+        assert "add the source orders to that list" in said
+        assert "forget" not in said
+        assert "GIVE_UP" not in said
+        assert "no broker was asked" in await cleancut("epoch", "restore", "saved", "--check", *where)
 
 
 async def test_erasure_removes_the_raw_records_of_only_its_agent(tmp_path):

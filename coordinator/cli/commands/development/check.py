@@ -51,7 +51,7 @@ _PATCH_ADVICE: Final = (
     required=True,
     multiple=True,
     metavar="MODULE:AGENTS",
-    help="Agents, their classes, or a function that makes them. May be repeated.",
+    help="Agents or their classes, and sources; or a function that makes them. May be repeated.",
 )
 @click.option(
     "--effects", metavar="URL", help="The participants' log= or effects=, to read the records of steps there."

@@ -13,6 +13,7 @@ from coordinator.cli.display.output import field, items, plural, print_json, pri
 from coordinator.cli.exits import Exit, Failure
 from protocol import checks
 from protocol.restore.leaving_out import LATE_HINT, MISSING_HINT, UNKNOWN_HINT, InputExclusion
+from protocol.sources import READER_KIND_PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -279,6 +280,8 @@ def _print_plan(document: Any) -> None:  # noqa: ANN401 - JSON
     print_inputs(document)
     for line in items(document, "notes"):
         say(f"note: {line}")
+    if any(str(field(row, "agent")).startswith(READER_KIND_PREFIX) for row in rows):
+        say("note: no broker was asked whether it still has the records since the epoch's positions")
 
 
 def _versions(line: Any) -> str:  # noqa: ANN401 - JSON

@@ -10,7 +10,7 @@ earlier process.
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from participant.agents.restoration import Restoration
 from participant.events import Member, ReleasedBeyond, Restored, Resumed
@@ -40,6 +40,9 @@ if TYPE_CHECKING:
     from protocol.ports import Transport
 
 log = logging.getLogger("cleancut.participant")
+
+_LOGGED_MAX: Final = 20
+"""Outputs and steps named in the log after a rollback. The event `ReleasedBeyond` has more."""
 
 
 class Membership(Part):
@@ -286,10 +289,10 @@ class Membership(Part):
         # A silent sink cannot list its outputs, so it may have received some.
         if not (released.outputs or released.effects or self._inspection.has_silent_sink):
             return
-        listed = "; ".join(
-            f"{item.kind} of {item.agent} to {item.place}: {item.token}"
-            for item in (*released.outputs, *released.effects)
-        )
+        items = (*released.outputs, *released.effects)
+        listed = "; ".join(f"{item.kind} of {item.agent} to {item.place}: {item.token}" for item in items[:_LOGGED_MAX])
+        if len(items) > _LOGGED_MAX:
+            listed += "; and more"
         log.warning(
             "%s: rolled back to epoch %d; these later outputs and steps are not undone: %s",
             self._core.id,
