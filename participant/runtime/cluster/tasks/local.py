@@ -54,6 +54,11 @@ _SWEPT_MAX: Final = 5_000
 _WOKEN_MAX: Final = 500
 
 
+def _may_have_work_of(host: AgentHost, tasks: frozenset[str]) -> bool:
+    """A cheap first check. Many tasks take many probes, and each of them visits every agent that has work."""
+    return bool(host.timers) or any(message.origin in tasks for message, _ in host.unhandled())
+
+
 class LocalTasks:
     """The tasks of one participant."""
 
@@ -149,12 +154,14 @@ class LocalTasks:
         ]
         # The backlog is frozen together with that list, so an agent that is admitted meanwhile is counted once.
         backlog = self._core.roster.backlog.candidates(query.tokens)
+        named = frozenset(query.tokens)
         for number, host in enumerate(hosts, 1):
             if not (tally.wanted or cancelled):
                 break
-            tally.add_agent(host)
-            if cancelled and self._may_change(host):
-                self._sweep(host)
+            if query.details or _may_have_work_of(host, named):
+                tally.add_agent(host)
+                if cancelled and self._may_change(host):
+                    self._sweep(host)
             if number % _AGENTS_PER_SLICE == 0:
                 await asyncio.sleep(0)
         while tally.wanted and (first := next(backlog, None)) is not None:

@@ -422,7 +422,8 @@ class Sleepers(Part):
         if hosts:
             self._scan_timer = self._core.clock.call_at(now, self._guarded(lambda: self._scan_batch(hosts, before)))
         # If all agents are waiting, for example for answers, scanning stops until the next epoch or new agent.
-        if self._turns != self._scheduler.executor.turns or self._busy() or (self._seen and not self._is_settled(now)):
+        # `_busy` comes last, because it examines every waiting turn, and a scan has many batches.
+        if self._turns != self._scheduler.executor.turns or (self._seen and not self._is_settled(now)) or self._busy():
             self._turns = self._scheduler.executor.turns
             self.watch()
         if idle:
