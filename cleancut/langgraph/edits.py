@@ -43,9 +43,11 @@ class Edit(NamedTuple):
 
     @property
     def only_inserts(self) -> bool:
+        """Whether it adds items to a list without replacing any."""
         return self.action == "splice" and self.start == self.stop
 
     def inverse(self) -> Edit:
+        """Return the edit that undoes this one."""
         if self.action == "splice":
             return Edit("splice", self.path, self.replaced, self.start, self.start + len(self.value))
         if self.replaced is MISSING:
