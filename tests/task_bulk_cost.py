@@ -1,6 +1,11 @@
-"""Measures the CPU time of cancelling tasks at once and one at a time: ``python -m tests.task_bulk_cost [COUNT]``."""
+"""Measures the CPU time of cancelling tasks: ``python -m tests.task_bulk_cost [COUNT]``.
+
+It compares COUNT tasks at once with a tenth as many, and with one task at a time.
+"""
 
 import asyncio
+import gc
+import statistics
 import sys
 import tempfile
 import time
@@ -9,6 +14,8 @@ from cleancut import Agent, Context, Participant, Say, handler
 from tests.waiting import until
 
 SINGLES = 20
+CYCLES = 3
+INPUTS_AT_ONCE = 500
 STARTED: set[str] = set()
 
 
@@ -19,28 +26,42 @@ class Waiter(Agent, kind="waiter"):
         await ctx.sleep("1d")
 
 
-async def measure(folder: str, count: int) -> None:
-    async with Participant(hosts=[Waiter], folder=folder) as participant:
-        team = participant.client
-        names = [f"job-{number}" for number in range(count + SINGLES)]
-        await asyncio.gather(
-            *(team.ingest(f"waiter/{name}", Say("go"), token=name, labels={"batch": "7"}) for name in names)
-        )
-        await until(lambda: len(STARTED) == len(names), seconds=300)
-        # Both figures include the epoch that shows the tasks to have finished.
-        began = time.process_time()
-        for name in names[:SINGLES]:
-            await team.task(name).cancel()
-        await team.task(names[SINGLES - 1]).wait()
-        single = (time.process_time() - began) / SINGLES
-        began = time.process_time()
-        result = await team.cancel_tasks(labels={"batch": "7"})
-        await team.task(names[-1]).wait()
-        bulk = (time.process_time() - began) / count
-        assert len(result.tasks) == count, result.unanswered
-        print(f"CPU per task: {single * 1000:.1f} ms alone, {bulk * 1000:.2f} ms in bulk; ratio {bulk / single:.3f}")
+async def cpu_seconds(count: int, *, bulk: bool = True) -> float:
+    """Cancel sleeping tasks. The time includes the epoch that shows the last of them to have finished."""
+    STARTED.clear()
+    names = [f"job-{number}" for number in range(count)]
+    with tempfile.TemporaryDirectory() as folder:
+        async with Participant(hosts=[Waiter], folder=folder) as participant:
+            team = participant.client
+            for start in range(0, count, INPUTS_AT_ONCE):
+                batch = names[start : start + INPUTS_AT_ONCE]
+                await asyncio.gather(
+                    *(team.ingest(f"waiter/{name}", Say("go"), token=name, labels={"batch": "7"}) for name in batch)
+                )
+            await until(lambda: len(STARTED) == count, seconds=300)
+            gc.collect()  # the garbage of earlier runs is not this one's cost
+            began = time.process_time()
+            if bulk:
+                result = await team.cancel_tasks(labels={"batch": "7"})
+                assert len(result.tasks) == count, result.unanswered
+            else:
+                for name in names:
+                    await team.task(name).cancel()
+            await team.task(names[-1]).wait()
+            return time.process_time() - began
+
+
+async def measure(count: int) -> None:
+    await cpu_seconds(SINGLES)  # loads the modules
+    print(f"one at a time: {1000 * await cpu_seconds(SINGLES, bulk=False) / SINGLES:.1f} ms of CPU per task")
+    ratios = []
+    for _ in range(CYCLES):
+        few = await cpu_seconds(count // 10)
+        many = await cpu_seconds(count)
+        ratios.append(many / few)
+        print(f"{count // 10:,} at once: {few:.2f} s; {count:,} at once: {many:.2f} s; ratio {ratios[-1]:.1f}")
+    print(f"median ratio: {statistics.median(ratios):.1f}")
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as temporary:
-        asyncio.run(measure(temporary, int(sys.argv[1]) if sys.argv[1:] else 1000))
+    asyncio.run(measure(int(sys.argv[1]) if sys.argv[1:] else 5000))
