@@ -95,6 +95,7 @@ class KafkaLog:
         return splits
 
     async def advanced(self, split: str, cursor: Cursor) -> None:
+        """Copy the position to ``lag_group``, if the source has one."""
         if self._lag_group is not None:
             self._lag_group.note(int(split), cursor.offset + 1)
 

@@ -84,6 +84,7 @@ class KafkaTopic:
         return ends
 
     async def first_offset(self, partition: int) -> int:
+        """Return the offset at which retention has left the partition's start."""
         return await self._offset(partition, _EARLIEST)
 
     async def high_watermark(self, partition: int) -> int:

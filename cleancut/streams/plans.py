@@ -39,6 +39,7 @@ class Plan(msgspec.Struct, frozen=True):
         return cls(groups=msgspec.msgpack.encode(groups), end=end)
 
     def decoded_groups(self) -> list[Group]:
+        """Return the groups. They stay encoded until a read is repeated, which is rare."""
         groups: list[Group] = msgspec.msgpack.decode(self.groups)
         return groups
 

@@ -59,6 +59,7 @@ class SessionWatch:
 
     @property
     def risk(self) -> str:
+        """The text of the alert ``records-at-risk``, or "" if there is none."""
         return self._loss or (_PAUSED if self._is_paused else "")
 
     def session_lost(self, host: SourceHost) -> None:

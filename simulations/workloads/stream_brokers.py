@@ -73,9 +73,11 @@ class Broker:
         return sum(at <= self.now for at in self.arrivals[split])
 
     def is_failing(self, one_in: int) -> bool:
+        """Draw whether an operation fails. None does after the period of faults, or in a routine run."""
         return not self.is_routine and self.now < self._cluster.options.faults_ns and self.random.chance(1, one_in)
 
     def may_fail(self, one_in: int) -> None:
+        """Raise `ConnectionError` if this operation fails."""
         if self.is_failing(one_in):
             raise ConnectionError("the simulated broker has failed")
 

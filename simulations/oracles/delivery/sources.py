@@ -52,6 +52,7 @@ class SourceOracle:
             self._session_problem = "the broker has lost the session, and no alert says so"
 
     def check_session(self) -> None:
+        """Raise `Violation` if a problem of the queue's session was observed."""
         if self._session_problem:
             raise Violation("I123", self._session_problem)
 
