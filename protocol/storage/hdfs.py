@@ -76,13 +76,12 @@ class HdfsStore:
             return bytes(self._request("get", key, lambda _: file.readall(), size=len(file)))
 
     def get_range(self, key: str, offset: int, length: int) -> bytes:
-        def read(path: str) -> bytes:
-            with self._client.read(path) as file:
-                if offset + length > len(file):
-                    raise ObjectCorrupt("get", key, f"it has fewer than {offset + length} bytes")
-                return bytes(file.read_range(offset, length)) if length else b""
-
-        return self._request("get", key, read, size=length)
+        with self._request("get", key, self._client.read) as file:
+            if offset + length > len(file):
+                raise ObjectCorrupt("get", key, f"it has fewer than {offset + length} bytes")
+            if not length:
+                return b""
+            return bytes(self._request("get", key, lambda _: file.read_range(offset, length), size=length))
 
     def size(self, key: str) -> int:
         return int(self._request("get", key, self._client.get_file_info).length)
