@@ -200,6 +200,7 @@ class LogReader(_Reader, kind="source", history=False):
             raise LookupError(
                 f"the broker has deleted {remains.deleted} of the records of a batch that was delivered before. "
                 f"Retry to deliver the other {len(remains.records)}: its steps and outputs are not repeated. "
+                "Outputs are matched by their order, so one can be missing if a sink had only a part of them. "
                 "The agent may then wait for `cleancut steps settle`: give --take-recorded for a step that took the "
                 "whole batch, and --did-not-happen for a deleted record's step that is left over, which does not "
                 "run it again. For agents without steps or outputs, set reroute=True"

@@ -10,10 +10,13 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, ClassVar, Final
 
+import msgspec
+
 from cleancut.streams.readers import Skip
 from cleancut.streams.records import Batch
 from coordinator.leader.events import RestoreRequested
 from participant import Agent, Context, handler, value
+from participant.agents.failures.policies import DeadLettered
 from participant.runtime.api.ingress.sources import BACKLOG_SHARE
 from participant.sources import idle_readers
 from protocol.errors import SnapshotError
@@ -36,6 +39,8 @@ from simulations.world.state_forms import AwaitingForms
 from simulations.world.violations import LivenessViolation
 
 if TYPE_CHECKING:
+    from participant.agents.failures.policies import Stopped
+    from participant.machine.events import DeadLetter
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantProcess
 
@@ -124,6 +129,12 @@ class Streams(Customers):
                 process.cluster.probes.hit("streams.remains_retried")
                 self._oracle.remains.update(remains_in(letter.message.body))
                 await process.participant.retry_dead_letters([letter.id])
+
+    def on_dead_letter(self, process: ParticipantProcess, letter: DeadLettered | Stopped | DeadLetter) -> None:
+        """Expect only the remains of a batch, and only if the broker has deleted as many records as they lack."""
+        is_remains = isinstance(letter, DeadLettered) and letter.message.type == "source.remains"
+        if not (is_remains and 0 < msgspec.msgpack.decode(letter.message.body)["deleted"] <= len(self._oracle.deleted)):
+            super().on_dead_letter(process, letter)
 
     def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
         # The oracles' own reader lacks the agents that are between two hosts.
