@@ -151,10 +151,10 @@ async def test_streamed_words_are_batched_and_the_last_one_is_not_delayed(tmp_pa
     assert heard == [*range(500)]
 
 
-def test_the_sdk_does_not_deepcopy_earlier_messages(rig):
+def test_the_sdk_adapter_does_not_deepcopy_earlier_messages(rig):
     program = "tests.frameworks.openai_agents_programs:tests.frameworks.test_adapters_cost:beyond_the_bare_framework"
     more = rig.run(program, "openai-agents", "deepcopy")
-    assert more[-1] < more[0] < 0
+    assert min(more) == max(more)
 
 
 def texts_after_changes_in_place(folder):

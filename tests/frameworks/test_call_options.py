@@ -1,5 +1,6 @@
 """Which options of a nested call are part of its input."""
 
+import asyncio
 import inspect
 import itertools
 import secrets
@@ -20,6 +21,7 @@ from cleancut import Say, current
 from cleancut.adapters.identity.digest import Digester
 from cleancut.adapters.identity.scope import Scope
 from cleancut.testing import Cluster
+from participant.agents.library_patches import LIBRARY_PATCHES
 from participant.state.warn_once import warn_once
 
 pytestmark = pytest.mark.usefixtures("rig")
@@ -118,7 +120,8 @@ async def test_an_inferred_name_is_not_input(tmp_path, at_startup):
         assert agents[0].name == "clerk"
         other = agents[0]
         other.name = None
-        other._infer_name(SimpleNamespace(f_back=inspect.currentframe()))
+        with LIBRARY_PATCHES:  # a new process has them from the adapter's import on
+            other._infer_name(SimpleNamespace(f_back=inspect.currentframe()))
         assert other.name == "other"
 
     assert await replayed(tmp_path, call, "A", "A", restart)
@@ -164,7 +167,11 @@ async def test_a_template_from_startup_counts_by_its_name_and_its_variables(tmp_
 async def test_the_warning_about_equal_runs_names_the_kind_and_the_agent(tmp_path, caplog):
     warn_once.cache_clear()
     teller = pydantic_ai.Agent("openai-chat:m", tools=[pay], name="teller")
-    await replayed(tmp_path, lambda number: teller.run("DO pay()", deps=number), "AA", "AA")
+
+    async def twice_at_once(number):
+        return await asyncio.gather(*(teller.run("Hello.", deps=number) for _ in range(2)))
+
+    await replayed(tmp_path, twice_at_once, "A", "A")
     assert "kind desk: node node starts several runs of 'teller'" in caplog.text
 
 
