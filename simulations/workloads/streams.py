@@ -132,8 +132,10 @@ class Streams(Customers):
 
     def on_dead_letter(self, process: ParticipantProcess, letter: DeadLettered | Stopped | DeadLetter) -> None:
         """Expect only the remains of a batch, and only if the broker has deleted as many records as they lack."""
-        is_remains = isinstance(letter, DeadLettered) and letter.message.type == "source.remains"
-        if not (is_remains and 0 < msgspec.msgpack.decode(letter.message.body)["deleted"] <= len(self._oracle.deleted)):
+        lacking = 0
+        if isinstance(letter, DeadLettered) and letter.message.type == "source.remains":
+            lacking = msgspec.msgpack.decode(letter.message.body)["deleted"]
+        if not 0 < lacking <= len(self._oracle.deleted):
             super().on_dead_letter(process, letter)
 
     def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
