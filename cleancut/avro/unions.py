@@ -97,7 +97,7 @@ class Unions:
         self._named = named
         self._revealing: Any = None
         records = [schema for schema in named.values() if "fields" in schema]
-        self.are_ambiguous = any(self._is_ambiguous(field["type"]) for each in records for field in each["fields"])
+        self.are_ambiguous = any(self._is_ambiguous(field["type"]) for record in records for field in record["fields"])
 
     def _expand(self, schema: Any) -> Any:
         return self._named.get(schema, {"type": schema}) if isinstance(schema, str) else schema
@@ -135,7 +135,7 @@ class Unions:
         found = []
 
         def mark(members: list[Any], member: Any, value: Any) -> Any:
-            dicts = [each for each in members if each["type"] in {"record", "map"}]
+            dicts = [option for option in members if option["type"] in {"record", "map"}]
             if member["type"] == "record" and len(dicts) > 1:
                 found.append(Member(value, member["name"]))
             return value
@@ -203,7 +203,7 @@ class Unions:
         containers = [member for member in members if _may_contain(member, value)]
         if not containers:
             return value
-        twins = [each["name"] for each in containers if _layout(each) and _layout(each) == _layout(containers[0])]
+        twins = [other["name"] for other in containers if _layout(other) and _layout(other) == _layout(containers[0])]
         if len(twins) > 1:
             _warn_once(*twins)
         return self._copy(containers[0], value, written, mark)
@@ -267,6 +267,8 @@ def _reveal_members(schema: Any, numbers: Iterator[int]) -> Any:
     if isinstance(schema, str):
         return schema
     if "fields" in schema:
-        fields = [{"name": each["name"], "type": _reveal_members(each["type"], numbers)} for each in schema["fields"]]
+        fields = [
+            {"name": field["name"], "type": _reveal_members(field["type"], numbers)} for field in schema["fields"]
+        ]
         return {**schema, "fields": fields}
     return schema | {key: _reveal_members(schema[key], numbers) for key in ("items", "values") if key in schema}

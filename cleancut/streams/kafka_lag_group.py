@@ -69,7 +69,7 @@ class LagGroup:
         partitions = [TopicPartition(self._topic.name, partition, offset) for partition, offset in offsets.items()]
         errors = []
         try:
-            errors += [each.error for each in self._consumer.commit(offsets=partitions, asynchronous=False)]
+            errors += [result.error for result in self._consumer.commit(offsets=partitions, asynchronous=False)]
         except KafkaException as error:
             errors.append(error.args[0])
         # Polling runs the callbacks for OAuth tokens, and tells why the coordinator was not found.

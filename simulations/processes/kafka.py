@@ -169,7 +169,7 @@ class KafkaCluster:
             "advertised.listeners": listeners,
             "listener.security.protocol.map": "PLAINTEXT:PLAINTEXT,SASL_SSL:SASL_SSL,CONTROLLER:PLAINTEXT",
             "controller.listener.names": "CONTROLLER",
-            "controller.quorum.voters": ",".join(f"{each}@{self._controllers[each]}" for each in self._nodes),
+            "controller.quorum.voters": ",".join(f"{voter}@{self._controllers[voter]}" for voter in self._nodes),
             "offsets.topic.replication.factor": len(self._nodes),
             "transaction.state.log.replication.factor": len(self._nodes),
             "transaction.state.log.min.isr": min(2, len(self._nodes)),

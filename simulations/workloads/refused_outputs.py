@@ -110,7 +110,8 @@ def _desks(cluster: SimulatedCluster) -> Iterator[AgentHost]:
 
 def _set_aside(cluster: SimulatedCluster) -> set[str]:
     messages = (letter.message for desk in _desks(cluster) for letter in desk.dead_letters.all())
-    return {msgspec.msgpack.decode(each.body)["payload"]["order"] for each in messages if each.type == OUTPUT_TYPE}
+    outputs = (message for message in messages if message.type == OUTPUT_TYPE)
+    return {msgspec.msgpack.decode(output.body)["payload"]["order"] for output in outputs}
 
 
 def _run_until(cluster: SimulatedCluster, condition: Callable[[], bool]) -> bool:
