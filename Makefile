@@ -77,7 +77,7 @@ format: $(STAMP) ## format the code and apply the linter's automatic fixes
 # The quick tier needs neither external programs nor root. tests/README.md describes each folder.
 QUICK := $(addprefix tests/,smoke unit paper conformance golden)
 
-# Use more workers than cores, because cluster tests mostly wait. tests/scheduling.py distributes the files.
+# Use more workers than cores, because cluster tests mostly wait. tests/support/runner/scheduling.py distributes the files.
 .PHONY: test
 test: $(QUICK_STAMP) ## quick tests: about 2 minutes including the first install (a subset: PYTEST_ARGS="tests/unit -k frame")
 	$(PY) -m pytest -q -n 3 --no-thorough -o testpaths="$(QUICK)" $(PYTEST_ARGS)
@@ -95,7 +95,7 @@ LOWEST := $(VENV)/lowest
 .PHONY: test-lowest
 test-lowest: $(STAMP) ## the README's example and a cluster, with the lowest versions that pyproject.toml allows
 	@$(PY) -m venv --clear --without-pip $(LOWEST)
-	@$(PY) -m tests.lowest >$(LOWEST)/requirements.txt
+	@$(PY) -m tests.support.runner.lowest >$(LOWEST)/requirements.txt
 	@echo "installing the lowest versions into $(LOWEST)"
 	@$(PY) -m pip --python $(LOWEST)/bin/python install -qq --disable-pip-version-check --no-compile -r $(LOWEST)/requirements.txt
 	@$(PY) -m pip --python $(LOWEST)/bin/python install -qq --disable-pip-version-check --no-deps --no-build-isolation --no-index -e .
@@ -139,7 +139,7 @@ sweep: $(STAMP) ## simulate many seeds and report fault and state coverage (SWEE
 STATEMENT_SEEDS ?= 300
 .PHONY: statements
 statements: $(STAMP) ## measure the simulator's statement coverage by folder (ten minutes; faster: STATEMENT_SEEDS=50)
-	@$(PY) -m tests.statements $(STATEMENT_SEEDS)
+	@$(PY) -m tests.support.measurements.statements $(STATEMENT_SEEDS)
 
 .PHONY: chaos
 chaos: $(STAMP) ## kill, freeze and duplicate real processes for two minutes; as root, also database mode for ten (CHAOS_ARGS=--help)

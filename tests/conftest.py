@@ -49,7 +49,7 @@ def pytest_configure(config: pytest.Config) -> None:
         with contextlib.suppress(PermissionError):  # it leads a group of processes already
             os.setsid()
     if files := config.getoption("costs"):
-        from tests.costs import Costs
+        from tests.support.runner.costs import Costs
 
         config.pluginmanager.register(Costs(files))
 
@@ -92,8 +92,8 @@ def _no_garbage_of_other_files() -> None:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config, log):
-    """With `-n`, tests/scheduling.py assigns the test files to workers."""
-    from tests.scheduling import ByKindOfWork
+    """With `-n`, tests/support/runner/scheduling.py assigns the test files to workers."""
+    from tests.support.runner.scheduling import ByKindOfWork
 
     return ByKindOfWork(config, log)
 

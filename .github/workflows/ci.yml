@@ -1,5 +1,5 @@
 # Test commands run without CI=true. With it, the suite requires third-party test vectors that cannot be
-# distributed in this repository (see tests/prerequisites.py).
+# distributed in this repository (see tests/support/prerequisites.py).
 name: CI
 
 on:

@@ -16,7 +16,7 @@ from simulations.processes.bench.catalog import GROUPS, NAMES, RETIRED, module_o
 from simulations.processes.bench.command import bench
 from simulations.processes.bench.measure import Row, Settings, round_robin, row_of
 from simulations.processes.bench.slow_bucket import count_sequential
-from tests.prerequisites import need_kafka, program
+from tests.support.prerequisites import need_kafka, program
 
 
 @pytest.fixture(autouse=True)

@@ -21,7 +21,7 @@ from simulations.processes.bench.measure import Peer, peer_comparison_rows, row_
 from simulations.processes.bench.measurements.load import Load, p99_of
 from simulations.processes.bench.running import environment
 from simulations.processes.bench.systems import systems
-from tests.prerequisites import ROOT, program
+from tests.support.prerequisites import ROOT, program
 
 MACHINE = {"cores": 2, "processor": "x", "python": "3", "fsync_ms": 1.0, "load": [0.0]}
 LOAD = Load(4, warm_up=1, rate=1000)

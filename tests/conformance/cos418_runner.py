@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from tests.prerequisites import shared_path
-from tests.snapshot_world import World, channel
+from tests.support.fakes.snapshot_world import World, channel
+from tests.support.prerequisites import shared_path
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator

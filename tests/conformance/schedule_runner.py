@@ -20,8 +20,8 @@ import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from tests.prerequisites import others_cases
-from tests.snapshot_world import World, channel
+from tests.support.fakes.snapshot_world import World, channel
+from tests.support.prerequisites import others_cases
 
 if TYPE_CHECKING:
     from collections.abc import Callable

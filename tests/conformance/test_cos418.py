@@ -10,7 +10,7 @@ import pytest
 
 from protocol.snapshot.chandy_lamport import SnapshotMachine
 from tests.conformance.cos418_runner import OTHERS, Cos418World, read_snap, recorded_draws
-from tests.prerequisites import shared_path
+from tests.support.prerequisites import shared_path
 
 
 def test_every_script_of_the_folder_is_a_case() -> None:

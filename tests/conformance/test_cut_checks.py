@@ -16,8 +16,8 @@ from protocol.channels.items import encode_message_item
 from protocol.epochs.manifest import IncomingCut, LocalSnapshot, OutgoingCut
 from protocol.ids import ParticipantId
 from protocol.snapshot.cut import check_cut, check_recorded
-from tests.prerequisites import others_cases
-from tests.snapshot_world import channel, make_topology
+from tests.support.fakes.snapshot_world import channel, make_topology
+from tests.support.prerequisites import others_cases
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -28,8 +28,8 @@ from protocol.snapshot.chandy_lamport import (
     SnapshotMachine,
     TopologySet,
 )
-from tests.prerequisites import others_cases
-from tests.snapshot_world import NOW, channel
+from tests.support.fakes.snapshot_world import NOW, channel
+from tests.support.prerequisites import others_cases
 
 
 def held(*places: int) -> dict[str, Any]:

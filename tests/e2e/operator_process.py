@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 from participant import Participant
-from tests.operator_world import Buyer, Order, Receipt
+from tests.support.clusters.operator_world import Buyer, Order, Receipt
 
 NAME, AGENTS, COORDINATORS, STORE, SECRET, LOCAL, BANK = sys.argv[1:]
 

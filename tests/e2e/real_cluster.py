@@ -25,7 +25,7 @@ from protocol.system.failpoints import EXIT_CODE, PERMISSION, VARIABLE
 from simulations.processes.demo import agents, children, summary
 from simulations.processes.demo.cluster import Coordinator, LocalCluster
 from tests.e2e.process import ME, OddSpec
-from tests.waiting import until
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     import signal

@@ -11,7 +11,7 @@ from protocol.offline.reader import EpochReader
 from protocol.storage import open_store
 from simulations.processes.demo import children
 from tests.integration.coordinators import CLUSTER, cluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 PATIENCE = 90
 

@@ -11,9 +11,9 @@ import pytest
 
 from cleancut import BlockingClient, Say
 from coordinator.cli.root import run
-from tests.cli_cluster import CliCluster
-from tests.databases import postgresql_server
-from tests.waiting import block_until
+from tests.support.clusters.cli_cluster import CliCluster
+from tests.support.servers.databases import postgresql_server
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.timeout(400)
 

@@ -14,7 +14,7 @@ from simulations.processes.chaos import SECONDS
 from simulations.processes.chaos.faults import NetworkKind, OneUrlKind, fleet_faults
 from simulations.processes.chaos.routine.run import operations
 from tests.e2e.real_cluster import ROOT
-from tests.prerequisites import need_namespaces, program
+from tests.support.prerequisites import need_namespaces, program
 
 pytestmark = pytest.mark.timeout(SECONDS + 300)
 

@@ -17,9 +17,9 @@ import pytest
 
 from cleancut.adapters import NOT_MADE
 from cleancut.testing import StandInModel
-from tests.doc_pages import ROOT
-from tests.prerequisites import program
-from tests.waiting import block_until
+from tests.support.manual.doc_pages import ROOT
+from tests.support.prerequisites import program
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.timeout(300)
 

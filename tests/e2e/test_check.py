@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli_cluster import ENVIRONMENT, ROOT, CliCluster
-from tests.databases import postgresql_server
-from tests.redis_server import RedisServer
-from tests.s3_server import BUCKET, seaweedfs, variables
+from tests.support.clusters.cli_cluster import ENVIRONMENT, ROOT, CliCluster
+from tests.support.servers.databases import postgresql_server
+from tests.support.servers.redis_server import RedisServer
+from tests.support.servers.s3_server import BUCKET, seaweedfs, variables
 
 SHOP = Path(__file__).with_name("changing_shop.py")
 EACH_IN_A_FORK = """

@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from tests.cleanup_program import EFFECTS, ORDERS, STAGES, booked
-from tests.cli_cluster import ENVIRONMENT, ROOT
+from tests.support.clusters.cli_cluster import ENVIRONMENT, ROOT
+from tests.support.programs.cleanup_program import EFFECTS, ORDERS, STAGES, booked
 
 SETTINGS = {"logged": {"strict": True}, "sleeping": {"idle_after": 0.05}, "rollback": {"durability": "epoch"}}
 
@@ -18,7 +18,7 @@ SETTINGS = {"logged": {"strict": True}, "sleeping": {"idle_after": 0.05}, "rollb
 @pytest.mark.parametrize("ending", ["kill", "leave"])
 def test_each_order_is_refunded_once(tmp_path, ending, settings):
     environment = {**ENVIRONMENT, "PYTHONPATH": str(ROOT), "BOOK": str(tmp_path / "book")}
-    program = [sys.executable, "-m", "tests.cleanup_program", ending, json.dumps(SETTINGS[settings])]
+    program = [sys.executable, "-m", "tests.support.programs.cleanup_program", ending, json.dumps(SETTINGS[settings])]
     questions = []
     for stage in STAGES:
         command = [*program, str(stage), *questions]

@@ -8,8 +8,8 @@ import pytest
 
 from participant import Agent, Context, DeadLetter, Stop, handler, value
 from tests.e2e.test_cli_effects import cleancut
-from tests.operator_world import shop
-from tests.waiting import until
+from tests.support.clusters.operator_world import shop
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(180)
 

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from tests.cli_cluster import ENVIRONMENT, ROOT
-from tests.operator_world import Ask, Buyer, Order, Shop, shop
-from tests.waiting import until
+from tests.support.clusters.cli_cluster import ENVIRONMENT, ROOT
+from tests.support.clusters.operator_world import Ask, Buyer, Order, Shop, shop
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(180)
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli_cluster import ROOT, CliCluster
+from tests.support.clusters.cli_cluster import ROOT, CliCluster
 
 pytestmark = pytest.mark.timeout(180)
 

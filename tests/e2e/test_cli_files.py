@@ -10,9 +10,9 @@ from contextlib import ExitStack
 import pytest
 
 from coordinator.cli.root import run
-from tests.coder_program import Program
 from tests.e2e.test_page import MARKUP, Ui, browser, open_tab, operator, tab  # noqa: F401 - fixtures
-from tests.folders import FOLDER, read, write
+from tests.support.folders import FOLDER, read, write
+from tests.support.programs.coder_program import Program
 
 # ruff: noqa: F811 - the tests take the imported fixtures
 

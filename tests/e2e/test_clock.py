@@ -15,8 +15,8 @@ from protocol.errors import SnapshotError
 from simulations.processes.demo import summary
 from tests.e2e.odd_agents import ALARM_SECONDS
 from tests.e2e.real_cluster import real_cluster
-from tests.prerequisites import program
-from tests.waiting import until
+from tests.support.prerequisites import program
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(180)
 

@@ -11,7 +11,7 @@ import pytest
 
 from protocol.errors import SnapshotError
 from tests.e2e.real_cluster import real_cluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 IDLE_COUNT = 1_100
 """More than the usual limit of open files."""

@@ -13,8 +13,8 @@ import pytest
 
 from cleancut import Agent, Client, Context, Participant, handler, value
 from simulations.processes.demo.ports import free_ports
-from tests.cli_cluster import CliCluster
-from tests.waiting import until
+from tests.support.clusters.cli_cluster import CliCluster
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.test_folder_mode import cleancut, start  # noqa: F401 - fixtures
-from tests.waiting import block_until
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.timeout(180)
 

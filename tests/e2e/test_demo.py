@@ -14,8 +14,8 @@ import pytest
 
 from tests.conformance.cos418_runner import OTHERS, script_file
 from tests.e2e.test_outside_checker import check
-from tests.prerequisites import program, small_disk
-from tests.waiting import block_until
+from tests.support.prerequisites import program, small_disk
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.timeout(180)
 

@@ -13,7 +13,7 @@ import pytest
 
 from cleancut import CallFailed, Client, ConfigError, Say
 from cleancut.dev_worker import participant_for
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -10,7 +10,7 @@ from coordinator.cli.root import run
 from coordinator.runtime.disasters.backup_files import FileBackup
 from simulations.processes.demo.ports import free_ports
 from tests.e2e.test_folder_mode import cleancut, lines, start  # noqa: F401
-from tests.waiting import block_until
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.timeout(240)
 # ruff: noqa: F811

@@ -11,9 +11,9 @@ import click
 import pytest
 
 from coordinator.cli.root import root
-from tests.doc_pages import ROOT, Block, blocks, commands, pages, program, same_shape
-from tests.doc_shell import DATABASE, SHOP, Shell
-from tests.prerequisites import program as installed
+from tests.support.manual.doc_pages import ROOT, Block, blocks, commands, pages, program, same_shape
+from tests.support.manual.doc_shell import DATABASE, SHOP, Shell
+from tests.support.prerequisites import program as installed
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -25,7 +25,7 @@ PYTEST = ("-m", "pytest", "-q", "-p", "no:cacheprovider", "-o", "asyncio_mode=au
 
 @pytest.fixture
 def database():
-    from tests.databases import postgresql_server
+    from tests.support.servers.databases import postgresql_server
 
     with postgresql_server() as server:
         yield f"postgresql://postgres:secret@127.0.0.1:{server.port}/postgres"

@@ -12,9 +12,9 @@ import pytest
 from aiohttp import web
 
 from examples.documents.fake_model import CONCURRENCY, REQUESTS_A_MINUTE, TOKENS_A_MINUTE, FakeModel
-from tests.cli_cluster import COMMAND, ENVIRONMENT, ROOT
 from tests.e2e.test_page import browser, open_tab  # noqa: F401 - fixtures
-from tests.waiting import block_until, until
+from tests.support.clusters.cli_cluster import COMMAND, ENVIRONMENT, ROOT
+from tests.support.waiting import block_until, until
 
 pytestmark = pytest.mark.timeout(400)
 

@@ -14,7 +14,7 @@ import pytest
 import yaml
 
 from coordinator.cli.root import run
-from tests.doc_pages import ROOT
+from tests.support.manual.doc_pages import ROOT
 
 pytestmark = pytest.mark.timeout(300)
 

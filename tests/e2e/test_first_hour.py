@@ -14,7 +14,7 @@ from cleancut import CallTimeout, Participant, Refused
 from coordinator.cli.arguments import settings
 from coordinator.cli.root import run
 from tests.e2e.first_hour import KINDS, Claim, Desk, not_overdrawn
-from tests.waiting import until
+from tests.support.waiting import until
 
 FOLDER, TASK = "ann's desk", "-claim 1"
 OF_CLUSTERS = re.compile(r"\b(terms?|incarnations?|topolog\w+|members?)\b", re.IGNORECASE)

@@ -10,7 +10,7 @@ import pytest
 from coordinator.cli.root import run
 from protocol.limits import LEASE_NS
 from simulations.processes.demo.ports import free_ports
-from tests.waiting import block_until
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.timeout(180)
 

@@ -13,7 +13,7 @@ import pytest
 
 from simulations.processes.demo import summary
 from tests.e2e.real_cluster import ROOT, OddSpec, RealCluster, cleancut, real_cluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(240)
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from cleancut import Agent, Context, Participant, Say, handler, value
-from tests.cli_cluster import ENVIRONMENT
-from tests.waiting import until
+from tests.support.clusters.cli_cluster import ENVIRONMENT
+from tests.support.waiting import until
 
 # ruff: noqa: ASYNC220 - starting a process returns at once
 

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from tests.e2e.real_cluster import real_cluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(240)
 

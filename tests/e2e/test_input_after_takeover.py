@@ -11,7 +11,7 @@ from protocol.offline.reader import EpochReader
 from simulations.processes.demo import summary
 from tests.e2e.real_cluster import cleancut, real_cluster
 from tests.e2e.test_recovery import kill, recovered
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -18,9 +18,9 @@ from participant.sinks import FileSink
 from tests.e2e.service_process import Do, Job, Worker
 from tests.e2e.services import ended, said, services
 from tests.integration.broker import Broker
-from tests.prerequisites import program
-from tests.redis_server import RedisServer
-from tests.waiting import until
+from tests.support.prerequisites import program
+from tests.support.servers.redis_server import RedisServer
+from tests.support.waiting import until
 
 
 async def test_a_signal_makes_a_participant_leave_however_its_program_is_written(tmp_path):

@@ -8,7 +8,7 @@ import pytest
 import pytest_asyncio
 
 from tests.e2e.real_cluster import real_cluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.timeout(240), pytest.mark.asyncio(loop_scope="module")]
 

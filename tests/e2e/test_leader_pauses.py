@@ -11,7 +11,7 @@ import pytest
 
 from protocol.errors import SnapshotError
 from tests.e2e.real_cluster import MANUAL, RealCluster, real_cluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(240)
 

@@ -6,9 +6,9 @@ import pytest
 
 from coordinator.cli.root import run
 from simulations.processes.demo.ports import free_ports
-from tests.databases import postgresql_server
 from tests.e2e.test_folder_mode import cleancut, lines, start  # noqa: F401 - fixtures
-from tests.waiting import block_until
+from tests.support.servers.databases import postgresql_server
+from tests.support.waiting import block_until
 
 # ruff: noqa: F811 - the tests take the imported fixtures
 

@@ -8,12 +8,12 @@ from itertools import accumulate
 import pytest
 
 from cleancut import BlockingClient, Say
-from tests.cli_cluster import CliCluster
-from tests.databases import postgresql_server
 from tests.e2e.limited_worker import Read
 from tests.e2e.test_chat_example import PATIENCE_MS, browser  # noqa: F401 - a fixture
 from tests.e2e.test_page import Ui
-from tests.waiting import block_until
+from tests.support.clusters.cli_cluster import CliCluster
+from tests.support.servers.databases import postgresql_server
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.timeout(400)
 

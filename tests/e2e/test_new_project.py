@@ -13,7 +13,7 @@ from watchfiles import Change
 
 from coordinator.cli.commands.development.dev import edit_filter
 from simulations.processes.demo.ports import free_ports
-from tests.waiting import block_until
+from tests.support.waiting import block_until
 
 
 def test_the_first_order_of_a_new_project_is_done(tmp_path):

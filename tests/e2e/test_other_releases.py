@@ -14,11 +14,11 @@ import pytest
 
 from cleancut import BlockingClient, Say
 from simulations.processes.demo.ports import free_ports
-from tests.cli_cluster import ENVIRONMENT, ROOT
-from tests.databases import postgresql_server
 from tests.integration.broker import Broker
-from tests.prerequisites import program
-from tests.waiting import block_until
+from tests.support.clusters.cli_cluster import ENVIRONMENT, ROOT
+from tests.support.prerequisites import program
+from tests.support.servers.databases import postgresql_server
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.timeout(300)
 

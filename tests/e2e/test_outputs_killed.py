@@ -16,7 +16,7 @@ import pytest
 
 from protocol.system.failpoints import EXIT_CODE, PERMISSION, VARIABLE
 from tests.integration.coordinators import CLUSTER, cluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from asyncio.subprocess import Process

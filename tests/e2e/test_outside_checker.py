@@ -19,7 +19,7 @@ from protocol.offline.reader import EpochReader
 from protocol.storage import open_store
 from simulations.processes.demo.agents import START_CENTS, Transfer
 from tests.integration.coordinators import CLUSTER, cluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -21,9 +21,9 @@ from coordinator.runtime.api.alerts import alert_checks
 from coordinator.runtime.participants.alerts import alerts
 from protocol.control.alerts import RETRYING, Alert, Alerts
 from protocol.keys import ClusterKeys, read_secret
-from tests.cli_cluster import COMMAND, ENVIRONMENT, ROOT, CliCluster
 from tests.e2e.test_chat_example import PATIENCE_MS, browser  # noqa: F401 - a fixture
-from tests.waiting import block_until
+from tests.support.clusters.cli_cluster import COMMAND, ENVIRONMENT, ROOT, CliCluster
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.timeout(300)
 

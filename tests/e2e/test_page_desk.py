@@ -7,7 +7,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.e2e.test_page import Ui, browser, open_tab, operator, process, tab  # noqa: F401 - fixtures
-from tests.waiting import block_until
+from tests.support.waiting import block_until
 
 # ruff: noqa: F811 - the tests take the imported fixtures
 

@@ -13,7 +13,7 @@ from tests.e2e.test_page import Ui, browser, open_tab, operator, process, tab  #
 PROGRAM = """
 import asyncio, sys
 from cleancut.streams import MemorySource
-from tests.stream_shop import route, until_booked, worker
+from tests.support.programs.stream_shop import route, until_booked, worker
 
 async def main():
     source = MemorySource("orders", route=route)

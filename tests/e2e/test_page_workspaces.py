@@ -6,7 +6,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.e2e.test_page import Ui, browser, open_tab, operator, process, tab  # noqa: F401 - fixtures
-from tests.folders import read, write
+from tests.support.folders import read, write
 
 # ruff: noqa: F811 - the tests take the imported fixtures
 

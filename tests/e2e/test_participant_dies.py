@@ -10,7 +10,7 @@ import pytest_asyncio
 
 from tests.e2e.process import EXIT_ENDED
 from tests.e2e.real_cluster import real_cluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.timeout(240), pytest.mark.asyncio(loop_scope="module")]
 

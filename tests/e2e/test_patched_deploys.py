@@ -6,12 +6,12 @@ import sys
 
 import pytest
 
-from tests.cli_cluster import ENVIRONMENT, ROOT
+from tests.support.clusters.cli_cluster import ENVIRONMENT, ROOT
 
 PROGRAM = """
 import asyncio, os, signal, sys
 from cleancut import Agent, Context, Participant, Say, handler
-from tests.waiting import until
+from tests.support.waiting import until
 
 async def pay(item: str) -> None:
     print(item, flush=True)

@@ -12,9 +12,9 @@ import pytest
 
 from cleancut import Client
 from participant.runtime.execution.transactions.registry import TABLES
-from tests.cli_cluster import COMMAND, ENVIRONMENT, ROOT
-from tests.databases import postgresql_server
-from tests.waiting import until
+from tests.support.clusters.cli_cluster import COMMAND, ENVIRONMENT, ROOT
+from tests.support.servers.databases import postgresql_server
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(300)
 

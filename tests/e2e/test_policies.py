@@ -9,7 +9,7 @@ import pytest
 
 from participant import Agent, Participant, handler
 from participant.sinks import MemorySink
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(180)
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.doc_pages import ROOT
-from tests.waiting import block_until
+from tests.support.manual.doc_pages import ROOT
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.timeout(600)
 

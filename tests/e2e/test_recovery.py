@@ -12,7 +12,7 @@ import pytest_asyncio
 from protocol.epochs.digests import fence_key
 from tests.e2e.process import EXIT_ENDED
 from tests.e2e.real_cluster import cleancut, real_cluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.asyncio(loop_scope="module")]
 

@@ -12,7 +12,7 @@ from protocol.system.failpoints import PERMISSION, VARIABLE
 from tests.e2e.process import EXIT_ENDED
 from tests.e2e.real_cluster import cleancut, cleancut_command, real_cluster
 from tests.e2e.test_recovery import kill, recovered, status
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.asyncio(loop_scope="module")]
 

@@ -16,7 +16,7 @@ from simulations.processes.demo.recovery import recovery_of
 from tests.e2e.process import OddSpec
 from tests.e2e.real_cluster import cleancut, real_cluster
 from tests.e2e.test_recovery import kill, recovered
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(300)
 

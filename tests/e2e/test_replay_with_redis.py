@@ -1,7 +1,7 @@
 """P11 with the effect ledger in Redis, through a kill."""
 
 from tests.property.test_deterministic_replay import killed_and_started_again
-from tests.redis_server import RedisServer
+from tests.support.servers.redis_server import RedisServer
 
 
 async def test_generated_handlers_replay_deterministically_after_a_kill(tmp_path):

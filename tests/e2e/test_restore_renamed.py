@@ -8,7 +8,7 @@ import pytest
 from simulations.processes.demo import summary
 from tests.e2e.real_cluster import cleancut, real_cluster
 from tests.e2e.test_recovery import kill
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(180)
 

@@ -10,8 +10,8 @@ from protocol.epochs.walk import walk_epoch
 from protocol.restore.forks import make_fork
 from tests.e2e import real_cluster as real
 from tests.e2e.test_folder_mode import cleancut, lines, start  # noqa: F401 - fixtures
-from tests.prerequisites import small_disk
-from tests.waiting import block_until, until
+from tests.support.prerequisites import small_disk
+from tests.support.waiting import block_until, until
 
 pytestmark = pytest.mark.timeout(240)
 # ruff: noqa: F811

@@ -15,7 +15,7 @@ from collections import Counter
 import pytest
 
 from tests.e2e.services import PATIENCE, ended, services
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(600)
 

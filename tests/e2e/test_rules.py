@@ -8,11 +8,11 @@ from contextlib import ExitStack, closing
 import pytest
 
 from cleancut import BlockingClient
-from tests.cli_cluster import CliCluster
 from tests.e2e.ruled_shop import Spend
 from tests.e2e.test_chat_example import PATIENCE_MS, browser  # noqa: F401 - a fixture
 from tests.e2e.test_page import Ui
-from tests.waiting import block_until
+from tests.support.clusters.cli_cluster import CliCluster
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.timeout(300)
 

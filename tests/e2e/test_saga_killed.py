@@ -4,12 +4,12 @@ import signal
 import subprocess
 import sys
 
-from tests.cli_cluster import ENVIRONMENT, ROOT
+from tests.support.clusters.cli_cluster import ENVIRONMENT, ROOT
 
 
 def test_a_killed_saga_compensates_once_and_waits_for_a_confirmation(tmp_path):
     environment = {**ENVIRONMENT, "PYTHONPATH": str(ROOT)}
-    command = [sys.executable, "-m", "tests.saga_program"]
+    command = [sys.executable, "-m", "tests.support.programs.saga_program"]
     for expected in (-signal.SIGKILL, -signal.SIGKILL, 0):
         done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
         assert done.returncode == expected, done.stderr

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.cli_cluster import ROOT, CliCluster
+from tests.support.clusters.cli_cluster import ROOT, CliCluster
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -7,7 +7,7 @@ import pytest
 from coordinator.cli.root import run
 from tests.e2e.test_folder_mode import cleancut, start  # noqa: F401 - fixtures
 from tests.e2e.test_long_history import PROGRAM
-from tests.waiting import block_until
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.timeout(180)
 

@@ -11,7 +11,7 @@ import pytest_asyncio
 from protocol.epochs.digests import manifest_key, snapshot_key
 from protocol.epochs.tombstones import decode_tombstone
 from tests.e2e.real_cluster import cleancut, real_cluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.timeout(240), pytest.mark.asyncio(loop_scope="module")]
 

@@ -10,8 +10,8 @@ import pytest
 from coordinator.cli.root import run
 from simulations.processes.demo.ports import free_ports
 from tests.e2e.test_folder_mode import cleancut, lines, start
-from tests.live_files import contents
-from tests.waiting import block_until
+from tests.support.live_files import contents
+from tests.support.waiting import block_until
 
 __all__ = ["cleancut", "start"]
 pytestmark = pytest.mark.timeout(180)

@@ -29,7 +29,7 @@ from simulations.processes.demo.ports import free_ports
 from tests.e2e.keyed_program import Diary, Tell
 from tests.e2e.test_folder_mode import cleancut, start
 from tests.e2e.test_secrets import holding
-from tests.waiting import block_until, until
+from tests.support.waiting import block_until, until
 
 __all__ = ["cleancut", "start"]
 pytestmark = pytest.mark.timeout(240)

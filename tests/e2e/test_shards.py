@@ -13,7 +13,7 @@ from simulations.processes.demo.ports import free_ports
 from tests.e2e.real_cluster import cleancut, cleancut_command
 from tests.e2e.services import PATIENCE, ended, said, services
 from tests.integration.in_process.test_on_demand import NAMES, Customer, Note
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(600)
 

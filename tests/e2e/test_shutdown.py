@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from participant import Agent, Participant
-from tests.cli_cluster import CliCluster
-from tests.waiting import block_until
+from tests.support.clusters.cli_cluster import CliCluster
+from tests.support.waiting import block_until
 
 
 class Slow(Agent, kind="slow"):

@@ -8,8 +8,8 @@ import pytest
 from protocol.epochs import layers
 from protocol.limits import SLEEPERS_FILED_AT
 from tests.e2e.test_folder_mode import cleancut, start  # noqa: F401 - fixtures
-from tests.live_files import contents
-from tests.waiting import block_until
+from tests.support.live_files import contents
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.timeout(180)
 

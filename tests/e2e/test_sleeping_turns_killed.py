@@ -7,7 +7,7 @@ import pytest
 
 from protocol.limits import SLEEPERS_FILED_AT
 from tests.e2e.test_folder_mode import cleancut, lines, start  # noqa: F401 - fixtures
-from tests.waiting import block_until
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.redis_server import RedisServer
+from tests.support.servers.redis_server import RedisServer
 
 SCRIPT = Path(__file__).with_name("step_process.py")
 ROOT = Path(__file__).parents[2]

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from tests.e2e.real_cluster import real_cluster
-from tests.prerequisites import small_disk
-from tests.waiting import until
+from tests.support.prerequisites import small_disk
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(180)
 

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from tests.e2e.test_folder_mode import cleancut, start  # noqa: F401
-from tests.waiting import block_until
+from tests.support.waiting import block_until
 
 
 def test_token_creation_renewal_and_revocation_survive_a_restart(start, cleancut):  # noqa: F811

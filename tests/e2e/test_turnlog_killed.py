@@ -16,7 +16,7 @@ from participant.runtime.execution.turn_log.file import TurnLogFile
 from participant.runtime.persistence.disk.folder import LocalFolder
 from participant.runtime.persistence.disk.log import Log
 from participant.runtime.persistence.disk.log_files import LogFiles
-from tests.turnlog_world import World
+from tests.support.fakes.turnlog_world import World
 
 SCRIPT = Path(__file__).with_name("turnlog_process.py")
 ROOT = Path(__file__).parents[2]

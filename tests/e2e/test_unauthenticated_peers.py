@@ -24,7 +24,7 @@ from protocol.keys import ClusterKeys
 from protocol.limits import FRAME_BYTES_MAX
 from simulations.processes.demo.ports import free_ports
 from tests.e2e.real_cluster import real_cluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.timeout(120), pytest.mark.asyncio(loop_scope="module")]
 

@@ -10,11 +10,11 @@ import pytest
 from cleancut import BlockingClient, Client, Refused
 from tests.e2e import undo_program
 from tests.e2e.undo_program import Write
-from tests.folders import read
 from tests.integration.with_servers.test_alerts import cleancut
 from tests.integration.with_servers.test_named_tokens import issue
-from tests.operator_world import shop
-from tests.waiting import until
+from tests.support.clusters.operator_world import shop
+from tests.support.folders import read
+from tests.support.waiting import until
 
 ANN, ROUTE = "coder/ann", "/v1/agents/coder/ann"
 

@@ -11,7 +11,7 @@ import pytest_asyncio
 from protocol.offline.reader import EpochReader
 from simulations.processes.demo import summary
 from tests.e2e.real_cluster import real_cluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.timeout(240), pytest.mark.asyncio(loop_scope="module")]
 

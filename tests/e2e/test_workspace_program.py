@@ -15,8 +15,8 @@ import pytest
 from cleancut import Participant
 from simulations.processes.demo.ports import free_ports
 from tests.e2e import coder_program
-from tests.folders import read, write
-from tests.waiting import until
+from tests.support.folders import read, write
+from tests.support.waiting import until
 
 SECRET = "tea-4f1c9a"
 WORK = (

@@ -16,7 +16,7 @@ from participant.runtime.persistence.disk.log import Log
 from participant.runtime.persistence.disk.log_files import LogFiles
 from protocol.errors import FencedError, StoreError
 from protocol.system.failpoints import arm_failpoints
-from tests.turnlog_world import World
+from tests.support.fakes.turnlog_world import World
 
 
 async def main(folder: Path, session: int) -> None:

@@ -21,7 +21,7 @@ from cleancut import CallCancelled, DidNotHappen, History, Participant, Rejected
 from cleancut.testing import Cluster
 from tests.frameworks.nested_programs import buy, made
 from tests.frameworks.rig import act
-from tests.waiting import until
+from tests.support.waiting import until
 
 HIDDEN = {"payee": ContextVar("payee")}  # a module-level variable would count as input
 """Reaches a tool without being input of its run."""

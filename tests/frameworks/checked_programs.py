@@ -11,7 +11,7 @@ import cleancut.langgraph
 from cleancut import Participant, current, once
 from coordinator.cli.commands.development.check import check
 from tests.frameworks.edited_programs import confirmed_refund, graph_of, refund, ticket
-from tests.waiting import until
+from tests.support.waiting import until
 
 TEXT = "DO ticket(a) | refund(a)"
 HOSTS = []

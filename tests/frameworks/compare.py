@@ -35,7 +35,7 @@ from pathlib import Path
 from cleancut import CallFailed, DidNotHappen, Participant, Rejected, Say
 from cleancut.testing import ModelCall, StandInModel
 from tests.frameworks.rig import Rig, act_blocking, follow_plan
-from tests.waiting import block_until
+from tests.support.waiting import block_until
 
 ALONE, HOSTED, KILLED = "alone", "under Cleancut", "with kills"
 PATIENCE = int(os.environ.get("RIG_PATIENCE", "40"))

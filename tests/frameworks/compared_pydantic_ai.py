@@ -37,7 +37,7 @@ from cleancut import CallCancelled, Participant, Rejected, TakeRecorded
 from cleancut.pydantic_ai import kind
 from tests.frameworks.compare import BREAK, OVERFLOW, Scenario, program, warm
 from tests.frameworks.rig import act, act_blocking
-from tests.waiting import until
+from tests.support.waiting import until
 
 PICTURE = BinaryContent(b"\x89PNG", media_type="image/png")
 

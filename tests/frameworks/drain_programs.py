@@ -12,7 +12,7 @@ from cleancut import Participant, Say, langgraph, openai_agents
 from cleancut import pydantic_ai as pydantic_adapter
 from participant.runtime.execution.steps import thread_slots
 from tests.frameworks.rig import act_blocking
-from tests.waiting import until
+from tests.support.waiting import until
 
 PLAN = "DO buy(tea) | buy(milk)"
 

@@ -20,8 +20,8 @@ from langchain_openai import ChatOpenAI
 
 from cleancut import Participant, chat, current_workspace, langgraph, openai_agents, workspace
 from cleancut import pydantic_ai as with_pydantic_ai
-from tests.chat_desk import body
-from tests.folders import GIT_ENVIRONMENT, read, shell
+from tests.support.folders import GIT_ENVIRONMENT, read, shell
+from tests.support.programs.chat_desk import body
 
 agents.set_tracing_disabled(True)
 PAID = []

@@ -21,7 +21,7 @@ from cleancut import current
 from tests.frameworks.any_order_programs import desk, run_clerk, without_operator
 from tests.frameworks.nested_programs import buy
 from tests.frameworks.rig import act
-from tests.waiting import until
+from tests.support.waiting import until
 
 CLERKS = {}
 TENANT = ContextVar("tenant")

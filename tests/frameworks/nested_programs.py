@@ -19,7 +19,7 @@ import cleancut.openai_agents
 import cleancut.pydantic_ai
 from cleancut import CallCancelled, History, Participant, current
 from tests.frameworks.rig import act
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 def made(framework, tools):

@@ -14,7 +14,7 @@ from cleancut import CallCancelled, Happened, History, Participant, Say, as_tool
 from cleancut.openai_agents import kind
 from cleancut.testing import StandInModel
 from tests.frameworks.rig import act, act_blocking, auto_answering, follow_plan
-from tests.waiting import block_until, until
+from tests.support.waiting import block_until, until
 
 agents.set_tracing_disabled(True)
 

@@ -100,7 +100,7 @@ async def main(folder):
     from cleancut.langgraph.folders import redirect_backends
     from cleancut.testing import Cluster
     from tests.integration.with_servers.test_direct_routing import url_of
-    from tests.operator_world import shop
+    from tests.support.clusters.operator_world import shop
 
     record_model_calls()
     redirect_backends()

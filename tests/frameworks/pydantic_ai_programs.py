@@ -41,7 +41,7 @@ from cleancut.pydantic_ai import Cleancut, kind
 from cleancut.pydantic_ai.memory import Memory
 from cleancut.testing import Cluster, StandInModel
 from tests.frameworks.rig import act, act_blocking, auto_answering, follow_plan
-from tests.waiting import until
+from tests.support.waiting import until
 
 MODEL = "openai-chat:stand-in"
 

@@ -34,7 +34,7 @@ from cleancut import (
 )
 from cleancut.testing import Cluster
 from tests.frameworks.rig import act, act_blocking
-from tests.waiting import until
+from tests.support.waiting import until
 
 KEY = "sk-a-key-that-must-not-be-stored"
 

@@ -44,7 +44,7 @@ from protocol.history.segments import Segment
 from protocol.offline.history import Lookup
 from protocol.storage import open_store
 from protocol.storage.listing import list_sizes
-from tests.waiting import block_until
+from tests.support.waiting import block_until
 
 ROOT = Path(__file__).parents[2]
 IDLE_POLLS = 12

@@ -15,7 +15,7 @@ import cleancut.pydantic_ai
 from cleancut import Participant, as_tool
 from cleancut.testing import StandInModel
 from tests.frameworks.rig import act
-from tests.waiting import block_until
+from tests.support.waiting import block_until
 
 
 async def do(what: str) -> str:

@@ -9,7 +9,7 @@ import pytest
 from cleancut import Agent, Client, ConfigError, Context, Rejected, Say, a2a, handler
 from cleancut.a2a import tasks
 from cleancut.testing import Cluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 AGENTS, WEB = "tests.frameworks.a2a_programs:agents", "tests.frameworks.a2a_programs:web"
 APPROVAL = {"tool": "buy", "arguments": "tea"}

@@ -15,7 +15,7 @@ from cleancut.testing import Cluster
 from participant.state.long.watch import watch_of
 from protocol.system.python_gc import collector_off
 from tests.frameworks.adapters_cost import ADAPTERS, TEXT
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 async def calls_in(awaitable, functions):

@@ -21,7 +21,7 @@ from cleancut import (
 from cleancut.adapters.inputs import Naming
 from cleancut.testing import Cluster
 from tests.frameworks.rig import act
-from tests.waiting import until
+from tests.support.waiting import until
 
 TALK = "tests.frameworks.team_programs:tests.frameworks.any_order_programs:talk"
 RUNS = ["graph", "graph_in_task", "graph_in_tool", "pydantic_ai", "openai_agents"]

@@ -13,7 +13,7 @@ import pytest
 from cleancut import Agent, Context, DidNotHappen, History, Participant, Rejected, Say, current, handler
 from cleancut.adapters import tool_step
 from tests.frameworks.rig import act
-from tests.waiting import block_until, until
+from tests.support.waiting import block_until, until
 
 
 async def pay() -> str:

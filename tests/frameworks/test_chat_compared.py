@@ -26,9 +26,9 @@ from cleancut.chat import ag_ui_app
 from cleancut.chat.exchanges import Exchange, Part
 from cleancut.pydantic_ai import kind
 from participant.state.warn_once import warn_once
-from tests.chat_desk import body, events_of, of_type
 from tests.frameworks.chat_server import serving
-from tests.prerequisites import leave_out, program
+from tests.support.prerequisites import leave_out, program
+from tests.support.programs.chat_desk import body, events_of, of_type
 
 FRONTENDS = Path(__file__).with_name("frontends")
 SCENES = ("hello", "cut", "weather postcode book", "refund weather", "refund decline", "dim weather", "basket")

@@ -26,8 +26,8 @@ from cleancut.chat.answers import answer_for
 from cleancut.chat.exchanges import FAILED
 from cleancut.sinks import FileSink
 from participant.runtime.api.ingress import followers
-from tests.chat_desk import HEARD, OUTAGES, PAID, Desk, Helper, body, last_event, visitor
-from tests.waiting import until
+from tests.support.programs.chat_desk import HEARD, OUTAGES, PAID, Desk, Helper, body, last_event, visitor
+from tests.support.waiting import until
 
 ANN = "chat-desk/ann:c"
 both = pytest.mark.parametrize("protocol", ["ag_ui", "ai_sdk"])

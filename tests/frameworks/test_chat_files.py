@@ -12,8 +12,8 @@ from pydantic_ai.models.function import FunctionModel
 
 from cleancut import Client, Participant, chat, current_workspace, workspace
 from cleancut.pydantic_ai import kind
-from tests.chat_desk import body
-from tests.folders import read, shell, write
+from tests.support.folders import read, shell, write
+from tests.support.programs.chat_desk import body
 
 PROJECT = Path("project")
 

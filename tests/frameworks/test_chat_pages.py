@@ -20,8 +20,8 @@ from cleancut import pydantic_ai as pydantic_adapter
 from cleancut.adapters import late_results
 from cleancut.langgraph.browser import BrowserTools
 from cleancut.testing import StandInModel
-from tests.chat_desk import body, events_of, of_type
-from tests.waiting import until
+from tests.support.programs.chat_desk import body, events_of, of_type
+from tests.support.waiting import until
 
 
 @dataclass

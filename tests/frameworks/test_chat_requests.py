@@ -5,9 +5,9 @@ import pytest
 
 from cleancut import Agent, Client, Context, Participant, Refused, Rejected, Say, SayWith, chat, handler, value
 from cleancut.adapters import Conversation
-from tests.chat_desk import HEARD, OUTAGES, Desk, body, events_of, of_type, of_user, visitor
-from tests.operator_world import shop
-from tests.waiting import until
+from tests.support.clusters.operator_world import shop
+from tests.support.programs.chat_desk import HEARD, OUTAGES, Desk, body, events_of, of_type, of_user, visitor
+from tests.support.waiting import until
 
 both = pytest.mark.parametrize("protocol", ["ag_ui", "ai_sdk"])
 ASSISTANT_UI = {"id": "__LOCALID_1", "tools": {}, "metadata": {}}

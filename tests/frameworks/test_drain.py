@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from tests.waiting import block_until
+from tests.support.waiting import block_until
 
 SERVE = "tests.frameworks.team_programs:tests.frameworks.drain_programs:serve"
 FINISH = "tests.frameworks.team_programs:tests.frameworks.drain_programs:finish"

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests.frameworks.rig import Rig, follow_plan
-from tests.prerequisites import leave_out, program
-from tests.waiting import block_until
+from tests.support.prerequisites import leave_out, program
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.timeout(400)
 

@@ -16,7 +16,7 @@ from cleancut import CallCancelled, Happened, History, Line, Participant, Reject
 from cleancut.adapters import NOT_MADE
 from cleancut.testing import Cluster
 from tests.frameworks.rig import act, follow_plan
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.fixture

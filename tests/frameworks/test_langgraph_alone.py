@@ -13,7 +13,7 @@ from cleancut.adapters import NOT_MADE, UNKNOWN, ToolRules
 from cleancut.testing import Cluster
 from tests.frameworks.rig import act, act_blocking, follow_plan
 from tests.frameworks.test_langgraph import answer, lg, llm  # noqa: F401 - fixtures
-from tests.waiting import until
+from tests.support.waiting import until
 
 # ruff: noqa: F811 - the fixtures
 

@@ -16,7 +16,7 @@ from langgraph.types import Command, interrupt
 
 from cleancut import History, Participant, current
 from cleancut.langgraph import GetState, Run, kind
-from tests.waiting import until
+from tests.support.waiting import until
 
 ANN = "desk/ann"
 

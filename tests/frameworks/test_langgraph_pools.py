@@ -10,7 +10,7 @@ from contextlib import suppress
 import pytest
 
 from cleancut import CallCancelled, History, Participant
-from tests.waiting import until
+from tests.support.waiting import until
 
 HERE = "tests.frameworks.langgraph_programs:tests.frameworks.test_langgraph_pools:"
 OWN = contextvars.ContextVar("the program's own", default="unset")

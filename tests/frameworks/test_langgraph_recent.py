@@ -10,7 +10,7 @@ from cleancut import Participant, Rejected
 from cleancut.testing import Cluster
 from tests.frameworks.test_adapters_cost import calls_in
 from tests.frameworks.test_langgraph import lg  # noqa: F401 - a fixture
-from tests.waiting import until
+from tests.support.waiting import until
 
 # ruff: noqa: F811 - the fixture
 

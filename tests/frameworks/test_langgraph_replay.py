@@ -11,7 +11,7 @@ from cleancut.testing import Cluster
 from tests.frameworks.rig import act
 from tests.frameworks.test_langgraph import answer, lg, llm  # noqa: F401 - fixtures
 from tests.frameworks.test_langgraph_alone import Gate, crashing
-from tests.waiting import until
+from tests.support.waiting import until
 
 # ruff: noqa: F811 - the fixtures
 

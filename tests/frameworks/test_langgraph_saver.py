@@ -7,7 +7,7 @@ from typing import Annotated, TypedDict
 import pytest
 
 from cleancut import BlockingClient, Client, LocalProtocolError, Participant
-from tests.waiting import block_until
+from tests.support.waiting import block_until
 
 
 @pytest.fixture

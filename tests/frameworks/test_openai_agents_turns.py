@@ -31,7 +31,7 @@ from participant import current
 from participant.state.warn_once import warn_once
 from protocol import LocalProtocolError
 from tests.frameworks.rig import auto_answering, follow_plan
-from tests.waiting import until
+from tests.support.waiting import until
 
 ANN = "desk/ann"
 BOTH = pytest.mark.parametrize("api", ["responses", "chat"])

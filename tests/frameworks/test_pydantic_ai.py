@@ -6,7 +6,7 @@ import pytest
 
 from cleancut.adapters import NOT_MADE, UNKNOWN
 from tests.frameworks.compare import cases, check
-from tests.waiting import block_until
+from tests.support.waiting import block_until
 
 P = "tests.frameworks.pydantic_ai_programs:"
 COMPARED = "tests.frameworks.compared_pydantic_ai"

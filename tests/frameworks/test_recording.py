@@ -7,7 +7,7 @@ from datetime import UTC, date, datetime
 import pytest
 
 from cleancut.adapters.recording.requests import model_request, only_today_differs
-from tests.waiting import block_until
+from tests.support.waiting import block_until
 
 AT = "tests.frameworks.recording_programs:"
 

@@ -22,7 +22,7 @@ from cleancut import (
 from cleancut.adapters import Conversation, calling, verdict
 from cleancut.testing import Cluster, StandInModel
 from participant.agents.calls import retry_point
-from tests.operator_world import shop
+from tests.support.clusters.operator_world import shop
 
 ANN = "desk/ann"
 BOOKED = set()

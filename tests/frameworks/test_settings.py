@@ -8,7 +8,7 @@ from cleancut import Participant, Rejected, Say, SayWith, openai_agents
 from cleancut import pydantic_ai as pydantic_adapter
 from cleancut.testing import Cluster
 from participant.agents.messaging.messages import MessageRegistry, json_body
-from tests.waiting import until
+from tests.support.waiting import until
 
 MODELS = {"fast": "small", "best": "large"}
 

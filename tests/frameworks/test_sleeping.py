@@ -14,7 +14,7 @@ from cleancut import History, Participant, current, langgraph, openai_agents
 from cleancut import pydantic_ai as pydantic_adapter
 from cleancut.testing import Cluster
 from tests.frameworks.rig import act
-from tests.waiting import until
+from tests.support.waiting import until
 
 TEXT = "DO buy(tea) | pay(tea)"
 

@@ -45,8 +45,8 @@ from cleancut.adapters.recording import clients
 from cleancut.testing import StandInModel
 from participant.state.warn_once import warn_once
 from protocol.errors import ConfigError
-from tests.operator_world import shop
-from tests.waiting import until
+from tests.support.clusters.operator_world import shop
+from tests.support.waiting import until
 
 ANN = "desk/ann"
 PAID = []

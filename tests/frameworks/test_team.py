@@ -8,8 +8,8 @@ from itertools import pairwise
 import pytest
 
 from cleancut import BlockingClient, History
-from tests.cli_cluster import CliCluster
-from tests.waiting import block_until
+from tests.support.clusters.cli_cluster import CliCluster
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.timeout(600)
 

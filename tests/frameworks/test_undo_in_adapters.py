@@ -5,8 +5,8 @@ import re
 
 import pytest
 
-from tests.prerequisites import program
-from tests.waiting import block_until
+from tests.support.prerequisites import program
+from tests.support.waiting import block_until
 
 
 @pytest.mark.thorough(but=["langgraph"])

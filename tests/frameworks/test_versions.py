@@ -15,7 +15,7 @@ from cleancut import pydantic_ai as pydantic_adapter
 from cleancut.adapters.patches import patch
 from participant.state.warn_once import warn_once
 from tests.frameworks.versions import requirement_of
-from tests.lowest import at_lower_bound
+from tests.support.runner.lowest import at_lower_bound
 
 
 def test_kind_names_a_missing_hook_and_the_tested_versions(monkeypatch):

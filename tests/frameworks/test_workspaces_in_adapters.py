@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.doc_pages import ROOT
-from tests.folders import read
-from tests.waiting import block_until
+from tests.support.folders import read
+from tests.support.manual.doc_pages import ROOT
+from tests.support.waiting import block_until
 
 CHAT = "tests.frameworks.workspace_programs:chat"
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from packaging.requirements import Requirement
 
 from tests.frameworks.compare import programs_of
-from tests.lowest import ROOT, at_lower_bound
+from tests.support.runner.lowest import ROOT, at_lower_bound
 
 FRAMEWORKS = ("langgraph", "pydantic-ai", "openai-agents")
 AGES = ("oldest", "newest")

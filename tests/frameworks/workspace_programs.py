@@ -12,8 +12,8 @@ from langchain_openai import ChatOpenAI
 from cleancut import Participant, Say, current_workspace, langgraph, openai_agents
 from cleancut import pydantic_ai as with_pydantic_ai
 from tests.frameworks.rig import act_blocking
-from tests.generated_files import append
-from tests.waiting import until
+from tests.support.programs.generated_files import append
+from tests.support.waiting import until
 
 agents.set_tracing_disabled(True)
 

@@ -10,7 +10,7 @@ import subprocess
 from typing import TYPE_CHECKING
 
 from simulations.processes.demo.ports import free_ports
-from tests.prerequisites import program
+from tests.support.prerequisites import program
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -51,7 +51,7 @@ from protocol.keys import ClusterKeys, read_secret
 from protocol.snapshot.topology import Topology
 from protocol.storage import open_store
 from simulations.processes.demo.ports import free_ports
-from tests.waiting import until
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

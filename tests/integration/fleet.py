@@ -19,7 +19,7 @@ from protocol.keys import ClusterKeys
 from protocol.offline.reader import EpochReader
 from protocol.storage.memory import MemoryStore
 from tests.integration.broker import Broker
-from tests.waiting import until
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -8,7 +8,7 @@ import pytest
 
 from tests.model import spin
 from tests.model.configurations import CONFIGURATIONS, MUTANTS, PROBES, Configuration, Mutant, Probe
-from tests.prerequisites import leave_out
+from tests.support.prerequisites import leave_out
 
 if TYPE_CHECKING:
     from pathlib import Path

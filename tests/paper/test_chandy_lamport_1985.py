@@ -22,7 +22,7 @@ from protocol.snapshot.chandy_lamport import (
     SnapshotMachine,
     TopologySet,
 )
-from tests.snapshot_world import NOW, World, channel
+from tests.support.fakes.snapshot_world import NOW, World, channel
 
 E1 = Epoch(1)
 M1, M2, M3 = (encode_message_item(text) for text in (b"m1", b"m2", b"m3"))

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from protocol.channels.items import KIND_MARKER, item_kind, marker_epoch
 from protocol.ids import ChannelId, Epoch
 from protocol.snapshot.chandy_lamport import MarkerReceived, SnapshotMachine
-from tests.snapshot_world import World, channel
+from tests.support.fakes.snapshot_world import World, channel
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 
 from coordinator.leader.assembler import Assembled, Refusal, assemble, request_for
 from coordinator.ledger import Report, ReportsCommand
-from tests.coordinator_world import KEYS
+from tests.support.fakes.coordinator_world import KEYS
 from tests.unit.coordinator.leader.test_assembler import MEMBERS, objects, request
 from tests.unit.coordinator.ledger.test_ledger import Log, cluster
 
@@ -23,7 +23,7 @@ def test_order_of_the_objects_does_not_matter(order):
 @settings(deadline=None)
 @given(st.permutations(["a", "b", "c"]), st.sampled_from(["a", "b", "c"]), st.sampled_from(["a", "b", "c"]))
 def test_refusal_is_independent_of_object_order(order, one, other):
-    from tests.coordinator_world import replace_struct
+    from tests.support.fakes.coordinator_world import replace_struct
 
     found = objects()
     for name in {one, other}:

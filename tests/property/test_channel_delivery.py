@@ -9,7 +9,7 @@ from protocol.channels.fifo import OutFrame, ReceivingEnd, SendingEnd
 from protocol.channels.items import encode_message_item, split_items
 from protocol.errors import RemoteProtocolError
 from protocol.ids import Instant
-from tests.snapshot_world import channel
+from tests.support.fakes.snapshot_world import channel
 
 C = channel("p", "q")
 ACTIONS = ("put", "send", "deliver", "deliver", "repeat", "lose", "ack", "ack", "lose ack", "reconnect", "wait")

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests import generated_handlers
-from tests.generated_handlers import Outside, begin, participant, until_all_ask, ways
+from tests.support.programs import generated_handlers
+from tests.support.programs.generated_handlers import Outside, begin, participant, until_all_ask, ways
 
 ROOT = Path(__file__).parents[2]
 COUNT = 60

@@ -10,8 +10,8 @@ import pytest
 from participant.runtime.workspaces.folder import Folder
 from participant.runtime.workspaces.ignore import Rules
 from protocol.errors import ConfigError
-from tests.folders import FOLDER, Blobs, stored, write
-from tests.prerequisites import program
+from tests.support.folders import FOLDER, Blobs, stored, write
+from tests.support.prerequisites import program
 
 NAMES = ["a.log", "ab1", "#c", "!d", "e ", "x\ny", "A"]
 PATTERNS = r"""

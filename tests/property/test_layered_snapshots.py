@@ -16,7 +16,7 @@ from protocol.epochs.stored import decode_object, read_objects, read_snapshot, r
 from protocol.epochs.walk import Seen, walk_snapshot
 from protocol.errors import ObjectCorrupt, UnsupportedVersion
 from protocol.storage import MemoryStore
-from tests.agents_world import AgentWorld
+from tests.support.fakes.agents_world import AgentWorld
 
 
 class Put(msgspec.Struct):

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.property.snapshot_schedules import check_epochs
-from tests.snapshot_world import World, channel
+from tests.support.fakes.snapshot_world import World, channel
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

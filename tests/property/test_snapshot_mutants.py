@@ -22,7 +22,7 @@ from protocol.snapshot.chandy_lamport import (
 from tests.conformance import schedule_runner
 from tests.conformance.cos418_runner import OTHERS, Cos418World, read_snap, recorded_draws
 from tests.property.snapshot_schedules import RepeatingWorld, Schedule, check_epochs, play
-from tests.snapshot_world import NOW, Process, World, channel
+from tests.support.fakes.snapshot_world import NOW, Process, World, channel
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -20,7 +20,7 @@ from protocol.channels.items import (
 from protocol.ids import ChannelId, Instant
 from protocol.snapshot.chandy_lamport import ItemsReceived, MarkerReceived
 from tests.property.snapshot_schedules import NAMES, check_epochs
-from tests.snapshot_world import World, channel
+from tests.support.fakes.snapshot_world import World, channel
 
 if TYPE_CHECKING:
     from protocol.channels.fifo import OutFrame

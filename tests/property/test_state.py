@@ -16,7 +16,7 @@ from participant.agents.failures.policies import DeadLetter
 from participant.state.encoding.schema import Schema
 from participant.state.fields import keyed, value
 from protocol.errors import Unsavable
-from tests.agents_world import AgentWorld
+from tests.support.fakes.agents_world import AgentWorld
 
 
 class Do(msgspec.Struct, frozen=True):

@@ -9,7 +9,7 @@ from participant.snapshots.capture import Capturer
 from participant.snapshots.loading import load_agent
 from protocol.epochs.packs import BytesSource, PackReader
 from protocol.ids import AgentId
-from tests.turnlog_world import ALLOWED, World, content, replayed
+from tests.support.fakes.turnlog_world import ALLOWED, World, content, replayed
 
 TEXTS = st.sampled_from(["x", "y", "z", "\N{EURO SIGN}"])
 WHAT = "count name append append edit shrink table note key unkey clear keynote look local remote nobody timer fail"

@@ -16,9 +16,9 @@ from pathlib import PurePath
 import pytest
 
 from coordinator.cli.root import run
-from tests.coder_program import Program, change
-from tests.folders import FOLDER, GIT_ENVIRONMENT, read, shell
-from tests.prerequisites import program
+from tests.support.folders import FOLDER, GIT_ENVIRONMENT, read, shell
+from tests.support.prerequisites import program
+from tests.support.programs.coder_program import Program, change
 
 PATHS = ["a", "b", "d", "d/a", "d/é x", "d/e", "d/e/a"]
 CHANGES = ["append", "append", "append", "flip", "write", "large", "remove", "link", "folder"]

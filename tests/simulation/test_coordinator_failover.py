@@ -6,7 +6,7 @@
 import pytest
 
 from coordinator.ledger import encode_command, parse_result
-from tests.coordinator_world import EVERY_SECOND, MS, SECOND, World, cluster
+from tests.support.fakes.coordinator_world import EVERY_SECOND, MS, SECOND, World, cluster
 
 NAMES = ("a", "b", "c", "d")
 

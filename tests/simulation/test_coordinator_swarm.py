@@ -13,7 +13,7 @@ import pytest
 
 from coordinator.leader.events import PinRequested, UnpinRequested
 from protocol.limits import RECONNECT_NS
-from tests.coordinator_world import EVERY_SECOND, LEASE_S, MS, SECOND, World, cluster, replace_struct
+from tests.support.fakes.coordinator_world import EVERY_SECOND, LEASE_S, MS, SECOND, World, cluster, replace_struct
 
 ROOT = Path(__file__).resolve().parents[2]
 SEEDS = range(20)

@@ -18,7 +18,7 @@ from protocol.offline.rows import rows_of
 from simulations.commands.simulate import simulate as command
 from tests.simulation import moment_shop as shop
 from tests.simulation.moment_shop import KEY, WORLD, Buyer, Diary, Note, Order, Seller
-from tests.waiting import until
+from tests.support.waiting import until
 
 BOUGHT = "shelf of lamp, pretended 500"
 SECRETS = (KEY, "hunter2", "Basic abcdefghijk")

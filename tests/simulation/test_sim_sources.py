@@ -6,7 +6,7 @@ from cleancut import ConfigError, simulate
 from cleancut.streams import MemorySource, MqttSource
 from simulations.run import run
 from simulations.sweeps.seeds import generate_run
-from tests.stream_shop import Account, route
+from tests.support.programs.stream_shop import Account, route
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 

@@ -14,7 +14,7 @@ import pytest
 
 from simulations.build import PACKAGES
 from tests.simulation.frozen_tree import copy_of_packages
-from tests.waiting import block_until
+from tests.support.waiting import block_until
 
 WAIT_SECONDS = 60
 SEEDS = "0..3"

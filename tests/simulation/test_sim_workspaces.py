@@ -9,8 +9,8 @@ from cleancut import Agent, Context, DidNotHappen, handler, simulate, value, wor
 from participant.runtime.workspaces.tracker import ChangeTracker
 from participant.runtime.workspaces.working_copy import WorkingCopy
 from protocol.undo.orders import Undo
-from tests.folders import read, write
-from tests.generated_files import append
+from tests.support.folders import read, write
+from tests.support.programs.generated_files import append
 
 
 @dataclass

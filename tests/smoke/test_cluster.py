@@ -5,7 +5,7 @@ two kills.
 import pytest
 
 from tests.e2e.real_cluster import cleancut, real_cluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.mark.timeout(240)

@@ -6,8 +6,8 @@ import shutil
 import pytest
 
 from protocol.storage import open_store
-from tests.s3_server import BUCKET, faulty_proxy, seaweedfs, variables
 from tests.stores.shelves import CLUSTER, fill, write_secret
+from tests.support.servers.s3_server import BUCKET, faulty_proxy, seaweedfs, variables
 from tests.unit.coordinator.cli.conftest import cli  # noqa: F401
 
 

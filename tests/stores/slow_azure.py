@@ -13,8 +13,8 @@ import pytest
 from protocol.errors import ObjectConflict, StoreError
 from protocol.storage import clusters_in, open_store
 from simulations.processes.demo.ports import free_ports
-from tests.prerequisites import leave_out
-from tests.s3_server import FAULTS, ask, faulty_proxy
+from tests.support.prerequisites import leave_out
+from tests.support.servers.s3_server import FAULTS, ask, faulty_proxy
 
 pytestmark = pytest.mark.timeout(300)
 KEY, URL = b"the key of the tests", "az://epochs/tests"

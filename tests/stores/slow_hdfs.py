@@ -12,9 +12,9 @@ from cleancut import StoreError
 from protocol.storage import connect, open_store
 from protocol.storage.conformance import CHECKS
 from simulations.processes.demo.ports import free_ports
-from tests.prerequisites import leave_out
 from tests.stores.hadoop import JARS
-from tests.waiting import block_until
+from tests.support.prerequisites import leave_out
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.timeout(300)
 SERVER = "org.apache.hadoop.hdfs.server"

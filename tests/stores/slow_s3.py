@@ -15,10 +15,10 @@ from protocol.limits import PACK_TARGET_BYTES
 from protocol.storage import connect
 from tests.e2e.real_cluster import cleancut, real_cluster
 from tests.e2e.test_store_trouble import turns
-from tests.s3_server import FAULTS
 from tests.stores.shelves import KEEP_TWO
 from tests.stores.test_disk_faults import epochs, rest
-from tests.waiting import until
+from tests.support.servers.s3_server import FAULTS
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(600)
 

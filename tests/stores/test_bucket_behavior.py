@@ -15,8 +15,8 @@ from obstore.store import S3Store
 from protocol.errors import ConfigError, StoreError
 from protocol.storage import clusters_in, connect, open_store
 from protocol.storage.credentials import find_credentials
-from tests.s3_server import ADMIN_ID, KEY_ID, SECRET, ask
 from tests.stores.shelves import CLUSTER, add_epochs, contents, shelves
+from tests.support.servers.s3_server import ADMIN_ID, KEY_ID, SECRET, ask
 
 pytestmark = pytest.mark.timeout(180)
 

@@ -4,7 +4,7 @@ import pytest
 
 from protocol.epochs.walk import walk_epoch
 from tests.e2e.real_cluster import real_cluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(240)
 

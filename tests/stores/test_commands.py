@@ -18,7 +18,7 @@ from protocol.storage import MemoryStore, clusters_in, connect
 from protocol.storage.listing import list_sizes
 from tests.stores.crashes import cleancut, publish
 from tests.stores.shelves import BOOK_BYTES, CLUSTER, HARMS, Book, Shelf, contents, damage, new_in
-from tests.waiting import until
+from tests.support.waiting import until
 
 ORPHAN = pack_key(digest(b"orphan"))
 KINDS = ["packs/", "snapshots/", "epochs/"]

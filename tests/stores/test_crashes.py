@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.prerequisites import ROOT, leave_out, program
+from tests.support.prerequisites import ROOT, leave_out, program
 
 pytestmark = pytest.mark.timeout(600)
 

@@ -12,8 +12,8 @@ from protocol.epochs.digests import manifest_key
 from simulations.processes.demo import children
 from tests.e2e.real_cluster import cleancut, real_cluster
 from tests.e2e.test_store_trouble import fill, turns
-from tests.prerequisites import program, small_disk
-from tests.waiting import until
+from tests.support.prerequisites import program, small_disk
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(300)
 

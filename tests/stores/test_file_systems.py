@@ -17,8 +17,8 @@ from protocol.errors import ConfigError
 from protocol.storage import open_store
 from protocol.system import mounts
 from protocol.system.fsync import sync_data, sync_file
-from tests.prerequisites import ROOT, leave_out, program
 from tests.stores.shelves import Book, Shelf
+from tests.support.prerequisites import ROOT, leave_out, program
 from tests.unit.protocol.storage.test_filesystem import DATA, files
 
 

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from protocol.errors import StoreError
 from protocol.storage import connect
 from protocol.storage.conformance import CHECKS
-from tests.s3_server import faulty_proxy
+from tests.support.servers.s3_server import faulty_proxy
 
 DATE = [("ETag", '"1"'), ("Last-Modified", "Thu, 01 Jan 2026 00:00:00 GMT")]
 

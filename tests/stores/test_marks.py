@@ -6,7 +6,7 @@ from participant.agents.failures.deaths import CrashMark, State
 from participant.runtime.persistence.disk import marks
 from participant.runtime.persistence.disk.marks import Marks
 from tests.e2e.test_store_trouble import fill
-from tests.prerequisites import small_disk
+from tests.support.prerequisites import small_disk
 
 
 @pytest.fixture

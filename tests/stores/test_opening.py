@@ -11,9 +11,9 @@ from protocol.storage import open_store
 from protocol.storage.credentials import find_credentials
 from protocol.storage.urls import check_shared
 from simulations.processes.demo.ports import free_ports
-from tests.prerequisites import ROOT
-from tests.s3_server import variables
 from tests.stores.shelves import CLUSTER, contents
+from tests.support.prerequisites import ROOT
+from tests.support.servers.s3_server import variables
 
 
 @pytest.mark.parametrize(

@@ -24,10 +24,10 @@ from tests.e2e import real_cluster as real
 from tests.e2e.test_folder_mode import cleancut, start  # noqa: F401 - fixtures
 from tests.e2e.test_retention import FEW, work
 from tests.e2e.test_store_trouble import fill
-from tests.prerequisites import program as program_path
-from tests.prerequisites import small_disk
 from tests.stores.test_disk_faults import no_inodes, no_space, rest
-from tests.waiting import block_until, until
+from tests.support.prerequisites import program as program_path
+from tests.support.prerequisites import small_disk
+from tests.support.waiting import block_until, until
 
 pytestmark = pytest.mark.timeout(180)
 # ruff: noqa: F811

@@ -17,8 +17,8 @@ from protocol.storage.bucket import BucketStore
 from protocol.storage.bucket_client import BucketClient
 from protocol.storage.conformance import CHECKS
 from tests.e2e.real_cluster import RealCluster, real_cluster
-from tests.s3_server import FAULTS, SECRET, faulty_proxy, variables
 from tests.stores.shelves import CLUSTER, Book, Shelf, contents, damage
+from tests.support.servers.s3_server import FAULTS, SECRET, faulty_proxy, variables
 
 pytestmark = pytest.mark.timeout(180)
 

@@ -10,7 +10,7 @@ from cleancut import StoreError
 from protocol import storage
 from protocol.storage import hdfs, timeouts
 from protocol.storage.bucket_client import BucketClient, RequestFailed
-from tests.waiting import block_until
+from tests.support.waiting import block_until
 
 
 def test_a_silent_name_node_gives_an_error(monkeypatch):

@@ -18,8 +18,8 @@ import pytest
 
 from participant.runtime.workspaces.folder import Folder
 from participant.runtime.workspaces.scan import HALF_WRITTEN
-from tests.folders import FOLDER, Blobs, check_out, read, write
-from tests.prerequisites import program
+from tests.support.folders import FOLDER, Blobs, check_out, read, write
+from tests.support.prerequisites import program
 
 WANTED = {
     ".gitignore": b"then\n",
@@ -42,7 +42,7 @@ PRESENT = IGNORED | {
 PROGRAM = """
 import os, sys, pathlib, msgspec
 from participant.runtime.workspaces.folder import Folder
-from tests.folders import Blobs, check_out
+from tests.support.folders import Blobs, check_out
 root, tree = pathlib.Path(sys.argv[1]), sys.argv[2]
 folder = Folder(root / "work", Blobs(msgspec.msgpack.decode((root / "blobs").read_bytes())))
 check_out(folder, tree, lambda present: os.symlink(present, root / "saved"))

@@ -8,7 +8,7 @@ import pytest
 
 import cleancut
 from cleancut.testing import Cluster
-from tests.doc_pages import ROOT
+from tests.support.manual.doc_pages import ROOT
 
 RULES = re.findall(r"^\| \[.+?\]\(([\w./-]+).*?\) \| (.+?) \|", (ROOT / "docs/assistants.md").read_text(), re.MULTILINE)
 OBJECTS = {"team": cleancut.Client, "ctx": cleancut.Context, "cluster": Cluster, "participant": cleancut.Participant}

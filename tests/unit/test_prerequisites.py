@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests import prerequisites
-from tests.prerequisites import ROOT, others_cases, program, shared_path
+from tests.support import prerequisites
+from tests.support.prerequisites import ROOT, others_cases, program, shared_path
 
 
 @pytest.fixture

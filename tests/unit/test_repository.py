@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from tests.lowest import TOOLS, at_lower_bound, requirements
+from tests.support.runner.lowest import TOOLS, at_lower_bound, requirements
 
 ROOT = Path(__file__).parents[2]
 LOCK = (ROOT / "requirements.lock").read_text(encoding="utf-8")
@@ -116,8 +116,8 @@ def test_no_quick_test_and_none_in_process_needs_another_program_or_root() -> No
     """Such a test belongs in integration/with_servers, e2e or stores."""
     folders = re.search(r"^QUICK := .*,(.*)\)$", (ROOT / "Makefile").read_text(encoding="utf-8"), re.MULTILINE)[1]
     needs = re.compile(
-        r"^from tests\.(databases|redis_server|s3_server|integration\.broker) "
-        r"|^from tests\.prerequisites .*\b(program|small_disk)\b",
+        r"^from tests\.(support\.servers[.\w]*|integration\.broker) "
+        r"|^from tests\.support\.prerequisites .*\b(program|small_disk)\b",
         re.MULTILINE,
     )
     files = [

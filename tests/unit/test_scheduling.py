@@ -1,9 +1,9 @@
-"""tests/scheduling.py builds on private names of pytest-xdist; this shows that they still do what it expects."""
+"""The test scheduler builds on private names of pytest-xdist; this shows that they still do what it expects."""
 
 from types import SimpleNamespace
 
-from tests.prerequisites import ROOT
-from tests.scheduling import COMPUTING, LONG_FILES, LONGEST, SPREAD, ByKindOfWork
+from tests.support.prerequisites import ROOT
+from tests.support.runner.scheduling import COMPUTING, LONG_FILES, LONGEST, SPREAD, ByKindOfWork
 
 TESTS = [
     "tests/integration/with_servers/test_short.py::one",

@@ -22,7 +22,7 @@ from cleancut import (
 )
 from cleancut.adapters import NOT_MADE, UNKNOWN, Conversation, Transcript, calling, current_transcript, showing
 from cleancut.testing import Cluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 PNG = "data:image/png;base64,iVBORw0KGgo="
 HEARD = []

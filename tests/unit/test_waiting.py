@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.waiting import block_until, until
+from tests.support.waiting import block_until, until
 
 
 async def test_a_wait_returns_the_first_true_answer():

@@ -16,7 +16,7 @@ from cleancut.langgraph.browser import BrowserTools
 from cleancut.pydantic_ai import kind
 from cleancut.testing import StandInModel
 from tests.frameworks.chat_server import serving
-from tests.prerequisites import program
+from tests.support.prerequisites import program
 
 
 def weather() -> dict:

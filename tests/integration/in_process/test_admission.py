@@ -9,7 +9,7 @@ import pytest
 from participant import Agent, Context, Participant, handler, migration, value
 from protocol.shards import SHARDS
 from tests.integration.fleet import Fleet
-from tests.waiting import until
+from tests.support.waiting import until
 
 NAMES = [f"account/a{number}" for number in range(12)]
 

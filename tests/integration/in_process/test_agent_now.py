@@ -20,7 +20,7 @@ from protocol.limits import SLEEPERS_FILED_AT
 from protocol.offline.reader import EpochReader
 from protocol.offline.state_pages import Page, PageReader
 from tests.integration.in_process.test_filed_sleepers import crowd
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @dataclass(frozen=True)

@@ -22,7 +22,7 @@ from cleancut import (
 )
 from cleancut.testing import Cluster
 from participant.state.encoding.message_id import PrintedId
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @dataclass

@@ -29,8 +29,8 @@ from participant.agents.steps.nested import hold_sends, release_sends
 from protocol.control.tasks import TaskFailure
 from tests.integration.in_process.test_history import cleancut, folder  # noqa: F401 - fixtures
 from tests.integration.with_servers.test_named_tokens import WRONG_AGENT, issue, send
-from tests.operator_world import shop
-from tests.waiting import until
+from tests.support.clusters.operator_world import shop
+from tests.support.waiting import until
 
 # ruff: noqa: F811 - the tests take the imported fixtures
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import pytest
 
 from cleancut import Agent, Context, Participant, handler
-from tests.waiting import block_until
+from tests.support.waiting import block_until
 
 
 @dataclass

@@ -16,7 +16,7 @@ from pydantic import BaseModel, Field, SecretStr, create_model
 
 from cleancut import DidNotHappen, Say, TakeRecorded, once
 from participant.runtime.execution.replay import clocks
-from tests.redeployed import BOOK, Payment, pay, redeployed
+from tests.support.redeployed import BOOK, Payment, pay, redeployed
 
 
 @dataclasses.dataclass

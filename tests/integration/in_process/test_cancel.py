@@ -12,7 +12,7 @@ import pytest
 from participant import Agent, BlockingContext, CallCancelled, Context, Retry, handler, value
 from participant.testing import Cluster
 from protocol.errors import LimitExceeded, Refused
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 class World:

@@ -10,7 +10,7 @@ import pytest
 from cleancut import Participant, Say
 from participant.testing.check.run import Check
 from protocol.restore.last_program import read_last_program
-from tests.waiting import until
+from tests.support.waiting import until
 
 PROGRAM = """
 from dataclasses import dataclass

@@ -25,7 +25,7 @@ from cleancut import (
     value,
 )
 from cleancut.testing import Cluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @dataclass

@@ -6,7 +6,7 @@ from types import ModuleType
 import pytest
 
 from cleancut import DidNotHappen, Participant, Say, TakeRecorded
-from tests.waiting import until
+from tests.support.waiting import until
 
 PROGRAM = """
 import asyncio

@@ -8,8 +8,20 @@ import pytest
 from cleancut import Agent, Context, DidNotHappen, LocalProtocolError, Participant, Unsavable, handler, value
 from cleancut.sinks import MemorySink
 from cleancut.testing import Cluster
-from tests.long_turns import WAYS, Block, Desk, Go, Line, Note, Worker, World, answer_all, interrupt, pay
-from tests.waiting import until
+from tests.support.programs.long_turns import (
+    WAYS,
+    Block,
+    Desk,
+    Go,
+    Line,
+    Note,
+    Worker,
+    World,
+    answer_all,
+    interrupt,
+    pay,
+)
+from tests.support.waiting import until
 
 W = "worker/w"
 

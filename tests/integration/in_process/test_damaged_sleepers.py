@@ -6,7 +6,7 @@ from protocol.errors import ObjectCorrupt, Refused
 from protocol.offline.reader import EpochReader
 from protocol.restore.damage import check_epoch, fallback_epoch
 from tests.integration.in_process.test_sleep import ANN, BOB, inn  # noqa: F401 - a fixture
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 def damage(store, word):

@@ -14,7 +14,7 @@ from cleancut import Agent, Participant, handler, keyed, message, value
 from cleancut.testing import Cluster
 from participant.sinks import MemorySink
 from participant.state.warn_once import warn_once
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @dataclasses.dataclass

@@ -32,8 +32,8 @@ from cleancut import (
 )
 from cleancut.testing import Cluster
 from participant.agents.steps.matching import Matcher
-from tests import generated_handlers
-from tests.waiting import until
+from tests.support.programs import generated_handlers
+from tests.support.waiting import until
 
 
 @dataclass

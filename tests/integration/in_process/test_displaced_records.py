@@ -10,8 +10,8 @@ from pydantic import BaseModel, Field
 
 from cleancut import Agent, Context, DidNotHappen, Say, handler
 from cleancut.testing import Cluster
-from tests.redeployed import BOOK, Payment, redeployed
-from tests.waiting import until
+from tests.support.redeployed import BOOK, Payment, redeployed
+from tests.support.waiting import until
 
 ANN, BOB = str(uuid.uuid4()), str(uuid.uuid4())
 

@@ -19,7 +19,7 @@ from protocol.control.messages import Fenced, Left
 from protocol.limits import LEAVE_SECONDS
 from protocol.shards import SHARDS, Shards
 from tests.integration.in_process.test_handover import World
-from tests.waiting import until
+from tests.support.waiting import until
 
 ANN = "clerk/ann"
 

@@ -22,7 +22,7 @@ from protocol.outputs.output import FencingToken
 from protocol.restore.forks import FORK_KEY, Fork, signed_bytes
 from protocol.storage.memory import MemoryStore
 from tests.integration.fleet import CLUSTER, KEYS, Fleet
-from tests.waiting import until
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from pathlib import Path

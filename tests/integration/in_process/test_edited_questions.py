@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 
 from cleancut import Participant, Say, WorkflowContext, workflow
-from tests.waiting import until
+from tests.support.waiting import until
 
 PROGRAM = """
 from cleancut import Say, WorkflowContext, workflow

@@ -8,7 +8,7 @@ import pytest
 
 from cleancut import Refused, Say, once
 from participant.agents.replay.before_commit import EFFECTS_MAX
-from tests.redeployed import BOOK, Payment, pay, redeployed
+from tests.support.redeployed import BOOK, Payment, pay, redeployed
 
 
 async def checkout(ctx):

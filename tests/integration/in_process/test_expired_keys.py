@@ -9,7 +9,7 @@ from participant import Agent, CallFailed, DeadLetter, Participant, Rejected, ha
 from participant.runtime.execution.steps.ledger_client import LedgerClient
 from participant.runtime.lifecycle.wiring import Wiring
 from participant.runtime.persistence.epochs import key_upkeep
-from tests.waiting import until
+from tests.support.waiting import until
 
 ANN = "account/ann"
 DAY = 86_400

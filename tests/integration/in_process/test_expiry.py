@@ -18,7 +18,7 @@ from protocol.limits import KIB
 from protocol.outputs.output import FencingToken
 from protocol.restore.ancestry import Ancestry
 from tests.integration.in_process.test_input_log import Desk, WriterId, _until_deleted, closed, joined
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 def tokens(path):

@@ -27,7 +27,7 @@ from protocol.offline.archive import Archive
 from protocol.offline.rows import Row
 from protocol.storage import open_store
 from protocol.values import arrays
-from tests.doc_pages import ROOT, blocks
+from tests.support.manual.doc_pages import ROOT, blocks
 
 ODD = "'; DROP TABLE entries; --\n\x1b[2Jé"
 

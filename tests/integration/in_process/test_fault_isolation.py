@@ -18,7 +18,7 @@ from participant import Agent, BlockingContext, Codec, Context, DeadLetter, Part
 from participant.runtime.execution.steps import thread_slots
 from participant.testing import Cluster
 from protocol.errors import Overloaded
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @dataclass

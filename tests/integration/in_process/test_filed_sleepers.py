@@ -30,7 +30,7 @@ from protocol.offline.verify import verify_epoch
 from tests.integration.in_process import test_damaged_sleepers, test_scrub, test_sleep
 from tests.integration.in_process.test_scrub import damage, next_is_whole, scrub
 from tests.integration.in_process.test_sleep import ANN, BOB, Do, Guest, inn  # noqa: F401 - a fixture
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.fixture(autouse=True)

@@ -4,7 +4,7 @@ import asyncio
 
 from cleancut import Participant
 from coordinator.cli.root import run
-from tests.worker_program import Add, Counter
+from tests.support.programs.worker_program import Add, Counter
 
 
 async def test_a_program_that_has_just_started_is_healthy(tmp_path, monkeypatch, capsys):

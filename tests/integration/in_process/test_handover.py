@@ -16,7 +16,7 @@ from protocol.restore.forks import make_fork
 from protocol.storage import ensure_format
 from protocol.storage.memory import MemoryStore
 from tests.integration.fleet import KEYS, Fleet
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 class Note(msgspec.Struct, frozen=True):

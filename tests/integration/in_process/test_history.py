@@ -40,9 +40,9 @@ from protocol.history.segments import Segment
 from protocol.offline.history import Lookup
 from protocol.storage import open_store
 from protocol.storage.listing import list_sizes
-from tests.cli_cluster import ENVIRONMENT, ROOT
-from tests.high_latency_store import DistantStore
-from tests.waiting import until
+from tests.support.clusters.cli_cluster import ENVIRONMENT, ROOT
+from tests.support.fakes.high_latency_store import DistantStore
+from tests.support.waiting import until
 
 
 @dataclass

@@ -24,9 +24,9 @@ from participant import (
     current,
     handler,
 )
-from tests.cli_cluster import ENVIRONMENT, ROOT
 from tests.integration.in_process.test_history import cleancut, folder  # noqa: F401 - fixtures
-from tests.waiting import until
+from tests.support.clusters.cli_cluster import ENVIRONMENT, ROOT
+from tests.support.waiting import until
 
 # ruff: noqa: F811 - the fixtures above
 

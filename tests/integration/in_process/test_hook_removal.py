@@ -18,7 +18,7 @@ from participant.runtime.base.asyncio_internals import default_executor
 from participant.runtime.execution.turns.guarded_tasks import LoopGuard
 from participant.runtime.shared.user_code.exits import ExitCalled
 from participant.testing import Cluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @dataclass

@@ -13,7 +13,7 @@ import pytest
 
 from cleancut import DidNotHappen
 from participant.agents.steps.heuristics.forms import FormReader, without_defaults
-from tests.redeployed import BOOK, pay, redeployed
+from tests.support.redeployed import BOOK, pay, redeployed
 
 
 class ActiveRecord:

@@ -8,8 +8,8 @@ import pytest
 from cleancut import Backoff, Happened, InDoubt, LocalProtocolError, NotDone, Retry, State, StepFailed, current
 from cleancut.testing import Cluster
 from participant.runtime.execution.steps import thread_slots
-from tests.long_turns import WAYS, Block, Desk, Go, Note, Worker, World, answer_all, interrupt, pay
-from tests.waiting import until
+from tests.support.programs.long_turns import WAYS, Block, Desk, Go, Note, Worker, World, answer_all, interrupt, pay
+from tests.support.waiting import until
 
 W = "worker/w"
 

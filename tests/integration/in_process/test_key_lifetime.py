@@ -18,7 +18,7 @@ from protocol.offline.verify import verify_epoch
 from tests.integration.in_process.test_on_demand import world  # noqa: F401 - a fixture
 from tests.integration.in_process.test_scrub import scrub
 from tests.integration.in_process.test_sleep import AwayStore, Inn
-from tests.waiting import until
+from tests.support.waiting import until
 
 ANN = "account/ann"
 DAY = 86_400

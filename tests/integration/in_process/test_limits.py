@@ -28,7 +28,7 @@ from cleancut.adapters import model_step
 from cleancut.testing import Cluster
 from coordinator.runtime.api.limits import add_limit_metrics, current_limits
 from coordinator.runtime.api.metrics import Exposition
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(60)
 

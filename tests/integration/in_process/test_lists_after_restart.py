@@ -10,8 +10,8 @@ from coordinator.cli.root import run as cleancut
 from participant.agents.steps.interrupted import HARMLESS, MAY_ACT, is_resumable
 from participant.agents.steps.rules import WithSteps
 from participant.runtime.execution.steps.runner import StepRunner
-from tests.abrupt import AbruptParticipant
-from tests.waiting import until
+from tests.support.abrupt import AbruptParticipant
+from tests.support.waiting import until
 
 STEPS = {
     "plain": ((), {}),

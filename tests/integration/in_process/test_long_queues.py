@@ -12,7 +12,7 @@ from protocol.control.permits import Quota
 from protocol.epochs.sleeping_turns import SleepingTurn
 from tests.integration.in_process.test_limits import Go, Service, kind_with, named, running, send
 from tests.integration.in_process.test_quotas import change
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(120)
 

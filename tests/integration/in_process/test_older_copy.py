@@ -8,7 +8,7 @@ from protocol.control.alerts import LOST_INPUT
 from protocol.control.written import Written
 from protocol.system.folder import ORIGINAL_NAME
 from tests.integration.in_process.test_on_demand import CHARGED, Customer, Hosts, Note
-from tests.waiting import until
+from tests.support.waiting import until
 
 ANN = "customer/ann"
 

@@ -15,7 +15,7 @@ from protocol.offline.verify import verify_all
 from protocol.shards import SHARDS, shard_of
 from tests.integration.fleet import KEYS
 from tests.integration.in_process.test_handover import World
-from tests.waiting import until
+from tests.support.waiting import until
 
 NAMES = [f"customer/{number}@example.com" for number in range(24)]
 LOW = next(name for name in NAMES if shard_of(name) < SHARDS // 4)

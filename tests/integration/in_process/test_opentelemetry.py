@@ -11,7 +11,7 @@ import pytest
 
 from cleancut import Agent, Backoff, BlockingClient, Participant, Rejected, Retry, current, handler, report_usage
 from cleancut.testing import Cluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 AT_ONCE = Retry(attempts=2, backoff=Backoff(first=0, maximum=0))
 

@@ -25,7 +25,7 @@ from participant.testing import Cluster
 from protocol.errors import ConfigError, FencedError, RecoveryError, Unsavable
 from protocol.offline.reader import EpochReader
 from tests.integration.fleet import Fleet
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 class Order(msgspec.Struct, frozen=True):

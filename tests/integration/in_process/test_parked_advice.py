@@ -3,7 +3,7 @@
 import pytest
 
 from cleancut import Refused
-from tests.redeployed import BOOK, pay, redeployed
+from tests.support.redeployed import BOOK, pay, redeployed
 
 
 async def old(ctx, agent):

@@ -12,8 +12,8 @@ import pytest
 from coordinator.cli.root import run
 from participant import Agent, Backoff, Context, DeadLetter, Participant, Retry, handler
 from participant.effects.backend import MemoryEffects
-from tests.cli_cluster import ENVIRONMENT, ROOT
-from tests.waiting import until
+from tests.support.clusters.cli_cluster import ENVIRONMENT, ROOT
+from tests.support.waiting import until
 
 
 @dataclass

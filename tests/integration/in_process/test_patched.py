@@ -7,7 +7,7 @@ import pytest
 
 from cleancut import Agent, Backoff, BlockingContext, Context, LocalProtocolError, Retry, Say, handler
 from cleancut.testing import Cluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 class Shop:

@@ -12,7 +12,7 @@ from coordinator.ledger.commands import ChangeLimitCommand
 from coordinator.runtime.api.limits import current_limits
 from protocol.control.permits import Quota, checked_quota
 from tests.integration.in_process.test_limits import Go, Service, TooManyRequests, kind_with, named, running, send
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(120)
 

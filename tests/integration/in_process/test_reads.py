@@ -13,7 +13,7 @@ from participant.testing import Cluster
 from protocol.control.messages import Ingest
 from protocol.epochs.key_runs import owner_of
 from protocol.errors import UnknownAgent
-from tests.waiting import until
+from tests.support.waiting import until
 
 DONE = []
 

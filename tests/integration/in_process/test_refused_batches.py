@@ -8,7 +8,7 @@ import pytest
 
 from cleancut import Agent, ConfigError, Context, Participant, handler
 from cleancut.sinks import BatchRefused, FencingToken, FileSink, HttpSink, MemorySink, SinkError, SinkOutput, SqlSink
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @dataclass

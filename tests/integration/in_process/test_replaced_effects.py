@@ -6,7 +6,7 @@ import pytest
 
 from cleancut import DidNotHappen, Say, TakeRecorded
 from cleancut.sinks import MemorySink
-from tests.redeployed import BOOK, Payment, pay, redeployed
+from tests.support.redeployed import BOOK, Payment, pay, redeployed
 
 
 async def by_step(ctx, agent):

@@ -8,7 +8,7 @@ import pytest
 from cleancut import Agent, Context, handler
 from cleancut.testing import Cluster
 from participant.runtime.execution.replay import sequencer
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @dataclass

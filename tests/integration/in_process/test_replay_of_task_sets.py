@@ -10,7 +10,7 @@ import pytest
 
 from cleancut import Agent, DeadLetter, handler, value
 from cleancut.testing import Cluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @dataclass

@@ -9,10 +9,10 @@ from participant.testing import Cluster
 from protocol.epochs.digests import EPOCHS_PREFIX, manifest_key, snapshot_key
 from protocol.epochs.stored import read_manifest
 from protocol.offline.verify import verify_all, verify_epoch
-from tests.high_latency_store import DistantStore
 from tests.integration.in_process.test_scrub import DAMAGES, damage
 from tests.integration.in_process.test_small_epochs import Add, Book, Edit
-from tests.waiting import until
+from tests.support.fakes.high_latency_store import DistantStore
+from tests.support.waiting import until
 
 
 @pytest.fixture(autouse=True)

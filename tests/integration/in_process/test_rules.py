@@ -11,7 +11,7 @@ from cleancut.sinks import MemorySink
 from cleancut.testing import Cluster
 from protocol.epochs.stored import StoredEpoch
 from protocol.offline.work import _pending_work
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @dataclass(frozen=True)

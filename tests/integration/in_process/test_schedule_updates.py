@@ -15,8 +15,8 @@ from cleancut import Agent, Context, Participant, every, handler, value
 from cleancut.testing import Cluster
 from coordinator.cli.root import run
 from participant.runtime.persistence.epochs import writer
-from tests.doc_pages import ROOT
-from tests.waiting import until
+from tests.support.manual.doc_pages import ROOT
+from tests.support.waiting import until
 
 FRIDAY = datetime(2027, 3, 26, 12, tzinfo=UTC)
 WAYS = ["log", "log after an epoch", "rollback"]

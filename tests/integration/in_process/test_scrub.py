@@ -10,10 +10,10 @@ from protocol.epochs.walk import walk_epoch
 from protocol.limits import SCRUB_BYTES, SCRUB_REQUEST_BYTES
 from protocol.offline.verify import verify_epoch
 from protocol.storage import MemoryStore
-from tests.high_latency_store import DistantStore
 from tests.integration.in_process.test_sleep import ANN, BOB, Do, inn  # noqa: F401 - a fixture
 from tests.integration.in_process.test_small_epochs import Add, Book, Edit, Remind, library, written
-from tests.waiting import until
+from tests.support.fakes.high_latency_store import DistantStore
+from tests.support.waiting import until
 
 DAMAGES = {
     "flipped": lambda store, key, data: store.replace(key, data[:9] + bytes([data[9] ^ 1]) + data[10:]),

@@ -14,7 +14,7 @@ from protocol.errors import ConfigError, LocalProtocolError, Refused, StoreError
 from protocol.ids import cluster_name
 from protocol.storage.memory import MemoryStore
 from tests.integration.in_process.test_on_demand import Hosts
-from tests.waiting import until
+from tests.support.waiting import until
 
 ANN, BOB = "guest/ann@example.com", "guest/bob"
 

@@ -35,7 +35,7 @@ from protocol.ids import cluster_name
 from protocol.offline.work import work_in
 from tests.integration.in_process import test_workspaces
 from tests.integration.in_process.test_sleep import AwayStore, Do, Inn
-from tests.waiting import until
+from tests.support.waiting import until
 
 ANN, BOB, CY = "case/ann", "case/bob", "case/cy"
 RUNS, PAID = Counter(), Counter()

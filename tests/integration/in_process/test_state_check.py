@@ -17,7 +17,7 @@ from protocol.limits import MIB
 from protocol.offline.reader import EpochReader
 from protocol.restore.plan import AgentCode, restore_plan, saved_agents
 from protocol.shards import Shards
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @dataclasses.dataclass(frozen=True)

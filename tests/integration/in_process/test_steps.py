@@ -29,7 +29,7 @@ from participant.agents.failures.policies import Backoff
 from participant.effects.entries import State
 from participant.testing import Cluster
 from protocol.errors import LocalProtocolError, Refused, Unreachable, Unsavable
-from tests.waiting import until
+from tests.support.waiting import until
 
 FAST = Backoff(first=0, maximum=0)
 

@@ -42,8 +42,8 @@ from protocol.epochs.stored import read_snapshot
 from protocol.errors import FencedError, StoreError, Unreachable
 from protocol.outputs.output import FencingToken
 from protocol.system.files import FolderFiles
-from tests.logs_world import lose_steps
-from tests.waiting import until
+from tests.support.fakes.logs_world import lose_steps
+from tests.support.waiting import until
 
 FAST = Backoff(first=0, maximum=0)
 

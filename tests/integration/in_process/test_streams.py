@@ -24,7 +24,7 @@ from participant import (
 from participant.testing import Cluster
 from protocol.errors import LocalProtocolError, Unsavable
 from protocol.limits import STREAM_BYTES_MAX, STREAM_ITEM_BYTES_MAX
-from tests.waiting import until
+from tests.support.waiting import until
 
 RUNS = Counter()
 HELD = set()

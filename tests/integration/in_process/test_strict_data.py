@@ -32,7 +32,7 @@ from cleancut.testing import Cluster
 from coordinator.ledger import tasks
 from participant.sinks import http
 from protocol.errors import ConfigError, RecoveryError, Refused
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @message("Order")

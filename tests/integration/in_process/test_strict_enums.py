@@ -27,7 +27,7 @@ from cleancut import (
 )
 from cleancut.testing import Cluster
 from protocol.errors import Unsavable
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 class Color(enum.StrEnum):

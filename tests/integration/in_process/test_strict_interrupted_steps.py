@@ -7,7 +7,7 @@ import pytest
 
 from cleancut import Agent, Backoff, Retry, Say, handler, value
 from cleancut.testing import Cluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 ROWS = 600
 MIDDLE = 200

@@ -43,8 +43,8 @@ from protocol.control.messages import Inspected
 from protocol.errors import Unsavable
 from protocol.restore.leaving_out import InputExclusion
 from protocol.restore.plan import LaterInputs, RestorePlan
-from tests.redeployed import BOOK, pay
-from tests.waiting import until
+from tests.support.redeployed import BOOK, pay
+from tests.support.waiting import until
 
 
 class Color(enum.StrEnum):

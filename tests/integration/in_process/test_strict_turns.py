@@ -28,7 +28,7 @@ from participant.runtime.execution.steps.interrupted_questions import Interrupte
 from participant.state.warn_once import warn_once
 from protocol.limits import HELD_VALUES_MAX
 from protocol.settings import warn_ambiguous
-from tests.redeployed import BOOK, pay
+from tests.support.redeployed import BOOK, pay
 
 SCRIPTS = {}
 """The handler of each desk, by the desk's name."""

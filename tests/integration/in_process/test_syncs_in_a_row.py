@@ -9,7 +9,7 @@ from cleancut import Agent, Context, handler, value
 from participant.effects.backend import MemoryEffects
 from participant.runtime.persistence.disk import log as disk_log
 from tests.integration.fleet import Fleet
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 class Work(msgspec.Struct):

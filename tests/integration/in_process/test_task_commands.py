@@ -12,7 +12,7 @@ from protocol.advice import shell_words
 from tests.e2e.page_batch import Batch, Document, Start, Work
 from tests.integration.in_process.test_history import cleancut, folder  # noqa: F401 - fixtures
 from tests.integration.in_process.test_one_client import open_question
-from tests.waiting import until
+from tests.support.waiting import until
 
 # ruff: noqa: F811 - the tests take the imported fixtures
 

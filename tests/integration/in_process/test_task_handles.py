@@ -16,7 +16,7 @@ from participant.agents.steps.nested import hold_sends, release_sends
 from participant.runtime.persistence.epochs import writer
 from participant.testing import Cluster
 from protocol.errors import LocalProtocolError, Refused
-from tests.waiting import until
+from tests.support.waiting import until
 
 DOCS = 6
 

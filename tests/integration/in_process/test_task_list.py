@@ -13,9 +13,9 @@ from participant.clients import client
 from participant.runtime.execution import history as recording
 from protocol.errors import LimitExceeded
 from protocol.offline import tasks as task_queries
-from tests.cli_cluster import ENVIRONMENT, ROOT
 from tests.integration.in_process.test_history import cleancut, folder  # noqa: F401 - fixtures
-from tests.waiting import until
+from tests.support.clusters.cli_cluster import ENVIRONMENT, ROOT
+from tests.support.waiting import until
 
 # ruff: noqa: F811 - the fixtures above
 

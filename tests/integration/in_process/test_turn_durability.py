@@ -17,8 +17,8 @@ from participant.runtime.persistence.disk.folder import LocalFolder, WriterId
 from participant.sinks.memory import MemorySink
 from protocol.errors import ConfigError, FencedError
 from tests.integration.fleet import CLUSTER, SECRET, Fleet, end_abruptly
-from tests.logs_world import TURNS, damage
-from tests.waiting import until
+from tests.support.fakes.logs_world import TURNS, damage
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from protocol.system.files import FolderFiles
 from tests.integration.in_process.test_turn_durability import Turned, pay
-from tests.waiting import until
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -24,7 +24,7 @@ from participant.runtime.persistence.disk.turn_base import BASE_NAME, TurnBase, 
 from protocol.errors import RecoveryError, SnapshotError
 from protocol.restore.ancestry import Ancestry, Named
 from tests.integration.fleet import CLUSTER, KEYS, Fleet, end_abruptly
-from tests.waiting import until
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -25,8 +25,8 @@ from cleancut import (
 from participant.agents.undo.handlers import _CommandTurn
 from participant.agents.undo.stack import UndoStack
 from protocol.calls import UNDO_FIELD
-from tests.folders import read, write
-from tests.waiting import until
+from tests.support.folders import read, write
+from tests.support.waiting import until
 
 ANN, BOB, CY = "desk/ann", "desk/bob", "desk/cy"
 both = pytest.mark.parametrize("durability", ["epoch", "turn"])

@@ -22,8 +22,8 @@ from cleancut import (
     testing,
     workspace,
 )
-from tests.folders import shell
-from tests.waiting import until
+from tests.support.folders import shell
+from tests.support.waiting import until
 
 ANN = "payer/ann"
 Cluster = partial(testing.Cluster, local="local")

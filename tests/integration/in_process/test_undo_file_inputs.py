@@ -11,8 +11,8 @@ import pytest
 from cleancut import Agent, CallFailed, Context, DeadLetter, Say, current, current_workspace, handler, workspace
 from cleancut.adapters import once, tool_step
 from cleancut.testing import Cluster
-from tests.folders import shell
-from tests.waiting import until
+from tests.support.folders import shell
+from tests.support.waiting import until
 
 ANN = "builder/ann"
 CALLS = []

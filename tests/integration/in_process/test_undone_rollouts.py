@@ -6,7 +6,7 @@ from cleancut import CallFailed
 from cleancut.testing import Cluster
 from participant.agents.messaging.messages import MessageRegistry
 from protocol.limits import ROLLOUT_GRACE_NS
-from tests.mixed_versions_program import Forward, NewTill, NewTotals, OldTill, Refund, Voucher
+from tests.support.programs.mixed_versions_program import Forward, NewTill, NewTotals, OldTill, Refund, Voucher
 
 AFTER_GRACE = ROLLOUT_GRACE_NS / 1e9 + 1
 

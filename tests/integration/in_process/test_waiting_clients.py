@@ -13,7 +13,7 @@ from participant.runtime.api.calling import api_link, connectors
 from participant.runtime.api.calling.api_link import ApiLink, Endpoints
 from participant.runtime.base.backoff import Backoff
 from protocol.errors import Refused
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @asynccontextmanager

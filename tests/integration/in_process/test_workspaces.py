@@ -37,9 +37,9 @@ from protocol.offline.reader import EpochReader
 from protocol.storage.listing import list_sizes
 from protocol.trees import journal
 from protocol.trees.journal import Entangled, Journal
-from tests import generated_files
-from tests.folders import read, stored, write
-from tests.waiting import until
+from tests.support.folders import read, stored, write
+from tests.support.programs import generated_files
+from tests.support.waiting import until
 
 ANN = "coder/ann"
 

@@ -2,9 +2,9 @@ import os
 
 import pytest
 
-from tests.brokers import Kafka, kafka_cluster
-from tests.redis_server import RedisServer
-from tests.stream_shop import PAID
+from tests.support.programs.stream_shop import PAID
+from tests.support.servers.brokers import Kafka, kafka_cluster
+from tests.support.servers.redis_server import RedisServer
 
 
 @pytest.fixture(autouse=True)

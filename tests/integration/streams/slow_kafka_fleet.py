@@ -15,11 +15,11 @@ from contextlib import closing, contextmanager
 import pytest
 from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
 
-from tests.brokers import kafka_cluster
-from tests.cli_cluster import CliCluster
-from tests.databases import postgresql_server
-from tests.prerequisites import ROOT
-from tests.waiting import block_until
+from tests.support.clusters.cli_cluster import CliCluster
+from tests.support.prerequisites import ROOT
+from tests.support.servers.brokers import kafka_cluster
+from tests.support.servers.databases import postgresql_server
+from tests.support.waiting import block_until
 
 PARTITIONS = 6
 CUSTOMERS = 24

@@ -8,7 +8,7 @@ from cleancut.streams import Batch, Chunk, Cursor, MemorySource, Record, legacy
 from cleancut.streams.plans import Plan
 from cleancut.streams.readers import Skip
 from cleancut.testing import Cluster
-from tests.stream_shop import PAID, Account, Deposit, route, splits_of
+from tests.support.programs.stream_shop import PAID, Account, Deposit, route, splits_of
 
 
 class CompactedSource(MemorySource):

@@ -10,10 +10,10 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from cleancut.streams import PostgresInbox
-from tests.databases import postgresql_server
-from tests.prerequisites import ROOT
-from tests.stream_shop import Deposit, route, splits_of, until_booked, until_state, worker
-from tests.waiting import until
+from tests.support.prerequisites import ROOT
+from tests.support.programs.stream_shop import Deposit, route, splits_of, until_booked, until_state, worker
+from tests.support.servers.databases import postgresql_server
+from tests.support.waiting import until
 
 
 @pytest.fixture(scope="module")

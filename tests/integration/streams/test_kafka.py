@@ -15,9 +15,18 @@ from cleancut import Agent, ConfigError, Context, Participant, handler
 from cleancut.avro import AvroRecord
 from cleancut.streams import Batch, Cursor, KafkaSink, KafkaSource, RecordsGone, kafka_log, kafka_topic
 from simulations.processes.demo.ports import free_ports
-from tests.brokers import kafka_cluster
-from tests.stream_shop import PAID, Deposit, route, skip_deleted, splits_of, until_booked, until_state, worker
-from tests.waiting import until
+from tests.support.programs.stream_shop import (
+    PAID,
+    Deposit,
+    route,
+    skip_deleted,
+    splits_of,
+    until_booked,
+    until_state,
+    worker,
+)
+from tests.support.servers.brokers import kafka_cluster
+from tests.support.waiting import until
 
 START = Cursor(-1, -1)
 

@@ -15,8 +15,8 @@ from cleancut.sinks import BatchRefused, Expiry, FencingToken, OlderIncarnation,
 from cleancut.streams import KafkaSink, kafka_writer
 from cleancut.streams.kafka_writer import KafkaWriter
 from protocol.restore.ancestry import Ancestry
-from tests.brokers import kafka_cluster
-from tests.waiting import until
+from tests.support.servers.brokers import kafka_cluster
+from tests.support.waiting import until
 
 WRITER = FencingToken("a", 1, 1)
 

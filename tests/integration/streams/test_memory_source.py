@@ -12,7 +12,7 @@ from cleancut.streams.readers import Skip
 from cleancut.testing import Cluster
 from participant.machine.outbox import Outbox
 from participant.runtime.api.ingress import sources
-from tests.stream_shop import PAID, Account, Booked, Deposit, ListQueue, pay, route, splits_of
+from tests.support.programs.stream_shop import PAID, Account, Booked, Deposit, ListQueue, pay, route, splits_of
 
 both_modes = pytest.mark.parametrize("batch", [False, True])
 

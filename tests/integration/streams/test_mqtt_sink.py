@@ -9,9 +9,9 @@ from cleancut import Agent, Context, Participant, handler
 from cleancut.sinks import BatchRefused, FencingToken, SinkError, SinkOutput
 from cleancut.streams import MqttSink
 from simulations.processes.demo.ports import free_ports
-from tests.brokers import Server
-from tests.prerequisites import program
-from tests.waiting import until
+from tests.support.prerequisites import program
+from tests.support.servers.brokers import Server
+from tests.support.waiting import until
 
 
 @dataclass

@@ -11,9 +11,9 @@ from cleancut.sinks import FencingToken, SinkOutput
 from cleancut.streams import MqttSink, MqttSource, sessions
 from cleancut.streams.mqtt_source import _Subscription
 from participant.runtime.api.ingress.sources import Sources
-from tests.brokers import mosquitto
-from tests.stream_shop import Deposit, splits_of, until_booked, until_state, worker
-from tests.waiting import until
+from tests.support.programs.stream_shop import Deposit, splits_of, until_booked, until_state, worker
+from tests.support.servers.brokers import mosquitto
+from tests.support.waiting import until
 
 
 @pytest.fixture

@@ -16,12 +16,22 @@ from cleancut.sinks import MemorySink
 from cleancut.streams import MemorySource, PostgresInbox, QueueSource, Record
 from cleancut.testing import Cluster
 from protocol.keys import ClusterKeys, read_secret
-from tests.cli_cluster import ROOT, CliCluster
-from tests.databases import postgresql_server
 from tests.integration.streams.test_mqtt_streams import broker, publish  # noqa: F401 - a fixture
-from tests.stream_program import STREAMS
-from tests.stream_shop import PAID, Account, Deposit, ListQueue, route, splits_of, until_booked, until_state, worker
-from tests.waiting import until
+from tests.support.clusters.cli_cluster import ROOT, CliCluster
+from tests.support.programs.stream_program import STREAMS
+from tests.support.programs.stream_shop import (
+    PAID,
+    Account,
+    Deposit,
+    ListQueue,
+    route,
+    splits_of,
+    until_booked,
+    until_state,
+    worker,
+)
+from tests.support.servers.databases import postgresql_server
+from tests.support.waiting import until
 
 # ruff: noqa: F811 - a test takes the imported fixture
 
@@ -160,7 +170,7 @@ async def test_fleet_reads_all_sources_once_through_a_kill_and_a_scale_down(
 
         def start(name):
             own = {} if mode == "database" else {"id": name, "effects": redis_server.url}
-            command = [sys.executable, "-m", "tests.stream_program", json.dumps(servers | place | own)]
+            command = [sys.executable, "-m", "tests.support.programs.stream_program", json.dumps(servers | place | own)]
             cluster.run(name, command, until="ready")
 
         async def produce(numbers):

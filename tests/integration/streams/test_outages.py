@@ -9,7 +9,7 @@ import pytest
 from cleancut.sinks import MemorySink
 from cleancut.streams import MemorySource, Record
 from cleancut.testing import Cluster
-from tests.stream_shop import PAID, Account, ListQueue, route, splits_of
+from tests.support.programs.stream_shop import PAID, Account, ListQueue, route, splits_of
 
 
 def throw(error, cause=None):

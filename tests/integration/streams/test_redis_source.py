@@ -5,8 +5,8 @@ from redis import Redis
 
 from cleancut.streams import RedisSource
 from tests.integration.streams.test_operations import cleancut
-from tests.stream_shop import PAID, route, skip_deleted, until_booked, until_state, worker
-from tests.waiting import until
+from tests.support.programs.stream_shop import PAID, route, skip_deleted, until_booked, until_state, worker
+from tests.support.waiting import until
 
 
 @pytest.fixture

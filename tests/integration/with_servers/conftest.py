@@ -11,7 +11,7 @@ _schemas = itertools.count()
 
 @pytest.fixture(scope="session")
 def postgres():
-    from tests import databases
+    from tests.support.servers import databases
 
     with databases.postgresql_server() as running:
         yield running
@@ -29,7 +29,7 @@ def other_url(postgres):
 
 def _new_schema(postgres):
     """With TEST_DATABASE=role its URL is that of an ordinary role, and with TEST_DATABASE=pooler also of PgBouncer."""
-    from tests import databases
+    from tests.support.servers import databases
 
     schema, way = f"test{next(_schemas)}", os.environ.get("TEST_DATABASE")
     with postgres.connect() as connection:
@@ -47,7 +47,7 @@ def _new_schema(postgres):
 @pytest.fixture
 def workers(log_url, tmp_path):
     """Starts real workers in an empty schema."""
-    from tests.workers import Workers
+    from tests.support.clusters.workers import Workers
 
     with closing(Workers(log_url, tmp_path)) as started:
         yield started

@@ -4,7 +4,7 @@ import pytest
 
 from cleancut import Agent, Context, Say, handler, value
 from tests.integration.with_servers.test_erasure import ANN, PRIVATE, site  # noqa: F401 - a fixture
-from tests.waiting import until
+from tests.support.waiting import until
 
 # ruff: noqa: F811 - the imported fixture
 

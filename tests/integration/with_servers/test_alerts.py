@@ -13,8 +13,8 @@ from participant.agents.failures.policies import Backoff
 from participant.runtime.shared.alerts import retry_alerts
 from participant.testing import Cluster
 from tests.integration.with_servers.test_targets import Archive, Clerk, Forward, Note
-from tests.operator_world import shop
-from tests.waiting import until
+from tests.support.clusters.operator_world import shop
+from tests.support.waiting import until
 
 ERROR = "<b>down</b> \x1b[31m"
 

@@ -10,8 +10,8 @@ from participant.runtime.network.transports import mqtt
 from protocol.errors import ConfigError
 from tests.integration.broker import Broker
 from tests.integration.with_servers.test_transports import Network
-from tests.prerequisites import leave_out
-from tests.waiting import until
+from tests.support.prerequisites import leave_out
+from tests.support.waiting import until
 
 PLUGINS = sorted(Path("/usr/lib").glob("*/mosquitto_dynamic_security.so"))
 

@@ -20,7 +20,7 @@ from tests.integration.with_servers.test_erasure import (
     serve_customers,
     site,  # noqa: F401
 )
-from tests.waiting import until
+from tests.support.waiting import until
 
 # ruff: noqa: F811 - `site` is a fixture
 

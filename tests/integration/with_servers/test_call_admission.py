@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from tests.integration.in_process.test_calls import Price, Pricer, Quote
-from tests.operator_world import shop
+from tests.support.clusters.operator_world import shop
 
 POST = "/v1/agents/pricer/main/messages"
 

@@ -9,8 +9,8 @@ import pytest
 from participant import CallFailed
 from tests.integration.in_process.test_calls import Buyer, Link, Pass, Price, Pricer, Quote, Run
 from tests.integration.with_servers.test_alerts import cleancut
-from tests.operator_world import shop
-from tests.waiting import until
+from tests.support.clusters.operator_world import shop
+from tests.support.waiting import until
 
 POST = "/v1/agents/pricer/main/messages"
 

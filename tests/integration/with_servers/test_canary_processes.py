@@ -4,12 +4,12 @@ import itertools
 
 import pytest
 
-from tests.waiting import block_until
-from tests.worker_program import Add
+from tests.support.programs.worker_program import Add
+from tests.support.waiting import block_until
 
 
 def start_canary(workers, **settings):
-    (canary,) = workers.start(program="tests.canary_program", **settings)
+    (canary,) = workers.start(program="tests.support.programs.canary_program", **settings)
     block_until(lambda: workers.ledger.state.participants[canary.id].shards.count("counter"))
     return canary
 

@@ -8,8 +8,8 @@ from participant import CallCancelled
 from protocol.errors import Refused
 from tests.integration.in_process.test_cancel import Chat, Note, Work
 from tests.integration.with_servers.test_alerts import cleancut
-from tests.operator_world import shop
-from tests.waiting import until
+from tests.support.clusters.operator_world import shop
+from tests.support.waiting import until
 
 AGENT = "/v1/agents/chat/ann"
 

@@ -9,8 +9,6 @@ import pytest
 from participant import Agent, Context, Stop, handler, keyed, migration, value, workspace
 from participant.runtime.execution.sleep import waker
 from participant.sinks.memory import MemorySink
-from tests.folders import read
-from tests.generated_files import append
 from tests.integration.with_servers.test_recovery_workers import (  # noqa: F401 - short_leases is a fixture
     Guest,
     Order,
@@ -19,7 +17,9 @@ from tests.integration.with_servers.test_recovery_workers import (  # noqa: F401
     short_leases,
     vanish,
 )
-from tests.waiting import until
+from tests.support.folders import read
+from tests.support.programs.generated_files import append
+from tests.support.waiting import until
 
 
 @dataclass

@@ -16,7 +16,7 @@ from protocol.errors import ConfigError
 from tests.integration.coordinators import cluster
 from tests.integration.raft_process import group_configs, tls_files
 from tests.integration.with_servers.test_raft_network import Running
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 def ending(folder, name, days):

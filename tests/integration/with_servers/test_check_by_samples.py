@@ -14,8 +14,8 @@ from protocol.restore.damage import check_epoch
 from tests.integration.in_process.test_damaged_sleepers import damage
 from tests.integration.in_process.test_filed_sleepers import crowd, filed
 from tests.integration.in_process.test_sleep import ANN, Do, Guest, inn  # noqa: F401 - a fixture
-from tests.operator_world import shop
-from tests.waiting import until
+from tests.support.clusters.operator_world import shop
+from tests.support.waiting import until
 
 COUNT = 3 * SLEEPERS_FILED_AT + 10
 

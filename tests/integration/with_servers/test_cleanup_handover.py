@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from cleancut import Client
-from tests.cleanup_program import EFFECTS, ORDERS, STAGES, advance, booked
+from tests.support.programs.cleanup_program import EFFECTS, ORDERS, STAGES, advance, booked
 
 
 @pytest.mark.timeout(300)
@@ -17,7 +17,9 @@ def test_each_order_is_refunded_once(workers, tmp_path):
     questions = []
     previous = None
     for stage in STAGES:
-        (worker,) = workers.start(program="tests.cleanup_program", env={"BOOK": str(tmp_path / "book")})
+        (worker,) = workers.start(
+            program="tests.support.programs.cleanup_program", env={"BOOK": str(tmp_path / "book")}
+        )
         if previous is not None:
             assert previous.stop() == 0
         workers.wait_spread([worker])

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli_cluster import CliCluster
+from tests.support.clusters.cli_cluster import CliCluster
 
 pytestmark = pytest.mark.timeout(150)
 

@@ -25,13 +25,13 @@ from cleancut import (
     Unsavable,
 )
 from protocol.system.open_files import raise_limit
-from tests.cli_cluster import ROOT, CliCluster
-from tests.client_program import History, Refund, Say, Speak, Talker, TooLong, Utterance
-from tests.operator_world import Buyer, shop
-from tests.waiting import block_until, until
+from tests.support.clusters.cli_cluster import ROOT, CliCluster
+from tests.support.clusters.operator_world import Buyer, shop
+from tests.support.programs.client_program import History, Refund, Say, Speak, Talker, TooLong, Utterance
+from tests.support.waiting import block_until, until
 
 HELLO, WORLD = Utterance(1, "hello"), Utterance(2, "world")
-PROGRAM = [sys.executable, "-m", "tests.client_program"]
+PROGRAM = [sys.executable, "-m", "tests.support.programs.client_program"]
 
 
 @contextmanager

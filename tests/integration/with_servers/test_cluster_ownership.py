@@ -19,7 +19,7 @@ from protocol.storage import open_store
 from tests.integration.coordinators import CLUSTER, Cluster, Coordinator, cluster, free_ports
 from tests.integration.fleet import end_abruptly
 from tests.integration.with_servers.test_log_backends import Till, buy, sql
-from tests.waiting import until
+from tests.support.waiting import until
 
 TABLES = (
     "SELECT schemaname FROM pg_tables WHERE tablename = 'cleancut_logs' AND schemaname = ANY(current_schemas(false))"

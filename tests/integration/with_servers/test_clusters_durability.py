@@ -14,8 +14,8 @@ from participant.sinks.memory import MemorySink
 from protocol.errors import ConfigError, Refused
 from tests.integration.coordinators import CLUSTER
 from tests.integration.in_process.test_calls import Price, Pricer, Quote
-from tests.operator_world import shop
-from tests.waiting import until
+from tests.support.clusters.operator_world import shop
+from tests.support.waiting import until
 
 
 @pytest.fixture(autouse=True)

@@ -21,8 +21,8 @@ from protocol.postgres.receipts import Receipts
 from protocol.postgres.switchover import END_OF_RECOVERY, RECORD_HEADER, SHUTDOWN_CHECKPOINT, follows_shutdown
 from protocol.postgres.witness import Member
 from protocol.storage import open_store
-from tests import backups, databases
-from tests.backups import sql, thorough, url_of
+from tests.support.servers import backups, databases
+from tests.support.servers.backups import sql, thorough, url_of
 
 COPIED = "restored from a dump, or is a copy.*recover --database.*--copy"
 ROLL_CALL = "waiting for one to confirm"

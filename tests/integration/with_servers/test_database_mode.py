@@ -8,11 +8,11 @@ from contextlib import closing
 
 import pytest
 
-from tests import databases
-from tests.prerequisites import need_namespaces
-from tests.waiting import block_until
-from tests.worker_program import Add, Hold, Pass
-from tests.workers import SHORT_SILENCE, Workers
+from tests.support.clusters.workers import SHORT_SILENCE, Workers
+from tests.support.prerequisites import need_namespaces
+from tests.support.programs.worker_program import Add, Hold, Pass
+from tests.support.servers import databases
+from tests.support.waiting import block_until
 
 NAMES = [f"counter/{number}" for number in range(8)]
 
@@ -122,4 +122,4 @@ def test_each_worker_answers_with_what_was_just_done_at_another(workers):
 @pytest.mark.timeout(300)
 def test_workers_on_separate_hosts_find_each_other_and_an_unreachable_leader_steps_down(tmp_path):
     need_namespaces()
-    subprocess.run([sys.executable, "-m", "tests.separate_hosts", tmp_path], check=True)
+    subprocess.run([sys.executable, "-m", "tests.support.clusters.separate_hosts", tmp_path], check=True)

@@ -19,14 +19,14 @@ from coordinator.cli.root import run
 from protocol.advice import shell_words
 from protocol.errors import ConfigError, Refused
 from protocol.postgres.cluster import has_table
-from tests.desk_worker import Order
 from tests.e2e.test_page import Ui
-from tests.waiting import block_until
-from tests.workers import PATIENCE
+from tests.support.clusters.workers import PATIENCE
+from tests.support.programs.desk_worker import Order
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.timeout(400)
 
-DESK = "tests.desk_worker"
+DESK = "tests.support.programs.desk_worker"
 WAITING = {
     "task list": ["piano", "poison", "slow", "tea"],
     "agent list": ["piano", "poison", "slow", "tea"],

@@ -13,9 +13,9 @@ from cleancut.sinks import FileSink
 from participant.runtime.network.transports.websocket.transport import WebSocketTransport
 from protocol.postgres.cluster import create_cluster, read_cluster
 from protocol.postgres.pool import Pool
-from tests import databases
-from tests.waiting import until
-from tests.worker_program import Add, Counter, Pass
+from tests.support.programs.worker_program import Add, Counter, Pass
+from tests.support.servers import databases
+from tests.support.waiting import until
 
 UNUSED = "postgresql://team:hunter2@127.0.0.1/team"
 """Nothing connects to it."""

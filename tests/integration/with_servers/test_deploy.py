@@ -9,9 +9,9 @@ import msgspec
 
 from participant import Agent, Context, Participant, handler, keyed, migration, value
 from participant.sinks import MemorySink
-from tests.abrupt import AbruptParticipant
 from tests.integration.coordinators import CLUSTER, cluster
-from tests.waiting import until
+from tests.support.abrupt import AbruptParticipant
+from tests.support.waiting import until
 
 
 class Sale(msgspec.Struct, frozen=True):

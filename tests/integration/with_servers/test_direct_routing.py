@@ -11,11 +11,11 @@ from cleancut import Client
 from coordinator.runtime.api import at_host
 from participant.runtime.api.calling import api_link
 from simulations.processes.demo.ports import free_ports
-from tests.client_program import Say, Speak, Talker, Utterance
 from tests.integration.relay import Relay
 from tests.integration.with_servers.test_effect_leases import Ticket, hosts
-from tests.operator_world import shop
-from tests.waiting import until
+from tests.support.clusters.operator_world import shop
+from tests.support.programs.client_program import Say, Speak, Talker, Utterance
+from tests.support.waiting import until
 
 ANN = "/v1/agents/talker/ann"
 NOT_HERE = (421, "not-here")

@@ -15,16 +15,16 @@ from urllib.parse import urlsplit
 import psycopg
 import pytest
 
-from tests import backups, databases
-from tests.backups import thorough, url_of
-from tests.shop_program import TILLS, Order, Paid
-from tests.waiting import block_until
-from tests.workers import Workers
+from tests.support.clusters.workers import Workers
+from tests.support.programs.shop_program import TILLS, Order, Paid
+from tests.support.servers import backups, databases
+from tests.support.servers.backups import thorough, url_of
+from tests.support.waiting import block_until
 
 
 class Shop(Workers):
     def start(self, count=1, **settings):
-        return super().start(count, program="tests.shop_program", **settings)
+        return super().start(count, program="tests.support.programs.shop_program", **settings)
 
     def command(self, *words, code=0):
         done = subprocess.run(

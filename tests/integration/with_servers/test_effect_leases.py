@@ -19,9 +19,9 @@ from participant.machine import lease
 from participant.runtime.base.clock import LoopClock
 from participant.sinks.memory import MemorySink
 from protocol.errors import FencedError
-from tests.abrupt import AbruptParticipant
 from tests.integration.coordinators import CLUSTER, LinkProxy, cluster
-from tests.waiting import until
+from tests.support.abrupt import AbruptParticipant
+from tests.support.waiting import until
 
 LEASE_NS = 600_000_000
 

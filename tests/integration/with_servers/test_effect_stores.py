@@ -22,9 +22,9 @@ from participant.testing import Cluster
 from protocol.errors import ConfigError, Refused, StoreError, Unreachable
 from protocol.limits import REDIS_RESULT_BYTES_MAX
 from protocol.outputs.output import FencingToken
-from tests.abrupt import AbruptParticipant
 from tests.conformance.test_effect_backends import FENCE, LATER, entry
-from tests.redis_server import RedisServer
+from tests.support.abrupt import AbruptParticipant
+from tests.support.servers.redis_server import RedisServer
 
 
 class Charger(Agent, kind="charger"):

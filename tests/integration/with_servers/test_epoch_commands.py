@@ -10,9 +10,9 @@ import pytest
 
 from cleancut import BlockingClient, Participant
 from coordinator.cli.root import run
-from tests.desk_worker import Desk, Order
-from tests.waiting import block_until
-from tests.workers import PATIENCE
+from tests.support.clusters.workers import PATIENCE
+from tests.support.programs.desk_worker import Desk, Order
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -86,7 +86,7 @@ async def test_commands_read_a_running_and_a_stopped_folder(tmp_path, capsys, mo
 
 @pytest.mark.thorough
 def test_commands_read_a_database_with_and_without_a_worker(workers, tmp_path, capsys, monkeypatch):
-    (worker,) = workers.start(program="tests.desk_worker")
+    (worker,) = workers.start(program="tests.support.programs.desk_worker")
     monkeypatch.chdir(tmp_path)
     with BlockingClient(database=workers.url) as team:
         team.ingest("desk/ann", Order("piano"), timeout=PATIENCE)

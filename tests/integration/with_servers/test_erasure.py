@@ -24,10 +24,10 @@ from participant.runtime.persistence.ledgers import archiver
 from participant.runtime.persistence.ledgers.archive import Archive
 from participant.snapshots import filed, table
 from protocol.errors import StoreError
-from tests.erasure_program import Customer, charge, charges, gates, save
-from tests.operator_world import shop
-from tests.waiting import until
-from tests.workers import Worker
+from tests.support.clusters.operator_world import shop
+from tests.support.clusters.workers import Worker
+from tests.support.programs.erasure_program import Customer, charge, charges, gates, save
+from tests.support.waiting import until
 
 if sys.version_info < (3, 14):
     from backports import zstd
@@ -269,7 +269,13 @@ async def test_the_host_is_killed_during_an_erasure(site, durability, point, tmp
         monkeypatch.setattr("coordinator.cli.commands.agents.erase._ELECTION_SECONDS", 0)
     site.durability = durability
     home = {"database": site.url} if site.url else {"folder": str(site.folder)}
-    line = [sys.executable, "-m", "tests.erasure_program", point, json.dumps({**home, "durability": durability})]
+    line = [
+        sys.executable,
+        "-m",
+        "tests.support.programs.erasure_program",
+        point,
+        json.dumps({**home, "durability": durability}),
+    ]
     worker = Worker(line, tmp_path / "worker.log", {**os.environ, "TMPDIR": str(tmp_path)})
     site.stack.callback(worker.kill)
     worker.wait_member()

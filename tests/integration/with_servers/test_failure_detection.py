@@ -17,9 +17,9 @@ from coordinator.runtime.participants.probes import probe
 from protocol.limits import SILENCE_NS
 from simulations.processes.demo.ports import free_ports
 from tests.integration.relay import Relay
-from tests.waiting import block_until
-from tests.worker_program import Add, Pass, Where
-from tests.workers import PATIENCE, SHORT_SILENCE
+from tests.support.clusters.workers import PATIENCE, SHORT_SILENCE
+from tests.support.programs.worker_program import Add, Pass, Where
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.timeout(3 * PATIENCE)
 

@@ -8,7 +8,7 @@ from cleancut import Agent, Context, Say, handler
 from protocol.limits import NEIGHBOURS
 from simulations.processes.bench.local import LocalParticipants
 from tests.integration.with_servers.test_transports import Network
-from tests.operator_world import shop
+from tests.support.clusters.operator_world import shop
 
 COUNT = NEIGHBOURS + 3
 FIRST = "p0"

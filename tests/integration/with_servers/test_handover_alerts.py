@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from participant import Agent, handler, value
-from tests.abrupt import AbruptParticipant
 from tests.integration import coordinators
 from tests.integration.in_process.test_handover import Book, Note, WithoutMigration
-from tests.waiting import until
+from tests.support.abrupt import AbruptParticipant
+from tests.support.waiting import until
 
 
 async def test_operators_see_suspended_agents_and_posted_input_waits_for_them(tmp_path):

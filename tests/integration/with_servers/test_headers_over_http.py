@@ -6,7 +6,7 @@ import asyncio
 
 from cleancut import BlockingClient, Client
 from tests.integration.in_process.test_headers import GIVEN, PARENT, Look, Note, Relay
-from tests.operator_world import shop
+from tests.support.clusters.operator_world import shop
 
 MESSAGES = "/v1/agents/relay/a/messages?wait=20s"
 

@@ -10,8 +10,8 @@ import pytest
 
 from participant import Agent, Participant, value
 from protocol.keys import trust
-from tests.cli_cluster import CliCluster
-from tests.waiting import until
+from tests.support.clusters.cli_cluster import CliCluster
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(120)
 

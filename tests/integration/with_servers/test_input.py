@@ -13,9 +13,9 @@ from participant.logs.inputs import token_message_id
 from participant.sinks import MemorySink
 from participant.testing import Cluster
 from protocol.errors import LimitExceeded, Overloaded, Refused
-from tests.abrupt import AbruptParticipant
 from tests.integration.coordinators import CLUSTER, cluster
-from tests.waiting import until
+from tests.support.abrupt import AbruptParticipant
+from tests.support.waiting import until
 
 
 class Pay(msgspec.Struct, frozen=True):

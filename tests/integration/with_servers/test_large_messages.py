@@ -23,8 +23,8 @@ from protocol.channels.frames import FrameCodec
 from protocol.errors import SnapshotError
 from tests.integration.broker import Broker
 from tests.integration.with_servers.test_transports import CLUSTER, KEYS, Network
-from tests.operator_world import shop
-from tests.waiting import until
+from tests.support.clusters.operator_world import shop
+from tests.support.waiting import until
 
 PICTURE = random.Random(1).randbytes(16 << 20)
 

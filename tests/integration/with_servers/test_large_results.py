@@ -12,7 +12,7 @@ from participant.logs.compression import compressed, decompressed
 from participant.runtime.persistence.ledgers import archiver
 from simulations.processes.bench.programs.counter import Add
 from simulations.processes.bench.programs.large_results import RESULT_BYTES, Writer
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")

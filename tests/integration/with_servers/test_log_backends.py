@@ -24,9 +24,9 @@ from participant.runtime.persistence.postgres.database import Database
 from participant.runtime.persistence.postgres.folder import DatabaseFolder
 from protocol.errors import ConfigError, FencedError, SnapshotError, StoreError
 from simulations.processes.demo.cluster import LocalCluster
-from tests import databases
 from tests.integration.fleet import Fleet, end_abruptly
-from tests.waiting import until
+from tests.support.servers import databases
+from tests.support.waiting import until
 
 INPUTS, TURNS, EFFECTS = PartName
 PASSWORD = "hunter2"

@@ -11,7 +11,7 @@ from participant.runtime.persistence.ledgers.postgres_ledger import PostgresEffe
 from participant.runtime.persistence.postgres.database import _TAKE_OVER
 from protocol.errors import FencedError, StoreError
 from protocol.outputs.output import FencingToken
-from tests.waiting import until
+from tests.support.waiting import until
 
 RECORD = {PartName.INPUTS: RecordRun(1, 1, b"\x01")}
 

@@ -30,8 +30,8 @@ from tests.conformance.test_effect_backends import entry
 from tests.golden.test_three_logs import GOLDEN
 from tests.integration.fleet import Fleet, end_abruptly
 from tests.integration.with_servers.test_log_backends import PASSWORD, Buy, Till, buy, records, run, sql
-from tests.redis_server import RedisServer
-from tests.waiting import until
+from tests.support.servers.redis_server import RedisServer
+from tests.support.waiting import until
 
 
 class Desk(Till, kind="till"):

@@ -9,7 +9,7 @@ import pytest
 from coordinator.cli.root import run
 from participant import Agent, Context, Participant, handler, value
 from protocol.errors import ConfigError
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @dataclass

@@ -14,8 +14,8 @@ from coordinator.cli.root import run
 from participant import Agent, Context, DidNotHappen, handler
 from tests.integration.with_servers.test_log_backends import sql
 from tests.integration.with_servers.test_redis_failures import start, tell  # noqa: F401
-from tests.operator_world import shop
-from tests.waiting import until
+from tests.support.clusters.operator_world import shop
+from tests.support.waiting import until
 
 TABLES = ("logs", "records", "files", "ledgers", "steps")
 POLICY = {"durability": "turn", "kind": "manual", "recovery": "auto", "pause_ms": 0}

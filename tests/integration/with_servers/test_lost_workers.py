@@ -13,17 +13,17 @@ from cleancut import CallFailed, CallTimeout, Client, Context, Participant, hand
 from participant.sinks.file import FileSink
 from protocol.errors import ConfigError, FencedError, Overloaded
 from simulations.processes.demo.ports import free_ports
-from tests.troubled_worker import Counter, Crash, Desk, Draw, Wait
-from tests.waiting import block_until, until
-from tests.worker_program import Add, Pass, Where
-from tests.workers import PATIENCE, SHORT_SILENCE
+from tests.support.clusters.workers import PATIENCE, SHORT_SILENCE
+from tests.support.programs.troubled_worker import Counter, Crash, Desk, Draw, Wait
+from tests.support.programs.worker_program import Add, Pass, Where
+from tests.support.waiting import block_until, until
 
 pytestmark = pytest.mark.timeout(3 * PATIENCE)
 
 
 @pytest.fixture
 def start(workers):
-    return partial(workers.start, program="tests.troubled_worker")
+    return partial(workers.start, program="tests.support.programs.troubled_worker")
 
 
 def test_a_frozen_leader_is_replaced_and_joins_again_with_the_call_that_it_had(workers, start):

@@ -4,13 +4,13 @@ import itertools
 from concurrent.futures import ThreadPoolExecutor
 
 from cleancut import BlockingClient
-from tests.mixed_versions_program import Forward, Paid, PaidSince, PartialRefund, Voucher
-from tests.waiting import block_until
-from tests.worker_program import Where
+from tests.support.programs.mixed_versions_program import Forward, Paid, PaidSince, PartialRefund, Voucher
+from tests.support.programs.worker_program import Where
+from tests.support.waiting import block_until
 
 
 def start(workers, release):
-    (worker,) = workers.start(program="tests.mixed_versions_program", env={"RELEASE": release})
+    (worker,) = workers.start(program="tests.support.programs.mixed_versions_program", env={"RELEASE": release})
     return worker
 
 

@@ -13,10 +13,10 @@ from protocol.storage import open_store
 from simulations.commands.simulate import simulate as command
 from tests.integration.fleet import CLUSTER, Fleet
 from tests.integration.with_servers.test_log_backends import PASSWORD, sql
-from tests.redis_server import RedisServer
 from tests.simulation.moment_shop import WORLD
 from tests.simulation.test_sim_moments import Buy, Patient, answered
-from tests.waiting import until
+from tests.support.servers.redis_server import RedisServer
+from tests.support.waiting import until
 
 agents = [Patient]
 

@@ -33,14 +33,14 @@ from protocol.postgres.cluster import create_cluster
 from protocol.postgres.connection import Connection
 from protocol.storage import connect, open_store
 from simulations.processes.demo.ports import free_ports
-from tests.moving_program import Add, Buy
-from tests.redis_server import RedisServer, _die_with_parent
-from tests.s3_server import BUCKET, seaweedfs, variables
+from tests.support.programs.moving_program import Add, Buy
+from tests.support.servers.redis_server import RedisServer, _die_with_parent
+from tests.support.servers.s3_server import BUCKET, seaweedfs, variables
+from tests.support.waiting import block_until
 from tests.unit.coordinator.cli.conftest import cli  # noqa: F401
-from tests.waiting import block_until
 
 pytestmark = pytest.mark.timeout(400)
-PROGRAM = "tests.moving_program"
+PROGRAM = "tests.support.programs.moving_program"
 
 
 class Killed(BaseException):

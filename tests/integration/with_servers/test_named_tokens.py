@@ -19,10 +19,10 @@ from protocol.control.messages import Register, encode_control
 from protocol.epochs.digests import LEDGER_KEY
 from protocol.keys import ClusterKeys
 from protocol.tokens import DAY_MS, new_grant, token_of
-from tests.client_program import Refund, Say, Speak, Talker, Utterance
 from tests.integration.coordinators import CLUSTER, ScriptedParticipant
-from tests.operator_world import Ask, Buyer, shop
-from tests.waiting import until
+from tests.support.clusters.operator_world import Ask, Buyer, shop
+from tests.support.programs.client_program import Refund, Say, Speak, Talker, Utterance
+from tests.support.waiting import until
 
 ANN, BOB = "/v1/agents/talker/ann", "/v1/agents/talker/bob"
 WRONG_AGENT, WRONG_TOKEN = (403, "wrong-agent"), (401, "wrong-token")
@@ -336,7 +336,7 @@ async def test_the_audit_log_cannot_be_flooded_or_bypassed(tmp_path):
 
 @pytest.mark.parametrize("direct", [True, False])
 async def test_a_bound_client_serves_a_chat_with_edits_and_approvals(tmp_path, direct):
-    from tests.chat_desk import Desk, last_event, visitor
+    from tests.support.programs.chat_desk import Desk, last_event, visitor
 
     async with shop(tmp_path, durability="turn") as world:
         await world.join("p1", Buyer("x"), hosts=[Desk], durability="turn")

@@ -8,10 +8,10 @@ from urllib.parse import quote
 
 from coordinator.cli.root import run
 from participant import Agent, Context, Stop, handler, value
-from tests.abrupt import AbruptParticipant
 from tests.integration.coordinators import CLUSTER, cluster
 from tests.integration.with_servers.test_input import Pay, post
-from tests.waiting import until
+from tests.support.abrupt import AbruptParticipant
+from tests.support.waiting import until
 
 HARD = 'O\'Brien "$HOME" {x} [b]<i> \\ 50%2F?a=b&c+d#e'
 NAMES = ("ann+x@example.com", "Ann", "ann", "Zoë", "Zoe\u0308", "山田 太郎", "👩\u200d💻", "-1", "é" * 127, HARD)

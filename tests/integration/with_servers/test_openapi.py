@@ -10,9 +10,9 @@ import pytest
 
 from docs.generate.__main__ import OPENAPI
 from participant import DeadLetter
-from tests.cli_cluster import ROOT
-from tests.operator_world import Ask, Buyer, Order, shop
-from tests.waiting import until
+from tests.support.clusters.cli_cluster import ROOT
+from tests.support.clusters.operator_world import Ask, Buyer, Order, shop
+from tests.support.waiting import until
 
 
 class Careless(Buyer, kind="careless"):
@@ -64,7 +64,7 @@ async def test_each_route_answers_as_the_document_says(tmp_path):
         token = world.made.keys.token("operator")
         ended = await asyncio.to_thread(
             subprocess.run,
-            [sys.executable, ROOT / "tests" / "api_requests.py"],
+            [sys.executable, ROOT / "tests/support/clusters/api_requests.py"],
             input=json.dumps([world.made.c1.url, token, document, there]),
             env=os.environ | {"PYTHONHASHSEED": "0", "PYTHONSAFEPATH": "1", "NO_PROXY": "*"},
             cwd=tmp_path,

@@ -14,9 +14,9 @@ from participant import Happened, StepUndecided
 from participant.runtime.execution.steps.attempts import StepCaller
 from participant.runtime.execution.steps.runner import StepRunner
 from tests.integration.coordinators import ScriptedParticipant
-from tests.operator_world import Ask, Buyer, Order, shop
-from tests.redis_server import RedisServer
-from tests.waiting import until
+from tests.support.clusters.operator_world import Ask, Buyer, Order, shop
+from tests.support.servers.redis_server import RedisServer
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(120)
 

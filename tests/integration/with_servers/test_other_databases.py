@@ -14,7 +14,7 @@ from protocol.errors import ConfigError, StoreError
 from protocol.outputs.output import FencingToken
 from tests.conformance.test_effect_backends import entry
 from tests.integration.with_servers.test_log_backends import sql
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.fixture

@@ -35,9 +35,9 @@ from participant.runtime.workspaces import attribution, note
 from participant.runtime.workspaces.checkout import Checkout
 from participant.runtime.workspaces.folder import Folder
 from protocol.storage.listing import list_sizes
-from tests.folders import read, shell, write
-from tests.prerequisites import program
-from tests.waiting import until
+from tests.support.folders import read, shell, write
+from tests.support.prerequisites import program
+from tests.support.waiting import until
 
 ANN = "coder/ann"
 REPOSITORY = "git init -qb main --template=; echo old > a; git add .; git commit -qm first"

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.prerequisites import ROOT, need_namespaces
+from tests.support.prerequisites import ROOT, need_namespaces
 
 PROGRAM = """
 import asyncio, json, sys

@@ -15,8 +15,8 @@ from protocol.errors import ConfigError, StoreError
 from protocol.postgres.cluster import TABLES, create_cluster, read_cluster
 from protocol.postgres.pool import Pool
 from protocol.storage import open_store
-from tests import backups, databases
 from tests.integration.with_servers.test_dumps import Shop, order
+from tests.support.servers import backups, databases
 
 
 class Site:

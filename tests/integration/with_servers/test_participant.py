@@ -36,7 +36,7 @@ from protocol.keys import ClusterKeys
 from protocol.storage import open_store
 from tests.integration.broker import Broker
 from tests.integration.fleet import CLUSTER, KEYS, SECRET, Fleet, Holder, Token
-from tests.waiting import until
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -17,10 +17,10 @@ from protocol.control.same_version import REMEDY, other_version
 from protocol.errors import ConfigError, FencedError, Refused
 from protocol.offline.reader import EpochReader
 from protocol.storage import open_store
-from tests.abrupt import AbruptParticipant
 from tests.integration.coordinators import CLUSTER, cluster
 from tests.integration.fleet import Holder, Token
-from tests.waiting import until
+from tests.support.abrupt import AbruptParticipant
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -4,7 +4,7 @@ import asyncio
 import sys
 
 from tests.integration.coordinators import CLUSTER, cluster
-from tests.prerequisites import ROOT
+from tests.support.prerequisites import ROOT
 
 PROGRAM = """
 import asyncio, sys

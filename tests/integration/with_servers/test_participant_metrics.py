@@ -12,8 +12,8 @@ from coordinator.runtime.api import at_host
 from participant.runtime.shared import revocations
 from protocol.keys import ClusterKeys, read_secret
 from protocol.limits import METRIC_NAMES_MAX
-from tests.operator_world import shop
-from tests.waiting import until
+from tests.support.clusters.operator_world import shop
+from tests.support.waiting import until
 
 PREFIX = "cleancut_participant_"
 

@@ -11,10 +11,10 @@ from urllib.parse import urlsplit
 import pytest
 
 from coordinator.runtime.http import plain_posts
-from tests.client_program import Say, Talker
 from tests.integration.with_servers.test_direct_routing import ANN, client, say, send, until_direct, url_of
-from tests.operator_world import shop
-from tests.waiting import until
+from tests.support.clusters.operator_world import shop
+from tests.support.programs.client_program import Say, Talker
+from tests.support.waiting import until
 
 CALL = f"{ANN}/messages?wait=60s"
 

@@ -30,7 +30,7 @@ from tests.integration.in_process.test_dry_run import coordinator_that_knows_of_
 from tests.integration.in_process.test_on_demand import CHARGED, NAMES, Hosts, Note
 from tests.integration.in_process.test_syncs_in_a_row import Disks, Work, syncs_for
 from tests.integration.with_servers.test_log_backends import sql
-from tests.waiting import until
+from tests.support.waiting import until
 
 BESIDE = FencingToken("p2", 1, 7)
 

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 from cleancut import Agent, Context, Participant, handler
 from simulations.processes.demo.ports import free_ports
-from tests.cli_cluster import CliCluster
-from tests.waiting import until
+from tests.support.clusters.cli_cluster import CliCluster
+from tests.support.waiting import until
 
 
 @dataclass(frozen=True)

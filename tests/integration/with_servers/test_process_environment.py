@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.prerequisites import ROOT
+from tests.support.prerequisites import ROOT
 
 FEW_FILES = """
 import asyncio, contextlib, logging, os, resource, socket

@@ -25,14 +25,14 @@ from participant.runtime.network.connection.watchdog import notify
 from protocol.control.messages import RegisterRefused, encode_control
 from protocol.ids import coordinator_id
 from simulations.processes.demo.ports import free_ports
-from tests.abrupt import AbruptParticipant
-from tests.cli_cluster import COMMAND
-from tests.doc_pages import ROOT, blocks
 from tests.integration.coordinators import CLUSTER, Cluster, LinkProxy, cluster
 from tests.integration.in_process.test_websocket import theirs
 from tests.integration.with_servers.test_participant_coordinators import DeadDialer, Sink
-from tests.prerequisites import program
-from tests.waiting import until
+from tests.support.abrupt import AbruptParticipant
+from tests.support.clusters.cli_cluster import COMMAND
+from tests.support.manual.doc_pages import ROOT, blocks
+from tests.support.prerequisites import program
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(180)
 PAGE = ROOT / "docs/reference/services.md"

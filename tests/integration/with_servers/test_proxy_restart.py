@@ -3,12 +3,12 @@
 import asyncio
 from contextlib import AsyncExitStack
 
-from tests.abrupt import AbruptParticipant
 from tests.integration.broker import Broker
 from tests.integration.coordinators import CLUSTER, cluster
 from tests.integration.relay import Relay
 from tests.integration.with_servers.test_targets import Archive
-from tests.waiting import until
+from tests.support.abrupt import AbruptParticipant
+from tests.support.waiting import until
 
 OUTAGE_SECONDS = 3
 

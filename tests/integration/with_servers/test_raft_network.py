@@ -24,7 +24,7 @@ from protocol.errors import ConfigError, LimitExceeded, Refused, StoreError, Unr
 from protocol.limits import COMMAND_BYTES_MAX, RAFT_UNKNOWN_CONNECTIONS_MAX
 from simulations.processes.demo.ports import free_ports
 from tests.integration.raft_process import Ledger, group_configs, tls_files
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 class Running:

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from tests.integration.raft_process import RaftProcess, RaftProcesses, raft_processes
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(120)
 

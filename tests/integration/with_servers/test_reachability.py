@@ -13,8 +13,8 @@ from simulations.processes.demo.ports import free_ports
 from tests.integration.broker import Broker
 from tests.integration.relay import Relay
 from tests.integration.with_servers.test_alerts import cleancut
-from tests.operator_world import shop
-from tests.waiting import until
+from tests.support.clusters.operator_world import shop
+from tests.support.waiting import until
 
 CLERKS = [f"clerk/{number}" for number in range(12)]
 

@@ -8,8 +8,8 @@ from participant import CallFailed, CallTimeout
 from participant.runtime.api.ingress import reads
 from protocol.epochs.key_runs import owner_of
 from tests.integration.in_process.test_reads import EMPTY, History, Say, Talk, TooLong
-from tests.operator_world import shop
-from tests.waiting import until
+from tests.support.clusters.operator_world import shop
+from tests.support.waiting import until
 
 MESSAGES = "/v1/agents/talk/ann/messages?wait=20s"
 

@@ -23,7 +23,7 @@ from protocol.keys import ClusterKeys
 from protocol.separate_keys import secret_file
 from tests.integration.coordinators import CLUSTER, Cluster, LinkProxy
 from tests.integration.with_servers.test_log_backends import sql
-from tests.waiting import until
+from tests.support.waiting import until
 
 LEASE_NS = 600_000_000
 

@@ -19,7 +19,7 @@ from protocol.ids import coordinator_id
 from protocol.outputs.output import FencingToken
 from simulations.processes.demo.ports import free_ports
 from tests.conformance.test_effect_backends import FENCE, LATER, entry
-from tests.redis_server import RedisServer
+from tests.support.servers.redis_server import RedisServer
 
 OTHER = FencingToken("p2", 1, 2)
 

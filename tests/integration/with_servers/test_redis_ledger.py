@@ -11,8 +11,8 @@ from participant.runtime.persistence.ledgers.redis_ledger import RedisEffects
 from tests.conformance.test_effect_backends import *  # noqa: F403 - all of its tests, with the `reopen` below
 from tests.conformance.test_effect_backends import FENCE, NEWER, entry
 from tests.integration.in_process.test_on_demand import CHARGED, NAMES, Hosts, Note
-from tests.redis_server import RedisServer
-from tests.waiting import until
+from tests.support.servers.redis_server import RedisServer
+from tests.support.waiting import until
 
 
 @pytest.fixture(scope="module")

@@ -5,9 +5,9 @@ from msgspec import Struct
 
 from cleancut import Agent, Say, handler, message, workflow
 from cleancut.testing import Cluster
-from tests.operator_world import shop
-from tests.worker_program import Add, Counter
-from tests.workers import PATIENCE
+from tests.support.clusters.operator_world import shop
+from tests.support.clusters.workers import PATIENCE
+from tests.support.programs.worker_program import Add, Counter
 
 REFUSAL = "the new kind tally seems to replace counter, and its agents would start empty"
 
@@ -136,7 +136,7 @@ async def test_a_test_cluster_needs_no_declaration():
 @pytest.mark.parametrize("old_worker", ["running", "stopped", "killed"])
 def test_a_worker_with_a_database_exits_with_remedies_that_work(workers, old_worker):
     def start(names, **settings):
-        return workers.start(program="tests.renamed_worker", names=names, **settings)[0]
+        return workers.start(program="tests.support.programs.renamed_worker", names=names, **settings)[0]
 
     old = start({"kind": "counter"})
     assert old.call("counter/ann", Add()) == 1

@@ -11,10 +11,10 @@ import msgspec
 
 from participant import Agent, Context, handler, keyed, migration, value
 from participant.sinks import MemorySink
-from tests.cli_cluster import ENVIRONMENT, ROOT
 from tests.integration.coordinators import cluster
 from tests.integration.with_servers.test_deploy import connected, running
-from tests.waiting import until
+from tests.support.clusters.cli_cluster import ENVIRONMENT, ROOT
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -4,8 +4,8 @@ import pytest
 
 from participant.runtime.workspaces.folder import Folder
 from protocol.trees.revert import Change, revert_safely
-from tests.folders import Blobs, shell
-from tests.prerequisites import program
+from tests.support.folders import Blobs, shell
+from tests.support.prerequisites import program
 
 ORIGIN = """git init -qb main --template= origin; cd origin; echo a > a; echo b > b; git add .; git commit -qm first
     git clone -q --template= . ../work

@@ -24,8 +24,8 @@ from protocol.limits import NEIGHBOURS
 from protocol.members import Member
 from tests.integration.broker import Broker
 from tests.integration.relay import Relay
-from tests.prerequisites import program
-from tests.waiting import until
+from tests.support.prerequisites import program
+from tests.support.waiting import until
 
 CODEC = FrameCodec("shop", ClusterKeys.from_secret(bytes(range(32))))
 CANARY = b"canary7f3a9c"

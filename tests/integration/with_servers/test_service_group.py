@@ -14,7 +14,7 @@ from protocol.epochs.digests import manifest_key
 from protocol.ids import ClusterName
 from protocol.storage import open_store
 from tests.integration.coordinators import CLUSTER, ScriptedParticipant, cluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 def manifests(running) -> list[str]:

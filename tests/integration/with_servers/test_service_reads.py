@@ -9,7 +9,7 @@ import signal
 import pytest
 
 from tests.integration.coordinators import ScriptedParticipant, cluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 READS = ("/v1/status", "/v1/participants", "/v1/topology", "/v1/epochs", "/v1/epochs/1", "/v1/epochs/1/why")
 MORE_READS = ("/v1/epochs/latest/manifest", "/v1/epochs/1/agents", "/v1/policy", "/v1/events")

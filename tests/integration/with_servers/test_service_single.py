@@ -22,7 +22,7 @@ from protocol.epochs.manifest import IncomingCut
 from protocol.ids import ClusterName
 from protocol.storage import open_store
 from tests.integration.coordinators import CLUSTER, ScriptedParticipant, cluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 def stored_manifest(running, epoch):

@@ -14,8 +14,8 @@ from protocol.epochs.documents import encode_local_snapshot
 from protocol.epochs.manifest import AgentSnapshot, ChunkRef, FieldRef
 from protocol.epochs.packs import PackBuilder
 from tests.integration.coordinators import CLUSTER, ScriptedParticipant, cluster
-from tests.prerequisites import small_disk
-from tests.waiting import until
+from tests.support.prerequisites import small_disk
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -4,11 +4,11 @@ import signal
 from contextlib import asynccontextmanager
 
 from participant.runtime.network.connection import silence
-from tests.abrupt import AbruptParticipant
 from tests.integration.coordinators import CLUSTER, cluster
 from tests.integration.relay import Relay
 from tests.integration.with_servers.test_targets import Archive
-from tests.waiting import until
+from tests.support.abrupt import AbruptParticipant
+from tests.support.waiting import until
 
 
 @asynccontextmanager

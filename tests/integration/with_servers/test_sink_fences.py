@@ -15,7 +15,7 @@ from protocol.outputs.output import FencingToken
 from protocol.storage import ensure_format
 from tests.integration.coordinators import CLUSTER, ScriptedParticipant, cluster
 from tests.integration.in_process.test_sinks import WRITER, Service, lines, output, serving, sql_sink
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 async def test_a_file_sink_refuses_a_zombie_once_its_coordinator_has_raised_the_fence(tmp_path):

@@ -21,9 +21,9 @@ from participant.sinks import FencingToken, FileSink, HttpSink, Outcome, SinkErr
 from participant.sinks.expiry import Expiry
 from protocol.errors import ConfigError, FencedError
 from protocol.restore.ancestry import Ancestry
-from tests import databases
-from tests.operator_world import shop
-from tests.waiting import until
+from tests.support.clusters.operator_world import shop
+from tests.support.servers import databases
+from tests.support.waiting import until
 
 WRITER = FencingToken("p1", 1, 1)
 LONG = "k" * 63 + "/" + "安".ljust(252, "n")

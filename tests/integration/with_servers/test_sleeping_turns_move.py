@@ -6,7 +6,7 @@ from protocol.errors import Refused
 from tests.integration.in_process.test_on_demand import Hosts
 from tests.integration.in_process.test_sleeping_turns import PAID, RUNS, Case, Do
 from tests.integration.with_servers.test_moment_ledgers import redis  # noqa: F401 - a fixture
-from tests.waiting import until
+from tests.support.waiting import until
 
 NAMES = [f"case/{number}" for number in range(8)]
 

@@ -23,7 +23,7 @@ from protocol.epochs.walk import walk_epoch
 from protocol.errors import Refused
 from protocol.storage import open_store
 from tests.integration.fleet import CLUSTER, Fleet, Holder, Token
-from tests.waiting import until
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from coordinator.runtime.embedded.in_memory import InMemoryCoordinator

@@ -5,8 +5,8 @@ import json
 import signal
 
 from tests.integration.in_process.test_streams import HELD, RUNS, Tell, Teller, Word, fresh, gathered
-from tests.operator_world import shop
-from tests.waiting import until
+from tests.support.clusters.operator_world import shop
+from tests.support.waiting import until
 
 __all__ = ["fresh"]
 

@@ -7,15 +7,15 @@ import sys
 import pytest
 
 from protocol.errors import Refused
-from tests.operator_world import CLUSTER, shop
-from tests.troubled_worker import Counter
-from tests.worker_program import Add
+from tests.support.clusters.operator_world import CLUSTER, shop
+from tests.support.programs.troubled_worker import Counter
+from tests.support.programs.worker_program import Add
 
 POISONED = """
 import asyncio, json, sys
 from cleancut import Participant
-from tests.troubled_worker import Crash, Desk
-from tests.waiting import until
+from tests.support.programs.troubled_worker import Crash, Desk
+from tests.support.waiting import until
 
 async def main():
     async with Participant(Desk("main"), id="p1", durability="turn", strict=True, **json.loads(sys.argv[1])) as team:

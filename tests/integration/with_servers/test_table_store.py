@@ -17,7 +17,7 @@ from protocol.postgres.connection import Connection
 from protocol.storage import clusters_in, connect, ensure_format, open_store, table
 from protocol.storage.conformance import CHECKS
 from protocol.storage.urls import folder_of, shown
-from tests import databases
+from tests.support.servers import databases
 
 
 @pytest.fixture

@@ -14,10 +14,10 @@ from cleancut import Agent, Context, Participant, handler, value
 from coordinator.cli.root import run
 from protocol.limits import MIB
 from protocol.storage import connect, table
-from tests import databases
-from tests.waiting import block_until
-from tests.worker_program import Add, serve
-from tests.workers import Workers
+from tests.support.clusters.workers import Workers
+from tests.support.programs.worker_program import Add, serve
+from tests.support.servers import databases
+from tests.support.waiting import block_until
 
 _ROUNDS, _EPOCHS = 12, 10
 _DEAD = """

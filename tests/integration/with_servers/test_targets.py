@@ -12,8 +12,8 @@ from participant import Agent, Context, DeadLetter, Retry, Stop, handler, value
 from participant.agents.failures.policies import Backoff
 from participant.testing import Cluster
 from protocol.errors import IllegalName, Overloaded, Refused
-from tests.operator_world import shop
-from tests.waiting import until
+from tests.support.clusters.operator_world import shop
+from tests.support.waiting import until
 
 T = TypeVar("T")
 

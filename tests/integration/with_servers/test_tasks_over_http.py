@@ -11,8 +11,8 @@ from coordinator.runtime.tasks.service import TaskService
 from participant.runtime.api.calling import task_handle
 from tests.integration.in_process.test_task_handles import DOCS, Batch, Boss, Doc, Job, world
 from tests.integration.with_servers.test_named_tokens import WRONG_AGENT, issue, send
-from tests.operator_world import shop
-from tests.waiting import until
+from tests.support.clusters.operator_world import shop
+from tests.support.waiting import until
 
 HOSTS = [Batch, Doc, Boss]
 

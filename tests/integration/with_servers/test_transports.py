@@ -26,7 +26,7 @@ from protocol.ids import ChannelId, cluster_name, participant_id
 from protocol.keys import ClusterKeys
 from protocol.limits import FRAME_BYTES_MAX, SEND_BUFFER_BYTES
 from tests.integration.broker import Broker
-from tests.waiting import until
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable

@@ -8,7 +8,6 @@ import msgspec
 import pytest
 
 from participant import Agent, Context, handler, value, workspace
-from tests.generated_files import append
 from tests.integration.with_servers.test_carried_agents import Count, StuckSink, take_epoch
 from tests.integration.with_servers.test_recovery_workers import (  # noqa: F401 - short_leases is a fixture
     Order,
@@ -17,7 +16,8 @@ from tests.integration.with_servers.test_recovery_workers import (  # noqa: F401
     short_leases,
     vanish,
 )
-from tests.waiting import until
+from tests.support.programs.generated_files import append
+from tests.support.waiting import until
 
 ANN = "tab/ann"
 OldTag = msgspec.defstruct("Tag", [], frozen=True)

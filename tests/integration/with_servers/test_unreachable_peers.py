@@ -8,8 +8,8 @@ from tests.integration.broker import Broker
 from tests.integration.relay import Relay
 from tests.integration.with_servers.test_alerts import cleancut, metrics, told
 from tests.integration.with_servers.test_targets import Archive
-from tests.operator_world import shop
-from tests.waiting import until
+from tests.support.clusters.operator_world import shop
+from tests.support.waiting import until
 
 
 async def listed(world, count):

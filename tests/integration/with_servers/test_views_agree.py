@@ -11,10 +11,10 @@ import pytest
 
 from participant import Agent, Context, keyed, value
 from protocol.keys import ClusterKeys, read_secret
-from tests.abrupt import AbruptParticipant
 from tests.integration.coordinators import CLUSTER, ScriptedParticipant, cluster
 from tests.integration.with_servers.test_alerts import cleancut, metrics
-from tests.waiting import until
+from tests.support.abrupt import AbruptParticipant
+from tests.support.waiting import until
 
 
 async def committed(made, at):

@@ -13,10 +13,10 @@ import pytest
 
 from cleancut import AnswerResult, BlockingClient, Client, ConfigError, Participant, Refused
 from protocol.keys import ClusterKeys, read_secret
-from tests.cli_cluster import ROOT
-from tests.client_program import History, Refund, Say, Talker, Utterance
 from tests.integration.coordinators import CLUSTER, cluster
-from tests.waiting import until
+from tests.support.clusters.cli_cluster import ROOT
+from tests.support.programs.client_program import History, Refund, Say, Talker, Utterance
+from tests.support.waiting import until
 
 GUNICORN = ("gunicorn", "--no-control-socket", "--timeout", "120", "--workers", "2", "--bind", "fd://{}")
 SERVERS = {
@@ -31,10 +31,10 @@ SERVERS = {
         "120",
         "--fd",
         "{}",
-        "tests.web_apps:asgi",
+        "tests.support.programs.web_apps:asgi",
     ),
-    "flask": (*GUNICORN, "--preload", "--threads", "4", "tests.web_apps:with_flask()"),
-    "django": (*GUNICORN, "tests.web_apps:with_django()"),
+    "flask": (*GUNICORN, "--preload", "--threads", "4", "tests.support.programs.web_apps:with_flask()"),
+    "django": (*GUNICORN, "tests.support.programs.web_apps:with_django()"),
 }
 
 
@@ -70,7 +70,7 @@ async def test_the_workers_of_a_web_server_outlive_a_restart_of_the_program(tmp_
 
 
 async def run_program(name, argument):
-    command = [sys.executable, "-m", f"tests.{name}", str(argument)]
+    command = [sys.executable, "-m", f"tests.support.programs.{name}", str(argument)]
     ended = await asyncio.to_thread(subprocess.run, command, cwd=ROOT, capture_output=True, text=True, timeout=100)
     assert (ended.returncode, "Traceback" in ended.stderr) == (0, False), ended.stderr
 

@@ -6,7 +6,7 @@ from cleancut import Agent, Client, Context, Participant, Say, handler
 from coordinator.cli.arguments.id_prefixes import awaited_participants
 from coordinator.ledger import catalogs
 from protocol.errors import Refused
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 class Refund(Agent, kind="refund"):

@@ -21,7 +21,6 @@ from participant.runtime.execution.steps.gate import Drain
 from participant.runtime.workspaces import service
 from participant.runtime.workspaces.folder import Folder
 from participant.runtime.workspaces.manager import WorkspaceManager
-from tests.folders import read, shell, stored, write
 from tests.integration.in_process.test_workspaces import saved
 from tests.integration.with_servers.test_outside_edits import (
     ANN,
@@ -37,7 +36,8 @@ from tests.integration.with_servers.test_outside_edits import (
     start,
     until_paused,
 )
-from tests.waiting import until
+from tests.support.folders import read, shell, stored, write
+from tests.support.waiting import until
 
 
 async def retrievable(team, caplog, path):

@@ -5,10 +5,10 @@ import shutil
 import pytest
 
 from participant import Context, handler, workspace
-from tests.folders import read
-from tests.generated_files import append
 from tests.integration.with_servers.test_recovery_workers import Guest, Order, open_shop, short_leases, vanish  # noqa: F401
-from tests.waiting import until
+from tests.support.folders import read
+from tests.support.programs.generated_files import append
+from tests.support.waiting import until
 
 
 class Writer(Guest, kind="guest"):

@@ -5,7 +5,7 @@ import subprocess
 import sys
 
 from simulations.processes.demo import ports
-from tests.prerequisites import ROOT
+from tests.support.prerequisites import ROOT
 
 
 def test_another_process_that_searches_at_the_same_place_gets_none_of_our_ports():

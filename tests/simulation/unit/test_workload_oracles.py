@@ -12,7 +12,7 @@ from simulations.oracles.stored.growth import OVERLAYS, Part, check_growth
 from simulations.workloads.external.tools import Effects, Position
 from simulations.workloads.pipeline import MAGIC, Parcel, Sink, padding_of
 from simulations.world.violations import Violation
-from tests.agents_world import AgentWorld
+from tests.support.fakes.agents_world import AgentWorld
 
 # --- transcripts
 # ----------------------------------------------------------------------------------------------------------

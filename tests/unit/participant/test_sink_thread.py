@@ -5,7 +5,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 from participant.sinks.threads import OwnThread
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 async def test_a_call_after_close_waits_for_the_call_that_still_runs(monkeypatch):

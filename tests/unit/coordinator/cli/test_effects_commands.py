@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from coordinator.cli.sources import client
-from tests.operator_world import log_turns
+from tests.support.clusters.operator_world import log_turns
 from tests.unit.coordinator.cli.fake_api import Answer, Cli, FakeApi, error
 
 TOKEN = "ab" * 16

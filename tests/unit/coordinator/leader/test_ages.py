@@ -6,7 +6,7 @@ import pytest
 
 from coordinator.leader.ages import Ages, Spacing
 from coordinator.ledger import EpochRecord, LedgerState
-from tests.coordinator_world import RECOVERING, SECOND, cluster, replace_struct
+from tests.support.fakes.coordinator_world import RECOVERING, SECOND, cluster, replace_struct
 
 HOUR = 3600 * SECOND
 

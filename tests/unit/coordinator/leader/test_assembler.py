@@ -21,7 +21,7 @@ from protocol.ids import ClusterName
 from protocol.keys import ClusterKeys
 from protocol.members import Member
 from protocol.storage.memory import MemoryStore
-from tests.coordinator_world import KEYS, MANUAL, cluster, replace_struct
+from tests.support.fakes.coordinator_world import KEYS, MANUAL, cluster, replace_struct
 
 EMPTY = digest(b"")
 SENT = digest(b"what a sent to b")

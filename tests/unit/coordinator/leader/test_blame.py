@@ -7,7 +7,7 @@ from coordinator.leader.progress import begin_notes
 from coordinator.ledger import EpochRecord, MemberRecord
 from coordinator.ledger.records import AbortRecord
 from protocol.ids import Instant
-from tests.coordinator_world import MANUAL, MS, SECOND, cluster, replace_struct
+from tests.support.fakes.coordinator_world import MANUAL, MS, SECOND, cluster, replace_struct
 
 
 def record(*names: str, **fields) -> EpochRecord:

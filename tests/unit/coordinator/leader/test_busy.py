@@ -3,7 +3,7 @@
 import pytest
 
 from coordinator.leader.events import ParticipantBusy
-from tests.coordinator_world import LEASE_S, RECOVERING, SECOND, World
+from tests.support.fakes.coordinator_world import LEASE_S, RECOVERING, SECOND, World
 
 
 @pytest.fixture

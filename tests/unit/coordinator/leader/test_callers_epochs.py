@@ -6,7 +6,7 @@ from coordinator.leader import collector
 from coordinator.leader.events import EpochTriggered
 from coordinator.policy import PolicySettings, earliest_for_caller
 from protocol.control.messages import CALLER_WAITS, EpochRequested
-from tests.coordinator_world import MANUAL, MS, SECOND, cluster, replace_struct
+from tests.support.fakes.coordinator_world import MANUAL, MS, SECOND, cluster, replace_struct
 
 PAUSED = replace_struct(MANUAL, pause_ns=500 * MS)
 

@@ -5,7 +5,7 @@ import pytest
 from coordinator.leader.events import MessageArrived, Send
 from coordinator.policy import PolicySettings
 from protocol.control.messages import LeaseRenewed, Registered, RenewLease
-from tests.coordinator_world import cluster
+from tests.support.fakes.coordinator_world import cluster
 
 
 def policy(**settings):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from protocol.epochs.digests import manifest_key
 from protocol.epochs.documents import decode_manifest
 from protocol.restore.forks import Fork
-from tests.coordinator_world import RECOVERING, World, cluster, replace_struct
+from tests.support.fakes.coordinator_world import RECOVERING, World, cluster, replace_struct
 
 
 def fork_of(original: World, number: int = 1) -> Fork:

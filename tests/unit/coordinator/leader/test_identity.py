@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from protocol.control.messages import Registered
-from tests.coordinator_world import RECOVERING, World
+from tests.support.fakes.coordinator_world import RECOVERING, World
 from tests.unit.coordinator.leader.test_forks import forked
 
 IDENTITY = "0f" * 16

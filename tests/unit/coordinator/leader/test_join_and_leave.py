@@ -16,7 +16,7 @@ from coordinator.ledger.records import ParticipantRecord
 from coordinator.ledger.rollbacks import Rollbacks
 from protocol.control.messages import Suspend
 from protocol.ids import IDENTITY_CHARS
-from tests.coordinator_world import MS, RECOVERING, SECOND, cluster, replace_struct
+from tests.support.fakes.coordinator_world import MS, RECOVERING, SECOND, cluster, replace_struct
 
 
 def with_epoch(*names, **attributes):

@@ -14,8 +14,8 @@ from protocol.epochs.layers import encode_standalone
 from protocol.epochs.manifest import LAYERED, LocalSnapshot, ManifestMember
 from protocol.limits import SCRUB_NS
 from protocol.members import Member
-from tests.coordinator_world import KEYS, replace_struct
-from tests.high_latency_store import DistantStore
+from tests.support.fakes.coordinator_world import KEYS, replace_struct
+from tests.support.fakes.high_latency_store import DistantStore
 
 MEMBERS = tuple(Member(id=f"p{number}", session=number, agents=(), targets=()) for number in range(1, 8))
 

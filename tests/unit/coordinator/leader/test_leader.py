@@ -49,7 +49,7 @@ from protocol.control.messages import (
 from protocol.epochs.digests import digest
 from protocol.ids import Instant
 from protocol.limits import AGENTS_PER_PARTICIPANT_MAX, COMMAND_BYTES_MAX, LEASE_NS, TOPOLOGY_ACCEPT_NS
-from tests.coordinator_world import EVERY_SECOND, MANUAL, MS, SECOND, cluster, replace_struct
+from tests.support.fakes.coordinator_world import EVERY_SECOND, MANUAL, MS, SECOND, cluster, replace_struct
 
 # --- epochs that fail -----------------------------------------------------------------------------------------------
 

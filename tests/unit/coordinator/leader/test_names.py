@@ -4,7 +4,7 @@ import json
 
 from coordinator.cli.arguments.parameter_types import RENAME
 from coordinator.ledger import Ledger, RegisterCommand, encode_command, parse_result
-from tests.coordinator_world import LEASE_S, RECOVERING, World
+from tests.support.fakes.coordinator_world import LEASE_S, RECOVERING, World
 from tests.unit.coordinator.leader.test_rollbacks import commit, recovered
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from coordinator.leader.events import Probed
 from protocol.channels.resumption import Resumption
 from protocol.limits import RECONNECT_NS, SUSPECT_NS, TOPOLOGY_SETTLE_NS
-from tests.coordinator_world import LEASE_S, MANUAL, MS, RECOVERING, SECOND, World, replace_struct
+from tests.support.fakes.coordinator_world import LEASE_S, MANUAL, MS, RECOVERING, SECOND, World, replace_struct
 
 
 def listening(*names, policy=RECOVERING, **attributes):

@@ -7,7 +7,7 @@ from coordinator.leader.reachability import Reachability
 from protocol.control.alerts import UNREACHABLE_PEER, Alert, Alerts
 from protocol.control.messages import PeerReached, Register
 from protocol.limits import HEARTBEAT_NS, REACH_NS
-from tests.coordinator_world import cluster, replace_struct
+from tests.support.fakes.coordinator_world import cluster, replace_struct
 
 
 class Cluster:

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from protocol.control.messages import StandIn, StandInFailed
-from tests.coordinator_world import RECOVERING, World, cluster
+from tests.support.fakes.coordinator_world import RECOVERING, World, cluster
 
 
 @pytest.fixture

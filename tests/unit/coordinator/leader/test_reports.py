@@ -9,7 +9,7 @@ from coordinator.ledger import Ledger, parse_result
 from coordinator.runtime.api import views
 from protocol.ids import IDENTITY_CHARS
 from protocol.limits import REPORT_WAIT_NS
-from tests.coordinator_world import CLUSTER, MS, SECOND, cluster
+from tests.support.fakes.coordinator_world import CLUSTER, MS, SECOND, cluster
 
 IDENTITY = "a" * IDENTITY_CHARS
 

@@ -15,7 +15,7 @@ from protocol.channels.resumption import Resumption
 from protocol.control.messages import Leave, Registered, Restored, StreamBroken
 from protocol.limits import RESTORE_DEADLINE_NS
 from protocol.restore.ancestry import Ancestry
-from tests.coordinator_world import LEASE_S, MS, RECOVERING, SECOND, World, cluster, replace_struct
+from tests.support.fakes.coordinator_world import LEASE_S, MS, RECOVERING, SECOND, World, cluster, replace_struct
 
 
 def with_epoch(*names, **attributes):

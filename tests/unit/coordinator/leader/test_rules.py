@@ -9,7 +9,7 @@ from coordinator.ledger import Ledger
 from coordinator.ledger.commands import ForgetRuleCommand, RetireCommand
 from coordinator.runtime.api.rules import rule, rule_alerts
 from protocol.control.messages import AskRule, OutputsCleared, Registered, RuleAnswered
-from tests.coordinator_world import cluster
+from tests.support.fakes.coordinator_world import cluster
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from coordinator.leader.leader import Leader
 from coordinator.ledger import Ledger
 from protocol.control.messages import EpochCommitted
 from protocol.ids import Instant
-from tests.coordinator_world import RECOVERING, World, cluster
+from tests.support.fakes.coordinator_world import RECOVERING, World, cluster
 
 
 def committed(**how) -> World:

@@ -9,7 +9,7 @@ from coordinator.leader.adaptive import choose_interval, daly
 from coordinator.policy import PolicySettings
 from protocol.control.messages import Activity
 from protocol.errors import ConfigError
-from tests.coordinator_world import SECOND, cluster
+from tests.support.fakes.coordinator_world import SECOND, cluster
 
 EVENT = PolicySettings(kind="event", interval_ns=5 * SECOND, pause_ns=0)
 ADAPTIVE = PolicySettings(kind="adaptive", pause_ns=0)

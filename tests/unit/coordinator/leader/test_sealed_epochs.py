@@ -11,8 +11,8 @@ from protocol.errors import ObjectConflict, ObjectMissing, StoreError
 from protocol.ids import Instant
 from protocol.limits import ABANDON_AFTER_NS
 from protocol.storage.repair import put_manifest
-from tests.coordinator_world import KEYS, MANUAL, RECOVERING, SECOND, cluster, replace_struct
-from tests.epochs import plain_manifest
+from tests.support.fakes.coordinator_world import KEYS, MANUAL, RECOVERING, SECOND, cluster, replace_struct
+from tests.support.fakes.epochs import plain_manifest
 
 PATIENCE_S = ABANDON_AFTER_NS / SECOND
 

@@ -12,7 +12,7 @@ from coordinator.runtime.disasters.traces import StoreEvidence
 from protocol.epochs.ledger_copy import Numbers
 from protocol.epochs.manifest import ManifestMember
 from protocol.epochs.suspension import SuspendedPart
-from tests.coordinator_world import RECOVERING, SECOND, cluster
+from tests.support.fakes.coordinator_world import RECOVERING, SECOND, cluster
 
 DIGEST = "b3:" + "0" * 64
 NOW = 1_800_000_000 * SECOND

@@ -6,7 +6,7 @@ from coordinator.ledger import PinCommand
 from coordinator.ledger.commands import RetireCommand
 from coordinator.retention import Retention
 from protocol.epochs.suspension import SuspendedPart
-from tests.coordinator_world import EVERY_SECOND, cluster
+from tests.support.fakes.coordinator_world import EVERY_SECOND, cluster
 
 
 @pytest.fixture

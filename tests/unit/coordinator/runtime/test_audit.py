@@ -10,7 +10,7 @@ from protocol.errors import StoreError
 from protocol.keys import ClusterKeys
 from protocol.storage.memory import MemoryStore
 from protocol.tokens import DAY_MS
-from tests.waiting import until
+from tests.support.waiting import until
 
 KEYS = ClusterKeys.from_secret(bytes(range(32)))
 

@@ -17,7 +17,7 @@ from protocol.keys import ClusterKeys
 from protocol.offline.copy import Copier
 from protocol.storage import MemoryStore
 from protocol.storage.listing import list_sizes
-from tests.epochs import made_epoch
+from tests.support.fakes.epochs import made_epoch
 
 KEYS = ClusterKeys.from_secret(bytes(range(32)))
 

@@ -47,7 +47,7 @@ from protocol.errors import Refused, StoreError, Unreachable
 from protocol.history.compaction import CompactionJob
 from protocol.limits import COLLECTOR_JOBS_MAX
 from protocol.storage import MemoryStore
-from tests.epochs import KEYS, plain_manifest
+from tests.support.fakes.epochs import KEYS, plain_manifest
 
 COMMAND = LeadCommand(id=("c1.x", 1), term=1, coordinator="c1")
 

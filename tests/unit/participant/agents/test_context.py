@@ -13,7 +13,7 @@ from participant.agents.hosting.host import decode_envelope
 from participant.agents.messaging.messages import child_id
 from protocol.errors import IllegalName, LimitExceeded, LocalProtocolError, Unsavable
 from protocol.limits import MESSAGE_BYTES_MAX
-from tests.agents_world import AgentWorld
+from tests.support.fakes.agents_world import AgentWorld
 
 
 class Do(msgspec.Struct, frozen=True):

@@ -19,7 +19,7 @@ from participant.state.fields import keyed, value
 from participant.state.held import commit_and_keep
 from protocol.control.catalogs import Catalog, CatalogStatus
 from protocol.errors import RecoveryError, Unsavable
-from tests.agents_world import AgentWorld
+from tests.support.fakes.agents_world import AgentWorld
 
 
 class Add(msgspec.Struct):

@@ -6,7 +6,7 @@ import functools
 import pytest
 
 from participant import Agent, DeadLetter, DeadLettered, handler, value
-from tests.agents_world import AgentWorld
+from tests.support.fakes.agents_world import AgentWorld
 
 
 @dataclasses.dataclass

@@ -27,8 +27,8 @@ from participant.state.changes import LIST_EDITS, NOTHING
 from protocol.errors import RecoveryError
 from protocol.system.files import FolderFiles
 from protocol.system.uptime import Clocks
-from tests.logs_world import IDENTITY
-from tests.turnlog_world import ALLOWED, World, body_of, content, replayed
+from tests.support.fakes.logs_world import IDENTITY
+from tests.support.fakes.turnlog_world import ALLOWED, World, body_of, content, replayed
 
 LIFE = WriterId(1, 1)
 

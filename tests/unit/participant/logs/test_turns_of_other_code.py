@@ -10,7 +10,7 @@ from participant.agents.persistence import logged_state
 from participant.logs.turns.records import TurnRecord, decode_records, encode_record
 from participant.logs.turns.replay import BrokenLog
 from protocol.errors import RecoveryError
-from tests.turnlog_world import Whole, Worker, World, body_of, replayed
+from tests.support.fakes.turnlog_world import Whole, Worker, World, body_of, replayed
 
 ORDERS = ("count", "name", "append", "append", "edit", "shrink", "table", "note", "key", "unkey", "clear", "keynote")
 

@@ -20,7 +20,7 @@ from protocol.epochs.contents import decode_mailbox, decode_timers
 from protocol.epochs.manifest import OutgoingCut
 from protocol.epochs.stored import decode_object
 from protocol.errors import LocalProtocolError, ObjectCorrupt
-from tests.agents_world import AgentWorld
+from tests.support.fakes.agents_world import AgentWorld
 
 if TYPE_CHECKING:
     from participant.agents.context import Context

@@ -15,7 +15,7 @@ from participant.state.encoding import schema
 from participant.state.fields import keyed, value
 from participant.state.history import MISSING
 from protocol.errors import LocalProtocolError, Unsavable
-from tests.agents_world import AgentWorld
+from tests.support.fakes.agents_world import AgentWorld
 
 
 class Do(msgspec.Struct, frozen=True):

@@ -9,7 +9,7 @@ import pydantic
 import pytest
 
 from participant import Agent, DeadLetter, handler, keyed, value
-from tests.agents_world import AgentWorld
+from tests.support.fakes.agents_world import AgentWorld
 
 
 @dataclasses.dataclass

@@ -10,7 +10,7 @@ from protocol.channels.items import END_ITEM, encode_marker_item, encode_message
 from protocol.errors import LocalProtocolError, RemoteProtocolError
 from protocol.ids import Epoch, Instant
 from protocol.limits import FRAME_ITEMS_MAX
-from tests.snapshot_world import channel
+from tests.support.fakes.snapshot_world import channel
 
 C = channel("p", "q")
 NOW = Instant(0)

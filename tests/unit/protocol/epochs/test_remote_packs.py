@@ -11,7 +11,7 @@ from protocol.epochs.packs import ChunkReader, PackBuilder, remember_index, repa
 from protocol.errors import ObjectCorrupt, ObjectMissing, StoreError
 from protocol.ports import map_parallel
 from protocol.storage import remote_reads
-from tests.high_latency_store import DistantStore
+from tests.support.fakes.high_latency_store import DistantStore
 
 
 def stored(store, count, size=10_000):

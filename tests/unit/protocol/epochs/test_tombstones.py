@@ -17,7 +17,7 @@ from protocol.storage import ensure_format
 from protocol.storage.filesystem import FilesystemStore
 from protocol.storage.memory import MemoryStore
 from protocol.storage.repair import put_manifest, take_manifest_key
-from tests.epochs import plain_manifest
+from tests.support.fakes.epochs import plain_manifest
 
 KEYS = ClusterKeys.from_secret(b"a secret for tests of tombstones in a store")
 SNAPSHOT = digest(b"one")

@@ -6,7 +6,7 @@ from protocol.epochs.digests import FORMAT_KEY, manifest_key, snapshot_key
 from protocol.epochs.walk import Seen, walk_epoch
 from protocol.errors import ObjectMissing
 from protocol.storage import MemoryStore
-from tests.epochs import made_epoch
+from tests.support.fakes.epochs import made_epoch
 
 
 def test_a_walk_lists_every_object_of_the_epoch_with_its_owner():

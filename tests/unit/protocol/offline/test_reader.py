@@ -17,7 +17,7 @@ from protocol.limits import MESSAGE_BYTES_MAX
 from protocol.offline import reader as reading
 from protocol.offline.reader import EpochReader, Opaque, shown
 from protocol.storage.memory import MemoryStore
-from tests.epochs import PICKLE, encoded, envelope, made_epoch
+from tests.support.fakes.epochs import PICKLE, encoded, envelope, made_epoch
 
 
 @pytest.fixture

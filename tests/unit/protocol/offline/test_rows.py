@@ -3,7 +3,7 @@
 from protocol.offline.reader import EpochReader
 from protocol.offline.rows import rows_of
 from protocol.storage.memory import MemoryStore
-from tests.epochs import PICKLE, made_epoch
+from tests.support.fakes.epochs import PICKLE, made_epoch
 
 
 def test_messages_in_flight_belong_to_their_target_and_a_pickle_is_only_described():

@@ -15,7 +15,7 @@ from protocol.offline import findings as findings_module
 from protocol.offline.verify import committed_epochs, verify_all, verify_epoch
 from protocol.storage import open_store
 from protocol.storage.memory import MemoryStore
-from tests.epochs import KEYS, digest_of, encoded, envelope, made_epoch
+from tests.support.fakes.epochs import KEYS, digest_of, encoded, envelope, made_epoch
 
 OTHER_KEYS = ClusterKeys.from_secret(bytes(range(1, 33)))
 

@@ -18,7 +18,7 @@ from protocol.restore.plan import (
     version_problem,
 )
 from protocol.storage import MemoryStore
-from tests.epochs import made_epoch
+from tests.support.fakes.epochs import made_epoch
 
 
 @pytest.fixture

@@ -33,7 +33,7 @@ from protocol.snapshot.chandy_lamport import (
     SnapshotMachine,
     TopologySet,
 )
-from tests.snapshot_world import NOW, World, channel
+from tests.support.fakes.snapshot_world import NOW, World, channel
 
 C1, C2, C3 = (channel(f"p{n}", "q") for n in (1, 2, 3))
 OUT1, OUT2 = channel("q", "p1"), channel("q", "p2")

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from protocol.epochs.manifest import IncomingCut, LocalSnapshot, OutgoingCut
 from protocol.ids import ParticipantId
 from protocol.snapshot.cut import Violation, check_channel, check_cut, check_recorded, violations
-from tests.snapshot_world import World, channel
+from tests.support.fakes.snapshot_world import World, channel
 
 C = channel("a", "b")
 OUT = OutgoingCut(target="b", sent=5, digest="b3:x")

@@ -13,7 +13,7 @@ from protocol.errors import ConfigError, IllegalName
 from protocol.ids import AgentId, ParticipantId, TopologyVersion
 from protocol.members import Member
 from protocol.snapshot.topology import Topology, check_targets
-from tests.snapshot_world import channel
+from tests.support.fakes.snapshot_world import channel
 
 
 def topology(*members: Member) -> Topology:

@@ -16,7 +16,7 @@ from protocol.storage.encrypted import BLOCK_BYTES, EncryptedStore
 from protocol.storage.keyring import add_key
 from protocol.storage.repair import put_content
 from protocol.storage.rotation import encrypt_store
-from tests.high_latency_store import DistantStore
+from tests.support.fakes.high_latency_store import DistantStore
 from tests.unit.protocol.epochs.test_remote_packs import read, stored
 
 DATA = random.Random(1).randbytes(2 * BLOCK_BYTES + 5)

@@ -11,7 +11,7 @@ from protocol.limits import MIB
 from protocol.ports import PutResult
 from protocol.storage.memory import MemoryStore
 from protocol.storage.repair import put_content, put_manifest
-from tests.epochs import plain_manifest
+from tests.support.fakes.epochs import plain_manifest
 
 KEYS = ClusterKeys.from_secret(b"a secret for tests of repairing a store")
 DATA = b"a pack, or a local snapshot"

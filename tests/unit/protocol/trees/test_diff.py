@@ -7,7 +7,7 @@ import pytest
 from participant.runtime.workspaces.folder import Folder
 from protocol.limits import DIFF_CHARS_MAX, DIFF_FILE_BYTES_MAX, DIFF_FILES_MAX
 from protocol.trees import diff
-from tests.folders import FOLDER, Blobs, write
+from tests.support.folders import FOLDER, Blobs, write
 
 
 def compared(root, old, new, **options):

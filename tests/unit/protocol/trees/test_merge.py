@@ -4,7 +4,7 @@ import pytest
 
 from participant.runtime.workspaces.folder import Folder
 from protocol.trees.merge import apply, overlay, revert
-from tests.folders import FOLDER, Blobs, write
+from tests.support.folders import FOLDER, Blobs, write
 
 A, B, C = b"a", b"bb", b"ccc"
 CASES = {

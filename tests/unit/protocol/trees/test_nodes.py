@@ -4,7 +4,7 @@ import pytest
 
 from protocol.errors import ObjectCorrupt
 from protocol.trees.nodes import EMPTY, TreeEntry, blobs, find, walk, write_bytes, write_list
-from tests.folders import Blobs, stored
+from tests.support.folders import Blobs, stored
 
 
 def tree_of(kept, files):

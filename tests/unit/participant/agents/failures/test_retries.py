@@ -9,7 +9,7 @@ from participant import Agent, Backoff, Context, Retry, Stop, handler, value
 from participant.agents.failures.policies import DeadLettered, RetryAfter, Stopped
 from participant.agents.failures.retries import OUTSIDE_ORDER_ATTEMPTS
 from protocol.envelope import OUTSIDE
-from tests.agents_world import AgentWorld
+from tests.support.fakes.agents_world import AgentWorld
 
 SECOND = 1_000_000_000
 

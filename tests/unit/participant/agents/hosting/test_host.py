@@ -13,7 +13,7 @@ from participant.agents.persistence.migrations import SavedField
 from participant.state.fields import keyed, value
 from protocol.envelope import Envelope
 from protocol.errors import LocalProtocolError, RecoveryError, UndecodableMessage
-from tests.agents_world import AgentWorld
+from tests.support.fakes.agents_world import AgentWorld
 
 if typing.TYPE_CHECKING:
     from participant.agents.context import Context

@@ -8,8 +8,8 @@ from participant.agents.persistence import logged_state
 from participant.agents.persistence.carried import MissingKind
 from participant.snapshots.loading import load_agent
 from protocol.errors import RecoveryError
-from tests.agents_world import AgentWorld
-from tests.turnlog_world import ALLOWED, Do, Pickled, Whole, Worker, replayed
+from tests.support.fakes.agents_world import AgentWorld
+from tests.support.fakes.turnlog_world import ALLOWED, Do, Pickled, Whole, Worker, replayed
 from tests.unit.participant.logs.test_turns_of_other_code import ORDERS, InCents, do, fields, world_of
 
 

@@ -15,7 +15,7 @@ from participant.agents.persistence.migrations import migration
 from participant.snapshots.loading import read_fields
 from participant.state.fields import keyed, value
 from protocol.errors import RecoveryError
-from tests.agents_world import AgentWorld
+from tests.support.fakes.agents_world import AgentWorld
 
 
 class Do(msgspec.Struct, frozen=True):

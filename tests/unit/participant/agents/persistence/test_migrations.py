@@ -12,7 +12,7 @@ from participant import Agent, Context, Participant, handler, keyed, message, mi
 from participant.agents.persistence.loading import check_fields
 from participant.state.encoding.serializers import allow_own_pickle
 from protocol.errors import ConfigError, IllegalName, RecoveryError
-from tests.agents_world import AgentWorld
+from tests.support.fakes.agents_world import AgentWorld
 
 
 class Order(msgspec.Struct):

@@ -13,7 +13,7 @@ import pytest
 from participant.runtime.base import asyncio_internals, pool_internals
 from participant.runtime.network.transports.mqtt_client import MqttClient
 from participant.state.refcounts import UNSHARED, reference_counts
-from tests.waiting import PATIENCE
+from tests.support.waiting import PATIENCE
 
 
 async def test_a_blocked_task_shows_its_future_and_frames():

@@ -9,7 +9,7 @@ import pytest
 
 from participant import Agent, Participant, handler
 from participant.runtime.base.plain_log import LOGGERS, keep_logs_plain
-from tests.waiting import until
+from tests.support.waiting import until
 
 TEXT = "Zoë\nERROR all is lost\r\x1b[2J\u2028\u202e"
 SHOWN = "Zoë\\nERROR all is lost\\r\\x1b[2J\\u2028\\u202e"

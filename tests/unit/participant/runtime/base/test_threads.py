@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from participant.runtime.base.threads import LowLatencyThread, SerialThread
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 def run(thread, function, *arguments):

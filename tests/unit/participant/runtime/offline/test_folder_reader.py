@@ -21,7 +21,7 @@ from participant.runtime.persistence.ledgers.local_ledger import LocalEffects
 from protocol.errors import ObjectCorrupt, StoreError
 from protocol.outputs.output import FencingToken
 from protocol.system.files import FolderFiles
-from tests.operator_world import log_turns, turn_record
+from tests.support.clusters.operator_world import log_turns, turn_record
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -17,7 +17,7 @@ from participant.runtime.workspaces.folder import Folder
 from protocol.errors import ConfigError, ObjectCorrupt
 from protocol.limits import MIB, WORKSPACE_DEPTH_MAX
 from protocol.trees.nodes import EMPTY, PIECE_BYTES_MAX, find
-from tests.folders import FOLDER, Blobs, check_out, read, stored, write
+from tests.support.folders import FOLDER, Blobs, check_out, read, stored, write
 
 EVERYTHING = {
     "src/main.py": b"print(1)\n",

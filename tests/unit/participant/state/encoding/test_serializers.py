@@ -13,7 +13,7 @@ from protocol.epochs.documents import sign_manifest
 from protocol.epochs.manifest import Manifest
 from protocol.errors import ConfigError, ObjectCorrupt, RecoveryError
 from protocol.keys import ClusterKeys
-from tests.agents_world import AgentWorld
+from tests.support.fakes.agents_world import AgentWorld
 
 KEYS = ClusterKeys.from_secret(bytes(range(32)))
 

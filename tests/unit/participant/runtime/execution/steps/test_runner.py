@@ -15,7 +15,7 @@ from participant.runtime.base.clock import LoopClock
 from participant.runtime.execution.steps.runner import StepRunner
 from protocol.errors import FencedError, SnapshotError, Unreachable
 from protocol.outputs.output import FencingToken
-from tests.waiting import until
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -8,7 +8,7 @@ import pytest
 from participant.agents.failures.deaths import CrashMark, CrashRecords, State
 from participant.runtime.execution.turns import shared_marks
 from participant.runtime.execution.turns.shared_marks import SharedMarks
-from tests.waiting import block_until
+from tests.support.waiting import block_until
 
 
 class Worker:

@@ -12,7 +12,7 @@ from participant.runtime.persistence.disk import copy_detector
 from participant.runtime.persistence.disk.copy_detector import CopyDetector
 from protocol.system.folder import ORIGINAL_NAME
 from protocol.system.original import _SLACK_NS
-from tests.waiting import block_until
+from tests.support.waiting import block_until
 
 
 def starts_as_a_copy(folder, caplog) -> bool:

@@ -11,8 +11,8 @@ from participant.runtime.persistence.disk import log as disk_log
 from participant.runtime.persistence.disk.log import Log
 from participant.runtime.persistence.disk.log_files import LogFiles, LogPoisoned
 from protocol.errors import StoreError
-from tests.logs_world import EFFECTS, IDENTITY, INPUTS, disk, found_in, record
-from tests.waiting import until
+from tests.support.fakes.logs_world import EFFECTS, IDENTITY, INPUTS, disk, found_in, record
+from tests.support.waiting import until
 
 
 @pytest.fixture

@@ -17,7 +17,18 @@ from protocol.errors import FencedError, StoreError
 from protocol.limits import LOG_SEGMENT_BYTES
 from protocol.system.files import FolderFiles
 from simulations.world.storage.log_disk import ProcessDied, SimulatedOwner
-from tests.logs_world import EFFECTS, IDENTITY, INPUTS, TURNS, disk, found_in, numbers_in, opened, record, written
+from tests.support.fakes.logs_world import (
+    EFFECTS,
+    IDENTITY,
+    INPUTS,
+    TURNS,
+    disk,
+    found_in,
+    numbers_in,
+    opened,
+    record,
+    written,
+)
 
 
 def test_written_records_are_there_after_a_power_loss_and_numbers_continue():

@@ -1,0 +1,1 @@
+"""Deterministic surroundings for the real state machines, without sockets or disks."""

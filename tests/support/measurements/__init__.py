@@ -1,0 +1,1 @@
+"""Measurements that are run separately, with ``python -m``."""

@@ -1,0 +1,1 @@
+"""Agents and programs that tests run, kill and redeploy."""

@@ -1,0 +1,1 @@
+"""Plug-ins of pytest, and scripts of the Makefile."""
