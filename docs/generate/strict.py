@@ -19,7 +19,7 @@ Three checks stop a turn on incomplete evidence, because continuing could repeat
 is right.
 
 Most messages end with the name of their check, as in `[check: kept-reference]`. \
-[A few mistakes](../guarantees.md#what-strict-does-not-catch) are not found.
+[A few mistakes](../known-gaps.md) are not found.
 """
 _SECTIONS: Final = {
     Action.SAVES: ("Checks that save", "The program continues, and nothing is lost."),
