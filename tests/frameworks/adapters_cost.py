@@ -26,6 +26,7 @@ from pathlib import Path
 
 from cleancut import Participant
 from cleancut.testing import StandInModel
+from simulations.processes.bench.supervisor import supervised
 
 TEXT, WORDS = "Tell me more about the order that I have made. " * 2, ["word "] * 50
 BARS = {"request": 1.6, "conversation": 1.3}
@@ -282,4 +283,5 @@ def main():
 
 
 if __name__ == "__main__":
-    main()
+    with supervised():
+        main()

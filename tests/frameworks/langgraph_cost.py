@@ -21,6 +21,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 
 from cleancut import Participant
 from cleancut.langgraph import Saver, Threads, kind
+from simulations.processes.bench.supervisor import supervised
 
 
 def text():
@@ -102,8 +103,9 @@ def measure(parent=None, turns=200):
 
 
 if __name__ == "__main__":
-    for name, (size, early, late) in measure(None, *map(int, sys.argv[1:])).items():
-        print(
-            f"{name:12} {size / 1e6:6.1f} MB written; CPU of a superstep: {early * 1e3:.1f} ms early, "
-            f"{late * 1e3:.1f} ms late"
-        )
+    with supervised():
+        for name, (size, early, late) in measure(None, *map(int, sys.argv[1:])).items():
+            print(
+                f"{name:12} {size / 1e6:6.1f} MB written; CPU of a superstep: {early * 1e3:.1f} ms early, "
+                f"{late * 1e3:.1f} ms late"
+            )

@@ -15,17 +15,17 @@ import msgspec
 
 from simulations.processes.bench.catalog import run_benchmark
 from simulations.processes.bench.measure import Settings
+from simulations.processes.bench.supervisor import FULL_SECONDS, QUICK_SECONDS, supervised
 
 
 def main() -> int:
     """Entry point."""
-    name, settings, file = sys.argv[1:]
+    name, encoded, file = sys.argv[1:]
+    settings = msgspec.json.decode(encoded, type=Settings)
     logging.basicConfig(level=logging.ERROR, format="%(levelname)s %(name)s %(message)s")
-    try:
-        rows = asyncio.run(run_benchmark(name, msgspec.json.decode(settings, type=Settings)))
-    except KeyboardInterrupt:  # the parent command is interrupted too, and reports it
-        return 130
-    Path(file).write_bytes(msgspec.json.encode(rows))
+    with supervised(FULL_SECONDS if settings.size == "full" else QUICK_SECONDS):
+        rows = asyncio.run(run_benchmark(name, settings))
+        Path(file).write_bytes(msgspec.json.encode(rows))
     return 0
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import signal
 import subprocess
 import sys
 import tempfile
@@ -181,12 +182,23 @@ def _write(name: str, rows: list[Row], machine: dict[str, Any], settings: Settin
 
 
 def _run(command: list[str], variables: dict[str, str]) -> int:
-    """Run a benchmark and wait for it. On Ctrl-C, `subprocess.run` would kill it before it stops its servers."""
+    """Run a benchmark and wait for it. An interrupt is passed on, and ends this command once the benchmark is gone."""
+    from simulations.processes.bench.supervisor import on_interrupt
+
+    interrupts: list[int] = []
+
+    def pass_on(number: int) -> None:
+        interrupts.append(number)
+        child.send_signal(number)
+
     child = subprocess.Popen(command, env=variables)  # noqa: S603 - our own module in our own interpreter
-    try:
-        return child.wait()
-    finally:
-        child.wait()
+    with on_interrupt(pass_on):
+        code = child.wait()
+    if signal.SIGINT in interrupts:
+        raise KeyboardInterrupt
+    if interrupts:
+        sys.exit(128 + interrupts[0])
+    return code
 
 
 def _print_rows(name: str, rows: list[Row], took: float) -> None:

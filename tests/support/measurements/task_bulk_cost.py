@@ -11,6 +11,7 @@ import tempfile
 import time
 
 from cleancut import Agent, Context, Participant, Say, handler
+from simulations.processes.bench.supervisor import supervised
 from tests.support.waiting import until
 
 SINGLES = 20
@@ -64,4 +65,5 @@ async def measure(count: int) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(measure(int(sys.argv[1]) if sys.argv[1:] else 5000))
+    with supervised():
+        asyncio.run(measure(int(sys.argv[1]) if sys.argv[1:] else 5000))

@@ -24,6 +24,7 @@ from protocol.history.names import TURNS
 from protocol.history.records import COMMITTED, WAITING, Turn, encode_turn
 from protocol.history.segments import OpenBlock, encode_segment
 from protocol.storage import open_store
+from simulations.processes.bench.supervisor import supervised
 
 SEGMENT_BLOCKS = 400
 FILTERS = (
@@ -100,5 +101,5 @@ async def main(folder, cases=400_000):
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as scratch:
+    with supervised(), tempfile.TemporaryDirectory() as scratch:
         asyncio.run(main(Path(scratch) / "desk", *sys.argv[1:]))

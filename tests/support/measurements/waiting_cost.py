@@ -16,6 +16,7 @@ from pathlib import Path
 from cleancut import Agent, Context, Participant, Say, handler, value
 from protocol.control.messages import Consult
 from protocol.control.operator_requests import ListQuestions
+from simulations.processes.bench.supervisor import supervised
 
 BATCH, AWAKE_MAX, CYCLES = 500, 4000, 5
 
@@ -118,4 +119,5 @@ if __name__ == "__main__":
                 time.process_time(), int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0]) / 1000
             )
     else:
-        main(*sys.argv[1:])
+        with supervised():
+            main(*sys.argv[1:])

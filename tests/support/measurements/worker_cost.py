@@ -12,6 +12,7 @@ import time
 from collections import Counter
 from pathlib import Path
 
+from simulations.processes.bench.supervisor import supervised
 from tests.support.clusters.workers import Workers
 from tests.support.programs.worker_program import Add
 from tests.support.servers import databases
@@ -38,6 +39,7 @@ def count(server, workers, number):
 
 if __name__ == "__main__":
     with (
+        supervised(),
         tempfile.TemporaryDirectory() as folder,
         databases.postgresql_server("-c", "log_statement=all", "-c", "log_line_prefix=%a ") as running,
         contextlib.redirect_stdout(io.StringIO()),
