@@ -197,8 +197,14 @@ async def test_a_thread_without_the_context_of_its_node_is_only_warned_of(ask, w
     assert len(PAID) == 2
 
 
+@tool
+async def pay_async() -> str:
+    """Pay the invoice."""
+    return pay()
+
+
 @pytest.mark.parametrize(
-    "run", [PLAIN_RUNS["pydantic-ai"], PLAIN_RUNS["langchain"], task(pay)], ids=["run", "tool", "task"]
+    "run", [PLAIN_RUNS["pydantic-ai"], lambda: pay_async.ainvoke({}), task(pay)], ids=["run", "tool", "task"]
 )
 async def test_runs_that_look_equal_are_warned_of_only_if_they_have_no_order(ask, run, caplog):
     async def once_more():
@@ -225,6 +231,30 @@ async def test_runs_that_look_equal_are_warned_of_only_if_they_have_no_order(ask
     assert "equal-runs" not in caplog.text
     await ask(graph_kind(together))
     assert (caplog.text.count("equal-runs"), len(PAID)) == (1, 8)
+
+
+@pytest.mark.parametrize("together", [False, True])
+async def test_equal_runs_in_two_pool_threads_are_warned_of_only_if_they_overlap(ask, caplog, together):
+    all_have_paid = threading.Barrier(2 if together else 1)
+
+    def work():
+        pay_tool.invoke({})
+        all_have_paid.wait(60)
+
+    def start(pool):
+        return asyncio.get_running_loop().run_in_executor(pool, contextvars.copy_context().run, work)
+
+    async def node(state):
+        if together:
+            await asyncio.gather(start(first), start(second))
+        else:
+            await start(first)
+            await start(second)
+
+    warn_once.cache_clear()
+    with ThreadPoolExecutor(1) as first, ThreadPoolExecutor(1) as second:
+        await ask(graph_kind(node))
+    assert ("equal-runs" in caplog.text, len(PAID)) == (together, 2)
 
 
 async def test_the_retry_of_a_failed_call_needs_no_identity(ask):

@@ -18,9 +18,10 @@ from cleancut.adapters.values import Changes
 from participant import Context
 from participant.agents.steps.nested import InnerContext
 from participant.agents.steps.rules import INNER
+from participant.runtime.execution.replay.children import ChildThread
 from participant.state.fields import TURN_CONTEXT
 
-Starter = asyncio.Task[Any] | threading.Thread
+Starter = asyncio.Task[Any] | ChildThread | threading.Thread
 
 _WATCHES_MAX: Final = 50_000
 """Bounds the memory of a long loop. Dropping a watch can cause a needless mismatch, but no wrong match."""

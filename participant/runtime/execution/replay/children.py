@@ -51,6 +51,10 @@ class ChildThread:
         """Whether the handler has stopped waiting for it."""
         return self.awaited is not None and self.awaited.cancelled()
 
+    def done(self) -> bool:
+        """Whether the wait for it has ended."""
+        return self.awaited is not None and self.awaited.done()
+
     def start(self, submit: Callable[..., asyncio.Future[Any]], work: Callable[..., Any], *arguments: object) -> Any:  # noqa: ANN401 - the loop's own future
         """Submit the function. `submit` is ``run_in_executor`` bound to its pool."""
         variables = getattr(work.func if isinstance(work, partial) else work, "__self__", None)
@@ -61,7 +65,7 @@ class ChildThread:
     def _run(self, work: Callable[..., Any], variables: object, arguments: tuple[object, ...]) -> object:
         if isinstance(variables, contextvars.Context):  # as with `asyncio.to_thread`
             variables.run(_THREAD.set, self)
-        before = getattr(_in_thread, "strand", None)
+        before = running_here()
         _in_thread.strand = self
         try:
             with LIBRARY_PATCHES:  # a thread may outlive its participant
@@ -76,9 +80,14 @@ class ChildThread:
             task.cancel()
 
 
+def running_here() -> ChildThread | None:
+    """Return the function that this very thread runs for a handler, if any."""
+    return getattr(_in_thread, "strand", None)
+
+
 def this_thread() -> ChildThread | None:
     """Return the calling thread's record, or None if no handler started it through the event loop."""
-    return getattr(_in_thread, "strand", None) or _THREAD.get()
+    return running_here() or _THREAD.get()
 
 
 class Children:
