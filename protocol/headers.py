@@ -34,6 +34,8 @@ CLEANUP: Final = ("after cancellation", "")
 """The header of messages that a cancelled handler sends to clean up. Cancelling their task does not affect them."""
 PRIORITY: Final = "caller priority"
 """The header of a call whose turn has a priority other than 0. It means nothing on other messages."""
+RENUMBERED: Final = "renumbered batch"
+"""The header of a batch that is handled again without some of its records. The outputs that it causes are in doubt."""
 
 _NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _LABEL_NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,40}")
@@ -100,7 +102,7 @@ def labels_in(headers: Headers) -> dict[str, str]:
 
 def visible_headers(headers: Headers) -> dict[str, str]:
     """The headers that a handler sees, and may pass on."""
-    return {name: value for name, value in headers if name not in {CLEANUP[0], PRIORITY}}
+    return {name: value for name, value in headers if name not in {CLEANUP[0], PRIORITY, RENUMBERED}}
 
 
 def with_added(inherited: Headers, added: Headers) -> Headers:

@@ -199,8 +199,8 @@ class LogReader(_Reader, kind="source", history=False):
             await ctx.commit()  # tells the operator's retry from this first attempt
             raise LookupError(
                 f"the broker has deleted {remains.deleted} of the records of a batch that was delivered before. "
-                f"Retry to deliver the other {len(remains.records)}: its steps and outputs are not repeated. "
-                "Outputs are matched by their order, so one can be missing if a sink had only a part of them. "
+                f"Retry to deliver the other {len(remains.records)}: its steps are not repeated. "
+                "Its outputs become dead letters, because their sinks may already have them. "
                 "The agent may then wait for `cleancut steps settle`: give --take-recorded for a step that took the "
                 "whole batch, and --did-not-happen for a deleted record's step that is left over, which does not "
                 "run it again. For agents without steps or outputs, set reroute=True"

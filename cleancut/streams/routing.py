@@ -27,6 +27,7 @@ from cleancut.streams.records import Batch, Chunk, Record, Route
 from participant import Context, message
 from participant.agents.failures.policies import Outage
 from protocol.errors import LimitExceeded, NoHost
+from protocol.headers import RENUMBERED
 from protocol.ids import agent_id
 from protocol.outages import is_outage
 from protocol.system.python_gc import collector_off
@@ -175,11 +176,11 @@ class Router:
             self._set_aside(Unreadable(record, token))
 
     def send_remains(self, remains: Remains) -> None:
-        """Send them as the batch that they are from, so that its steps and outputs are recognized."""
+        """Send them as the batch that they are from, so that its steps are recognized. Its outputs are in doubt."""
         deliveries = self._route_batches(remains.records)
         if len(deliveries) != 1 or not deliveries[0].agent:
             raise ValueError("route no longer gives these records to one agent in one batch: route them as before")
-        self._send(deliveries[0], remains.token)
+        self._ctx.send_input(deliveries[0].agent, deliveries[0].message, remains.token, ((RENUMBERED, ""),))
 
     def route_all(self, records: Sequence[Record]) -> list[Delivery]:
         """Make the messages for some records, without sending them."""

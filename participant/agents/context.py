@@ -21,6 +21,7 @@ import msgspec
 from blake3 import blake3
 
 from participant.agents.blocking import BlockingContext, SendOptions
+from participant.agents.failures import doubtful_outputs
 from participant.agents.failures.policies import Retry
 from participant.agents.messaging.messages import encode_envelope, encode_payload, too_long
 from participant.agents.messaging.typed import AsyncHandler, M, PlainHandler, Target, addressed
@@ -59,7 +60,16 @@ from protocol import checks
 from protocol.control.tasks import TaskStatus
 from protocol.envelope import BY_HANDLER, BY_START, OUTSIDE, START_TYPE, Envelope, Timer, priority_of
 from protocol.errors import ConfigError, LimitExceeded, LocalProtocolError, OutboxFull
-from protocol.headers import CLEANUP, TRACE, Headers, checked_headers, labels_in, visible_headers, with_added
+from protocol.headers import (
+    CLEANUP,
+    RENUMBERED,
+    TRACE,
+    Headers,
+    checked_headers,
+    labels_in,
+    visible_headers,
+    with_added,
+)
 from protocol.ids import MESSAGE_ID_BYTES, AgentId, agent_id
 from protocol.limits import CALL_SECONDS, MESSAGE_BYTES_MAX, TOKEN_CHARS_MAX
 from protocol.outputs.output import output_id
@@ -531,7 +541,7 @@ class Context:
             self._check_target(target, message)
         return message if type(message) is Encoded else Encoded(*host.registry.encode(message, host.id))
 
-    def send_input(self, target: str, message: object, token: str) -> None:
+    def send_input(self, target: str, message: object, token: str, headers: Headers = ()) -> None:
         """Internal: start a task with a message whose id derives only from `token`, whichever turn sends it.
 
         Its steps and outputs are thus recognized after a rollback. The caller must send each token once.
@@ -543,7 +553,9 @@ class Context:
         hasher.reset()
         hasher.update(b"cleancut record\0" + token.encode())
         identity = hasher.digest(MESSAGE_ID_BYTES)
-        envelope = Envelope(identity, host.id, known, name, version, body, self.taken_in, 0, 0, token, None, token)
+        envelope = Envelope(
+            identity, host.id, known, name, version, body, self.taken_in, 0, 0, token, None, token, headers
+        )
         data = encode_envelope(envelope)
         if len(data) > MESSAGE_BYTES_MAX:
             raise too_long(name, len(data))
@@ -559,9 +571,9 @@ class Context:
         if placement.task is None:
             envelope = msgspec.structs.replace(envelope, headers=with_added(envelope.headers, placement.headers))
         else:
-            trace = {name: value for name, value in self.carried if name in TRACE}
+            inherited = {name: value for name, value in self.carried if name in TRACE or name == RENUMBERED}
             token = placement.task or envelope.id.hex()
-            headers = tuple((trace | dict(placement.headers)).items())
+            headers = tuple((inherited | dict(placement.headers)).items())
             envelope = msgspec.structs.replace(envelope, token=token, begun_by=token, headers=headers)
         data = encode_envelope(envelope)
         if len(data) > MESSAGE_BYTES_MAX:
@@ -810,6 +822,10 @@ class Context:
         delivery = self._envelope(self.host.id, content, timer)
         if placement is not None:
             delivery = self._placed(delivery[0], placement)
+        if self.carried and doubtful_outputs.is_renumbered(self.carried):
+            headers = doubtful_outputs.timer_headers(delivery[0].headers, timer)
+            message = msgspec.structs.replace(delivery[0], headers=headers)
+            delivery = message, encode_envelope(message)
         timers = self.timers = self.timers or []
         timers.append((delay, *delivery))
         return delivery[0].token or None
@@ -860,7 +876,10 @@ class Context:
         ordinal = len(outputs)
         if ordinal >= OUTPUTS_MAX:
             raise LimitExceeded(f"agent {host.id}: more than {OUTPUTS_MAX} outputs in one turn")
-        outputs.append((output_id(self.turn_id, host.id_bytes, ordinal), name, data))
+        identity = output_id(self.turn_id, host.id_bytes, ordinal)
+        if self.carried:
+            identity = doubtful_outputs.id_under(self.carried, identity, data)
+        outputs.append((identity, name, data))
 
     def stream(self, item: object) -> None:
         """Stream an item immediately to the listeners of this call, or of the external call that led to it.

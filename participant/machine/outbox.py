@@ -18,6 +18,7 @@ Theory of operation:
     * A sink may reject a batch without knowing which output is at fault. The receipts that it does have are kept, and
       the other outputs are sent again at once, in batches of half the size. Only an output that is rejected alone is
       set aside. Each accepted batch doubles the size again.
+    * An output that its sink may have under another id is set aside without being sent: see `reject_doubtful`.
     * Delivery stops when a sink reports that this process is fenced. If a newer session fenced it, the process is a
       zombie and stops. If a newer incarnation did, it waits for `Restore` and stops only on a timeout, because fences
       are raised before that command is sent.
@@ -80,6 +81,11 @@ class Receipt(NamedTuple):
 
 DELIVERED: Final = Receipt(Outcome.DELIVERED)
 DUPLICATE: Final = Receipt(Outcome.DUPLICATE)
+_DOUBTFUL: Final = Receipt(
+    Outcome.REFUSED,
+    "it comes from a batch that was handled again without its deleted records. "
+    "Drop it if the sink has it, and retry it otherwise",
+)
 
 
 # --- events -----------------------------------------------------------------------------------------------------------
@@ -281,6 +287,14 @@ OutboxEffect: TypeAlias = (
     | SetOutboxTimer
     | EndFenced
 )
+
+
+def reject_doubtful(batch: DeliverBatch) -> BatchRejected | None:
+    """Answer in the sink's place if a batch has doubtful outputs. They are set aside, and the others are sent again."""
+    receipts = [_DOUBTFUL if output.is_doubtful else None for output in batch.outputs]
+    if not any(receipts):
+        return None
+    return BatchRejected(sink=batch.sink, batch=batch.batch, reason=_DOUBTFUL.reason, receipts=receipts)
 
 
 class _Entry(NamedTuple):

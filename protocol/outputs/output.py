@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 _DOMAIN: Final = b"\0output"
 """Outputs and messages of one turn are counted apart, and never share an id."""
 TOKEN_BYTES: Final = 16
+DOUBTFUL_PREFIX: Final = b"in doubt"
+"""Starts the id of an output that its sink may already have under another id."""
 
 
 class Output(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -48,6 +50,11 @@ class Output(msgspec.Struct, array_like=True, frozen=True, gc=False):
     at: int = 0
     """Wall clock, ns, at or before the emit. 0: not recorded, since only a sink whose keys expire needs it."""
 
+    @property
+    def is_doubtful(self) -> bool:
+        """Whether it must not be sent without an operator's decision. See `doubtful_id`."""
+        return self.id.startswith(DOUBTFUL_PREFIX)
+
 
 def output_id(parent: bytes, agent: bytes, ordinal: int) -> bytes:
     """The id of a turn's n-th output.
@@ -58,6 +65,18 @@ def output_id(parent: bytes, agent: bytes, ordinal: int) -> bytes:
         ordinal: From 0, counted over the outputs of the turn.
     """
     return blake3(parent + agent + ordinal.to_bytes(4, "big") + _DOMAIN).digest(length=MESSAGE_ID_BYTES)
+
+
+def doubtful_id(identity: bytes, payload: bytes) -> bytes:
+    """The id of an output whose position may have been another output's. Only an equal output gets it again."""
+    return DOUBTFUL_PREFIX + blake3(identity + payload).digest(length=MESSAGE_ID_BYTES - len(DOUBTFUL_PREFIX))
+
+
+def retried_id(identity: bytes) -> bytes:
+    """The id under which an operator's retry sends an output that was set aside. The retry settles any doubt."""
+    if identity.startswith(DOUBTFUL_PREFIX):
+        return blake3(identity + _DOMAIN).digest(length=MESSAGE_ID_BYTES)
+    return identity
 
 
 def output_token(cluster: ClusterIdentity, sink: str, identity: bytes) -> str:

@@ -314,6 +314,7 @@ EXPECTED_INVARIANTS: Final = {
     "redelivery-counts-again": "I122",
     "acknowledged-before-durable": "I122",
     "plan-by-first-record": "I121",
+    "shifted-ids-trusted": "I29",
     "outage-blames-record": "I120",
     "acknowledged-on-own-disk": "I122",
     "stop-skips-acknowledging": "I122",

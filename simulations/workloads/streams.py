@@ -1,7 +1,8 @@
 """Workload `streams`: wallets book, pay and emit the records of a log and of a queue.
 
 `simulations.workloads.stream_brokers` has the brokers. An operator accepts the loss of deleted records, and retries the
-remains of their batches. At the end, the log may delete more, and the operator may restore an old epoch.
+remains of their batches. The receipts of those are in doubt, so the operator looks each one up in the archive. At the
+end, the log may delete more, and the operator may restore an old epoch.
 `simulations.oracles.delivery.sources` checks it.
 """
 
@@ -17,6 +18,7 @@ from cleancut.streams.records import Batch
 from coordinator.leader.events import RestoreRequested
 from participant import Agent, Context, handler, value
 from participant.agents.failures.policies import DeadLettered
+from participant.agents.failures.refused_outputs import OUTPUT_TYPE, RefusedOutput
 from participant.runtime.api.ingress.sources import BACKLOG_SHARE
 from participant.sources import idle_readers
 from protocol.errors import SnapshotError
@@ -40,6 +42,7 @@ from simulations.world.violations import LivenessViolation
 
 if TYPE_CHECKING:
     from participant.agents.failures.policies import Stopped
+    from participant.agents.hosting.host import AgentHost
     from participant.machine.events import DeadLetter
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantProcess
@@ -72,6 +75,15 @@ class Wallet(Agent, kind="wallet"):
 
     async def _pay(self, deposit: Deposit, *, token: str) -> None:
         self._oracle.paid(deposit.split, deposit.number, token)
+
+
+def _receipt_in(letter: DeadLettered) -> bytes:
+    return bytes(msgspec.msgpack.decode(letter.message.body, type=RefusedOutput).payload)
+
+
+def _has_unsent_receipts(host: AgentHost) -> bool:
+    messages = [letter.message for letter in host.dead_letters.all()] + [message for message, _ in host.unhandled()]
+    return bool(host.outputs) or any(message.type == OUTPUT_TYPE for message in messages)
 
 
 class Streams(Customers):
@@ -129,14 +141,30 @@ class Streams(Customers):
                 process.cluster.probes.hit("streams.remains_retried")
                 self._oracle.remains.update(remains_in(letter.message.body))
                 await process.participant.retry_dead_letters([letter.id])
+            for letter in letters:
+                if letter.message.type == OUTPUT_TYPE:
+                    await self._settle_receipt(process, letter)
+
+    async def _settle_receipt(self, process: ParticipantProcess, letter: DeadLettered) -> None:
+        if _receipt_in(letter) in self._outside.archive.kept.values():
+            process.cluster.probes.hit("streams.doubtful_output_dropped")
+            await process.participant.drop_dead_letters([letter.id])
+        else:
+            process.cluster.probes.hit("streams.doubtful_output_retried")
+            await process.participant.retry_dead_letters([letter.id])
 
     def on_dead_letter(self, process: ParticipantProcess, letter: DeadLettered | Stopped | DeadLetter) -> None:
-        """Expect only the remains of a batch, and only if the broker has deleted as many records as they lack."""
-        lacking = 0
-        if isinstance(letter, DeadLettered) and letter.message.type == "source.remains":
-            lacking = msgspec.msgpack.decode(letter.message.body)["deleted"]
-        if not 0 < lacking <= len(self._oracle.deleted):
+        if not (isinstance(letter, DeadLettered) and self._is_expected(letter)):
             super().on_dead_letter(process, letter)
+
+    def _is_expected(self, letter: DeadLettered) -> bool:
+        """Expect only the remains of a batch whose records the broker has deleted, and their receipts."""
+        if letter.message.type == OUTPUT_TYPE:
+            return tuple(msgspec.msgpack.decode(_receipt_in(letter))) in self._oracle.remains
+        if letter.message.type == "source.remains":
+            lacking: int = msgspec.msgpack.decode(letter.message.body)["deleted"]
+            return 0 < lacking <= len(self._oracle.deleted)
+        return False
 
     def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
         # The oracles' own reader lacks the agents that are between two hosts.
@@ -162,7 +190,7 @@ class Streams(Customers):
             ):
                 return False
             hosts = (host for process in cluster.processes.values() for host in process.hosts)
-            return cluster.all_members() and not any(host.outputs for host in hosts)
+            return cluster.all_members() and not any(_has_unsent_receipts(host) for host in hosts)
 
         if not cluster.world.run(cluster.world.now + _DONE_NS, until=done):
             raise LivenessViolation(

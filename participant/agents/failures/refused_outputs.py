@@ -1,4 +1,4 @@
-"""The dead letter of an output that its sink has refused. No I/O.
+"""The dead letter of an output that its sink has refused, or that is in doubt. No I/O.
 
 It is an internal message to the agent that emitted the output. A retry emits the output again under its first id, so a
 service that did act on it can recognize the token.
@@ -16,6 +16,7 @@ from protocol import checks
 from protocol.envelope import Envelope
 from protocol.errors import ConfigError
 from protocol.ids import MESSAGE_ID_BYTES
+from protocol.outputs.output import retried_id
 
 if TYPE_CHECKING:
     from collections.abc import Container
@@ -39,7 +40,7 @@ def as_message(output: Output) -> Envelope:
     """Wrap an output. The message's id depends only on the output's, so a second refusal adds no dead letter."""
     # A zero first byte marks an id that has no idempotency key.
     identity = b"\0" + blake3(output.id).digest(length=MESSAGE_ID_BYTES - 1)
-    body = msgspec.msgpack.encode(RefusedOutput(output.id, output.sink, msgspec.Raw(output.payload)))
+    body = msgspec.msgpack.encode(RefusedOutput(retried_id(output.id), output.sink, msgspec.Raw(output.payload)))
     return Envelope(identity, output.agent, output.agent, OUTPUT_TYPE, 1, body)
 
 

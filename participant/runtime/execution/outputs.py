@@ -43,6 +43,7 @@ from participant.machine.outbox import (
     SinkFenced,
     TurnsLogged,
     WantEpoch,
+    reject_doubtful,
 )
 from participant.runtime.base.part import Part
 from participant.sinks.base import IN_DOUBT, BatchRefused, SinkError, SinkOutput
@@ -386,6 +387,8 @@ class OutputDelivery(Part):
                     count,
                 )
                 self._listener.output_diverged(output)
+            case PutOutputAside() if effect.output.is_doubtful:
+                self._keep_refused(effect.output, effect.reason)
             case PutOutputAside():
                 output = effect.output
                 log.error(
@@ -455,7 +458,7 @@ class OutputDelivery(Part):
                 becomes_dead_letter = len(outputs) == 1
             else:
                 becomes_dead_letter = self._keeps_all_refused and receipt.outcome is Outcome.REFUSED
-            if not becomes_dead_letter:
+            if not (becomes_dead_letter or output.is_doubtful):
                 continue
             host = self._hosts.get(output.agent)
             if host is not None and host.forgotten and not self._is_here(output.agent):
@@ -478,7 +481,7 @@ class OutputDelivery(Part):
                 self._opened.add(effect.sink)
             if self._lease is not None:
                 await self._lease.wait()
-            answer = await _answer_of(sink, writer, effect.batch, outputs)
+            answer = reject_doubtful(effect) or await _answer_of(sink, writer, effect.batch, outputs)
             self._check_refusals_can_be_kept(effect.outputs, answer)
         except FencedError as error:
             self._fenced(effect.sink, effect.batch, error)

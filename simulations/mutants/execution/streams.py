@@ -13,8 +13,8 @@ def _id_from_turn(patcher: Patcher) -> None:
     from participant.agents.context import Context
 
     def by_turn(send: Any) -> Any:  # noqa: ANN401 - the method
-        def send_input(self: Context, target: str, message: object, token: str) -> None:
-            send(self, target, message, token if target == self.self_id else str(self.uuid()))
+        def send_input(self: Context, target: str, message: object, token: str, headers: object = ()) -> None:
+            send(self, target, message, token if target == self.self_id else str(self.uuid()), headers)
 
         return send_input
 
@@ -80,6 +80,12 @@ def _plan_by_first_record(patcher: Patcher) -> None:
     patcher.method(LogReader, "_propose", lambda _: propose)
 
 
+def _trusts_shifted_ids(patcher: Patcher) -> None:
+    from participant.agents.failures import doubtful_outputs
+
+    patcher.method(doubtful_outputs, "is_renumbered", lambda _: lambda _headers: False)
+
+
 def _outage_blames_record(patcher: Patcher) -> None:
     from cleancut.streams import routing
 
@@ -124,6 +130,7 @@ BUGS: Final = {
     "redelivery-counts-again": ("a queue's record is ingested without its idempotency key", _no_token),
     "acknowledged-before-durable": ("a queue's record is acknowledged while only in memory", _acknowledges_volatile),
     "plan-by-first-record": ("a plan is lost when the broker deletes its first record", _plan_by_first_record),
+    "shifted-ids-trusted": ("the remains of a batch emit under the ids of deleted records", _trusts_shifted_ids),
     "outage-blames-record": ("an outage inside `route` makes a dead letter", _outage_blames_record),
     "acknowledged-on-own-disk": ("a queue's record is acknowledged before an epoch has it", _acknowledges_own_log),
     "stop-skips-acknowledging": ("a graceful stop leaves saved records unacknowledged", _leaves_unacknowledged),

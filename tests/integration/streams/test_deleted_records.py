@@ -1,14 +1,16 @@
 """A restore repeats nothing, whichever records the broker has deleted since."""
 
+import msgspec
 import pytest
 
-from cleancut import Agent, Context, handler, value
+from cleancut import Agent, Context, WorkflowContext, handler, value, workflow
 from cleancut.sinks import MemorySink
 from cleancut.streams import Batch, Chunk, Cursor, MemorySource, Record, legacy
 from cleancut.streams.plans import Plan
 from cleancut.streams.readers import Skip
 from cleancut.testing import Cluster
-from tests.support.programs.stream_shop import PAID, Account, Deposit, route, splits_of
+from tests.support.programs.stream_shop import PAID, Account, Deposit, pay, route, splits_of
+from tests.support.waiting import until
 
 
 class CompactedSource(MemorySource):
@@ -106,8 +108,122 @@ async def test_retry_delivers_the_remains_of_a_batch_without_repeating_it():
         assert "deleted 1 of the records" in letter.reason
         assert await cluster.retry_dead_letters() == 1
         await cluster.wait_quiet()
-        assert (cluster["account/ann"].numbers, cluster.dead_letters) == ([3, 4, 5, 1, 2], ())
+        await until(lambda: len(cluster.dead_letters) == 2)
+        assert cluster["account/ann"].numbers == [3, 4, 5, 1, 2]
         assert PAID == cluster.sinks["receipts"].values == list(range(6))
+        assert sorted(receipts_in_doubt(cluster)) == [1, 2]
+
+
+def receipts_in_doubt(cluster):
+    """Map each receipt to the id of its dead letter."""
+    assert all("sink receipts may already have this output" in letter.reason for letter in cluster.dead_letters)
+    return {msgspec.msgpack.decode(letter.message.body)["payload"]: letter.id for letter in cluster.dead_letters}
+
+
+class FullSink(MemorySink):
+    """Has an outage once it holds `capacity` outputs."""
+
+    outputs_per_batch = 1
+    capacity = 2
+
+    async def deliver(self, writer, outputs):
+        if len(self.values) >= self.capacity:
+            raise ConnectionError("the sink is down")
+        return await super().deliver(writer, outputs)
+
+
+class Clerk(Agent, kind="clerk"):
+    @handler
+    async def on_deposit(self, ctx: Context, deposit: Deposit) -> None:
+        assert not ctx.headers
+        await ctx.step(pay, deposit.number)
+        ctx.emit("receipts", deposit.number)
+
+
+@workflow
+async def booking(ctx: WorkflowContext, deposit: Deposit) -> None:
+    await ctx.step(pay, deposit.number)
+    ctx.emit("receipts", deposit.number)
+
+
+def forwarding(how):
+    class Forwarder(Clerk, kind="account"):
+        @handler
+        async def on_batch(self, ctx: Context, batch: Batch[Deposit]) -> None:
+            for deposit in batch:
+                match how:
+                    case "emit":
+                        await self.on_deposit(ctx, deposit)
+                    case "send" | "task":
+                        ctx.send(f"clerk/{deposit.number}", deposit, task=how == "task")
+                    case "one clerk":
+                        ctx.send("clerk/main", deposit)
+                    case "timer":
+                        ctx.after(1, deposit)
+                    case "workflow":
+                        ctx.send(f"booking/{deposit.number}", deposit)
+
+    return Forwarder
+
+
+@pytest.mark.parametrize("strict", [False, True])
+@pytest.mark.parametrize("how", ["emit", "send", "task", "one clerk", "timer", "workflow"])
+async def test_no_output_of_the_remains_is_lost_or_repeated_if_the_sink_had_a_part(how, strict):
+    source, sink = CompactedSource(), FullSink("receipts")
+    async with Cluster(
+        hosts=[forwarding(how), Clerk, booking], sources=[source], sinks=[sink], strict=strict
+    ) as cluster:
+        saved = await cluster.epoch()
+        for number in range(3):
+            source.append(number)
+        await cluster.advance(5)
+        await cluster.epoch()
+        await until(lambda: sink.values == [0, 1])
+        source.removed.add(0)
+        await restore_and_continue(cluster, saved)
+        sink.capacity = 10
+        assert await cluster.retry_dead_letters() == 1
+        source.append(3)
+        await cluster.advance(5)
+        await cluster.wait_quiet()
+        await until(lambda: 3 in sink.values and len(cluster.dead_letters) == 2)
+        assert sink.values == [0, 1, 3]
+        letters = receipts_in_doubt(cluster)
+        await cluster.drop_dead_letters([letters[1]])
+        await cluster.retry_dead_letters([letters[2]])
+        await cluster.wait_quiet()
+        await until(lambda: 2 in sink.values)
+        assert (sink.values, sorted(PAID), cluster.dead_letters) == ([0, 1, 3, 2], [0, 1, 2, 3], ())
+
+
+@pytest.mark.parametrize(("is_schedule", "in_doubt", "sent"), [(True, [], [1, 2, 3]), (False, [1], [2, 3])])
+async def test_periodic_work_that_the_remains_start_is_not_in_doubt_forever(is_schedule, in_doubt, sent):
+    class Reporter(Agent, kind="account"):
+        reports = value(int, default=0)
+
+        @handler
+        def on_batch(self, ctx: Context, _: Batch[Deposit]) -> None:
+            (ctx.every if is_schedule else ctx.after)(60, Deposit(0))
+
+        @handler
+        def on_due(self, ctx: Context, due: Deposit) -> None:
+            self.reports += 1
+            ctx.emit("receipts", self.reports)
+            if not is_schedule:
+                ctx.after(60, due)
+
+    source = CompactedSource()
+    async with shop(source, Reporter) as cluster:
+        saved = await cluster.epoch()
+        await append_in_threes(cluster, source, 3)
+        source.removed.add(0)
+        await restore_and_continue(cluster, saved)
+        await cluster.retry_dead_letters()
+        await cluster.wait_quiet()
+        await cluster.advance(190)
+        await cluster.wait_quiet()
+        await until(lambda: 3 in cluster.sinks["receipts"].values)
+        assert (list(receipts_in_doubt(cluster)), cluster.sinks["receipts"].values) == (in_doubt, sent)
 
 
 async def test_with_reroute_the_remains_of_a_batch_arrive_in_order():

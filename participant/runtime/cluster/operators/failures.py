@@ -186,7 +186,8 @@ class Failures(Part):
         message = refused_outputs.as_message(output)
         host = self._core.roster.by_id.get(output.agent)
         if host is not None:
-            reason = one_line(f"sink {output.sink} has refused this output: {reason}", REASON_CHARS_MAX)
+            verdict = "may already have" if output.is_doubtful else "has refused"
+            reason = one_line(f"sink {output.sink} {verdict} this output: {reason}", REASON_CHARS_MAX)
             self.set_aside(host, message, reason)
 
     def set_aside(self, host: AgentHost, message: Envelope, reason: str) -> None:

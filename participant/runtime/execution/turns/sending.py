@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from participant.agents.exchanges.sends import ENDED_ATTEMPT, Send, SendMatcher
 from participant.agents.exchanges.status import STATUS_POSITION, count_of, status_entry
+from participant.agents.failures import doubtful_outputs
 from participant.agents.hosting.cancelling import CLEANUP_SUFFIX
 from participant.agents.replay.history import RecordedRequest
 from participant.agents.steps.identify import identify_arguments
@@ -202,7 +203,8 @@ class Sender:
             identity=encode(send.request),
         )
         if not isinstance(content, Envelope):
-            self._exchanges.write(self._host, entry, outputs=[(send.id, name, content)])
+            identity = doubtful_outputs.id_under(self._context.carried, send.id, content)
+            self._exchanges.write(self._host, entry, outputs=[(identity, name, content)])
             return
         message = replace(content, id=send.id)
         if content.token == content.id.hex():  # an unnamed task has the id of its first message as its token
