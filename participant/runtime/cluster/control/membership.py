@@ -184,6 +184,9 @@ class Membership(Part):
         self._events.publish(
             Member(session=machine.session, topology=topology.version, participants=topology.participants())
         )
+        if not core.lifetime.member.is_set():
+            kinds = ", ".join(sorted({cls.kind for cls in self._program.classes}))
+            log.info("%s is ready in cluster %s, and runs %s", core.id, core.cluster, kinds or "no agents")
         core.lifetime.member.set()
 
     def _awaits_agents(self) -> bool:
