@@ -71,7 +71,7 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
     "log": ("coordinator.cli.commands.recovery.log:log", "Move participants' logs into PostgreSQL."),
     "move": ("coordinator.cli.commands.recovery.move:move", "Move a folder or a cluster into a database."),
     "mqtt": ("coordinator.cli.commands.security.mqtt:mqtt", "Print the access rules for an MQTT broker."),
-    "new": ("coordinator.cli.commands.development.new:new", "Write a project with a team of agents and its tests."),
+    "new": ("coordinator.cli.commands.development.new:new", "Write a project with a workflow, an agent and a test."),
     "openapi": ("coordinator.cli.commands.development.openapi:openapi", "Print the OpenAPI document of the HTTP API."),
     "participants": (
         "coordinator.cli.commands.operations.cluster:participants",

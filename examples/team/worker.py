@@ -57,4 +57,4 @@ def worker() -> Participant:
 if __name__ == "__main__":
     logging.basicConfig(level=logging.INFO)
     make_tables()
-    asyncio.run(worker().run())  # until SIGTERM; then it leaves in order
+    asyncio.run(worker().run())  # until SIGTERM; then it shuts down gracefully

@@ -42,7 +42,7 @@ def said(*command, cwd, code=0, **variables):
 
 @pytest.fixture
 def project(tmp_path):
-    assert run(["new", str(tmp_path / "my team")]) == 0
+    assert run(["new", str(tmp_path / "my team"), "--fleet", "database"]) == 0
     return tmp_path / "my team"
 
 
@@ -90,9 +90,10 @@ def test_nothing_is_overwritten(project, capsys):
 def test_a_wheel_writes_the_same_project(project, tmp_path):
     said(sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", tmp_path, cwd=ROOT)
     shutil.unpack_archive(next(tmp_path.glob("*.whl")), tmp_path / "site", "zip")
-    said(sys.executable, "-m", "coordinator.cli", "new", "../other", cwd=tmp_path / "site")
+    said(sys.executable, "-m", "coordinator.cli", "new", "../other", "--fleet", "database", cwd=tmp_path / "site")
     one, other = ({path.name: path.read_text() for path in made.iterdir()} for made in (project, tmp_path / "other"))
     assert one == other
+    assert "test_shop.py" in said(sys.executable, "-m", "coordinator.cli", "new", "../small", cwd=tmp_path / "site")
     assert "kustomization.yaml" in said(
         sys.executable, "-m", "coordinator.cli", "new", "../raft", "--fleet", "raft", cwd=tmp_path / "site"
     )

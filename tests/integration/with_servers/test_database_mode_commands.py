@@ -140,7 +140,7 @@ def test_a_restore_requested_while_no_worker_runs_is_done_by_the_next_worker(wor
 @pytest.mark.thorough
 def test_the_worker_of_a_new_project_needs_only_the_variable_that_compose_gives(workers, said, tmp_path):
     project = tmp_path / "team"
-    assert run(["new", str(project)]) == 0
+    assert run(["new", str(project), "--fleet", "database"]) == 0
     (variable,) = yaml.safe_load((project / "compose.yaml").read_text())["services"]["worker"]["environment"]
     env = {variable: workers.url, "PYTHONPATH": str(project), "TEAM_LISTEN": "127.0.0.1:0", "TEAM_HTTP": "127.0.0.1:0"}
     (worker,) = workers.start(program="worker", env=env, wait=False)

@@ -1,4 +1,4 @@
-"""``cleancut new``: creates a starter project from ``examples/team``, plus instructions for coding assistants."""
+"""``cleancut new``: copies ``examples/starter`` or ``examples/team``, and adds instructions for coding assistants."""
 
 from __future__ import annotations
 
@@ -13,7 +13,17 @@ import click
 from coordinator.cli.display.output import note, print_json, say
 from coordinator.cli.exits import Exit, Failure
 
-FILES: Final = (
+STARTER_FILES: Final = (
+    ".gitignore",
+    "Makefile",
+    "README.md",
+    "agents.py",
+    "pytest.ini",
+    "test_shop.py",
+    "web.py",
+    "worker.py",
+)
+TEAM_FILES: Final = (
     ".dockerignore",
     ".gitignore",
     "Dockerfile",
@@ -42,15 +52,14 @@ RAFT_FILES: Final = ("Dockerfile", "compose.yaml", "kubernetes.yaml", "kustomiza
 @click.option(
     "--fleet",
     type=click.Choice(["database", "raft"]),
-    default="database",
-    help="Container deployment: only PostgreSQL, or also three coordinators and a store [database].",
+    help="Write a team of five agents instead, with files for Docker and Kubernetes. "
+    "It runs on PostgreSQL alone (database), or also has three coordinators and a store (raft).",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print a single JSON document.")
-def new(folder: Path, *, fleet: str, as_json: bool) -> None:
-    """Write a project with agents, a web server and tests into FOLDER.
+def new(folder: Path, *, fleet: str | None, as_json: bool) -> None:
+    """Write a project with a workflow, an agent, a web server and a test into FOLDER.
 
-    The folder must be new or empty; a .git or .venv may be in it. Run `cleancut dev agents:app` there. It also has
-    files for Docker and Kubernetes.
+    The folder must be new or empty; a .git or .venv may be in it. Run `make test` and `cleancut dev agents:app` there.
     """
     files = _project(fleet)
     try:
@@ -70,21 +79,26 @@ def new(folder: Path, *, fleet: str, as_json: bool) -> None:
     for path in written:
         say(path)
     note(f"try it: cd {shlex.quote(str(folder))} && cleancut dev agents:app")
-    note("then read agents.py, web.py and test_team.py. The other files are for a cluster, and can wait")
+    note("then read README.md and agents.py; `make test` runs the tests")
 
 
-def _project(fleet: str) -> dict[str, str]:
+def _project(fleet: str | None) -> dict[str, str]:
     """Name -> text of each file."""
     root = Path(__file__).resolve().parents[4]
-    example = root / "examples/team"
+    examples = root / "examples"
     rules = root / "docs/assistants.md"
     if (packed := root / "cleancut-template").is_dir():  # a wheel has them here; see pyproject.toml
-        example = packed
+        examples = packed
         rules = packed / rules.name
+    if fleet is None:
+        sources = {name: examples / "starter" / name for name in STARTER_FILES}
+    else:
+        sources = {name: examples / "team" / name for name in TEAM_FILES}
+    if fleet == "raft":
+        sources |= {name: examples / "team/raft" / name for name in RAFT_FILES}
     python = shlex.quote(sys.executable).replace("$", "$$").replace("#", r"\#")
     return {
-        **{name: (example / name).read_text(encoding="utf-8") for name in FILES},
-        **{name: (example / "raft" / name).read_text(encoding="utf-8") for name in RAFT_FILES if fleet == "raft"},
+        **{name: source.read_text(encoding="utf-8") for name, source in sources.items()},
         # The pages that the rules link to are not in the project.
         "AGENTS.md": re.sub(r"\[([^]]+)\]\([^)]+\)", r"\1", rules.read_text(encoding="utf-8")),
         "local.mk": f"PYTHON = {python}\n",
