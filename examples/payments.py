@@ -1,7 +1,7 @@
 """Reads payments from a stream, charges each at a bank, and writes receipts. Then it goes back in time to fix a bug.
 
-python examples/payments.py localhost:9092            # Kafka: pip install 'cleancut[kafka]'
-python examples/payments.py redis://localhost:6379    # Redis: pip install 'cleancut[redis]'
+python examples/payments.py localhost:9092            # Kafka: pip install confluent-kafka
+python examples/payments.py redis://localhost:6379    # Redis: pip install redis
 
 Each run creates its own topics or stream at the broker, with names that start with `payments-`.
 """

@@ -1,4 +1,4 @@
-"""Adds location options such as ``--dir`` to the CLI commands quoted in a message, so that users can paste them."""
+"""Words the commands that messages suggest, so that users can paste them: with ``--dir``, or an extra's packages."""
 
 from __future__ import annotations
 
@@ -10,6 +10,26 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+EXTRAS: Final = {
+    "redis": ("redis>=6",),
+    "postgres": ("psycopg[binary]>=3.2",),
+    "parquet": ("pyarrow>=17",),
+    "s3": ("obstore>=0.12",),
+    "gcs": ("obstore>=0.12",),
+    "azure": ("obstore>=0.12",),
+    "hdfs": ("hdfs-native>=0.14",),
+    "kafka": ("confluent-kafka>=2.6",),
+    "avro": ("fastavro>=1.9",),
+    "dask": ("distributed>=2026.3",),
+    "opentelemetry": ("opentelemetry-api>=1.30,<2",),
+    "langgraph": ("langgraph>=1.2.0,<2",),
+    "pydantic-ai": ("pydantic-ai-slim>=2.68,<3",),
+    "openai-agents": ("openai-agents>=0.24,<1",),
+    "a2a": ("a2a-sdk[http-server]>=1.4.1,<2",),
+    "ag-ui": ("ag-ui-protocol>=1,<2", "starlette>=0.46"),
+    "ai-sdk": ("starlette>=0.46",),
+}
+"""The requirements of each extra. A test compares them with pyproject.toml."""
 LOCATION_COMMANDS: Final = (
     *("agent", "audit", "dead-letters", "doctor", "effects", "epoch", "events", "keys list", "participants", "policy"),
     *("questions", "rules", "status", "store check", "store gc", "store usage", "task", "timers", "ui"),
@@ -53,3 +73,11 @@ def with_location(text: str, options: Sequence[str]) -> str:
         return f"`{command[1]} {shell_words(options)}{command[2]}`"
 
     return re.sub(_COMMAND, placed, text) if options and "`cleancut " in text else text
+
+
+def install_command(extra: str) -> str:
+    """Return the command that installs what an extra needs.
+
+    It names the extra's packages and never Cleancut itself, because that name on PyPI is not ours.
+    """
+    return shlex.join(["pip", "install", *EXTRAS[extra]])

@@ -12,6 +12,7 @@ from functools import cached_property
 from importlib import metadata
 
 from participant.state.warn_once import warn_once
+from protocol.advice import EXTRAS, install_command
 
 
 @dataclass(frozen=True)
@@ -68,12 +69,19 @@ class Framework:
 
     def _incompatible(self, reason: str) -> ImportError:
         if self._installed is None:
-            return ImportError(f"this adapter needs {self.package}: pip install '{self.package}>={self.oldest}'")
+            return _not_installed(self.package, self.extra)
         return ImportError(
             f"Cleancut's adapter does not work with {self.package} {self._installed}: {reason}. "
             f"Tested versions: {self.oldest} to {self.newest}. "
             f"Upgrade Cleancut, or pip install '{self.package}>={self.oldest},<={self.newest}'"
         )
+
+
+def _not_installed(package: str, extra: str) -> ImportError:
+    # An adapter from another project has no extra of Cleancut.
+    is_ours = any(requirement.startswith(package) for requirement in EXTRAS.get(extra, ()))
+    remedy = install_command(extra) if is_ours else f"pip install '{package}'"
+    return ImportError(f"this adapter needs {package}: {remedy}")
 
 
 def _takes(function: Callable[..., object], name: str) -> bool:
@@ -110,9 +118,7 @@ def tried_with(package: str, version: str, *, extra: str) -> Iterator[None]:
         try:
             installed = metadata.version(package)
         except metadata.PackageNotFoundError:
-            raise ImportError(
-                f"this adapter needs {package}: pip install '{package}', or install Cleancut with its {extra!r} extra"
-            ) from error
+            raise _not_installed(package, extra) from error
         if installed == version:
             raise
         raise ImportError(

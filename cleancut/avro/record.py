@@ -19,12 +19,13 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeAlias, cast
 
 import msgspec
 
+from protocol.advice import install_command
 from protocol.errors import describe
 
 try:
     import fastavro
 except ImportError as missing:
-    raise ImportError("cleancut.avro needs the extra `avro`: pip install fastavro") from missing
+    raise ImportError(f"cleancut.avro needs fastavro: {install_command('avro')}") from missing
 
 from cleancut.avro.json_values import from_json
 from cleancut.avro.registry_cache import RegistryCache

@@ -11,6 +11,13 @@ import msgspec
 
 from cleancut.adapters import Attachment, tried_with
 from cleancut.adapters.browser_tools import BrowserTool
+
+# Before `endpoint`, whose error would name only starlette of the two packages that this needs.
+with tried_with("ag-ui-protocol", "1.0.0", extra="ag-ui"):
+    from ag_ui import core
+
+    _FILE_PARTS: dict[str, Any] = {"image": core.ImagePart, "audio": core.AudioPart, "video": core.VideoPart}
+
 from cleancut.chat.endpoint import (
     ConversationOf,
     Endpoint,
@@ -33,11 +40,6 @@ from cleancut.chat.page_history import PageHistory
 from cleancut.chat.session import Session
 from participant import Client, TranscriptItem
 from participant.effects.entries import TOKEN_BYTES
-
-with tried_with("ag-ui-protocol", "1.0.0", extra="ag-ui"):
-    from ag_ui import core
-
-    _FILE_PARTS: dict[str, Any] = {"image": core.ImagePart, "audio": core.AudioPart, "video": core.VideoPart}
 
 _QUESTION_ID: Final = re.compile(f"[0-9a-f]{{{2 * TOKEN_BYTES}}}")
 _STATE_EVENTS: Final = ("STATE_SNAPSHOT", "STATE_DELTA")

@@ -17,6 +17,7 @@ from cleancut.quickstart.runs import Totals, both
 from cleancut.quickstart.story import ORDER, PLANS, VICTIM
 from coordinator.cli.display.output import note, print_json, print_table, say
 from coordinator.cli.exits import Exit, Failure
+from protocol.advice import install_command
 
 PACKAGES: Final = {"langgraph": "langgraph", "pydantic-ai": "pydantic-ai-slim", "openai-agents": "openai-agents"}
 """The distribution of each framework. Checking distributions avoids mistaking a user's ``agents.py`` for the SDK."""
@@ -56,7 +57,7 @@ def quickstart(framework: str | None, *, as_json: bool) -> None:
     report("")
     report(f"With Cleancut, only the interrupted request was repeated. Without it, the {VICTIM} started over,")
     report("because that run has no checkpointer, and the shop takes no idempotency keys.")
-    report("Next: `cleancut new my-team` writes a project to begin with.")
+    report("Next: `cleancut new my-shop` writes a project to begin with.")
 
 
 def _version(framework: str) -> str:
@@ -70,7 +71,7 @@ def _named(framework: str) -> str:
     if framework == "plain":
         return "plain Python"
     if not (version := _version(framework)):
-        hint = f"pip install {PACKAGES[framework]}, or try --framework plain"
+        hint = f"{install_command(framework)}, or try --framework plain"
         raise Failure(Exit.USAGE, f"{framework} is not installed", hint)
     return f"{framework} {version}"
 

@@ -11,6 +11,7 @@ import msgspec
 
 from coordinator.cli.display.output import note
 from coordinator.cli.exits import Exit, Failure
+from protocol.advice import install_command
 from protocol.limits import MIB
 from protocol.values import arrays
 
@@ -55,7 +56,7 @@ def write_parquet(rows: Iterable[dict[str, Any]], file: BinaryIO) -> None:
         import pyarrow as pa
         from pyarrow import parquet
     except ImportError:
-        raise Failure(Exit.FAILED, "Parquet needs pyarrow", "pip install pyarrow") from None
+        raise Failure(Exit.FAILED, "Parquet needs pyarrow", install_command("parquet")) from None
     schema = pa.schema([(name, pa.int64() if name == "epoch" else pa.string()) for name in COLUMNS])
     with parquet.ParquetWriter(file, schema, compression="zstd") as writer:
         group = []

@@ -1,7 +1,7 @@
 """Gives a writer and a reviewer two requests, kills each in the middle of a command, and undoes the second request.
 
-pip install '.[langgraph]' -r requirements.txt
-python demo.py ./try
+pip install '.[langgraph]' -r examples/coders/requirements.txt
+python examples/coders/demo.py ./try
 """
 
 import argparse

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple, TypeVar
 from participant.effects.entries import Entry
 from participant.runtime.offline.folder_reader import read_effects, whole_effects
 from participant.runtime.persistence.ledgers.redis_ledger import RedisEffects
+from protocol.advice import install_command
 from protocol.errors import ConfigError, StoreError
 from protocol.ids import ClusterIdentity
 from protocol.postgres_url import names_postgres
@@ -73,7 +74,7 @@ def _in_postgres(url: str, cluster: str, identity: str) -> Ledger:
     try:
         database = Database(url, cluster, reads_only=True)
     except ImportError as error:
-        raise ConfigError("effects", f"needs psycopg: pip install 'psycopg[binary]' ({error})") from None
+        raise ConfigError("effects", f"needs psycopg ({error}): {install_command('postgres')}") from None
     rows = StepRows(database, identity)
     close = weakref.finalize(rows, database.close)
     try:

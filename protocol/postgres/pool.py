@@ -10,6 +10,7 @@ from collections import deque
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
+from protocol.advice import install_command
 from protocol.errors import ConfigError, StoreError
 from protocol.limits import SPARE_CONNECTION_SECONDS
 from protocol.postgres.statements import STANDBY
@@ -133,5 +134,5 @@ def connection_to(url: str, *, setting: str, tables: Sequence[str]) -> Connectio
     try:
         from protocol.postgres.connection import Connection
     except ImportError as error:
-        raise ConfigError(setting, f"PostgreSQL needs psycopg ({error}): pip install 'psycopg[binary]'") from None
+        raise ConfigError(setting, f"PostgreSQL needs psycopg ({error}): {install_command('postgres')}") from None
     return Connection(url, setting=setting, tables=tables)

@@ -12,6 +12,7 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
+from protocol.advice import install_command
 from protocol.errors import ConfigError, StoreError, printable
 from protocol.limits import BUCKET_BYTES_PER_SECOND_MIN, BUCKET_SILENCE_SECONDS_MAX, BUCKET_TRIES_MAX
 from protocol.storage.credentials import AWS_ENDPOINTS, find_credentials, hide_empty_variables, read_file
@@ -173,7 +174,7 @@ class BucketClient:
             from obstore.exceptions import BaseError
             from obstore.store import AzureStore, GCSStore, S3Store
         except ImportError:
-            raise ConfigError("store", f"{self.url} needs obstore: pip install obstore") from None
+            raise ConfigError("store", f"{self.url} needs obstore: {install_command('s3')}") from None
         credentials = find_credentials(self._scheme, os.environ)
         endpoints = {name: os.environ.get(name, "") for name in AWS_ENDPOINTS} | {
             "endpoint_url": credentials.get("endpoint", "")

@@ -14,6 +14,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 from urllib.parse import urlsplit
 
+from protocol.advice import install_command
 from protocol.errors import ConfigError, ObjectConflict, ObjectCorrupt, ObjectMissing, StoreError
 from protocol.limits import BUCKET_BYTES_PER_SECOND_MIN, BUCKET_SILENCE_SECONDS_MAX
 from protocol.ports import PutResult
@@ -41,7 +42,7 @@ class HdfsStore:
         try:
             from hdfs_native import Client
         except ImportError:
-            raise ConfigError("store", f"{url} needs the extra `hdfs`: pip install hdfs-native") from None
+            raise ConfigError("store", f"{url} needs hdfs-native: {install_command('hdfs')}") from None
         self.url = url
         self.cluster = cluster
         self._has_removed_drafts = False

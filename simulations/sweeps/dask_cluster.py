@@ -18,6 +18,7 @@ from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from coordinator.cli.exits import Exit, Failure
+from protocol.advice import install_command
 from protocol.version import __version__
 from simulations.build import build_digest, python_version
 from simulations.sweeps.seed_process import SeedProcess
@@ -100,7 +101,7 @@ def _connected(url: str) -> Any:  # noqa: ANN401 - distributed lacks useful type
         distributed = importlib.import_module("distributed")
     except ImportError as error:
         raise Failure(
-            Exit.USAGE, f"--dask needs Dask, which is not installed ({error})", "pip install distributed"
+            Exit.USAGE, f"--dask needs Dask, which is not installed ({error})", install_command("dask")
         ) from None
     _check_url(url)
     # A lost scheduler is reported once, below, and not by Dask's loggers.

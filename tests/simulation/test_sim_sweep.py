@@ -345,4 +345,4 @@ def test_without_dask_the_extra_is_reported(sweep, monkeypatch):
     code, _, err = sweep("--dask", "tcp://127.0.0.1:8786")
     assert code == 2
     assert "--dask needs Dask, which is not installed" in err
-    assert "pip install distributed" in err
+    assert "pip install 'distributed>=" in err

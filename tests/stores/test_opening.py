@@ -70,7 +70,7 @@ def test_a_folder_needs_no_obstore_and_a_bucket_names_the_extra(tmp_path):
     ended = subprocess.run(
         [sys.executable, "-c", program], env=variables(*free_ports(1)), capture_output=True, text=True, check=False
     )
-    assert ended.stderr.endswith("pip install obstore\n")
+    assert ended.stderr.endswith("pip install 'obstore>=0.12'\n")
 
 
 @pytest.fixture

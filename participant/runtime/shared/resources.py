@@ -23,6 +23,7 @@ from participant.runtime.persistence.disk.log import Log
 from participant.runtime.persistence.disk.log_files import log_files_in
 from participant.runtime.persistence.folder_owner import earlier_owners, owners_of
 from participant.runtime.persistence.ledgers.backend_extras import BackendExtras
+from protocol.advice import install_command
 from protocol.errors import ConfigError, SnapshotError, StoreError
 from protocol.ids import ClusterIdentity
 from protocol.keys import ClusterKeys, read_secret, trust
@@ -198,7 +199,7 @@ def _open_database_log(
             config.log, root, cluster=config.cluster, participant=config.participant_id, belonging=belonging
         )
     except ImportError as error:
-        raise ConfigError("log", f"needs psycopg: pip install 'psycopg[binary]' ({error})") from None
+        raise ConfigError("log", f"needs psycopg ({error}): {install_command('postgres')}") from None
     except ConfigError as error:
         if config.database and error.setting == "log":
             raise ConfigError("database", error.problem) from None

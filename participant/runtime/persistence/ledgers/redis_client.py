@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qsl, urlencode, urlsplit, urlunsplit
 
 from participant.runtime.base.tasks import keeping_cancellation
+from protocol.advice import install_command
 from protocol.errors import ConfigError, StoreError, Unreachable, printable
 from protocol.system.descriptors import keep_from_children
 
@@ -70,7 +71,7 @@ class RedisClient:
         try:
             from redis.asyncio import Redis
         except ImportError:
-            raise ConfigError("effects", "redis is not installed: pip install redis") from None
+            raise ConfigError("effects", f"redis is not installed: {install_command('redis')}") from None
         parts = urlsplit(url)
         options = dict(parse_qsl(parts.query))
         self._relaxed = options.pop("fsync", "") == "relaxed"
