@@ -330,9 +330,9 @@ class Leader:
         return context.take_effects()
 
     def _try_fast_path(self, event: MessageArrived, now: Instant) -> bool:
-        """Handle a heartbeat or progress message on the fast path, without reconciling. Return whether it was one."""
+        """Handle a frequent message without reconciling all components. Return whether it was one."""
         message = event.message
-        if not self._active or not isinstance(message, Heartbeat | EpochProgress):
+        if not self._active or not isinstance(message, Heartbeat | EpochProgress | PermitReport):
             return False
         if isinstance(message, Heartbeat) and (message.load or MISSING_AGENT in message.alerts.totals):
             return False
@@ -347,9 +347,21 @@ class Leader:
             self.fitness.reported(lease.session, message.alerts, now)
             self.reachability.reported(lease.session, message.alerts, now)
             self._epochs.heartbeat(lease.session, message.open_epochs)
+        elif isinstance(message, PermitReport):
+            self._permits_reported(message, now)
         else:
             self._epochs.progress(lease, message, now)
         return True
+
+    def _permits_reported(self, report: PermitReport, now: Instant) -> None:
+        """Answer a report. There is about one for each limited step, and it concerns only the limits."""
+        limits = self._allocator(now)
+        limits.reported(report, self._limits_time(now))
+        limits.reconcile(self._limits_time(now), is_sure=self._effect_leases.is_leadership_certain(now))
+        if self._timer is not None and self._timer <= now:
+            return  # it is about to fire, and a new timer would skip what is due
+        if self._timer is None or limits.due < self._timer or len(self._context.proposals):
+            self._arm_timer(now)
 
     def _dispatch(self, event: Event, now: Instant) -> None:
         match event:

@@ -773,7 +773,7 @@ class Wiring(ABC):
             list_agents=partial(list_agents, core, scheduler, self.sleepers),
             clock=self.clock,
         )
-        self.alerts = AlertCollector(scheduler.needing_attention, self.machine, self.clock)
+        self.alerts = AlertCollector(scheduler.flagged, self.machine, self.clock)
         self.heartbeats: Heartbeats = Heartbeats(
             core,
             sleeping=self.sleeping,

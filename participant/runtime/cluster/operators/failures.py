@@ -244,7 +244,7 @@ class Failures(Part):
         scheduler = self._scheduler
         hosts: Iterable[AgentHost] = self._core.roster.hosts
         if scheduler.running:
-            hosts = (*scheduler.needing_attention(), *self._forgetting.with_dead_letters())
+            hosts = (*scheduler.flagged(), *self._forgetting.with_dead_letters())
         for host in hosts:
             if host.stopped:
                 yield Alert(kind=STOPPED, agent=host.id, detail=stop_reason(host))

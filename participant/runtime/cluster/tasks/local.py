@@ -27,7 +27,7 @@ from protocol.envelope import task_of
 from protocol.errors import Refused
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Container, Iterable, Iterator, Mapping
 
     from participant.agents.hosting.host import AgentHost
     from participant.runtime.api.ingress.input_gate import InputGate
@@ -54,7 +54,11 @@ _SWEPT_MAX: Final = 5_000
 _WOKEN_MAX: Final = 500
 
 
-def _may_have_work_of(host: AgentHost, tasks: frozenset[str]) -> bool:
+def _has_messages(host: AgentHost) -> bool:
+    return bool(host.mailbox or host.timers or host.retries or host.dead_letters)
+
+
+def _may_have_work_of(host: AgentHost, tasks: Container[str]) -> bool:
     """A cheap first check. Many tasks take many probes, and each of them visits every agent that has work."""
     return bool(host.timers) or any(message.origin in tasks for message, _ in host.unhandled())
 
@@ -149,12 +153,17 @@ class LocalTasks:
         self.waits.break_deadlocks(query.tokens)
         self._wake(query.wake, cancelled)
         tally.add_messages(message for message, _ in self._core.machine.router.unrouted)
-        hosts = [
-            host for host in self._core.roster.hosts if host.mailbox or host.timers or host.retries or host.dead_letters
-        ]
+        hosts: Iterable[AgentHost]
+        named: Container[str]
+        if query.details or cancelled:
+            hosts = list(filter(_has_messages, self._core.roster.hosts))
+            named = frozenset(query.tokens)
+        else:
+            # One message of each task is enough. In a batch the oldest agents have finished, so the newest go first.
+            hosts = filter(_has_messages, reversed(list(self._core.roster.hosts)))
+            named = tally.wanted
         # The backlog is frozen together with that list, so an agent that is admitted meanwhile is counted once.
         backlog = self._core.roster.backlog.candidates(query.tokens)
-        named = frozenset(query.tokens)
         for number, host in enumerate(hosts, 1):
             if not (tally.wanted or cancelled):
                 break

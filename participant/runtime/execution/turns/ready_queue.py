@@ -64,9 +64,14 @@ class ReadyQueue:
         self.flagged[host] = None
 
     def prune_flags(self) -> None:
-        """Unflag the agents that no longer qualify. A failed or parked message may be anywhere in the mailbox."""
-        self.flagged = {
-            host: None
-            for host in self.flagged
-            if host.mailbox or host.retries or host.dead_letters or host.stopped or host.questions
-        }
+        """Unflag the agents that no longer qualify."""
+        self.flagged = dict.fromkeys(filter(_keeps_flag, self.flagged))
+
+
+def _keeps_flag(host: AgentHost) -> bool:
+    if host.retries or host.dead_letters or host.stopped or host.questions:
+        return True
+    if host.turn is not None and len(host.mailbox) == 1:
+        # A first attempt may wait for hours, as in a batch. If it fails or is suspended, that flags the agent again.
+        return host.mailbox[0][0].attempts > 0 or host.version_hold is not None
+    return bool(host.mailbox)  # a failed or parked message may be anywhere in it

@@ -618,10 +618,15 @@ class TurnScheduler(Part):
 
     def needing_attention(self) -> list[AgentHost]:
         """Return the agents that may have failed messages or open questions. Heartbeats scan only these."""
+        running = self._handlers.running.values() if self.blocker.running else ()
+        return list(dict.fromkeys((*self.flagged(), *running)))
+
+    def flagged(self) -> list[AgentHost]:
+        """Return the agents that may have failed messages. A running turn alone does not put an agent here."""
         if not self.blocker.running:
             return [scheduled.host for scheduled in self.queue.agents.values()]
         self.queue.prune_flags()
-        return [*(self.queue.flagged | dict.fromkeys(self._handlers.running.values()))]
+        return list(self.queue.flagged)
 
     def running_in(self, task: asyncio.Task[Any] | None) -> tuple[str, str]:
         """The agent and handler that run in a task, or outside of tasks for None. Both are empty for other code.
