@@ -8,6 +8,9 @@ from cleancut import Agent, Context, Limit, Rejected, Say, current, handler, lim
 from cleancut.adapters import model_step
 from cleancut.testing import Cluster
 from participant.agents.admission import flows
+from participant.agents.hosting.host import AgentHost
+from participant.runtime.cluster.tasks.tally import Tally
+from protocol.control.operator_requests import ProbeTasks
 from protocol.control.permits import Quota
 from protocol.epochs.sleeping_turns import SleepingTurn
 from tests.integration.in_process.test_limits import Go, Service, kind_with, named, running, send
@@ -91,6 +94,43 @@ async def test_a_bulk_cancellation_does_not_search_all_sleeping_turns_for_each_t
         assert len(result.tasks) == len(names) - 1
         assert 0 < len(visited) < 10 * len(names)
         assert (await cluster.task(names[-1]).wait()).state == "cancelled"
+
+
+def calls_of(monkeypatch, owner, name):
+    """Return a list that gains the arguments of each call of a method."""
+    calls = []
+    method = getattr(owner, name)
+    monkeypatch.setattr(owner, name, lambda self, *arguments: calls.append(arguments) or method(self, *arguments))
+    return calls
+
+
+async def test_alerts_skip_a_waiting_turn_until_it_fails(monkeypatch):
+    service = Service(Limit("crm", rate="1/m"))
+
+    async def body(ctx, name):
+        await service.step(ctx, name)
+        if name == "a1":
+            raise ConnectionError("after its wait")
+
+    async with running(body, named("a", 5)) as cluster:
+        heartbeat = cluster.participants["p1"]._running().coordinators.heartbeat_message
+        examined = calls_of(monkeypatch, AgentHost, "retrying")
+        assert "doer/" not in str(heartbeat().alerts)
+        assert not examined
+        await cluster.advance(70)
+        assert "doer/a1" in str(heartbeat().alerts)
+
+
+async def test_the_probe_of_a_wait_examines_one_agent_of_each_task(tmp_path, monkeypatch):
+    kind = kind_with(Service(Limit("crm", rate="1/30m")).step)
+    async with Cluster(hosts=[Batch, kind], local=str(tmp_path)) as cluster:
+        await cluster.send("batch/a", Say("20"), token="batch")
+        await cluster.idle()
+        examined = calls_of(monkeypatch, Tally, "add_agent")
+        tasks = cluster.participants["p1"]._running().local_tasks()
+        report = await tasks.probe(ProbeTasks(tokens=("batch", "elsewhere")))
+        assert list(report["tasks"]) == ["batch"]
+        assert len(examined) == 1
 
 
 async def test_many_throttled_tenants_do_not_block_another(monkeypatch):
