@@ -50,6 +50,8 @@ BATCH_OUTPUTS_MAX: Final = 256
 BATCH_BYTES_MAX: Final = 1 * MIB
 RETRY_NS: Final = 100_000_000
 RETRY_NS_MAX: Final = 30_000_000_000
+OUTAGE_NS: Final = 15_000_000_000
+"""A sink that fails for this long has an outage. The restart or failover of a server is usually shorter."""
 FENCED_NS: Final = 60_000_000_000
 """How long a process fenced by a newer incarnation waits for `Restore`. Allows for two lost commands."""
 OUTBOX_BYTES_MAX: Final = 64 * MIB
@@ -309,7 +311,17 @@ class _Entry(NamedTuple):
 class _Queue:
     """One sink's outputs."""
 
-    __slots__ = ("backoff_ns", "batch", "entries", "failing", "in_flight", "retry_at", "size", "size_max")
+    __slots__ = (
+        "backoff_ns",
+        "batch",
+        "entries",
+        "failing_since",
+        "failure",
+        "in_flight",
+        "retry_at",
+        "size",
+        "size_max",
+    )
 
     def __init__(self, size_max: int) -> None:
         self.size_max = size_max
@@ -323,7 +335,9 @@ class _Queue:
         self.retry_at = 0
         """Instant of the next try after a failure; 0: the sink has not failed."""
         self.backoff_ns = RETRY_NS
-        self.failing = False
+        self.failing_since: Instant | None = None
+        self.failure = ""
+        """The reason of the latest failure."""
 
 
 class Outbox:
@@ -408,6 +422,14 @@ class Outbox:
     @property
     def _committed(self) -> int:
         return self._uncleared[-1][1] if self._uncleared else self.released
+
+    def outages(self, now: Instant) -> dict[str, str]:
+        """Return the latest failure of each sink for which outputs wait, and which has failed for `OUTAGE_NS`."""
+        return {
+            name: queue.failure
+            for name, queue in self._queues.items()
+            if queue.entries and queue.failing_since is not None and now - queue.failing_since >= OUTAGE_NS
+        }
 
     def statistics(self) -> dict[str, int]:
         """Counters since the start, and what is held now."""
@@ -619,7 +641,7 @@ class Outbox:
         queue.entries.extendleft(reversed(unanswered))
         queue.in_flight = 0
         queue.backoff_ns = RETRY_NS
-        queue.failing = False
+        queue.failing_since = None
         if acknowledged:
             out.append(DiscardOutputs(outputs=tuple(acknowledged)))
         if self.waiting_bytes <= self._bytes_max:
@@ -633,8 +655,9 @@ class Outbox:
         queue.in_flight = 0
         queue.retry_at = now + queue.backoff_ns
         queue.backoff_ns = min(RETRY_NS_MAX, 2 * queue.backoff_ns)
-        if not queue.failing:
-            queue.failing = True
+        queue.failure = event.reason
+        if queue.failing_since is None:
+            queue.failing_since = now
             out.append(ReportSinkFailing(sink=event.sink, reason=event.reason))
         self._deliver(now, out)
 

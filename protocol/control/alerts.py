@@ -63,6 +63,8 @@ RECORDS_AT_RISK: Final = "records-at-risk"
 """The broker of a source may drop records without notice, or may have done so lately."""
 SOURCE_UNAVAILABLE: Final = "source-unavailable"
 """A source cannot be read."""
+SINK_FAILING: Final = "sink-failing"
+"""A sink has failed repeatedly, so its outputs wait."""
 UNDONE_CALLS: Final = "undone-calls"
 """A recent rollback undid calls that had already been answered."""
 PROGRAM_MISTAKE: Final = "program-mistake"
@@ -99,6 +101,7 @@ KINDS: Final = (
     RECORDS_GONE,
     RECORDS_AT_RISK,
     SOURCE_UNAVAILABLE,
+    SINK_FAILING,
     GAP,
     LOST_INPUT,
     UNDONE_CALLS,

@@ -35,6 +35,7 @@ from protocol.control.alerts import (
     RULE_BROKEN,
     RULE_UNKNOWN,
     SAVEPOINT_INPUT,
+    SINK_FAILING,
     SOURCE_UNAVAILABLE,
     STOPPED,
     SUSPENDED,
@@ -143,6 +144,11 @@ _TEXTS: Final = {
         "split of a source cannot be read",
         "splits of sources cannot be read",
         "check the broker and the source's settings; reading continues by itself, and `cleancut sources` shows the lag",
+    ),
+    SINK_FAILING: AlertText(
+        "sink keeps failing",
+        "sinks keep failing",
+        "check its destination and its settings; the outputs are kept, and delivery continues by itself",
     ),
     UNDONE_CALLS: AlertText(
         "answered call was undone",
@@ -274,7 +280,7 @@ def alert(participant: str, reported: Alert) -> dict[str, Any]:
         name=shlex.quote(reported.detail.partition(" ")[0]),  # of a rule or a limit
     )
     return {
-        # disk-full, database-away, blocked-loop, unreachable-peer, not-joined, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, dead-letters, output-in-doubt, records-gone, records-at-risk, source-unavailable, gap, lost-input, undone-calls, deadlock, suspended, missing-agent, held-message, paused-limit, max-steps, program-mistake, unsaved-files, incomplete-history, savepoint-input, async-standby, few-replicas or retrying  # noqa: E501, RUF100 - the docs generator reads one line
+        # disk-full, database-away, blocked-loop, unreachable-peer, not-joined, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, dead-letters, output-in-doubt, records-gone, records-at-risk, source-unavailable, sink-failing, gap, lost-input, undone-calls, deadlock, suspended, missing-agent, held-message, paused-limit, max-steps, program-mistake, unsaved-files, incomplete-history, savepoint-input, async-standby, few-replicas or retrying  # noqa: E501, RUF100 - the docs generator reads one line
         "kind": reported.kind,
         "participant": participant,  # the reporting participant
         "agent": reported.agent or None,  # the affected agent, if any

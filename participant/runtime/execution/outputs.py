@@ -48,7 +48,7 @@ from participant.machine.outbox import (
 from participant.runtime.base.part import Part
 from participant.sinks.base import IN_DOUBT, BatchRefused, SinkError, SinkOutput
 from participant.sinks.expiry import Expiry
-from protocol.control.alerts import OUTPUT_IN_DOUBT, Alert
+from protocol.control.alerts import OUTPUT_IN_DOUBT, SINK_FAILING, Alert, one_line
 from protocol.errors import ConfigError, FencedError, RecoveryError
 from protocol.ids import Epoch
 from protocol.outputs.output import FencingToken, OlderIncarnation, output_token
@@ -312,11 +312,14 @@ class OutputDelivery(Part):
         return self._outbox.in_flight > 0
 
     def alerts(self) -> list[Alert]:
-        """Return the sinks' own alerts, and one for each sink that had an output in doubt in the last day."""
+        """Return the sinks' own alerts, their outages, and their outputs in doubt of the last day."""
         if self._doubts:
             self._doubts = {sink: doubt for sink, doubt in self._doubts.items() if self._clock.now() < doubt[0]}
         own = [getattr(sink, "alert", None) for sink in self._sinks.values()]
-        return [alert for _, alert in self._doubts.values()] + [alert for alert in own if isinstance(alert, Alert)]
+        alerts = [alert for _, alert in self._doubts.values()] + [alert for alert in own if isinstance(alert, Alert)]
+        for sink, reason in self._outbox.outages(self._clock.now()).items():
+            alerts.append(Alert(kind=SINK_FAILING, detail=one_line(f"sink {sink}: {reason}")))
+        return alerts
 
     def _record_doubt(self, output: Output, reason: str) -> None:
         count = self._doubts[output.sink][1].count + 1 if output.sink in self._doubts else 1

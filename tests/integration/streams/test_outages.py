@@ -1,4 +1,4 @@
-"""An outage of a service that `route` uses is waited for, and an error about the record is not."""
+"""An outage of a sink, or of a service that `route` uses, is waited for. An error about the record is not."""
 
 import bz2
 import gzip
@@ -9,7 +9,8 @@ import pytest
 from cleancut.sinks import MemorySink
 from cleancut.streams import MemorySource, Record
 from cleancut.testing import Cluster
-from tests.support.programs.stream_shop import PAID, Account, ListQueue, route, splits_of
+from tests.support.programs.stream_shop import PAID, Account, Deposit, ListQueue, route, splits_of
+from tests.support.waiting import until
 
 
 def throw(error, cause=None):
@@ -95,3 +96,30 @@ async def test_restore_during_an_outage_waits_too(kind, tmp_path):
         registry.problem = None
         await cluster.advance(3)
         assert (cluster["account/ann"].numbers, PAID, cluster.dead_letters) == ([0, 1, 2], [0, 1, 2], ())
+
+
+class UnreachableSink(MemorySink):
+    is_down = True
+
+    async def deliver(self, writer, outputs):
+        if self.is_down:
+            raise ConnectionError("no route to the archive")
+        return await super().deliver(writer, outputs)
+
+
+async def test_a_sink_has_an_alert_from_15_seconds_of_failures_until_it_recovers():
+    sink = UnreachableSink("receipts")
+    async with Cluster(hosts=[Account], sinks=[sink]) as cluster:
+        (participant,) = cluster.participants.values()
+        alerts = participant._driver.output_delivery.alerts
+        await cluster.send("account/ann", Deposit(1))
+        await cluster.wait_quiet()
+        await until(lambda: participant.statistics()["outputs_failures"])
+        await cluster.advance(5)
+        assert alerts() == []
+        await cluster.advance(11)
+        (alert,) = alerts()
+        assert (alert.kind, alert.detail) == ("sink-failing", "sink receipts: no route to the archive")
+        sink.is_down = False
+        await cluster.advance(31)
+        assert (sink.values, alerts()) == ([1], [])
