@@ -35,6 +35,11 @@ def shared_clues(recorded: Identity | None, call: Identity | None) -> set[bytes]
     return set(recorded.clues).intersection(call.clues)
 
 
+def _look(identity: Identity) -> tuple[bytes, bytes]:
+    """What can be compared of a call, without its fresh values."""
+    return identity.stable_digest, b"" if identity.data is None else identity.data.stable_digest
+
+
 class Rivals:
     """The records that one run has given away without proof. Only calls with the same `name` compete."""
 
@@ -53,7 +58,7 @@ class Rivals:
             self._by_missing_clue[name, clue] = guess
         has_changed = bool(recorded.situation) and recorded.situation != taker.situation
         if taker.has_unknowns and has_changed:
-            self._by_look[name, taker.stable_digest, taker.data] = guess
+            self._by_look[name, _look(taker)] = guess
 
     def forget(self, position: Position) -> None:
         """Register that the taker has not received this record's result after all."""
@@ -78,7 +83,7 @@ class Rivals:
 
     def is_tied(self, name: Hashable, call: Identity, objects: tuple[object, ...]) -> bool:
         """Whether this call cannot be told from a taker, although a change may have reordered the two."""
-        guess = self._by_look.get((name, call.stable_digest, call.data))
+        guess = self._by_look.get((name, _look(call)))
         if guess is None or self._is_irrelevant(guess, call, objects):
             return False
         taker_fits_better = shared_clues(guess.recorded, guess.taker) > shared_clues(guess.recorded, call)
@@ -88,5 +93,5 @@ class Rivals:
         if guess.position in self._forgotten:
             return True
         # The program makes one call twice, with the very same objects. Their order then makes no difference.
-        looks_alike = (call.stable_digest, call.data) == (guess.taker.stable_digest, guess.taker.data)
+        looks_alike = _look(call) == _look(guess.taker)
         return looks_alike and [*map(id, objects)] == [*map(id, guess.objects)]

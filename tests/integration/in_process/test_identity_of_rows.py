@@ -2,11 +2,15 @@
 
 import re
 import sqlite3
+import time
 from contextlib import closing
+from datetime import UTC, datetime
 from email.message import EmailMessage
 from email.utils import make_msgid
 from functools import partial
 from io import BytesIO
+from uuid import uuid4
+from xml.etree.ElementTree import Element
 
 import httpx
 import pytest
@@ -81,6 +85,38 @@ async def test_a_changed_amount_parks_the_turn_without_strict(tmp_path, make, ce
 async def test_a_request_may_have_a_nonce_without_strict(tmp_path):
     async with redeployed(tmp_path, paying(VALUES["httpx"], 5), paying(VALUES["httpx"], 6)) as turn:
         assert await turn.result() == {"6": 1}
+
+
+async def test_an_upload_may_have_a_random_boundary_without_strict(tmp_path):
+    body = paying(VALUES["upload"], 5)
+    async with redeployed(tmp_path, body, body) as turn:
+        assert await turn.result() == {"5": 1}
+
+
+def stamped(read):
+    return lambda database, cents: Element("invoice", cents=str(cents), stamp=read())
+
+
+@pytest.mark.parametrize(
+    ("read", "strict"),
+    [(lambda: f"at {datetime.now(UTC)}", True), (datetime.now, False), (time.time, True), (uuid4, False)],
+    ids=["text", "datetime", "number", "uuid"],
+)
+async def test_library_data_may_hold_a_fresh_value(tmp_path, read, strict):
+    body = paying(stamped(read), 5, 6)
+    async with redeployed(tmp_path, body, body, strict=strict) as turn:
+        assert await turn.result() == {"5": 1, "6": 2}
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "cents"),
+    [(time.time, time.time, 6), (lambda: "2001-02-03", lambda: "2001-02-04", 5), (uuid4, uuid4, 5)],
+    ids=["amount", "due date", "uuid"],
+)
+async def test_other_changes_of_library_data_park_a_strict_turn(tmp_path, first, second, cents):
+    async with redeployed(tmp_path, paying(stamped(first), 5), paying(stamped(second), cents), strict=True) as turn:
+        await turn.settle(DidNotHappen())
+        assert await turn.result() == {str(cents): 2}
 
 
 def with_new_parameter(self, database, cents=5, *, currency="EUR"):

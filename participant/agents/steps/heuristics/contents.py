@@ -12,12 +12,15 @@ from __future__ import annotations
 import pickle  # noqa: TID251 - only digested, never loaded
 from collections import deque
 from contextlib import suppress
+from datetime import date, datetime
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
+from uuid import UUID  # noqa: TID251 - only its class
 
 from blake3 import blake3
 
-from participant.agents.steps.heuristics.library_types import details_of
+from participant.agents.steps.heuristics.fresh import has_variable
+from participant.agents.steps.heuristics.library_types import details_of, may_be_data
 from participant.agents.steps.objects import has_only_attributes
 
 if TYPE_CHECKING:
@@ -25,6 +28,10 @@ if TYPE_CHECKING:
 
 _DATA_BYTES_MAX: Final = 16 << 20
 """Larger data is unknown. Each step reads it twice, on the event loop."""
+_SEARCHED_VALUES_MAX: Final = 500
+_SEARCHED_CHARS_MAX: Final = 1000
+"""Fresh values are looked for only in the first values of data, and only in short ones."""
+_SEARCHED_TYPES: Final = frozenset({str, int, float, date, datetime, UUID})
 _ATTRIBUTES_MAX: Final = 12
 _VISITED_MAX: Final = 64
 
@@ -44,30 +51,43 @@ class _Digest:
 
 
 class _StablePickler(pickle.Pickler):
-    """Writes the same bytes in each process."""
+    """Writes the same bytes in each process. Values that may be fresh go to `variables` instead."""
 
     def __init__(self, file: _Digest) -> None:
         super().__init__(file, protocol=4)
         self.fast = True  # the memo depends on which equal strings are one object
+        self.variables: list[str] = []
+        self._searched = 0
 
     def persistent_id(self, value: Any) -> object:
-        return sorted(map(repr, value)) if type(value) in {set, frozenset} else None
+        if type(value) in {set, frozenset}:
+            return sorted(map(repr, value))
+        if self._searched == _SEARCHED_VALUES_MAX or type(value) not in _SEARCHED_TYPES:
+            return None
+        self._searched += 1
+        text = str(value)
+        if len(text) > _SEARCHED_CHARS_MAX or not has_variable(text):
+            return None
+        self.variables.append(text)
+        return type(value).__name__
 
 
-def data_digest(value: Any) -> str:
-    """Return the digest of an object that is data, and "" for any other."""
+def data_content(value: Any) -> list[str]:
+    """Return the digest of an object that is data, followed by its values that may be fresh. Others have no content."""
     cls: Any = type(value)
-    if hasattr(cls, "close") or hasattr(cls, "aclose"):
-        return ""
+    if hasattr(cls, "close") or hasattr(cls, "aclose") or not may_be_data(cls):
+        return []
     is_c_container = hasattr(cls, "__len__") and not has_only_attributes(cls)
     if cls.__eq__ is object.__eq__ and not is_c_container:
-        return ""
+        return []
     digest = _Digest()
+    pickler = _StablePickler(digest)
     try:
-        _StablePickler(digest).dump(value)
+        pickler.dump(value)
     except Exception:  # noqa: BLE001 - it is too large, or holds a lock, a socket or a cycle
-        return ""
-    return digest.hasher.hexdigest(length=16)
+        return []
+    # With 16 bytes, some digests would look like a fresh UUID.
+    return [digest.hasher.hexdigest(length=20), *pickler.variables]
 
 
 def plain_attributes(value: Any, attributes: Mapping[str, object], scalars: tuple[type, ...]) -> dict[str, object]:

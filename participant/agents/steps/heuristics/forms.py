@@ -40,7 +40,7 @@ from uuid import UUID  # noqa: TID251 - only its class
 import msgspec
 from blake3 import blake3
 
-from participant.agents.steps.heuristics.contents import data_digest, plain_attributes
+from participant.agents.steps.heuristics.contents import data_content, plain_attributes
 from participant.agents.steps.heuristics.library_types import STEP_CREDENTIALS, content_reader
 from participant.agents.steps.objects import attributes_of, has_only_attributes
 from participant.state.encoding.canonical import field_defaults
@@ -221,8 +221,8 @@ class FormReader:
             return by_class
         self.has_contents = True
         cls: Any = type(value)
-        if sort_of(cls) == "other" and (digest := data_digest(value)):
-            return {BY_CLASS: by_class, DATA: digest}
+        if sort_of(cls) == "other" and (content := data_content(value)):
+            return {BY_CLASS: by_class, DATA: content}
         self.unknown.append(value)
         return {BY_CLASS: by_class, CLUES: self._each(plain_attributes(value, _attributes(value), _LABELS))}
 
@@ -360,13 +360,13 @@ def without_defaults(form: Form) -> Form:
 
 
 def without_contents(form: Form, data: list[str]) -> Form:
-    """Drop what `FormReader.with_contents` has added, and append the digests of library data to `data`."""
+    """Drop what `FormReader.with_contents` has added, and append the content of library data to `data`."""
     if type(form) is list:
         return [without_contents(item, data) for item in form]
     if type(form) is not dict:
         return form
     if DATA in form:
-        data.append(form[DATA])
+        data.extend(form[DATA])
     if BY_CLASS in form:
         return form[BY_CLASS]
     items = {name: without_contents(form[name], data) for name in sorted(form)}  # `data` must not depend on the order

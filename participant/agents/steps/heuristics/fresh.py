@@ -110,6 +110,11 @@ def find_variables(text: str, now: Now, kinds: Fresh, extra: Iterable[tuple[str,
     return Variables(_digest((template, len(parts))), tuple(groups), _digest(now.days()), _digest(dates))
 
 
+def has_variable(text: str) -> bool:
+    """Whether a part of a text has the form of a fresh value. This needs no clock, so it is the same in each run."""
+    return re.search(_VARIABLE, text) is not None
+
+
 def split_variables(text: str) -> tuple[str, tuple[str, ...]]:
     """Take out of a text whatever may be a date or a clock reading. This needs no clock, so it can be cached."""
     variables = []

@@ -78,6 +78,8 @@ class _Readers(msgspec.Struct, frozen=True):
     """What a step compares only under ``strict``, because a correct program may put a nonce into it."""
     details: Callable[[Any], dict[str, object]] | None = None
     """What a nested run compares. For a step, these are only clues."""
+    may_be_data: bool = True
+    """False if the library itself puts a nonce into it, such as the boundary of an upload."""
 
 
 _TYPES: Final = {
@@ -85,9 +87,11 @@ _TYPES: Final = {
     "aiohttp.ClientSession": _Readers(details=_http_client),
     "email.Message": _Readers(strict_content=_recipients, details=_mail),
     "httpx.BaseClient": _Readers(details=_http_client),
+    "httpx.Headers": _Readers(may_be_data=False),
     "httpx.Request": _Readers(strict_content=lambda request: _request(request, getattr(request, "_content", None))),
     "httpx.Response": _Readers(details=_http_response),
     "httpx2.BaseClient": _Readers(details=_http_client),
+    "httpx2.Headers": _Readers(may_be_data=False),
     "httpx2.Response": _Readers(details=_http_response),
     "re.Match": _Readers(content=lambda match: [match[0], *match.groups()], details=_match),
     "requests.PreparedRequest": _Readers(strict_content=lambda request: _request(request, request.body)),
@@ -110,6 +114,11 @@ def content_reader(cls: Any, *, compare_objects: bool) -> Callable[[Any], object
     """Return the function that reads the content of this class's instances, if there is one."""
     readers = _readers_of(cls)
     return readers.content or (readers.strict_content if compare_objects else None)
+
+
+def may_be_data(cls: Any) -> bool:
+    """Whether instances of this class may count by their whole content."""
+    return _readers_of(cls).may_be_data
 
 
 def details_of(value: object) -> dict[str, object]:
