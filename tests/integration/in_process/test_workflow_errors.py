@@ -105,6 +105,24 @@ async def test_an_own_error_after_a_fallback_is_a_dead_letter_whose_retry_keeps_
         assert await it.result() == "by train"
 
 
+async def test_an_outage_outside_steps_is_retried_and_keeps_an_earlier_fallback():
+    outages = [ConnectionError("the timetable is unreachable")]
+
+    async def body(ctx):
+        with contextlib.suppress(ConnectionError):
+            return await attempt(ctx, "fly")
+        await attempt(ctx, "train")
+        if outages:
+            raise outages.pop()
+        return "by train"
+
+    async with shop(body, outages={"fly": 1}) as it:
+        await it.advance("1m")
+        assert it.reasons == []
+        assert await it.result() == "by train"
+        assert (World.calls["fly"], World.done) == (1, ["train"])
+
+
 async def test_a_saga_that_has_compensated_for_its_own_error_needs_a_confirmation():
     async def has_a_bug(ctx):
         await World.bodies["fix"](ctx)

@@ -6,7 +6,8 @@ the function raises                            what happens
 a final error, or another because of it        A dead letter at once. Retrying its task needs a confirmation.
 an error of its own that it has acted on       Likewise.
 a call's error that is not final               The failure policy applies. So a compensation is retried.
-an error of its own, after any final error     A dead letter at once. A retry sees the final errors again.
+an outage outside its steps                    The failure policy applies. A retry sees the final errors again.
+another error of its own, after a final error  A dead letter at once. A retry sees the final errors again.
 an error of ``ctx`` for wrong arguments        It skips its remaining attempts.
 anything else                                  The failure policy applies.
 =============================================  ===================================================================
@@ -33,6 +34,7 @@ from participant.runtime.execution.turns.workflow_timeouts import Timeouts
 from protocol.control.alerts import one_line
 from protocol.errors import describe
 from protocol.limits import REASON_CHARS_MAX
+from protocol.outages import is_outage
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -141,7 +143,8 @@ class WorkflowRun:
             turn.policy = DeadLetter()
             return [], actions
         policy = self._context.host.agent.failure
-        if is_own and (handled := self.errors.seen()):
+        would_recur = is_own and not is_outage(error)
+        if would_recur and (handled := self.errors.seen()):
             turn.policy = DeadLetter()
             actions = self.errors.actions_after(handled)
             turn.failure_note = f"A retry sees an earlier error again, because after that error: {actions}"
