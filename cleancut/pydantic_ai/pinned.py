@@ -16,6 +16,7 @@ from cleancut.adapters.pinned import INFERRED_NAME
 from cleancut.adapters.tool_errors import note_handled
 from cleancut.adapters.values import is_user_defined
 from cleancut.adapters.versions import Framework
+from participant.agents.library_patches import install_permanently
 
 _BASE: Final = "pydantic_ai.durable_exec:BaseDurabilityCapability"
 FRAMEWORK: Final = Framework(
@@ -67,7 +68,8 @@ def wrap_run(wrapper: Callable[..., Any]) -> None:
     """Patch ``run``, and keep its inference of an agent's name from the caller's variables."""
     patch(AbstractAgent, "run", wrapper)
     replace(AbstractAgent, "run", _inferring_name)
-    replace(AbstractAgent, "_infer_name", _noting_inferred_name)
+    # An agent may first run between two participants, as in a notebook. Nothing shows later that its name is inferred.
+    install_permanently(AbstractAgent, "_infer_name", _noting_inferred_name)
 
 
 def _inferring_name(patched: Callable[..., Any]) -> Callable[..., Any]:

@@ -5,6 +5,7 @@ Rules:
       it starts a participant.
     * All are removed when the last holder leaves, and installed again for the next. Participants are holders. So is
       each thread that runs a turn's code: the replacements are what stops it from calling a tool after its turn.
+    * One that must also see what happens between two participants is never removed (`install_permanently`).
     * If another library has wrapped a replacement since, it cannot be removed. It then only calls the original.
 
 `docs/reference/process.md` lists them all.
@@ -61,6 +62,11 @@ class _Layer:
         else:
             setattr(self._owner, self._name, self._covered)
         return True
+
+
+def install_permanently(owner: Any, name: str, make: MakeReplacement) -> None:
+    """Replace ``owner.name`` by ``make(original)`` for the life of the process."""
+    _Layer(owner, name, make)
 
 
 class LibraryPatches:

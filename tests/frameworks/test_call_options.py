@@ -21,7 +21,6 @@ from cleancut import Say, current
 from cleancut.adapters.identity.digest import Digester
 from cleancut.adapters.identity.scope import Scope
 from cleancut.testing import Cluster
-from participant.agents.library_patches import LIBRARY_PATCHES
 from participant.state.warn_once import warn_once
 
 pytestmark = pytest.mark.usefixtures("rig")
@@ -120,8 +119,7 @@ async def test_an_inferred_name_is_not_input(tmp_path, at_startup):
         assert agents[0].name == "clerk"
         other = agents[0]
         other.name = None
-        with LIBRARY_PATCHES:  # a new process has them from the adapter's import on
-            other._infer_name(SimpleNamespace(f_back=inspect.currentframe()))
+        other._infer_name(SimpleNamespace(f_back=inspect.currentframe()))
         assert other.name == "other"
 
     assert await replayed(tmp_path, call, "A", "A", restart)
