@@ -2,6 +2,8 @@
 
 import bz2
 import gzip
+from datetime import UTC, datetime
+from pathlib import Path
 from urllib.error import HTTPError, URLError
 
 import pytest
@@ -57,6 +59,8 @@ BAD_RECORDS = {
     "gzip": lambda: gzip.decompress(b"not compressed"),
     "bz2": lambda: bz2.decompress(b"not compressed"),
     "no file": lambda: throw(FileNotFoundError()),
+    "long name": lambda: Path("x" * 5000).read_bytes(),
+    "nanoseconds": lambda: datetime.fromtimestamp(1e18, UTC),
     "declared": lambda: throw(ValueError("a bad record"), ConnectionResetError()),
 }
 
