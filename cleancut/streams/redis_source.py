@@ -119,7 +119,7 @@ class _RedisLog:
             raise RecordsGone(reason, reuses_positions=True, resume=end if earlier else None)
         # Trimming removes the oldest entries first. So nothing is missing while one that was read is still there.
         if removed > first and not earlier:
-            raise RecordsGone(f"{removed - first} entries of stream {stream} after {position} were deleted unread")
+            raise RecordsGone(f"{removed - first} of the entries after {position} were deleted from stream {stream}")
         if entries:
             size = sum(len(data) for _, fields in entries for data in fields.values())
             self._counts[stream] = 1 + len(entries) * READ_BYTES_MAX // (size + 1)

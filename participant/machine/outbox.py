@@ -86,7 +86,7 @@ DUPLICATE: Final = Receipt(Outcome.DUPLICATE)
 _DOUBTFUL: Final = Receipt(
     Outcome.REFUSED,
     "it comes from a batch that was handled again without its deleted records. "
-    "Drop it if the sink has it, and retry it otherwise",
+    "Drop it if the sink has it, and otherwise retry it by its id",
 )
 
 

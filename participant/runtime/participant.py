@@ -787,7 +787,7 @@ class Participant(Lifecycle, UndoMethods):
         """Redeliver the dead letters of local agents, oldest first. Their completed steps are not repeated.
 
         Args:
-            ids: Only those with these ids (`DeadLettered.id`); None: all.
+            ids: Only those with these ids (`DeadLettered.id`). None: all, except outputs that a sink may already have.
             agent: Only those of this agent.
             timeout: Seconds to wait until no crash undoes the retry. It takes effect at once in any case.
 
@@ -795,7 +795,7 @@ class Participant(Lifecycle, UndoMethods):
             Refused: The agents are not running, because the participant is starting, leaving or rolling back.
         """
         failures = self._running().failures
-        return await failures.decide(failures.find(ids, agent), retry=True, seconds=timeout)
+        return await failures.decide(failures.find_to_retry(ids, agent), retry=True, seconds=timeout)
 
     @on_own_loop
     async def drop_dead_letters(

@@ -123,7 +123,7 @@ _TEXTS: Final = {
         "dead letter",
         "dead letters",
         "`cleancut dead-letters list --agent {agent}` says why; fix that, then "
-        "`cleancut dead-letters retry --agent {agent}`",
+        "`cleancut dead-letters retry --agent {agent}`, or `drop` those that are not needed",
     ),
     OUTPUT_IN_DOUBT: AlertText(
         "output in doubt",

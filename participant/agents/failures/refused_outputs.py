@@ -13,10 +13,10 @@ from blake3 import blake3
 
 from participant.agents.messaging.message_types import RESERVED_PREFIX
 from protocol import checks
-from protocol.envelope import Envelope
+from protocol.envelope import OUTSIDE, Envelope
 from protocol.errors import ConfigError
 from protocol.ids import MESSAGE_ID_BYTES
-from protocol.outputs.output import retried_id
+from protocol.outputs.output import DOUBTFUL_PREFIX, retried_id
 
 if TYPE_CHECKING:
     from collections.abc import Container
@@ -40,7 +40,7 @@ def as_message(output: Output) -> Envelope:
     """Wrap an output. The message's id depends only on the output's, so a second refusal adds no dead letter."""
     # A zero first byte marks an id that has no idempotency key.
     identity = b"\0" + blake3(output.id).digest(length=MESSAGE_ID_BYTES - 1)
-    body = msgspec.msgpack.encode(RefusedOutput(retried_id(output.id), output.sink, msgspec.Raw(output.payload)))
+    body = msgspec.msgpack.encode(RefusedOutput(output.id, output.sink, msgspec.Raw(output.payload)))
     return Envelope(identity, output.agent, output.agent, OUTPUT_TYPE, 1, body)
 
 
@@ -50,6 +50,13 @@ def decode(sinks: Container[str], body: bytes) -> RefusedOutput:
     if refused.sink not in sinks:
         raise ConfigError("sinks", f"there is no sink {refused.sink!r} any more: add it, and retry")
     return refused
+
+
+def is_doubtful(message: Envelope) -> bool:
+    """Whether a dead letter is an output that its sink may already have under another id."""
+    if message.type != OUTPUT_TYPE or message.source == OUTSIDE:
+        return False
+    return msgspec.msgpack.decode(message.body, type=RefusedOutput).id.startswith(DOUBTFUL_PREFIX)
 
 
 def check_none_left(ctx: Context) -> None:
@@ -64,4 +71,4 @@ def check_none_left(ctx: Context) -> None:
 
 def emit_again(_agent: object, ctx: Context, refused: RefusedOutput) -> None:
     """Handle the retried message."""
-    ctx.outputs = [(refused.id, refused.sink, bytes(refused.payload))]
+    ctx.outputs = [(retried_id(refused.id), refused.sink, bytes(refused.payload))]

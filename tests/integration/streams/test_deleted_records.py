@@ -188,6 +188,7 @@ async def test_no_output_of_the_remains_is_lost_or_repeated_if_the_sink_had_a_pa
         await cluster.wait_quiet()
         await until(lambda: 3 in sink.values and len(cluster.dead_letters) == 2)
         assert sink.values == [0, 1, 3]
+        assert await cluster.retry_dead_letters() == 0
         letters = receipts_in_doubt(cluster)
         await cluster.drop_dead_letters([letters[1]])
         await cluster.retry_dead_letters([letters[2]])

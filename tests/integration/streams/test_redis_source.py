@@ -42,6 +42,11 @@ async def test_restore_after_xdel_and_trimming_repeats_no_batch(redis_server, re
         await until(lambda: shop.dead_letters)
         await shop.retry_dead_letters()
         await until_booked(shop, [3, 4, 5, 9, 10, 11, 12, 7, 8])
+        await until(lambda: len(shop.dead_letters) == 2)
+        where = ("--dir", tmp_path / "shop")
+        assert "retried 0" in await cleancut("dead-letters", "retry", "--all", *where)
+        assert "cleancut.output 7 sink receipts may already have" in await cleancut("dead-letters", "list", *where)
+        assert (await shop.drop_dead_letters()).count == 2
     assert list(range(13)) == PAID
 
 
@@ -56,7 +61,7 @@ async def test_only_the_loss_of_unread_entries_stops_a_stream(redis_server, redi
         with redis.pipeline() as atomic:
             add(atomic, 3, 4, 5)
             atomic.xtrim("shop:orders", 1, approximate=False).execute()
-        assert "2 entries" in await skip_deleted(shop)
+        assert "2 of the entries" in await skip_deleted(shop)
         await until_booked(shop, [0, 1, 2, 5])
         redis.delete("shop:orders")
         add(redis, 6)

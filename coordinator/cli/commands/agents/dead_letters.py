@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from protocol.ids import AgentId
 
 MESSAGE_CHARACTERS_MAX: Final = 50
+_OUTPUT_TYPE: Final = "cleancut.output"
 
 _ids = click.argument("ids", nargs=-1, metavar="[ID]...")
 _agent = click.option("--agent", type=AGENT, metavar="KIND/NAME", help="Only this agent's dead letters.")
@@ -111,6 +112,7 @@ def show(session: Session, *, identity: str) -> None:
             ("reason", row["reason"]),
             ("task", field(row, "task") and with_connection_flags(task_command(row["task"]))),
             ("try again", with_connection_flags(f"`cleancut dead-letters retry {identity}`")),
+            ("delete", with_connection_flags(f"`cleancut dead-letters drop {identity}`")),
         ]
     )
     if traceback := field(row, "traceback"):
@@ -125,7 +127,8 @@ def show(session: Session, *, identity: str) -> None:
 def retry(session: Session, *, ids: tuple[str, ...], agent: AgentId | None, everything: bool) -> None:
     """Redeliver dead letters to their agents, oldest first.
 
-    The attempt count is reset. Completed steps are not repeated.
+    The attempt count is reset. Completed steps are not repeated. An output that its sink may already have is retried
+    only if you give its id.
     """
     _decide(session, "retry", "retried", _chosen(ids, agent, everything=everything))
 
@@ -231,5 +234,8 @@ def _print_result(session: Session, document: object, done: str) -> None:
 
 
 def _message(row: object) -> str:
-    text = f"{field(row, 'type')} {json.dumps(field(row, 'body'), ensure_ascii=False)}"
+    body = field(row, "body")
+    if field(row, "type") == _OUTPUT_TYPE:
+        body = field(body, "payload")  # its id would fill the column
+    text = f"{field(row, 'type')} {json.dumps(body, ensure_ascii=False)}"
     return text if len(text) <= MESSAGE_CHARACTERS_MAX else f"{text[: MESSAGE_CHARACTERS_MAX - 3]}..."

@@ -41,7 +41,8 @@ async def answer_failures(failures: Failures, request: FailureRequest | ForgetMa
         decide = partial(failures.resume, by=request.by) if isinstance(request, ResumeAgent) else failures.forget
         decided = await decide(request.agent, seconds=DECISION_SECONDS)
         return {"count": decided.count, "durable": decided.durable}
-    letters = failures.find(request.ids, request.agent)
+    find = failures.find_to_retry if request.retry else failures.find
+    letters = find(request.ids, request.agent)
     decided = await failures.decide(letters, retry=request.retry, by=request.by, seconds=DECISION_SECONDS)
     named = [] if request.ids is None else [letter.message.id.hex() for _, letter in letters]
     return {"count": decided.count, "durable": decided.durable, "ids": named}

@@ -29,6 +29,7 @@ from protocol.epochs.manifest import StopCause
 from protocol.errors import ConfigError, Refused, describe
 from protocol.history.records import COMMITTED, DROPPED, RETRIED
 from protocol.limits import REASON_CHARS_MAX
+from protocol.outputs.output import retried_id
 from protocol.plain import Plain
 from protocol.system.uptime import read_clocks
 
@@ -283,6 +284,13 @@ class Failures(Part):
             if wanted is None or letter.message.id.hex() in wanted
         ]
 
+    def find_to_retry(self, ids: Iterable[str] | None, agent: str) -> list[tuple[AgentHost, Letter]]:
+        """As `find`, but an output in doubt must be named by its id, because retrying it may repeat it."""
+        letters = self.find(ids, agent)
+        if ids is not None:
+            return letters
+        return [(host, letter) for host, letter in letters if not refused_outputs.is_doubtful(letter.message)]
+
     # --- deciding -----------------------------------------------------------------------------------------------------
 
     async def decide(
@@ -526,7 +534,7 @@ def _refused_output(holder: AgentHost, letter: Letter) -> tuple[bytes, str, byte
         refused = refused_outputs.decode(holder.sinks, letter.message.body)
     except ConfigError as error:
         raise Refused("bad-value", f"an output of {holder.id} cannot be retried: {error}") from None
-    return refused.id, refused.sink, bytes(refused.payload)
+    return retried_id(refused.id), refused.sink, bytes(refused.payload)
 
 
 def dead_lettered(host: AgentHost, letter: Letter) -> DeadLettered:
