@@ -42,6 +42,8 @@ STEP_POINTS: Final = tuple(point for moment, point in MOMENTS.items() if moment.
 NEVER_FIRED: Final = "the rule that every chosen fault fires"
 WAIT_NS: Final = 30 * SECOND
 """How long a run waits for the next chosen fault: enough for an election, a lease expiry and a rollback."""
+_BACKLOG_NS: Final = 600 * SECOND
+"""How long it waits at most while agents reach new steps, since the target may be queued behind them."""
 _POLL_NS: Final = 10 * MS
 
 
@@ -91,11 +93,16 @@ class ChosenFaults:
         world = self._cluster.world
         while self._pending:
             busy_until = self._busy_until
+            steps_reached = self._steps_reached()
             world.run(max(world.now, busy_until) + WAIT_NS, until=lambda: not self._pending)
-            if self._pending and self._busy_until == busy_until:
+            has_backlog = self._steps_reached() > steps_reached and world.now < busy_until + _BACKLOG_NS
+            if self._pending and self._busy_until == busy_until and not has_backlog:
                 raise LivenessViolation(NEVER_FIRED, "; ".join(map(self._why_pending, self._pending)))
         if self._busy_until > world.now:
             world.run(self._busy_until)
+
+    def _steps_reached(self) -> int:
+        return len({(step.agent, step.name) for step in self._cluster.probes.steps})
 
     def _why_pending(self, fault: Fault) -> str:
         names = sorted({step.name for step in self._cluster.probes.steps if is_of_target(step, fault.who)})
@@ -110,7 +117,8 @@ class ChosenFaults:
         else:
             cause = "its target was not running"
         options = "`step`, `at` or `when`" if fault.other else "`at` or `when`"
-        return f"`{describe_chosen(fault)}` never happened: {cause}; change its target, {options}"
+        waited = f"The run waited until {self._cluster.world.now // SECOND}s"
+        return f"`{describe_chosen(fault)}` never happened: {cause}; change its target, {options}. {waited}"
 
     def _arm(self, fault: Fault) -> None:
         self._cluster.probes.arm(fault.point, 1, lambda process: self._on_moment(fault, process))

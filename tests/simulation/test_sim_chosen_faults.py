@@ -155,6 +155,26 @@ def test_a_crash_after_a_step_finds_a_double_charge_and_can_be_replayed(tmp_path
         run(replay=file, **options)
 
 
+def test_a_fault_waits_for_a_target_at_the_end_of_a_backlog(monkeypatch):
+    class Relay(Agent, kind="relay"):
+        @handler
+        async def on_bill(self, ctx: Context, bill: Bill) -> None:
+            await ctx.step(charge, idempotent=True)
+            if (number := int(self.id.partition("/")[2])) < 40:
+                ctx.send(f"relay/{number + 1}", bill)
+
+    monkeypatch.setattr(chosen, "WAIT_NS", 3_000_000_000)
+    fault = Fault("crash", "relay/40", when="step-returned", step="charge")
+    simulate(
+        hosts=[Relay],
+        start=[("relay/1", Bill())],
+        faults=[fault],
+        reset=CHARGES.clear,
+        eventually=lambda _: len(CHARGES) > len(set(CHARGES)) == 40,
+        seeds=[0],
+    )
+
+
 def test_a_fault_whose_moment_comes_only_on_another_host_fails_the_test(monkeypatch):
     monkeypatch.setattr(chosen, "WAIT_NS", 1)
     with pytest.raises(AssertionError, match="`crash payer/ann when step-started` never happened"):
