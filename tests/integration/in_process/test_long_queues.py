@@ -133,6 +133,19 @@ async def test_the_probe_of_a_wait_examines_one_agent_of_each_task(tmp_path, mon
         assert len(examined) == 1
 
 
+async def test_a_recalled_turn_looks_its_step_up_once(tmp_path, monkeypatch):
+    kind = kind_with(Service(Limit("crm", rate="1/30m"), seconds=0.1).step)
+    async with Cluster(hosts=[Batch, kind], max_steps=4, idle_after=60, local=str(tmp_path)) as cluster:
+        driver = cluster.participants["p1"]._running()
+        await cluster.send("batch/a", Say("30"))
+        await advance_until(cluster, lambda: driver.scheduler.suspender.count)
+        lookups = calls_of(monkeypatch, type(driver.steps.backend), "entry")
+        await change(cluster, "crm", override=Quota(rate="20/s"))
+        await advance_until(cluster, lambda: len(kind.done) == 30)
+        step_ids = [step_id for (step_id,) in lookups if step_id]  # an empty id only waits for the ledger
+        assert 0 < len(step_ids) == len(set(step_ids))
+
+
 async def test_many_throttled_tenants_do_not_block_another(monkeypatch):
     monkeypatch.setattr(flows, "QUEUEING_TENANTS_MAX", 3)
     service = Service(Limit("budget", rate="1/d", burst="100%", per="tenant"), seconds=0.1)

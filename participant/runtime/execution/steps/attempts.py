@@ -189,7 +189,8 @@ class StepCaller:
                 if known is None or known.state is State.RELEASED:
                     await lease.wait()  # before the claim, which would leave the step in doubt at the next host
             if call.course is not None and (facts is not None or self._places.released):
-                await self._read_released(step, context, call.course)
+                if facts is None or facts.unclaimed != token:
+                    await self._read_released(step, context, call.course)
                 call.course.exact &= facts is None or not facts.may_lack_calls()
             # Claim before call: this returns once the claim is durable, or with the entry of an earlier execution.
             fp("effect.before_claim")

@@ -428,7 +428,9 @@ class Dispatcher:
             # The turn may end during the waits below. Its history must still count the execution in progress.
             call.course = self._running.by_token[do.token].call.course
         if run.records.exist and self._may_be_closed(state) and run.records.reached_before(state.operation):
-            await self._questions.dormant_entries.use(state.host.id, do.token)
+            has_entry = await self._questions.dormant_entries.use(state.host.id, do.token)
+            if state.facts is not None:
+                state.facts.unclaimed = "" if has_entry else do.token
             run.cancel_if_over()
         if run.sequencer.closed or run.store.in_ledger or (context.within and run.store.contexts_to_persist()):
             # Write the replay history before the claim, whose sync makes both durable.

@@ -110,13 +110,14 @@ class DormantEntries:
             why = "timed out checking whether the questions of sleeping turns are answered"
             raise StoreError("get", "effect ledger", why)
 
-    async def use(self, agent: str, token: str, *, ended_too: bool = False) -> None:
-        """Reopen an entry that a resumed turn is about to use, so that it is not pruned."""
+    async def use(self, agent: str, token: str, *, ended_too: bool = False) -> bool:
+        """Reopen an entry that a resumed turn is about to use, so that it is not pruned. Return whether it exists."""
         if (closing := self._closing.get(agent)) is not None:
             await asyncio.wait({closing})
         entry = await self._entry(token)
         if entry is not None and (ended_too or entry.state is State.CLAIMED):
             await self.reopen(entry)
+        return entry is not None
 
     async def reopen(self, entry: Entry) -> None:
         """Undo `close` for one entry."""

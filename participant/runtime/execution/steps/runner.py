@@ -744,9 +744,12 @@ class StepRunner(Part):
         elif self._waiting:
             self._waiting.pop(context, None)
 
-    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
+    def spawn(self, coroutine: Coroutine[Any, Any, object]) -> asyncio.Task[None] | None:
         """Do something in the background that no turn waits for."""
-        return self._start_task(coroutine if self._closed else self._guarded(coroutine))
+        if self._closed:
+            coroutine.close()
+            return None
+        return self._start_task(self._guarded(coroutine))
 
     def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
         if self._closed:
@@ -762,7 +765,7 @@ class StepRunner(Part):
         if not task.cancelled():
             task.exception()  # the listener was already notified of fatal errors
 
-    async def _guarded(self, coroutine: Coroutine[Any, Any, None]) -> None:
+    async def _guarded(self, coroutine: Coroutine[Any, Any, object]) -> None:
         try:
             await coroutine
         except (StoreError, ConfigError, FencedError, Refused) as error:
