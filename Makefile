@@ -109,7 +109,7 @@ test-frameworks: $(STAMP) ## the adapters with the oldest and the newest version
 	@$(PY) -m tests.frameworks.versions $(VENV)/frameworks $(if $(WITH_UV),--with-uv) $(FRAMEWORKS_ARGS)
 
 .PHONY: compat
-compat: $(STAMP) ## check the API, programs and data of every release (about 16 minutes; a subset: COMPAT_ARGS=api)
+compat: $(STAMP) ## check the API, programs and data of every release (about 19 minutes; a subset: COMPAT_ARGS=api)
 	@$(PY) -m compat check $(COMPAT_ARGS)
 
 # A failing seed is printed with the command that reproduces it. Save such runs in tests/simulation/regress.

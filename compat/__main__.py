@@ -14,6 +14,8 @@ from compat.api.check import check_api
 from compat.api.record import describe_api, format_api
 from compat.api.routes import ApiServer
 from compat.data import shop
+from compat.data.agency import check as agency_check
+from compat.data.agency import record as agency_record
 from compat.data.depot import check as depot_check
 from compat.data.depot import record as depot_record
 from compat.data.desk import check as desk_check
@@ -28,7 +30,7 @@ from compat.support.report import Report
 
 RECORDERS = {
     name: module.record_fixture
-    for module in (depot_record, desk_record, studio_record, office_record)
+    for module in (depot_record, desk_record, studio_record, office_record, agency_record)
     for name in module.FIXTURES
 }
 
@@ -47,6 +49,8 @@ def _check_data(report: Report, folder: Path, name: str) -> None:
         studio_check.check_fixture(report, folder, name)
     elif name.startswith("office-"):
         office_check.check_fixture(report, folder, name)
+    elif name.startswith("agency-"):
+        agency_check.check_fixture(report, folder, name)
     elif name.startswith(("alone-", "cluster-")):
         depot_check.check_fixture(report, folder, name)
     else:

@@ -22,6 +22,7 @@ from compat.api.scope import (
     OPTIONAL_PROTOCOLS,
     PUBLIC_DUNDERS,
     PUBLIC_MODULES,
+    READ_BY_NAME,
     REJECTING_KWARGS,
     RETURNED,
 )
@@ -69,6 +70,9 @@ def public_surface(surface: Surface) -> dict[str, Any]:
             description["kind"] = "class"
         if name in NOT_CONSTRUCTED:
             del description["constructor"]
+        if name in READ_BY_NAME:
+            description["bases"] = []
+            description["has"] = {key: has for key, has in description["has"].items() if key != "__iter__"}
         if "constructor" in description:
             description["constructor"] = public_signature(name, description["constructor"])
         if "has" in description and description["kind"] != "protocol":

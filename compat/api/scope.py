@@ -11,6 +11,7 @@ PUBLIC_MODULES = (
     "cleancut.avro",
     "cleancut.chat",
     "cleancut.langgraph",
+    "cleancut.langgraph.browser",
     "cleancut.openai_agents",
     "cleancut.opentelemetry",
     "cleancut.pydantic_ai",
@@ -59,6 +60,7 @@ NAME_ONLY = {
     "EffectBackend",
     "ManualClock",
     "Threads",
+    "SourceHost",
 }
 """Exported classes and functions whose use is undocumented. Only their names are recorded."""
 
@@ -87,13 +89,20 @@ NOT_CONSTRUCTED = {
     "KeyedState",
     "TaskHandle",
     "Workspace",
+    "BlockingWorkflowHandle",
+    "ChildWorkflow",
+    "WorkflowContext",
+    "WorkflowHandle",
 }
 """Classes that users receive but never construct."""
+
+READ_BY_NAME = {"BulkResult", "Expiry", "TaskStatus"}
+"""Results whose fields users read by name. That they are tuples, or can be iterated over, is not promised."""
 
 OPTIONAL_PROTOCOLS = {"Hook"}
 """Protocols whose methods are all optional, so adding a method is compatible."""
 
-ONLY_MEMBERS = {
+ONLY_MEMBERS: dict[str, set[str]] = {
     "Conversation": {"exchange"},
     "EpochReader": {"agents", "dead_letters", "mailbox", "manifest", "open", "outputs", "questions", "state", "timers"},
     "GraphAgent": {"graph", "run"},
@@ -118,7 +127,43 @@ ONLY_MEMBERS = {
         "unanswered",
         "unsettled",
         "usage",
+        "status",
+        "effects",
+        "deleted_timers",
     },
+    "AvroRecord": {"decode", "encode"},
+    "BulkResult": {"dry_run", "matched", "retried", "tasks", "unanswered"},
+    "Expiry": {"ancestry", "cluster", "epoch", "has_expired", "horizon", "tokens"},
+    "LogSource": {"connect"},
+    "MemorySource": {"append"},
+    "PostgresInbox": {"create_table", "enqueue", "enqueue_async"},
+    "QueueSource": {"connect"},
+    "WorkflowContext": {
+        "ask",
+        "call",
+        "call_workflow",
+        "cancelled",
+        "emit",
+        "headers",
+        "labels",
+        "name",
+        "now",
+        "patched",
+        "random",
+        "receive",
+        "send",
+        "set_status",
+        "sleep",
+        "start",
+        "step",
+        "uuid",
+    },
+    "BrowserTools": set(),
+    "KafkaSink": set(),
+    "KafkaSource": set(),
+    "MqttSink": set(),
+    "MqttSource": set(),
+    "RedisSource": set(),
 }
 """Mostly internal classes, each with the complete list of its public members."""
 
@@ -147,6 +192,18 @@ EXCLUDED_MEMBERS = {
     "tool_step.in_thread",
     "tool_step.rules",
     "tool_step_blocking.rules",
+    "BlockingContext.strict",
+    "Context.priority",
+    "Context.strict",
+    "Cut.manifest",
+    "EpochView.manifest",
+    "VerifyReport.manifest",
+    "Cut.steps",
+    "EpochView.steps",
+    "Participant.dry_run",
+    "ToolRules.read_only",
+    "TranscriptItem.waiting",
+    "MemorySink.failures",
 }
 """Internal members whose names happen to occur in the manual."""
 
@@ -181,6 +238,13 @@ EXTRA_MEMBERS = {
     "BlockingClient.prefix",
     "Client.timers",
     "BlockingClient.timers",
+    "KafkaSink.config",
+    "KafkaSource.config",
+    "MqttSource.client_id",
+    "PostgresInbox.table",
+    "Chunk.records",
+    "Client.delete_folders",
+    "BlockingClient.delete_folders",
 }
 """Public members and keywords that the search of the manual misses."""
 
@@ -218,6 +282,8 @@ RESULT_CLASSES = {
     "TaskStatus",
     "TranscriptItem",
     "TranscriptUpdate",
+    "BulkResult",
+    "Expiry",
 }
 """Result classes. Users never construct these or the events below, so they may gain required fields."""
 

@@ -1,0 +1,1 @@
+"""Fixtures for workflows, patched handlers, sources, budgets and transactions."""
