@@ -33,7 +33,6 @@ from participant.agents.steps.identity import Identity
 from participant.agents.steps.nested import InnerContext, top_of
 from participant.agents.steps.rules import INNER
 from participant.effects.entries import plain_name
-from participant.runtime.execution.replay.children import running_here
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
 from protocol import checks
@@ -179,8 +178,11 @@ def _current_starter() -> Starter:
         task = asyncio.current_task()
     except RuntimeError:  # this thread has no event loop
         task = None
-    # A pool's thread outlives its function, and the caller's next function may get another thread.
-    return task or running_here() or threading.current_thread()
+    # A pool's thread outlives its function, and the step's next function may get another thread.
+    step = INNER.get()
+    caller = step.host.caller if isinstance(step, InnerContext) else None
+    job = None if caller is None else caller.threads.current_job()
+    return task or job or threading.current_thread()
 
 
 def _has_ended(starter: Starter) -> bool:

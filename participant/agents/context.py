@@ -127,11 +127,21 @@ class CallSettings(NamedTuple):
     """See `CallNote.ends_with_wait`."""
 
 
+class Job(Protocol):
+    """Work that a handler has started: an asyncio task, or a function in a thread pool."""
+
+    def done(self) -> bool: ...
+
+
 class Threads(Protocol):
     """Makes calls on the event loop for other threads."""
 
     def is_other(self) -> bool:
         """Whether the running thread is not that of the event loop."""
+        ...
+
+    def current_job(self) -> Job | None:
+        """Return the function that the running thread executes for a handler, if any."""
         ...
 
     def wait(self, context: Context, call: Callable[[], Awaitable[Any]]) -> Any:  # noqa: ANN401 - the call's own

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import threading
 from collections import OrderedDict
 from collections.abc import Mapping
@@ -16,12 +15,12 @@ from cleancut.adapters.identity.parts import MISSING, Parts, Shape, is_same, par
 from cleancut.adapters.identity.watches import Watch, hiding_changes
 from cleancut.adapters.values import Changes
 from participant import Context
+from participant.agents.context import Job
 from participant.agents.steps.nested import InnerContext
 from participant.agents.steps.rules import INNER
-from participant.runtime.execution.replay.children import ChildThread
 from participant.state.fields import TURN_CONTEXT
 
-Starter = asyncio.Task[Any] | ChildThread | threading.Thread
+Starter = Job | threading.Thread
 
 _WATCHES_MAX: Final = 50_000
 """Bounds the memory of a long loop. Dropping a watch can cause a needless mismatch, but no wrong match."""

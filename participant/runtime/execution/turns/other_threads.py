@@ -18,7 +18,7 @@ from participant.agents.steps.rules import INNER
 from participant.runtime.base.asyncio_internals import running_loop_or_none
 from participant.runtime.base.pool_internals import exempt_from_limit
 from participant.runtime.base.threads import DaemonThreads
-from participant.runtime.execution.replay.children import this_thread
+from participant.runtime.execution.replay.children import ChildThread, running_here, this_thread
 from participant.runtime.execution.replay.pending import PendingResult
 from participant.runtime.execution.replay.run import run_of
 from participant.runtime.shared.user_code.default_pool import pool_of_turns
@@ -49,6 +49,9 @@ class ThreadBridge:
 
     def is_other(self) -> bool:
         return threading.get_ident() != self._ident
+
+    def current_job(self) -> ChildThread | None:
+        return running_here()
 
     def wait(self, context: Context, call: Callable[[], Awaitable[Any]]) -> Any:  # noqa: ANN401 - the call's own
         if not self.is_other():
