@@ -132,10 +132,10 @@ class Registration:
         if known is not None and known.boot_id == command.boot_id:
             if not known.live:
                 return no("fenced", f"session {known.session} of {known.id} has ended: {known.cause or known.state}")
-        elif known is not None and known.live:
-            return no("id-taken", f"another process holds {known.id}, session {known.session}")
         elif command.session:
             return no("fenced", f"session {command.session} of {command.participant} has ended")
+        elif known is not None and known.live:
+            return no("id-taken", f"another process holds {known.id}, session {known.session}")
         durability = self._state.policy_in_force.durability
         if command.durability != durability:
             return no(

@@ -323,6 +323,13 @@ def test_same_boot_id_keeps_its_session_and_may_change_what_it_offers():
     assert log.ledger.participants.topology_is_stale
 
 
+def test_replaced_process_is_fenced_also_while_its_successor_lives():
+    log = cluster("a")
+    log.do(MarkLostCommand, session=1, cause="frozen")
+    assert log.register("a", boot="boot-2")["session"] == 2
+    assert log.register("a", session=1)["code"] == "fenced"
+
+
 def test_other_boot_id_of_a_live_session_is_refused():
     log = cluster("a")
     before = log.ledger.state.session
