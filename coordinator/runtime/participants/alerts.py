@@ -55,7 +55,7 @@ if TYPE_CHECKING:
 
 LISTED_MAX: Final = 100
 """Maximum number of alerts per kind, and of participants with unknown alerts, listed in the status."""
-KINDS_MAX: Final = 32
+KINDS_MAX: Final = 64
 """Kinds that are taken from one heartbeat."""
 
 
