@@ -39,7 +39,7 @@ def _parked_turn_unreported(patcher: Patcher) -> None:
 BUGS: Final = {
     "library-data-ignored": (
         "row 1: a library's data does not count by content",
-        _returns(forms, "data_digest", result="equal"),
+        _returns(forms, "data_content", result=["equal"]),
     ),
     "similar-call-diverges": (
         "row 2: a call that differs only in a clock reading diverges",
