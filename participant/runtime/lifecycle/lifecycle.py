@@ -32,7 +32,7 @@ from participant.runtime.shared.lifetime import Lifetime
 from participant.runtime.shared.observer import Observer
 from participant.runtime.shared.program import Program
 from participant.runtime.shared.resources import Resources, open_resources
-from protocol.errors import Refused, SnapshotError
+from protocol.errors import FencedError, Refused, SnapshotError
 from protocol.ids import ParticipantId
 from protocol.limits import LEAVE_SECONDS
 from protocol.ports import Transport
@@ -163,7 +163,13 @@ class Lifecycle:
             if self._earlier is not None:
                 await hand_over_logged_agents(self._earlier)
                 self._earlier, resources = None, await self._open()
-        driver = await self._start_driver(resources, self._second_start)
+        try:
+            driver = await self._start_driver(resources, self._second_start)
+        except FencedError as error:
+            if self._rejoin is None or not self._rejoin.is_first_start:
+                raise
+            await self._rejoin.retry_first_start(error)
+            return
         if folder is not None:
             await folder.started(driver, wait=not self._serves)
             if driver.steps is not None:

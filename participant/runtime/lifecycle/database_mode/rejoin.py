@@ -61,6 +61,7 @@ class Rejoin:
         self._backoff = Backoff(first=0.05, most=_PAUSE_SECONDS_MAX)
         self._since: float | None = None
         """When the driver had started; None: it has not."""
+        self.is_first_start = True
         self._leaving = self._replaced = 0
         self._cleared: Driver | None = None
         self._joining: asyncio.Task[None] | None = None
@@ -80,13 +81,23 @@ class Rejoin:
         """Call this after the driver has started."""
         self.driver.lifetime.check()
         self._since = self._clock()
+        self.is_first_start = False
+
+    async def retry_first_start(self, error: FencedError) -> None:
+        """Start once more under a new id. A worker that restarts under its old id may lose it to a recovery worker."""
+        log.warning("%s was replaced during its start, and joins under another id: %s", self.driver.id, error)
+        self.driver.end(error)
+        self.is_first_start = False
+        await self._clear()
+        await self._start()
 
     def has_left(self) -> None:
         """The driver of a drained worker is being replaced. Pending requests are retried with the next one."""
         self._replaced += 1
 
     def _on_driver_end(self, error: SnapshotError | None) -> bool:
-        if self._joining is not None:
+        is_fenced_at_start = self.is_first_start and isinstance(error, FencedError)
+        if self._joining is not None or is_fenced_at_start:
             return True  # its start raises the error
         is_ahead = isinstance(error, StoreError) and error.errno_name == SERVER_OLDER
         if not (is_ahead or isinstance(error, FencedError)) or self._since is None:
