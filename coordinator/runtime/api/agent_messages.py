@@ -92,7 +92,7 @@ class AgentMessages:
         """Send a message to an agent. It is durable once the response arrives. With ``wait`` it is a call.
 
         With ``Accept: text/event-stream`` and no ``wait`` it is also a call, and the response is
-        [its stream](docs/reference/long-turns.md#streams-over-http).
+        [its stream](docs/reference/long-turns.md#live-streams-over-http).
 
         Returns:
             201, or 200 if the token is a duplicate: `AgentMessages._take`. A call is answered as by

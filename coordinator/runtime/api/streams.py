@@ -57,7 +57,7 @@ class StreamRequests:
         """Stream the items of the call with this token, followed by its reply.
 
         Returns:
-            [Server-sent events](docs/reference/long-turns.md#streams-over-http). With ``wait``:
+            [Server-sent events](docs/reference/long-turns.md#live-streams-over-http). With ``wait``:
             `StreamRequests.stream_page`.
         """
         token = request.match_info["token"]
@@ -79,7 +79,7 @@ class StreamRequests:
         """Stream the items of the call with this message id, followed by its reply. Only the agent's host is queried.
 
         Returns:
-            [Server-sent events](docs/reference/long-turns.md#streams-over-http). With ``wait``:
+            [Server-sent events](docs/reference/long-turns.md#live-streams-over-http). With ``wait``:
             `StreamRequests.stream_page`.
         """
         agent = checked_agent(request.match_info["agent"])
