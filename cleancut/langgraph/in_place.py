@@ -136,13 +136,17 @@ class StateWatch:
             self._unsavable |= unsavable
         return data, notes_of_edits(found, snapshot.lists, run.state, speaker)
 
-    def revert(self) -> None:
-        """A node has interrupted. In LangGraph it starts again from the checkpoint, without its changes."""
+    def revert(self, *, is_restarting: bool = False) -> None:
+        """A node has interrupted. In LangGraph it starts again from the checkpoint, without its changes.
+
+        With `is_restarting`, the node starts again at once, and is still inside `node_running`.
+        """
         with self._lock:
             # The changes may be those of a node that is still running.
-            if self._snapshot is not None and not self._running_nodes:
+            other_nodes = self._running_nodes - int(is_restarting)
+            if self._snapshot is not None and not other_nodes:
                 apply_edits([edit.inverse() for edit in reversed(self._snapshot.edits())], self._channels)
-                self._snapshot = None
+                self._snapshot = snapshot_of(self._channels, self._run) if is_restarting else None
 
     def replay(self, data: bytes) -> None:
         """A node has got its record, with these edits."""

@@ -9,9 +9,9 @@ import copy
 import dataclasses
 import inspect
 import itertools
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from importlib import import_module
 from typing import Any, Final
 
@@ -274,8 +274,14 @@ class _InThread(Runnable[Any, Any]):
         return self.runnable.invoke(input, config, **keywords)
 
 
-def run_in_thread(task: Any) -> None:
+@contextmanager
+def running_in_thread(task: Any) -> Iterator[None]:
     """Make a task run the sync function of its node, in a thread. The graph itself is not changed."""
-    sequence = copy.copy(task.proc)
+    original = task.proc
+    sequence = copy.copy(original)
     sequence.steps = [_InThread(sequence.steps[0]), *sequence.steps[1:]]
     object.__setattr__(task, "proc", sequence)  # it is frozen, and LangGraph's cache would not recognize a copy
+    try:
+        yield
+    finally:
+        object.__setattr__(task, "proc", original)

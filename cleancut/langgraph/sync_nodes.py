@@ -2,6 +2,7 @@
 
 LangGraph runs a node that is a plain function in a thread. LangChain's middleware gets no such help: ``ainvoke`` calls
 a plain hook on the event loop, and raises ``NotImplementedError`` for a plain wrapper of model requests or tool calls.
+A hook that was written for ``ainvoke`` may depend on that, as one with a SQLite connection does. It moves back.
 """
 
 # ruff: noqa: ANN401 - the nodes of any graph
@@ -20,11 +21,14 @@ from langgraph.prebuilt import ToolNode
 
 from cleancut.adapters.turns import setting
 from cleancut.langgraph import pinned
+from participant.state.warn_once import warn_once
 
 _MISSING_WRAPPERS: Final = {"AgentMiddleware.awrap_model_call", "AgentMiddleware.awrap_tool_call"}
 _MISSING_SYNC_WRAPPERS: Final = {"AgentMiddleware.wrap_model_call", "AgentMiddleware.wrap_tool_call"}
 _PLAIN_PROMPT: Final = "async_wrapped_from_sync"
 """What ``@dynamic_prompt`` makes of a plain function. It calls that on the event loop."""
+_WRONG_THREAD: Final = ("no running event loop", "no current event loop", "in that same thread", "in main thread")
+"""What asyncio, sqlite3 and signal say. These errors have no classes of their own."""
 
 
 class _Place(enum.Enum):
@@ -42,10 +46,14 @@ class _Blocks(BaseException):
 
 _PLACES: Final[WeakKeyDictionary[Any, _Place]] = WeakKeyDictionary()
 _MAY_MOVE: Final = ContextVar("cleancut node that may move to a thread", default=False)
+_TOOL_CALLS: Final[ContextVar[list[None]]] = ContextVar("cleancut tool calls of a node in a thread")
 
 
-async def run(task: Any, invoke: Callable[[], Awaitable[Any]]) -> Any:
-    """Await `invoke`, which runs a task. If its node needs that, the task calls the sync function in a thread."""
+async def run(task: Any, invoke: Callable[[], Awaitable[Any]], revert: Callable[[], None]) -> Any:
+    """Await `invoke`, which runs a task. If its node needs that, the task calls the sync function in a thread.
+
+    A node that has started in the wrong place starts again, after `revert` has undone its changes to the state.
+    """
     node = pinned.callable_of(task)
     if node is not None and node not in _PLACES:
         _PLACES[node] = _place_of(node)
@@ -54,9 +62,34 @@ async def run(task: Any, invoke: Callable[[], Awaitable[Any]]) -> Any:
         with suppress(_Blocks), setting(_MAY_MOVE, place is _Place.LOOP_UNTIL_IT_BLOCKS):
             return await invoke()
         _PLACES[node] = _Place.THREAD
-    pinned.run_in_thread(task)
-    with setting(_MAY_MOVE, to=False):
-        return await invoke()
+        revert()
+    tool_calls = _TOOL_CALLS.get([])  # shared with the nodes around this one
+    try:
+        with pinned.running_in_thread(task), setting(_MAY_MOVE, to=False), setting(_TOOL_CALLS, tool_calls):
+            return await invoke()
+    except Exception as error:
+        # On the event loop a blocking call is no step, so a tool would run twice.
+        if tool_calls or not _would_work_on_loop(node, error):
+            raise
+    warn_once(
+        f"node {task.name} has failed in a thread, so it starts again on the event loop and stays there. Its code "
+        "before the error runs twice. To avoid that, make its hook async"
+    )
+    _PLACES[node] = _Place.LOOP
+    revert()
+    return await run(task, invoke, revert)
+
+
+def note_tool_call() -> None:
+    """The running node calls a tool, so it must not start again."""
+    _TOOL_CALLS.get([]).append(None)
+
+
+def _would_work_on_loop(node: Any, error: Exception) -> bool:
+    if not any(text in str(error) for text in _WRONG_THREAD):
+        return False
+    _, async_function = _functions_of(node)
+    return not _middleware_methods(async_function) & _MISSING_WRAPPERS
 
 
 def move_to_thread_if_possible() -> None:
@@ -65,9 +98,12 @@ def move_to_thread_if_possible() -> None:
         raise _Blocks
 
 
+def _functions_of(node: Any) -> tuple[Any, Any]:
+    return pinned.tool_wrappers(node) if isinstance(node, ToolNode) else (node.func, node.afunc)
+
+
 def _place_of(node: Any) -> _Place:
-    is_tool_node = isinstance(node, ToolNode)
-    sync_function, async_function = pinned.tool_wrappers(node) if is_tool_node else (node.func, node.afunc)
+    sync_function, async_function = _functions_of(node)
     if sync_function is None:
         return _Place.LOOP
     if async_function is None:

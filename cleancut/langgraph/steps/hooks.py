@@ -32,7 +32,7 @@ from cleancut.langgraph.steps.inner_graphs import prepare_inner_graph
 from cleancut.langgraph.steps.models import decide, generate, stream_chunks
 from cleancut.langgraph.steps.nodes import run_node
 from cleancut.langgraph.steps.tools import OUTCOME, execute_call, note_returned, run_tool
-from cleancut.langgraph.sync_nodes import move_to_thread_if_possible
+from cleancut.langgraph.sync_nodes import move_to_thread_if_possible, note_tool_call
 from participant.agents.hosting.running import report
 from participant.agents.replay.lanes import OF_A_TASK
 from participant.agents.steps.rules import INNER
@@ -71,6 +71,8 @@ def _in_steps(wrapper: Callable[..., Any], inner: Callable[..., Any]) -> Callabl
             )
             with setting(RUNNING, None):
                 return inner(*arguments, **keywords)
+        if wrapper in {run_tool, execute_call}:
+            note_tool_call()
         work = wrapper(Caller(run, blocks=blocks), inner, *arguments, **keywords)
         if wrapper is stream_chunks:
             return (chunk for chunk in run_without_loop(work)) if blocks else _each(work)

@@ -61,8 +61,6 @@ _WRITES: Final = "writes"
 async def run_node(caller: Caller, inner: Callable[..., Any], task: Any, *more: Any, **settings: Any) -> Any:
     """Replaces LangGraph's function that runs a task."""
     invoke = partial(inner, task, *more, **settings)
-    if not caller.blocks:
-        invoke = partial(sync_nodes.run, task, invoke)
     with own_transcript() if caller.run.graph is None and caller.run.part.outer is None else nullcontext():
         return await _Node(caller, task, invoke).run()
 
@@ -74,10 +72,11 @@ class _Node:
         self._caller = caller
         self._run = caller.run
         self._task = task
-        self._invoke = invoke
         self._conf = task.config[keys.CONF]
         self._channels = pinned.channels_of(task.config)
         self._watch = StateWatch.of(task.config, self._channels) or StateWatch({}, self._run)
+        revert = partial(self._watch.revert, is_restarting=True)
+        self._invoke = invoke if caller.blocks else partial(sync_nodes.run, task, invoke, revert)
         self._write = self._conf[keys.CONFIG_KEY_SEND]
         self._outermost = self._run.part.outer is None and self._run.graph is not None
         self._part = self._run.part.begin(task.name)
