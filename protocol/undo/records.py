@@ -132,6 +132,8 @@ class FileInput(msgspec.Struct, array_like=True):
     ignored: IgnoredInput | None = None
     outputs: list[bytes] = []
     """The files that the step has overwritten. Reusing its result overwrites them too."""
+    appended: list[bytes] = []
+    """The files to which it has only appended. Reusing its result appends the same bytes."""
 
 
 def file_inputs(note: str) -> dict[str, FileInput]:

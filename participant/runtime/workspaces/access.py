@@ -117,6 +117,13 @@ class FileAccess:
             return []
         return sorted(self._overwritten.get(field, ()))
 
+    def appended(self, field: str) -> list[bytes]:
+        """The files to which a step with the path has only appended."""
+        if field not in self._has_path_of or WHOLE in self.inputs.get(field, ()):
+            return []
+        written = self.written.get(field, set())
+        return sorted(written.difference(self._overwritten.get(field, ()), self._edited.get(field, ())))
+
     def give_path(self, field: str) -> None:
         """Record that the step has the path of a workspace."""
         self._has_path_of.add(field)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import sys
 import threading
 from contextlib import nullcontext, suppress
@@ -29,6 +30,7 @@ from participant.runtime.base.threads import in_thread
 from participant.runtime.execution.replay.run import run_of
 from participant.runtime.workspaces import ignored_inputs
 from participant.runtime.workspaces.access import FileAccess, current_access
+from participant.runtime.workspaces.appends import missing_appends
 from participant.runtime.workspaces.tracker import ChangeTracker, Step
 from participant.runtime.workspaces.tree_store import LOST, TreeStore
 from protocol.epochs.journal import GIVEN, WROTE, note_in
@@ -332,7 +334,7 @@ class StepHooks:
         if written and not await self._only_others_wrote(step, access, written):
             note = UNATTRIBUTED if unknown else msgspec.json.encode(written).decode()
             call.files += f"\n{WROTE}{note}"
-        if not (access.inputs or any(map(access.outputs, before))):
+        if not (access.inputs or any(map(access.outputs, before)) or any(map(access.appended, before))):
             return
 
         def record_ignored(tracker: ChangeTracker) -> IgnoredInput:
@@ -375,20 +377,29 @@ class StepHooks:
             return False
         written = written_trees(note)
         # A step that never depends on files overwrites none that has changed: an operator decides instead.
-        outputs = {} if _is_external(call) else {name: given.outputs for name, given in file_inputs(inputs).items()}
+        saved = {} if _is_external(call) else file_inputs(inputs)
+        appends: dict[str, dict[bytes, bytes]] = {}
 
         def changes(tracker: ChangeTracker) -> tuple[str, str]:
             before, after = written[tracker.name]
-            if paths := outputs.get(tracker.name):
+            if tracker.name in saved and (paths := saved[tracker.name].outputs):
                 before = with_paths_from(tracker.copy.store, before, tracker.present_tree(), paths)
-            return before, after
+            return before, with_paths_from(tracker.copy.store, after, before, appends.get(tracker.name, ()))
 
         def conflicts(tracker: ChangeTracker) -> bool:
-            return tracker.name in written and tracker.conflicts_with(changes(tracker))
+            name = tracker.name
+            if name not in written or not tracker.conflicts_with(changes(tracker)):
+                return False
+            paths = saved[name].appended if name in saved else []
+            appends[name] = missing_appends(tracker.copy.store.get, written[name], tracker.present_tree(), paths)
+            return not appends[name] or tracker.conflicts_with(changes(tracker))
 
         def write(tracker: ChangeTracker) -> None:
             if tracker.name in written:
                 tracker.write(changes(tracker))
+            for path, data in appends.get(tracker.name, {}).items():
+                with (tracker.copy.folder.path / os.fsdecode(path)).open("ab") as file:
+                    file.write(data)
 
         try:
             if any((await self._folders.for_all(conflicts)).values()):
@@ -508,9 +519,10 @@ def _inputs_note(
             sorted(access.inputs.get(name, ())),
             (ignored or {}).get(name),
             access.outputs(name),
+            access.appended(name),
         )
         for name, tree in before.items()
-        if name in access.inputs or access.outputs(name)
+        if name in access.inputs or access.outputs(name) or access.appended(name)
     }
     return msgspec.json.encode(inputs).decode() if inputs else ""
 

@@ -179,6 +179,7 @@ OTHERS = {
     "append": lambda ctx, files: ctx.step(save, files.path, "receipt", "a"),
     "overwrite": lambda ctx, files: ctx.step(save, files.path, "code"),
     "append-to-code": lambda ctx, files: ctx.step(save, files.path, "code", "a"),
+    "append-with-intent": lambda ctx, files: ctx.step(save, files.path, "code", "a", intent="order"),
     "build": lambda ctx, files: ctx.step(build),
     "slow": lambda ctx, files: ctx.step(slow, files.path),
     "deploy-built": lambda ctx, files: ctx.step(deploy, files.path, "dist/app"),
@@ -242,11 +243,23 @@ async def test_a_saving_step_with_a_program_in_the_workspace_runs_again_with_a_w
     assert "step save_and_run runs again after an undo" in caplog.text
 
 
-async def test_a_payment_that_appends_to_a_changed_file_waits_for_a_decision():
+@pytest.mark.parametrize("kind", [Builder, Discreet, Sharing])
+async def test_a_payment_that_appends_to_a_changed_file_is_made_once_and_its_text_returns(kind):
+    async with start(kind) as team:
+        for code in ("good", "broken", "other"):
+            assert await team.call(ANN, Say(f"append-to-code {code}"), timeout=20) == 1
+            await team.crash("p1")
+            await team.resume()
+            assert shell("cat code", "project") == f"{code}good"
+            await team.undo(ANN)
+            assert shell("ls", "project") == ""
+
+
+async def test_a_payment_with_an_intent_that_appends_to_a_changed_file_waits_for_a_decision():
     async with start() as team:
-        await team.call(ANN, Say("append-to-code good"))
+        await team.call(ANN, Say("append-with-intent good"))
         await team.undo(ANN)
-        await team.send(ANN, Say("append-to-code broken"))
+        await team.send(ANN, Say("append-with-intent broken"))
         await until(lambda: team.participant_of(ANN).parked)
     assert len(CALLS) == 1
 
