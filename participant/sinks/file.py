@@ -133,7 +133,9 @@ class FileSink:
         try:
             data = memoryview(b"".join(map(self._encode, outputs)))
         except Exception as error:
-            failure = SinkError if is_outage(error) else BatchRefused
+            # DB-API's name for a database that is locked or down. Those errors are no `OSError`.
+            is_database_down = any(base.__name__ == "OperationalError" for base in type(error).__mro__)
+            failure = SinkError if is_database_down or is_outage(error) else BatchRefused
             raise failure(self.name, f"cannot encode an output: {type(error).__name__}: {error}") from error
         offset = end
         while data:

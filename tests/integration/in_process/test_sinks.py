@@ -658,3 +658,14 @@ async def test_requests_carry_the_users_headers_and_the_fence():
 def test_an_invalid_address_is_refused():
     with pytest.raises(ConfigError, match="is not http"):
         HttpSink("receipts", "ftp://x")
+
+
+async def test_a_locked_database_in_the_encode_of_a_file_sink_does_not_refuse_the_output(tmp_path):
+    def encode(_output):
+        raise sqlite3.OperationalError("database is locked")
+
+    sink = FileSink("receipts", tmp_path / "receipts", encode=encode)
+    with pytest.raises(SinkError, match="database is locked") as raised:
+        await sink.deliver(WRITER, [output(1)])
+    await sink.close()
+    assert raised.type is SinkError
