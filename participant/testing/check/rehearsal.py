@@ -19,6 +19,7 @@ from participant.effects.backend import MemoryEffects
 from participant.effects.entries import WITHDRAWN, Kind, plain_name, step_around
 from participant.runtime.base.clock import LoopClock
 from participant.runtime.base.tasks import TaskSet
+from participant.runtime.execution.replay.earlier import read_earlier
 from participant.runtime.execution.replay.omissions import CALL_OMITTED
 from participant.runtime.execution.replay.patches import recorded_answers
 from participant.runtime.execution.replay.run import run_of
@@ -137,6 +138,7 @@ class Rehearsal:
         self._no_steps = NoSteps(run_nodes=run_nodes)
         self._assumptions = Assumptions(self._no_steps, program.classes)
         self._of_dead_letters = of_dead_letters
+        self._with_later_state = {host.id for host in hosts if of_dead_letters and _has_later_state(host)}
         self._reported: set[str] = set()
         self._crash = cast("BaseException | None", None)
         self._context = contextvars.copy_context()
@@ -242,7 +244,11 @@ class Rehearsal:
             text = f"if {assumed}, {text}"
         if self._of_dead_letters:
             # A deploy does not run a dead letter, so only a certain conflict with its records counts against it.
-            level = "problem" if level == "problem" else "warning"
+            if level == "problem" and agent in self._with_later_state:
+                level = "warning"
+                text += ". The cause may be that later messages have changed the agent's state"
+            elif level == "untried":
+                level = "warning"
             text = f"after a retry of its dead letter, {text}"
         self._report.add(level, agent, text)
 
@@ -381,6 +387,17 @@ class Rehearsal:
         """Ignore the event, since a replay has no external effects."""
 
     turn_committed = epoch_wanted = outputs_emitted = question_asked = step_settled = _pass
+
+
+def _has_later_state(host: AgentHost) -> bool:
+    """Whether an agent has handled other messages since the calls of a waiting one were recorded."""
+    for message, _ in host.mailbox:
+        _, history, _ = read_earlier(message.id, host.journals.get(message.id, {}), [], 0, host.history_digest)
+        recorded = {call.traits.history_digest for call in history.calls}
+        recorded.update(request.history_digest for request in history.requests.values())
+        if recorded and host.history_digest not in recorded:
+            return True
+    return False
 
 
 def _hides_records(context: Context, call: StepCall) -> bool:

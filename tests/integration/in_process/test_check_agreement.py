@@ -7,7 +7,7 @@ from types import ModuleType
 
 import pytest
 
-from cleancut import Participant, Say
+from cleancut import Agent, Context, DeadLetter, Participant, Say, handler, value
 from participant.testing.check.run import Check
 from protocol.restore.last_program import read_last_program
 from tests.support.waiting import until
@@ -160,3 +160,26 @@ async def test_check_predicts_that_an_open_question_gets_a_new_token(shop, text,
     findings = await shop.check({"ctx.receive(Say)": f"ctx.ask({text!r})"})
     assert list(findings) == levels, findings
     assert all("new token" in finding for finding in findings.values())
+
+
+class Till(Agent, kind="till"):
+    failure = DeadLetter()
+    number = value(int, default=0)
+
+    @handler
+    async def on_say(self, ctx: Context, say: Say) -> None:
+        self.number += 1
+        await ctx.step(str, self.number)
+        assert say.text != "bad"
+
+
+async def test_check_does_not_blame_the_code_if_a_dead_letter_conflicts_with_later_state(tmp_path):
+    folder = tmp_path / "data"
+    async with Participant(hosts=[Till], folder=folder) as team:
+        await team.ingest("till/1", Say("bad"))
+        await team.call("till/1", Say("good"))
+    check = Check([Till], effects=None, allow_unclaimed=False, allow_cloudpickle=False, seconds=30, run_nodes=False)
+    report = await asyncio.to_thread(check.of_copy, folder, read_last_program(folder))
+    (finding,) = report.findings
+    assert finding.level == "warning"
+    assert "would wait for a decision" in finding.text
