@@ -41,6 +41,9 @@ def _blames_the_record(error: BaseException) -> bool:
         return True
     if isinstance(error, OSError) and error.errno in _BAD_VALUE_CODES:
         return True
+    # The program has refused it, or its file is protected. A firewall's refusal has a code, but no file.
+    if isinstance(error, PermissionError) and (error.errno is None or error.filename is not None):
+        return True
     # The errors of urllib have `status`, and those of requests have `response`.
     status = getattr(error, "status", None) or getattr(getattr(error, "response", None), "status_code", None)
     if not isinstance(status, int) or status in _TEMPORARY_STATUSES:

@@ -1,6 +1,7 @@
 """An outage of a sink, or of a service that `route` uses, is waited for. An error about the record is not."""
 
 import bz2
+import errno
 import gzip
 from datetime import UTC, datetime
 from pathlib import Path
@@ -51,6 +52,7 @@ OUTAGES = {
     "refused": lambda: throw(ConnectionRefusedError()),
     "timeout": lambda: throw(TimeoutError()),
     "url": lambda: throw(URLError("no route")),
+    "firewall": lambda: throw(PermissionError(errno.EPERM, "Operation not permitted")),
     "503": lambda: throw(http_error(503)),
     "wrapped": lambda: throw(RuntimeError("the client has failed"), ConnectionResetError()),
 }
@@ -59,6 +61,8 @@ BAD_RECORDS = {
     "gzip": lambda: gzip.decompress(b"not compressed"),
     "bz2": lambda: bz2.decompress(b"not compressed"),
     "no file": lambda: throw(FileNotFoundError()),
+    "forbidden": lambda: throw(PermissionError("this tenant is suspended")),
+    "protected file": lambda: throw(PermissionError(errno.EACCES, "Permission denied", "upload.pdf")),
     "long name": lambda: Path("x" * 5000).read_bytes(),
     "nanoseconds": lambda: datetime.fromtimestamp(1e18, UTC),
     "declared": lambda: throw(ValueError("a bad record"), ConnectionResetError()),
