@@ -9,12 +9,15 @@ Rules:
     * The function's own error cannot be replayed, and a deploy may fix it. If an action starts while it is being
       handled, the retry needs a confirmation all the same.
     * An error needs a moment to leave a ``gather``. What the other branches start in that moment is no reaction to it.
-    * Only an operator's confirmation reopens a final error, and only if the workflow has failed with it.
+    * A step's error is *unnoticed* if it has waited in a failed asyncio task during all later actions. If the workflow
+      fails with it, it is retried under `participant.agents.exchanges.retry_check`.
+    * Only an operator's confirmation reopens any other final error, and only if the workflow has failed with it.
 """
 
 from __future__ import annotations
 
 import sys
+from collections import deque
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
@@ -33,6 +36,8 @@ if TYPE_CHECKING:
 
 FAILURE_POSITION: Final[Position] = (FAILURE, "", 0, b"")
 _KEY_PREFIX: Final = b"cleancut final error\0"
+_NOTICED: Final = b"final"
+_UNNOTICED: Final = b"unnoticed"
 _ACTIONS_NAMED_MAX: Final = 5
 
 
@@ -86,11 +91,24 @@ class _Action(NamedTuple):
 
 
 class FinalErrors:
-    """The final errors of one run. `raised` is the growing list of the errors that its calls have raised."""
+    """The final errors of one run.
 
-    def __init__(self, history: ReplayHistory, raised: Sequence[tuple[Exception, Position]]) -> None:
+    Args:
+        history: The run's replay history.
+        raised: The growing list of the errors that its calls have raised.
+        is_unretrieved: Whether an error has ended an asyncio task, whose outcome nothing has read yet.
+    """
+
+    def __init__(
+        self,
+        history: ReplayHistory,
+        raised: Sequence[tuple[Exception, Position]],
+        is_unretrieved: Callable[[Position], bool],
+    ) -> None:
         self._history = history
         self._raised = raised
+        self._is_unretrieved = is_unretrieved
+        self._unnoticed: deque[Position] = deque()
         self._errors_seen = 0
         self._events_seen = 0
         self._actions: list[_Action] = []
@@ -116,13 +134,28 @@ class FinalErrors:
         self.action_count += 1
         for position in errors:
             self._first_action.setdefault(position, len(self._actions))
-            if position not in self:
-                history.replace_read(_key(position), b"final")
+            if self._is_unretrieved(position):
+                self._unnoticed.append(position)
+                self._mark(position, _UNNOTICED)
+            else:
+                self._mark(position, _NOTICED)
+        # Looking at all of them would take quadratic time. The retry's check catches any that this misses.
+        while self._unnoticed and not self._is_unretrieved(self._unnoticed[0]):
+            self._mark(self._unnoticed.popleft(), _NOTICED)
         exception = sys.exception()
         if isinstance(exception, Exception) and exception is not self._outer_exception:
             self._handled.setdefault(id(exception), (exception, len(self._actions)))
         if self._first_action or self._handled:
             self._actions.append(_Action(description, history.at, is_in_branch))
+
+    def _mark(self, position: Position, mark: bytes) -> None:
+        if self._history.reads.get(_key(position)) not in {mark, _NOTICED}:
+            self._history.replace_read(_key(position), mark)
+
+    def are_unnoticed(self, errors: Iterable[Position]) -> bool:
+        """Whether no run has retrieved any of these errors before an action."""
+        reads = self._history.reads
+        return all(position in self._first_action and reads[_key(position)] == _UNNOTICED for position in errors)
 
     def seen(self) -> list[Position]:
         """Return the final errors that this run has acted on."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from participant.agents.exchanges.final_errors import FinalErrors
+from participant.agents.exchanges.retry_check import RetryCheck
 from participant.runtime.execution.turns.child_calls import ChildCalls
 
 if TYPE_CHECKING:
@@ -17,6 +18,18 @@ def _error_never_final(patcher: Patcher) -> None:
 
 def _error_always_final(patcher: Patcher) -> None:
     patcher.method(FinalErrors, "among", lambda _: lambda self, fatal: sorted(fatal))
+
+
+def _background_error_final(patcher: Patcher) -> None:
+    patcher.method(FinalErrors, "are_unnoticed", lambda _: lambda self, errors: False)
+
+
+def _retry_unchecked(patcher: Patcher) -> None:
+    patcher.method(RetryCheck, "require", lambda _: lambda self, *_: None)
+
+
+def _poll_cancels_child(patcher: Patcher) -> None:
+    patcher.method(ChildCalls, "is_abandoned", lambda _: lambda self, request: False)
 
 
 def _handle_cancels_nothing(patcher: Patcher) -> None:
@@ -33,6 +46,9 @@ BUGS: Final = {
         _error_never_final,
     ),
     "every-error-final": ("an error that the workflow has not acted on is not retried", _error_always_final),
+    "background-error-final": ("an error that only waited in a task is not retried", _background_error_final),
+    "background-retry-unchecked": ("a step is retried although another task has compensated", _retry_unchecked),
+    "poll-cancels-child": ("a parent that waits again after a timeout has lost its child", _poll_cancels_child),
     "child-never-cancelled": ("a cancellation does not reach the child", _handle_cancels_nothing),
     "cancelled-wait-keeps-child": (
         "cancelling the wait for call_workflow leaves the child running",

@@ -84,9 +84,15 @@ class Booking:
         if missing := items - self.held:
             self.violations.append(f"its result relies on {sorted(missing)}, which the customer does not hold")
 
+    def rejected(self) -> None:
+        """Check a saga that has ended with a rejection."""
+        self.ended(set())
+        if "flight" not in self.refusals:
+            self.violations.append("it is rejected although nothing was refused")
+
     def failed(self, reason: str) -> None:
         """Check a saga that has become a dead letter."""
         self.ended(set())
-        raises_again = self.plan.shape in {"reraise", "finally"}
+        raises_again = self.plan.shape in {"reraise", "finally", "flag"}
         if not (raises_again and "flight" in self.refusals):
             self.violations.append(f"it fails without having acted on that error: {reason}")

@@ -9,16 +9,16 @@ import msgspec
 if TYPE_CHECKING:
     from simulations.world.prng import Prng
 
-COMPENSATING_SHAPES: Final = ("reraise", "reject", "fallback", "finally")
+COMPENSATING_SHAPES: Final = ("reraise", "reject", "fallback", "finally", "flag")
 """A trip books a car and a flight. If the flight fails, it cancels the car, and raises or takes a train. With
-``finally`` it always gives the car back, like a lease."""
-RETRIED_SHAPES: Final = ("unguarded", "inspect")
+``finally`` it always gives the car back, like a lease. With ``flag``, it learns of the error through a variable."""
+RETRIED_SHAPES: Final = ("unguarded", "inspect", "background")
 """These trips do not act on the error, or only with a repeatable step. A retry must finish them."""
 CANCELLING_SHAPES: Final = ("cancel-wait", "timeout", "cancel-handle")
 """A parent cancels a child that holds a room and would wait for an hour, and then refunds."""
-RACING_SHAPES: Final = ("race", "impatient")
-"""The child ends soon. One parent cancels it, and refunds only if that was in time. The other gives up one wait for the
-result, which must not cancel the child."""
+RACING_SHAPES: Final = ("race", "impatient", "poll")
+"""The child ends soon. One parent cancels it, and refunds only if that was in time. The others give up waits for the
+result and wait again, which must not cancel the child."""
 SHAPES: Final = (*COMPENSATING_SHAPES, *RETRIED_SHAPES, *CANCELLING_SHAPES, *RACING_SHAPES)
 
 

@@ -32,7 +32,7 @@ async def saga(ctx: WorkflowContext, plan: Plan) -> None:
     try:
         items = await (_stay_or_refund(ctx, plan) if has_stay else _trip(ctx, plan))
     except Rejected:
-        booking.ended(set())
+        booking.rejected()
         raise
     await _book(ctx, "invoice")
     booking.ended({*items, "invoice"})
@@ -44,6 +44,8 @@ async def saga(ctx: WorkflowContext, plan: Plan) -> None:
 async def _trip(ctx: WorkflowContext, plan: Plan) -> set[str]:
     await _book(ctx, "car")
     await _pause(ctx, plan.pauses[0])
+    if plan.shape in {"background", "flag"}:
+        return await _fly_in_background(ctx, plan)
     if plan.shape == "finally":
         try:
             await _book_flight(ctx, plan)
@@ -64,6 +66,33 @@ async def _trip(ctx: WorkflowContext, plan: Plan) -> set[str]:
         await _book(ctx, "train")
         return {"train"}
     return {"car", "flight"}
+
+
+async def _fly_in_background(ctx: WorkflowContext, plan: Plan) -> set[str]:
+    news: asyncio.Queue[str] = asyncio.Queue()
+
+    async def fly() -> None:
+        try:
+            await _book_flight(ctx, plan)
+        except (ConnectionError, Rejected):
+            news.put_nowait("failed")
+            raise
+        news.put_nowait("booked")
+
+    flying = asyncio.create_task(fly())
+    items = {"car", "flight"}
+    try:
+        if plan.shape == "background":
+            await _pause(ctx, plan.pauses[1])
+            await _book(ctx, "hotel")
+            await _book(ctx, "tour")
+            items |= {"hotel", "tour"}
+        elif await news.get() == "failed":
+            await _compensate(ctx, plan)
+        await flying
+    finally:
+        flying.cancel()  # asyncio would log the error of an interrupted run
+    return items
 
 
 async def _book_flight(ctx: WorkflowContext, plan: Plan) -> None:
@@ -137,6 +166,11 @@ async def _keeps_stay(ctx: WorkflowContext, plan: Plan) -> bool:
             async with asyncio.timeout(patience + 0.01):
                 await ctx.call_workflow(child, ctx.name, plan)
         return False
+    while plan.shape == "poll":
+        with suppress(TimeoutError):
+            async with asyncio.timeout(patience + 0.2):
+                await ctx.call_workflow(child, ctx.name, plan)
+                return True
     handle = await ctx.start(child, ctx.name, plan)
     await _pause(ctx, patience)
     if plan.shape == "cancel-handle":

@@ -39,13 +39,19 @@ async def by_task(ctx):
     task.cancel()
 
 
+async def by_ending_a_poll(ctx):
+    for _ in range(3):
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(ctx.call_workflow(shipment, "1"), 200)
+
+
 async def by_timeout(ctx):
     with contextlib.suppress(TimeoutError):
         await asyncio.wait_for(ctx.call_workflow(shipment, "1"), 600)
 
 
 @both_modes
-@pytest.mark.parametrize("body", [by_handle, by_awaited_handle, by_task, by_timeout])
+@pytest.mark.parametrize("body", [by_handle, by_awaited_handle, by_task, by_timeout, by_ending_a_poll])
 async def test_a_cancelled_child_cleans_up_and_does_not_ship(body, durability):
     async with shop(body, durability, child=reserve_and_ship, idle_after=60) as it:
         await it.advance("5m")
@@ -100,6 +106,34 @@ async def test_a_failed_attempt_does_not_cancel_a_child():
     async with shop(body, outages={"bill": 2}) as it:
         await it.advance("2h")
         assert await it.result() == ["ship", "bill"]
+
+
+async def poll(ctx, wait=lambda ctx: ctx.call_workflow(shipment, "1")):
+    while True:
+        try:
+            return await asyncio.wait_for(wait(ctx), 1000)
+        except TimeoutError:
+            ctx.set_status("still shipping")
+
+
+async def poll_two(ctx):
+    return (await poll(ctx, lambda ctx: asyncio.gather(*(ctx.call_workflow(shipment, name) for name in "12"))))[0]
+
+
+async def fail_at_each_timeout(ctx):
+    async with asyncio.timeout(1000):
+        return await ctx.call_workflow(shipment, "1")
+
+
+@both_modes
+@pytest.mark.parametrize(("body", "children"), [(poll, 1), (poll_two, 2), (fail_at_each_timeout, 1)])
+async def test_a_child_continues_if_its_parent_waits_again_after_a_timeout(body, children, durability):
+    async with shop(body, durability, child=reserve_and_ship, idle_after=60) as it:
+        await it.advance("40m")
+        await it.restart()
+        await it.advance("2h")
+        assert (World.done, it.cluster.dead_letters) == (["reserve"] * children + ["ship"] * children, ())
+        assert await it.result() == "ship"
 
 
 async def start_and_wait(ctx):

@@ -35,6 +35,8 @@ class Attempt:
     def __init__(self) -> None:
         self.raised: list[tuple[Exception, Position]] = []
         """The errors delivered to the handler, with the positions of their calls."""
+        self.step_lanes: dict[Position, str] = {}
+        """For each step's error that is a replay event, the lane that has received it."""
         self.final: Container[Position] = ()
         """In a workflow, the errors that every retry replays (`participant.agents.exchanges.final_errors`)."""
         self.task_waits: dict[Position, int] = {}

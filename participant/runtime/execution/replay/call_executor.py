@@ -154,6 +154,8 @@ class CallExecutor:
         if error is None:
             return value
         self._attempt.raised.append((error, operation.position))
+        if operation.error and isinstance(operation.call, StepCall):
+            self._attempt.step_lanes[operation.position] = self._context.current_lane().name
         self._supervise(task)
         raise error
 

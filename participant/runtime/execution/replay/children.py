@@ -27,7 +27,7 @@ from weakref import WeakSet, WeakValueDictionary
 
 from participant.agents.library_patches import LIBRARY_PATCHES
 from participant.agents.replay.lanes import OF_A_TASK
-from participant.runtime.base.asyncio_internals import awaited_future, coroutine_frames
+from participant.runtime.base.asyncio_internals import awaited_future, coroutine_frames, has_unretrieved_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -144,6 +144,15 @@ class Children:
         """Whether any of these tasks waits for a socket, or for a thread that does not itself wait in a call."""
         blocked = {id(thread.awaited) for thread in self._threads if not all(task.done() for task in thread.calls)}
         return any(waits_for_io(task) and id(awaited_future(task)) not in blocked for task in tasks)
+
+    def holds_error(self, lane: str) -> bool:
+        """Whether a lane's task, or one above it, has ended with an error that nothing has retrieved."""
+        while lane:
+            task = self.lanes.get(lane)
+            if task is not None and has_unretrieved_error(task):
+                return True
+            lane = lane.rpartition(".")[0]
+        return False
 
     def is_unaware(self, child: object) -> bool:
         """Whether a child is still running as if the turn were not cancelled."""

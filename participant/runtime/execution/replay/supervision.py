@@ -28,6 +28,14 @@ def end_parked(context: Context, handler: asyncio.Task[Any] | None) -> None:
     _poll_until(lambda: _cancel(context, handler))
 
 
+def abort(context: Context, handler: asyncio.Task[Any] | None, error: BaseException | None) -> None:
+    """Fail the attempt with an error that the handler cannot catch."""
+    context.calls = context.calls or TurnSteps()
+    context.calls.broken = error
+    _cancel(context, handler)
+    end_parked(context, handler)
+
+
 def watch_child(context: Context, handler: asyncio.Task[Any] | None, child: asyncio.Task[Any]) -> None:
     """Monitor a child task that ended after a call raised, in case its exception is never retrieved."""
     if handler is not None and has_unretrieved_error(child):
@@ -45,11 +53,12 @@ def _fail_if_stuck(context: Context, handler: asyncio.Task[Any], dead: asyncio.T
     sequencer.add_task(handler)
     if sequencer.calls or sequencer.timers or sequencer.waits_outside():
         return False
+    sequencer.forget_ended_tasks()
+    is_between_calls = sequencer.busy or not sequencer.is_idle()
+    if is_between_calls:
+        return False
     if any(map(waits_for_a_queue, list(sequencer.tasks))):
-        context.calls = context.calls or TurnSteps()
-        context.calls.broken = dead.exception()
-        _cancel(context, handler)
-        end_parked(context, handler)
+        abort(context, handler, dead.exception())
     else:
         # The handler may be waiting for an application event, and check the task afterwards.
         log.warning(

@@ -226,11 +226,12 @@ class StepRunner(Part):
     def _start(self, run: HandlerRun, calls: TurnSteps, call: Call) -> Coroutine[Any, Any, Any]:
         workflow = run.top.workflow if run.context.within else run.workflow
         if workflow is not None and call.kind is Kind.STEP and not call.repeatable:
-            workflow.note_call(f"ran {shown_call(call.name, call.shown):.100}")
+            workflow.note_call(f"ran {shown_call(call.name, call.shown):.100}", run)
         operation = run.matching.begin(call)
-        return run.executor.execute(
-            operation, functools.partial(self.dispatcher.dispatch, run.context, calls, run, operation, call)
-        )
+        work = functools.partial(self.dispatcher.dispatch, run.context, calls, run, operation, call)
+        if run.workflow is not None and run.workflow.retry_check.pending is not None:
+            work = functools.partial(run.workflow.after_retry_check, operation, work)
+        return run.executor.execute(operation, work)
 
     def now_of(self, context: Context) -> Now:
         return clocks.now_of(context)

@@ -347,18 +347,19 @@ class CallRunner:
             context.origin,
             with_priority(context.outgoing_headers(), context.priority),
         )
+        workflow = run.top.workflow if context.within else run.workflow
+        if workflow is not None:
+            resumes_wait = settings.ends_with_wait and workflow.children.is_abandoned(envelope)
+            workflow.note_call(f"called {envelope.target} with {envelope.type}", run, resumes_wait=resumes_wait)
         operation = run.matching.begin_other((CALL, "", 0, request_id))
         operation.request = envelope
         operation.sent = call.is_sent
         operation.limited = settings.timeout_ns is not None and settings.timeout_ns < _CALL_NS
         work = partial(self._await_reply, caller, context, operation, call, settings)
-        workflow = run.top.workflow if context.within else run.workflow
-        if workflow is not None:
-            workflow.note_call(f"called {envelope.target} with {envelope.type}")
-            if settings.ends_with_wait:
-                send_request = partial(self._send_request, caller, call, "", envelope, read=False)
-                reply = partial(run.executor.execute, operation, work)
-                return workflow.children.cancel_with_wait(operation, reply, send_request)
+        if workflow is not None and settings.ends_with_wait:
+            send_request = partial(self._send_request, caller, call, "", envelope, read=False)
+            reply = partial(run.executor.execute, operation, work)
+            return workflow.children.cancel_with_wait(operation, reply, send_request)
         return run.executor.execute(operation, work)
 
     def now(self, context: Context) -> int:

@@ -12,13 +12,14 @@ Rules:
       that, and would run until the parent's replay had caught up.
     * A ``TaskGroup`` cancels its waits when an error passes through it, but the retry needs those children. So the
       child of a cancelled wait is cancelled only once the function acts, waits, or ends without such a retry.
+    * If the function first calls that child again, as a polling loop does, the new wait takes over the old requests.
 """
 
 from __future__ import annotations
 
 import asyncio
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from participant.agents.calls.answers import failure_message
 from participant.agents.calls.errors import CallCancelled, CallFailed, CallTimeout
@@ -30,7 +31,6 @@ from protocol.epochs.journal import SEND
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
-    from participant.agents.exchanges.final_errors import FinalErrors
     from participant.agents.exchanges.sends import Send
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.run import HandlerRun
@@ -46,20 +46,29 @@ _CANCEL_ITERATIONS: Final = 8
 """Loop iterations in which ``task.cancel()`` reaches a call, also through ``wait_for`` and ``gather``."""
 
 
-class ChildCalls:
-    """The children of one run."""
+class _Abandoned(NamedTuple):
+    """A ``call_workflow`` whose wait was cancelled."""
 
-    def __init__(self, run: HandlerRun, sender: Sender, calls: CallRunner, errors: FinalErrors) -> None:
+    request: Envelope
+    send_request: Callable[[], None]
+    earlier: list[Envelope]
+    """The requests of the waits that it had taken over."""
+
+
+class ChildCalls:
+    """The children of one run. `admit` notes an action, and returns whether it may start."""
+
+    def __init__(self, run: HandlerRun, sender: Sender, calls: CallRunner, admit: Callable[[str], bool]) -> None:
         self._run = run
         self._context = run.context
         self._sender = sender
         self._calls = calls
-        self._errors = errors
+        self._admit = admit
         self._awaited: dict[bytes, list[asyncio.Future[None]]] = {}
         """The requests that a task waits for, each with the other tasks' waits."""
         self._open_calls = 0
-        self._abandoned: list[Callable[[], None]] = []
-        """For each wait that has just been cancelled, a function that cancels its child."""
+        self._abandoned: dict[tuple[str, bytes], list[_Abandoned]] = {}
+        """The waits that have just been cancelled, by child and arguments."""
         self._abandoned_at = 0
         """How many events the function had seen when it cancelled the first of them."""
 
@@ -151,7 +160,8 @@ class ChildCalls:
     def cancel(self, target: str, name: str, request_id: bytes) -> None:
         """Cancel the child that this request has started, unless it has ended."""
         self.cancel_abandoned()
-        self._errors.note_action(f"cancelled {target}")
+        if not self._admit(f"cancelled {target}"):
+            return
         history = self._run.history
         entry = self._entry(CALL, name, request_id)
         answer = None if entry is None else decode_note(entry.result).answer
@@ -180,6 +190,9 @@ class ChildCalls:
         self, operation: Operation, reply: Callable[[], Coroutine[Any, Any, Any]], send_request: Callable[[], None]
     ) -> object:
         """Await the reply to a ``call_workflow``. If the function cancels this wait, cancel the child."""
+        assert operation.request is not None, "it is a call"
+        child = operation.request.target, operation.request.body
+        earlier = self._requests_of(self._abandoned.pop(child, []))
         self._open_calls += 1
         try:
             return await reply()
@@ -188,37 +201,49 @@ class ChildCalls:
             if not (self._context.closed or self._run.sequencer.closed):
                 if not self._abandoned:
                     self._abandoned_at = self._run.history.at
-                self._abandoned.append(partial(self._wait_cancelled, operation, send_request))
+                self._abandoned.setdefault(child, []).append(_Abandoned(operation.request, send_request, earlier))
                 self._run.sequencer.after_reaction(self.cancel_abandoned)
             raise
         finally:
             self._open_calls -= 1
 
+    def is_abandoned(self, request: Envelope) -> bool:
+        """Whether the function has just cancelled a wait for this child, which still runs."""
+        return (request.target, request.body) in self._abandoned
+
     def cancel_abandoned(self) -> None:
         """Cancel the children whose waits have been cancelled."""
         abandoned = self._abandoned
-        self._abandoned = []
+        self._abandoned = {}
         if not (self._context.closed or self._run.sequencer.closed):
-            for cancel in abandoned:
-                cancel()
+            for waits in abandoned.values():
+                self._wait_cancelled(waits)
 
     def _keep_abandoned(self) -> None:
         """Leave those children to the next attempt, unless their waits were cancelled before the latest event."""
         if self._abandoned_at == self._run.history.at:
             self._abandoned.clear()
 
-    def _wait_cancelled(self, operation: Operation, send_request: Callable[[], None]) -> None:
-        request = operation.request
-        assert request is not None, "it is a call"
-        entry = self._entry(CALL, request.type, request.id)
-        if entry is None:
-            if request.id not in self._run.records.requests.get((request.type, request.target), ()):
-                return
-            # A rollback has erased the request, and only the request lets the child clean up.
-            self._sender.in_order(send_request)
-        elif not decode_note(entry.result).ends_with_wait:
-            return  # release 0.5.0 made the call, and its workflow may since have relied on the child
-        self.cancel(request.target, request.type, request.id)
+    def _wait_cancelled(self, waits: list[_Abandoned]) -> None:
+        # The newest goes first, or it could start the child in place of a cancelled one that had not yet run.
+        for request in reversed(self._requests_of(waits)):
+            self.cancel(request.target, request.type, request.id)
+
+    def _requests_of(self, waits: list[_Abandoned]) -> list[Envelope]:
+        """Return the requests to cancel with these waits. Those that a rollback has erased are sent again."""
+        requests: list[Envelope] = []
+        for request, send_request, earlier in waits:
+            requests += earlier
+            entry = self._entry(CALL, request.type, request.id)
+            if entry is not None:
+                # Otherwise release 0.5.0 made the call, and its workflow may since have relied on the child.
+                if decode_note(entry.result).ends_with_wait:
+                    requests.append(request)
+            elif request.id in self._run.records.requests.get((request.type, request.target), ()):
+                # Only this request lets the child find its steps, to continue or to clean up.
+                self._sender.in_order(send_request)
+                requests.append(request)
+        return requests
 
     async def notice_cancellations(self, *, is_retried: bool = False) -> None:
         """Let a ``task.cancel()`` just before the function's end reach its child, unless a retry needs that child."""

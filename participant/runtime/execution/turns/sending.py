@@ -87,14 +87,13 @@ class Sender:
 
     def send(self, message: Envelope, value: object) -> Send:
         """Queue a message unless it has left before. `value` is what its body encodes."""
-        self._note_action(
-            f"started {message.target}" if message.is_child_start else f"sent {message.type} to {message.target}"
-        )
+        verb = "started" if message.is_child_start else f"sent {message.type} to"
+        self._note_action(f"{verb} {message.target}", message.body)
         return self._add(f"{SEND} {message.type}", message.target, value, message.body, message)
 
     def emit(self, sink: str, payload: bytes, value: object) -> None:
         """Queue an output unless it has left before."""
-        self._note_action(f"emitted to {sink}")
+        self._note_action(f"emitted to {sink}", payload)
         self._add(f"{OUTPUT} {sink}", sink, value, payload, payload)
 
     def in_order(self, send_signal: Callable[[], None]) -> None:
@@ -102,10 +101,9 @@ class Sender:
         self._queue[send_signal] = None
         self._release_soon()
 
-    def _note_action(self, description: str) -> None:
+    def _note_action(self, description: str, content: bytes) -> None:
         assert self._run.workflow is not None, "only a workflow has a sender"
-        self._run.workflow.children.cancel_abandoned()
-        self._run.workflow.errors.note_action(description)
+        self._run.workflow.note_send(description, content)
 
     def _add(self, name: str, target: str, value: object, encoded: bytes, content: Envelope | bytes) -> Send:
         run = self._run

@@ -6,6 +6,7 @@ the function raises                            what happens
 a final error, or another because of it        A dead letter at once. Retrying its task needs a confirmation.
 an error of its own that it has acted on       Likewise.
 a call's error that is not final               The failure policy applies. So a compensation is retried.
+a background step's unnoticed error            The failure policy applies. The retry checks that nothing needed it.
 an outage outside its steps                    The failure policy applies. A retry sees the final errors again.
 another error of its own, after a final error  A dead letter at once. A retry sees the final errors again.
 an error of ``ctx`` for wrong arguments        It skips its remaining attempts.
@@ -25,10 +26,12 @@ from typing import TYPE_CHECKING, Any
 from participant.agents.calls.answers import rejection_in
 from participant.agents.calls.errors import is_repairable
 from participant.agents.exchanges.final_errors import FAILURE_POSITION, FinalErrors, LastFailure, last_failure
+from participant.agents.exchanges.retry_check import RetryCheck
 from participant.agents.failures.policies import DeadLetter, Retry, Unhandled, is_backpressure
 from participant.agents.hosting.cancelling import CANCELLATION
 from participant.agents.replay.history import LIMIT, PAUSE
 from participant.runtime.execution.replay.pending import WatchedResult
+from participant.runtime.execution.replay.supervision import abort
 from participant.runtime.execution.turns.child_calls import ChildCalls
 from participant.runtime.execution.turns.workflow_timeouts import Timeouts
 from protocol.control.alerts import one_line
@@ -42,6 +45,8 @@ if TYPE_CHECKING:
     from participant.agents.context import Context
     from participant.agents.hosting.turn import Turn
     from participant.agents.replay.history import ReplayEvent
+    from participant.runtime.execution.replay.call_executor import Work
+    from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.turns.exchanges import Exchanges
     from participant.runtime.execution.turns.sending import Sender
@@ -57,10 +62,13 @@ class WorkflowRun:
         self._attempt = run.attempt
         self._handler_task = run.handler_task
         self._exchanges = exchanges
-        self.errors = FinalErrors(run.history, run.attempt.raised)
+        self._sequencer = run.sequencer
+        self._stall = run.stall
+        self.retry_check = RetryCheck(run.history)
+        self.errors = FinalErrors(run.history, run.attempt.raised, self._is_unretrieved)
         run.attempt.final = self.errors
         self.timeouts = Timeouts(run.history, run.sequencer, exchanges.calls)
-        self.children = ChildCalls(run, sender, exchanges.calls, self.errors)
+        self.children = ChildCalls(run, sender, exchanges.calls, self._admit)
         self.mistake: Exception | None = None
         """The latest error of ``ctx`` for wrong arguments."""
         self._last_failure = last_failure(context.host.journals.get(context.turn_id, {}).values())
@@ -73,23 +81,74 @@ class WorkflowRun:
         if key in self._history.reads:
             return
         self._history.record_read(key, b"")
+        self.retry_check.end()
         self._history.forget(failure.final)
         for position in failure.final:
             self.errors.reopen(position)
             if position[0] == LIMIT:
                 self.timeouts.deadlines.restart(position)
 
-    def note_call(self, description: str) -> None:
-        """Note that the running task starts a step or a call that is an action."""
+    def _is_unretrieved(self, position: Position) -> bool:
+        lane = self._attempt.step_lanes.get(position)
+        return lane is not None and self._sequencer.children.holds_error(lane)
+
+    def note_call(self, description: str, run: HandlerRun, *, resumes_wait: bool = False) -> None:
+        """Note that the running task starts a step or a call that is an action. `run` may be that of a step."""
+        if not resumes_wait:
+            self.children.cancel_abandoned()
+        is_in_branch = asyncio.current_task() is not self._handler_task()
+        if run.step is not None and not run.step.repeatable:
+            # A replay does not enter a finished step, so the retry's check counts only the outer action.
+            self.errors.note_action(description, is_in_branch=is_in_branch)
+        elif not self._admit(description, is_in_branch=is_in_branch):
+            raise asyncio.CancelledError
+
+    def note_send(self, description: str, content: bytes) -> None:
+        """Note that the function sends a message or an output."""
         self.children.cancel_abandoned()
-        self.errors.note_action(description, is_in_branch=asyncio.current_task() is not self._handler_task())
+        if not self._admit(description, content):
+            raise asyncio.CancelledError
+
+    def _admit(self, description: str, content: bytes = b"", *, is_in_branch: bool = False) -> bool:
+        """Note an action, or abort the attempt and return False. The cleanup after a cancellation may always run."""
+        if self.retry_check.admit(description, content) or self._is_cancelled():
+            self.errors.note_action(description, is_in_branch=is_in_branch)
+            return True
+        self._fail_retry_check()
+        return False
+
+    def _is_cancelled(self) -> bool:
+        return self._context.cancelled and not self.retry_check.has_failed
+
+    async def after_retry_check(self, operation: Operation, work: Work) -> object:
+        """Run a step. If it has failed in the background, first replay the actions that followed its error."""
+        is_held = partial(self.retry_check.holds, operation.position)
+        if is_held():
+            await self._stall(operation, lambda: not is_held())
+        if is_held():
+            if not self._is_cancelled():
+                self._fail_retry_check()
+            raise asyncio.CancelledError
+        return await work()
+
+    def _fail_retry_check(self) -> None:
+        check = self.retry_check
+        assert check.pending is not None, "only a pending check refuses anything"
+        if not check.has_failed:
+            check.has_failed = True
+            abort(self._context, self._handler_task(), Unhandled(check.pending.error))
+
+    def _may_retry(self, final: list[Position]) -> bool:
+        """Whether these errors are unnoticed, and this run knows all the actions that have followed them."""
+        is_complete = self.retry_check.pending is None and not self._history.ahead
+        return is_complete and self.errors.are_unnoticed(final)
 
     def watch(self, coroutine: Coroutine[Any, Any, Any], description: str) -> Coroutine[Any, Any, Any]:
         """Have what a method of ``ctx`` returns reported if it is never awaited."""
         return WatchedResult.of(self._context, coroutine, description)
 
     def retry_resumes_waits(self, error: BaseException) -> bool:
-        """Whether a call or a task group has failed with this error, and the attempt is retried automatically."""
+        """Whether a call, a timeout or a task group has caused this error, and the retry is automatic."""
         context = self._context
         policy = context.host.agent.failure
         turn = context.host.turn
@@ -102,8 +161,8 @@ class WorkflowRun:
         if attempt >= policy.attempts:
             return False
         if fatal := self._attempt.fatal_events(error, self._history):
-            is_timeout = any(position[0] == LIMIT for position in fatal)
-            return not is_timeout and not self.errors.among(fatal)
+            final = self.errors.among(fatal)
+            return not final or self._may_retry(final)
         is_cause = partial(self._attempt.is_caused_by, error)
         is_final = self.errors.seen() or self.errors.actions_after_own(is_cause) or is_cause(self.mistake)
         return isinstance(error, ExceptionGroup) and not is_final
@@ -121,7 +180,7 @@ class WorkflowRun:
         final, actions = ([], "") if is_backpressure(error) else self._choose_policy(turn, error)
         failure = LastFailure(max(progress, self._last_failure.progress))
         if actions:
-            own_error = "" if final else one_line(describe(error), REASON_CHARS_MAX // 2)
+            own_error = "" if final else _summary(error)
             failure = LastFailure(failure.progress, tuple(final), actions, history.failures, own_error=own_error)
             turn.failure_note = _how_to_confirm(self._context, actions)
         if failure != self._last_failure:
@@ -133,11 +192,19 @@ class WorkflowRun:
         Returns:
             The final errors that have ended the attempt, and the actions for which a retry needs a confirmation.
         """
+        check = self.retry_check
+        if check.has_failed and check.pending is not None:
+            return [*check.pending.steps], check.pending.later_actions
         fatal = self._attempt.fatal_events(error, self._history)
         is_cause = partial(self._attempt.is_caused_by, error)
         if final := self.errors.among(fatal):
-            turn.policy = DeadLetter()
-            return final, self.errors.actions_after(final)
+            actions = self.errors.actions_after(final)
+            if not self._may_retry(final):
+                turn.policy = DeadLetter()
+                return final, actions
+            check.require(final, _summary(error), actions)
+            for position in final:
+                self.errors.reopen(position)
         is_own = not fatal
         if is_own and (actions := self.errors.actions_after_own(is_cause)):
             turn.policy = DeadLetter()
@@ -179,6 +246,10 @@ def refuse_unconfirmed_retry(context: Context) -> None:
 def _how_to_confirm(context: Context, actions: str) -> str:
     command = f"cleancut task retry {shlex.quote(context.origin)} --confirm"
     return f"After this error: {actions}. To try what failed again all the same: `{command}`"
+
+
+def _summary(error: BaseException) -> str:
+    return one_line(describe(error), REASON_CHARS_MAX // 2)
 
 
 def _is_result(event: ReplayEvent) -> bool:
