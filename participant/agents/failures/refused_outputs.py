@@ -1,7 +1,8 @@
 """The dead letter of an output that its sink has refused, or that is in doubt. No I/O.
 
 It is an internal message to the agent that emitted the output. A retry emits the output again under its first id, so a
-service that did act on it can recognize the token.
+service that did act on it can recognize the token. An output in doubt gets a new id, since another output may have
+used its own.
 """
 
 from __future__ import annotations
