@@ -139,6 +139,7 @@ class Rehearsal:
         self._assumptions = Assumptions(self._no_steps, program.classes)
         self._of_dead_letters = of_dead_letters
         self._with_later_state = {host.id for host in hosts if of_dead_letters and _has_later_state(host)}
+        self._events_seen: dict[str, int] = {}
         self._reported: set[str] = set()
         self._crash = cast("BaseException | None", None)
         self._context = contextvars.copy_context()
@@ -191,7 +192,7 @@ class Rehearsal:
                 late = loop.time() > deadline
                 for host, (idle_polls, extra_polls) in list(pending.items()):
                     unseen = self._unseen(host)
-                    idle = host.turn is not None and host.id not in working
+                    idle = host.turn is not None and host.id not in working and not self._is_replaying(host)
                     next_idle = idle_polls + 1 if idle else 0
                     next_extra = 0 if unseen else extra_polls + 1
                     pending[host] = next_idle, next_extra
@@ -216,6 +217,15 @@ class Rehearsal:
             await self._tasks.close()
             await scheduler.close()
             await self._steps.close()
+
+    def _is_replaying(self, host: AgentHost) -> bool:
+        """Whether a turn has received a recorded event lately. It can while another of its tasks is at a new step."""
+        run = None if host.turn is None else host.turn.context.run
+        if run is None or run.sequencer.history is None:
+            return False
+        has_advanced = self._events_seen.get(host.id, 0) != run.history.at
+        self._events_seen[host.id] = run.history.at
+        return has_advanced or run.sequencer.is_delivering
 
     def _withdrawn_questions(self) -> set[str]:
         return {token for token, entry in self._entries.items() if entry.reason == WITHDRAWN}

@@ -74,6 +74,11 @@ EDITS = {
     "removed field": ({'note: str = ""': ""}, "warning", "dropped: note"),
     "renamed step": (RENAMED, "problem", 'name="send_mail"'),
     "renamed step with that edit": (RENAMED | {'"Thanks"': '"Thanks", name="send_mail"'}, None, ""),
+    "added payment with the same intent": (
+        {"await ctx.step(pay,": "await ctx.step(pay, 1, intent=cents); await ctx.step(pay,"},
+        "problem",
+        "step pay(5) was done",
+    ),
     "other payment": (MORE_CENTS, "problem", "step pay was done"),
     "payment that uses an added step": ({CLASSIFY: f"cents += {SCREEN}"}, "untried", "if the new step screen returns"),
     "unreadable queued message": (NEW_REQUIRED_FIELD, "problem", "a waiting message would become a dead letter"),
@@ -160,6 +165,23 @@ async def test_check_predicts_that_an_open_question_gets_a_new_token(shop, text,
     findings = await shop.check({"ctx.receive(Say)": f"ctx.ask({text!r})"})
     assert list(findings) == levels, findings
     assert all("new token" in finding for finding in findings.values())
+
+
+async def test_check_replays_a_long_past_beside_a_background_step_that_is_still_open(shop):
+    edits = {
+        "from dataclasses": "import asyncio, time, cleancut\nfrom dataclasses",
+        'return "goods"': "raise ConnectionError",
+        CLASSIFY: """retry = cleancut.Retry(attempts=1000, backoff=cleancut.Backoff(first=0.05, maximum=0.05))
+    background = asyncio.ensure_future(ctx.step(classify, "?", idempotent=True, retry=retry))
+    for number in range(40):
+        time.sleep(0.01)  # slower than the check polls
+        await ctx.step(str, number)""",
+    }
+    shop.load(edits)
+    async with shop.running() as team:
+        await team.client.start(shop.app.order, "1", 5)
+        await until(lambda: "pay" in shop.done)
+    assert await shop.check(edits) == {}
 
 
 class Till(Agent, kind="till"):

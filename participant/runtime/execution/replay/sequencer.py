@@ -181,6 +181,11 @@ class Sequencer:
             self._children = Children()
         return self._children
 
+    @property
+    def is_delivering(self) -> bool:
+        """Whether the next loop iterations may deliver an event."""
+        return self._poll_scheduled
+
     def idle_marker(self) -> object:
         """Return a value that stays equal only while no handler code runs, or None if some may be running.
 
