@@ -42,6 +42,7 @@ PAUSE: Final = "pause"
 """The kind of a handler's ``asyncio.sleep``."""
 LIMIT: Final = "limit"
 """The kind of a handler's time limit: ``asyncio.timeout``, ``wait_for``, ``wait`` or ``as_completed``."""
+_ABANDONED: Final = b"cleancut abandoned\0"
 _ATTEMPTS_WRITTEN_MAX: Final = 20
 """A step that is tried for hours must not fill the effect ledger with pages."""
 
@@ -351,6 +352,14 @@ class ReplayHistory:
                 written.reads = 0
         self.reads[request] = answer
         self.due = True
+
+    def record_abandoned(self, step: Position) -> None:
+        """Record that the handler has stopped waiting for a side effect, as for the loser of a race."""
+        self.record_read(_ABANDONED + encode(step), b"")
+
+    def may_abandon_again(self, step: Position) -> bool:
+        """Whether the event at which an earlier run gave this step up may still be ahead."""
+        return bool(self.ahead) and step not in self.ahead and _ABANDONED + encode(step) in self.reads
 
     def record_patch(self, name: str, answer: PatchAnswer) -> None:
         """Record an answer of `Context.patched`."""

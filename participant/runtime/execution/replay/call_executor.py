@@ -294,6 +294,10 @@ class CallExecutor:
             self.note_possible_effect(operation, None)
         if was_working or operation.parks:
             self._failures.record_abandoned(operation)
+        is_side_effect = isinstance(operation.call, StepCall) and not operation.call.repeatable
+        is_open = sequencer.calls.get(operation.position) is operation
+        if is_side_effect and is_open and not (sequencer.closed or self._context.closed):
+            self._state.history.record_abandoned(operation.position)
         self._matching.give_back(operation)
         sequencer.drop(operation)
         sequencer.changed()

@@ -427,6 +427,14 @@ class Dispatcher:
         if run.records.exist and do.token in self._running.by_token:
             # The turn may end during the waits below. Its history must still count the execution in progress.
             call.course = self._running.by_token[do.token].call.course
+        if (
+            run.records.exist
+            and run.cancelling.event is None
+            and run.history.may_abandon_again(state.operation.position)
+        ):
+            # The handler may have compensated for this step since, so it must not start while the replay catches up.
+            await run.stall(state.operation, lambda: not run.history.ahead)
+            run.cancel_if_over()
         if run.records.exist and self._may_be_closed(state) and run.records.reached_before(state.operation):
             has_entry = await self._questions.dormant_entries.use(state.host.id, do.token)
             if state.facts is not None:
