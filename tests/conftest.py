@@ -90,6 +90,17 @@ def _no_garbage_of_other_files() -> None:
     gc.freeze()
 
 
+@pytest.fixture(autouse=True, scope="module")
+def _no_databases_of_other_files():
+    """Every participant of a process cleans up the databases of all its ``@transaction`` functions."""
+    from participant.runtime.execution.transactions.registry import TABLES
+
+    before = set(TABLES)
+    yield
+    for key in TABLES.keys() - before:
+        del TABLES[key]
+
+
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config, log):
     """With `-n`, tests/support/runner/scheduling.py assigns the test files to workers."""

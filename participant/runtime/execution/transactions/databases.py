@@ -19,7 +19,7 @@ from participant.runtime.base.threads import in_thread
 from protocol.errors import LocalProtocolError
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine
+    from collections.abc import Callable, Coroutine
 
 T = TypeVar("T")
 
@@ -79,9 +79,12 @@ class Database(ABC):
         else:
             time.sleep(seconds)  # noqa: ASYNC251 - a blocking database runs in a thread
 
-    async def from_loop(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine that uses this database, in a thread if it would block the event loop."""
-        return await (work if self.is_async or self.is_per_thread else in_thread(run_blocking, work))
+    async def from_loop(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Run a coroutine function that uses this database, in a thread if it would block the event loop."""
+        if self.is_async or self.is_per_thread:
+            return await work()
+        # The thread creates the coroutine, because a cancellation may come before it starts.
+        return await in_thread(lambda: run_blocking(work()))
 
     async def _enter(self, stack: AsyncExitStack, manager: Any) -> Any:  # noqa: ANN401 - from an optional library
         return await stack.enter_async_context(manager) if self.is_async else stack.enter_context(manager)

@@ -99,9 +99,9 @@ class StepRecords:
 
     async def look_up(self, row: StepRow) -> bytes | None:
         """Return a step's encoded result. None means that it has not committed, and that no running attempt will."""
-        table, stored = await self.database.from_loop(self._read(self.database, row))
+        table, stored = await self.database.from_loop(partial(self._read, self.database, row))
         if not _is_result(stored):
-            stored = await self.database.from_loop(self._fence(table, row, stored))
+            stored = await self.database.from_loop(partial(self._fence, table, row, stored))
         return stored if _is_result(stored) else None
 
     async def _read(self, database: Database, row: StepRow) -> tuple[Table, bytes]:
@@ -179,7 +179,7 @@ class StepRecords:
 
     async def _maintain(self, work: Callable[[Transaction], Awaitable[T]]) -> T:
         role = None if self._table is None else self._table.role
-        return await self.database.from_loop(_run(self.database, work, role))
+        return await self.database.from_loop(partial(_run, self.database, work, role))
 
 
 async def _run(database: Database, work: Callable[[Transaction], Awaitable[T]], role: str | None = None) -> T:
