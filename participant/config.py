@@ -27,6 +27,7 @@ from protocol.limits import (
 from protocol.ports import ObjectStore
 from protocol.settings import (
     read_bool,
+    read_strict,
 )
 from protocol.snapshot.topology import check_targets
 
@@ -128,8 +129,8 @@ class ParticipantConfig:
     """Bytes of outside input that are kept in `local`. Beyond it more is refused."""
     max_steps: int = _setting(read.count, default=STEPS_MAX)
     """Steps that may run here at the same time. Further work waits as messages."""
-    strict: bool = _setting(read_bool, default=False)
-    """Stop with an error where a program would lose or repeat work. Set it in new programs."""
+    strict: bool | int = _setting(read_strict, default=False)
+    """Stop with an error where a program would lose or repeat work. New programs set level 2; True is level 1."""
     strict_await: bool = _setting(read_bool, default=False)
     """Part of `strict`: fail a turn that uses a step, call or question as a condition, and runs another first."""
     new_kinds: Sequence[str] = _setting(read.kinds, default=())

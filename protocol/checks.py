@@ -1,7 +1,9 @@
-"""The table of all checks of ``strict=True``. `docs/reference/strict.md` is generated from it. No I/O.
+"""The table of all checks of ``strict``. `docs/reference/strict.md` is generated from it. No I/O.
 
 Code never branches on ``strict`` itself. It reports a finding with ``report(check, message)``, which does what the
 check's `Action` says, or it asks whether a check is among those that are `enabled`.
+
+A released level never gains a check that refuses anything. Only `enabled` compares levels.
 
 Choose a new check's action by what is known when it fires. Something that only resembles a mistake warns. Work stops
 only if it is certainly lost or repeated, or if continuing could repeat a side effect and the program can declare that
@@ -35,7 +37,9 @@ class Check(msgspec.Struct, frozen=True, eq=False):
     finds: str
     remedy: str
     otherwise: str = "The log warns."
-    """What happens without ``strict``."""
+    """What happens below its level."""
+    level: int = 1
+    """The lowest level of ``strict`` that enables it. ``strict=True`` is level 1."""
 
     def describe(self, mistake: str) -> str:
         """Add the check's name to a message, so that it can be looked up."""
@@ -52,6 +56,22 @@ RESUMABLE_CALL: Final = Check(
     finds="A call from another agent meets [a wrong setting](calls.md#rejections).",
     remedy="Correct the setting, and retry the dead letter, which keeps its finished steps.",
     otherwise="The call is rejected.",
+)
+HALF_DONE_TURN: Final = Check(
+    "half-done-turn",
+    Action.SAVES,
+    finds="The default policy would give up [a half-done turn](failures.md#half-done-turns).",
+    remedy="It is retried each minute. If only a person can help, its agent stops: fix the cause, and resume it.",
+    otherwise="It becomes a dead letter that names its side effects.",
+    level=2,
+)
+IDEMPOTENT_EFFECT: Final = Check(
+    "idempotent-effect",
+    Action.SAVES,
+    finds="A turn fails after an `idempotent` step that has neither a `token` parameter nor a `key=`.",
+    remedy="The turn is [half done](failures.md#half-done-turns). Declare a step that only reads as `repeatable`.",
+    otherwise="The step counts as a read, and the log warns.",
+    level=2,
 )
 REFUSED_OUTPUT: Final = Check(
     "refused-output",
@@ -518,13 +538,19 @@ UNRECORDED_REQUEST: Final = Check(
 
 ALL: Final = tuple(value for value in tuple(globals().values()) if isinstance(value, Check))
 """In the order of this file."""
-_STRICT: Final = frozenset(ALL)
+LEVEL_MAX: Final = 2
+_BY_LEVEL: Final = tuple(frozenset(check for check in ALL if check.level <= level) for level in range(LEVEL_MAX + 1))
 _ONLY_AWAIT: Final = frozenset({MISSING_AWAIT})
 NONE: Final = frozenset[Check]()
 
 
-def enabled(*, strict: bool, strict_await: bool = False) -> frozenset[Check]:
+def enabled(*, strict: bool | int, strict_await: bool = False) -> frozenset[Check]:
     """Return the checks that these settings of a participant or a client turn on."""
     if strict:
-        return _STRICT
+        return _BY_LEVEL[min(strict, LEVEL_MAX)]  # a later version may have recorded a higher level
     return _ONLY_AWAIT if strict_await else NONE
+
+
+def level_of(checks: frozenset[Check]) -> int:
+    """Return the level that has enabled these checks, so that it can be recorded."""
+    return _BY_LEVEL.index(checks) if checks in _BY_LEVEL else 0

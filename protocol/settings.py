@@ -13,6 +13,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from protocol.checks import LEVEL_MAX
 from protocol.errors import ABOUT_PROGRAM, ConfigError
 from protocol.postgres_url import names_table
 from protocol.system.reading import read_small
@@ -88,6 +89,16 @@ def read_bool(name: str, value: object) -> bool:
     if word not in _TRUE + _FALSE:
         raise _invalid(name, value, "is not true or false (also: yes, no, on, off, 1, 0)")
     return word in _TRUE
+
+
+def read_strict(name: str, value: object) -> bool | int:
+    """A level of ``strict``. Levels 0 and 1 are spelled and returned as booleans."""
+    word = bare(str(value)).lower()
+    if word in _TRUE + _FALSE:
+        return word in _TRUE
+    if word not in map(str, range(LEVEL_MAX + 1)):
+        raise _invalid(name, value, f"is not true or false, or a level up to {LEVEL_MAX}. New programs use {LEVEL_MAX}")
+    return int(word)
 
 
 def _exact(text: str) -> Fraction | None:

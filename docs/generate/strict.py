@@ -11,8 +11,11 @@ from protocol.checks import Action
 _INTRODUCTION: Final = """\
 # The checks of `strict`
 
-Set `strict=True` on each new `Participant`, `Client` and test `Cluster`. It stops a program where that would lose or \
+Set `strict=2` on each new `Participant`, `Client` and test `Cluster`. It stops a program where that would lose or \
 repeat work, and says how to correct it. Something that only resembles a mistake gives one warning.
+
+The number is a level, and includes the checks of the lower ones. `strict=True` is level 1. A released level never \
+refuses anything new, so an upgrade of Cleancut does not stop a program.
 
 Three checks stop a turn on incomplete evidence, because continuing could repeat a side effect or skip an approval: \
 `missing-await`, `repeated-commit` and `commit-beside-task`. Their remedies include a way to declare that the program \
@@ -45,9 +48,11 @@ def page() -> str:
     parts = [GENERATED_NOTICE + _INTRODUCTION]
     for action, (heading, summary) in _SECTIONS.items():
         rows = [
-            (f"`{check.name}`", check.finds, check.remedy, check.otherwise)
+            (f"`{check.name}`", str(check.level), check.finds, check.remedy, check.otherwise)
             for check in checks.ALL
             if check.action is action
         ]
-        parts.append(f"## {heading}\n\n{summary}\n\n" + table(("check", "finds", "remedy", "without `strict`"), rows))
+        parts.append(
+            f"## {heading}\n\n{summary}\n\n" + table(("check", "level", "finds", "remedy", "below its level"), rows)
+        )
     return "\n".join(parts)

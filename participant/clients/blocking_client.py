@@ -228,7 +228,7 @@ class BlockingClient:
         token: str = "",
         ca_file: str | os.PathLike[str] | None = None,
         direct: bool = True,
-        strict: bool = False,
+        strict: bool | int = False,
     ) -> None:
         self._client = Client(
             folder=folder,

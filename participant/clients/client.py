@@ -40,7 +40,7 @@ from protocol.errors import Refused, Unsavable, describe
 from protocol.following import TranscriptUpdate
 from protocol.ids import agent_id
 from protocol.limits import CONSULT_ROWS_MAX
-from protocol.settings import read_bool
+from protocol.settings import read_bool, read_strict
 
 log = logging.getLogger("cleancut.tasks")
 
@@ -100,17 +100,17 @@ class Client(UndoMethods):
         token: str = "",
         ca_file: str | os.PathLike[str] | None = None,
         direct: bool = True,
-        strict: bool = False,
+        strict: bool | int = False,
     ) -> None:
         from participant.clients.discovery import Discovery
         from participant.clients.http_backend import HttpBackend
 
         discovery = Discovery(folder=folder, database=database, coordinators=coordinators, token=token, ca_file=ca_file)
         link = ApiLink(discovery.find, patient=True, direct=read_bool("direct", direct))
-        strict = read_bool("strict", strict)
+        strict = read_strict("strict", strict)
         self._use(HttpBackend(link, strict=strict), strict=strict)
 
-    def _use(self, backend: Backend, *, strict: bool) -> None:
+    def _use(self, backend: Backend, *, strict: bool | int) -> None:
         self._enabled_checks = checks.enabled(strict=strict)
         self._backend = backend
         self._unclaimed: dict[str, float] = {}
@@ -590,7 +590,7 @@ class Client(UndoMethods):
         return await self._backend.wait_quiet(timeout, timers=timers)
 
 
-def client_with(backend: Backend, *, strict: bool) -> Client:
+def client_with(backend: Backend, *, strict: bool | int) -> Client:
     """Create a client for a backend in this process, which needs none of the settings."""
     client = Client.__new__(Client)
     client._use(backend, strict=strict)  # noqa: SLF001 - an alternative constructor that is not public

@@ -133,7 +133,7 @@ class Participant(Lifecycle, UndoMethods):
         hosts: Iterable[type[Agent]] | Mapping[type[Agent], Callable[[str], Agent]] = (),
         folder: str | os.PathLike[str] | LocalFolder | None = None,
         database: str | None = None,
-        strict: bool = ParticipantConfig.strict,
+        strict: bool | int = ParticipantConfig.strict,
         http: str = "",
         sources: Iterable[Source] = (),
         sinks: Iterable[Sink] = (),

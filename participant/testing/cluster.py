@@ -72,6 +72,7 @@ from protocol.keys import ClusterKeys
 from protocol.limits import IDLE_AFTER_SECONDS, STEPS_MAX
 from protocol.offline.work import work_in
 from protocol.ports import ObjectStore
+from protocol.settings import read_strict
 from protocol.storage import mint_identity
 from protocol.storage.memory import MemoryStore
 
@@ -164,7 +165,7 @@ class Cluster(UndoMethods):
         now: datetime | None = None,
         raise_errors: bool = False,
         history: bool | None = None,
-        strict: bool = False,
+        strict: bool | int = False,
     ) -> None:
         self._hosted = hosted_classes(hosts)
         if not agents and not self._hosted:
@@ -178,7 +179,7 @@ class Cluster(UndoMethods):
         self._rules = listed_rules(rules)
         self._stand_ins: StandIns | None = None
         self._raise_errors = raise_errors
-        self._strict = strict
+        self._strict = strict = read_strict("strict", strict)
         self._handler_error: BaseException | None = None
         """The first error since the last one was raised. Later ones are often its consequences, and are only logged."""
         self._has_started = False

@@ -31,6 +31,8 @@ class LastProgram(msgspec.Struct, frozen=True, kw_only=True):
     allow_lost_input: bool = False
     """Recorded only in folder mode."""
     strict: bool = False
+    strict_level: int = 0
+    """A separate field, because version 0.6.0 reads `strict` as a boolean. That version leaves it 0."""
 
 
 def read_last_program(folder: Path) -> LastProgram | None:

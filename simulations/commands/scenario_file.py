@@ -49,7 +49,7 @@ class _Document(msgspec.Struct, forbid_unknown_fields=True):
     durability: str = ANY
     patience: Annotated[float, msgspec.Meta(gt=0, le=1e9)] = PATIENCE
     seeds: Annotated[int, msgspec.Meta(ge=1)] = 5
-    strict: bool = False
+    strict: bool | int = False
 
 
 class ScenarioFile:

@@ -53,6 +53,7 @@ from participant.runtime.shared.program import hosted_classes
 from participant.sources import Source, idle_readers
 from participant.testing.moment import Moment
 from protocol.errors import ConfigError
+from protocol.settings import read_strict
 from simulations.faults.chosen import CHOSEN_KINDS
 from simulations.faults.injection import KINDS
 from simulations.faults.points import POINTS
@@ -142,7 +143,7 @@ def simulate(
     settle: Callable[[Parked], object] | None = None,
     reset: Callable[[], object] | None = None,
     durability: Literal["any", "epoch", "turn"] = "any",
-    strict: bool = False,
+    strict: bool | int = False,
 ) -> Simulated:
     """Run agents under seeded failures.
 
@@ -204,6 +205,7 @@ def simulate(
         ConfigError: The arguments do not describe a valid cluster.
     """
     __tracebackhide__ = True  # pytest shows the user's own line
+    strict = read_strict("strict", strict)
     make_plan: Callable[..., UserPlan] = UserPlan
     if hosts or sources:
         make_plan = partial(HostingPlan, hosts=hosts, sources=sources, idle_after=idle_after)
@@ -286,7 +288,7 @@ def simulate(
     return result
 
 
-def _report_untested(kinds: list[str], scheduled: set[str], result: Simulated, *, strict: bool) -> None:
+def _report_untested(kinds: list[str], scheduled: set[str], result: Simulated, *, strict: bool | int) -> None:
     """Name the kinds of fault that happened in no seed. Without `strict` it only warns, so existing tests pass."""
     problems = []
     for kind in kinds:

@@ -135,7 +135,7 @@ class UserPlan:
         settle: Callable[[Parked], object] | None = None,
         reset: Callable[[], object] | None = None,
         durability: str = ANY,
-        strict: bool = False,
+        strict: bool | int = False,
     ) -> None:
         """Check the agents.
 

@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from cleancut import ConfigError
 from protocol import checks
+from protocol.settings import read_strict
 
 ROOT = Path(__file__).resolve().parents[2]
 SETTINGS = {"strict", "strict_await"}
@@ -76,6 +78,23 @@ def test_each_row_is_used_and_named_like_its_constant():
     used = {name for source in sources().values() for name in re.findall(r"\bchecks\.([A-Z_]+)\b", source)}
     assert rows.keys() - used == set()
     assert [check.name for check in checks.ALL] == [name.lower().replace("_", "-") for name in rows]
+
+
+def test_level_two_only_adds_checks():
+    assert checks.enabled(strict=True) < checks.enabled(strict=2)
+    assert checks.enabled(strict=2) == set(checks.ALL)
+
+
+@pytest.mark.parametrize(("given", "level"), [(2, 2), (" '2' ", 2), (1, True), ("yes", True), (0, False)])
+def test_a_level_is_read_as_people_type_it(given, level):
+    assert repr(read_strict("strict", given)) == repr(level)
+    assert checks.level_of(checks.enabled(strict=level)) == level
+
+
+@pytest.mark.parametrize("given", [3, -1, 1.5, "two"])
+def test_an_unknown_level_is_refused(given):
+    with pytest.raises(ConfigError, match="a level up to 2"):
+        read_strict("strict", given)
 
 
 def test_strict_await_enables_only_its_check():

@@ -86,6 +86,7 @@ class StoredRows:
             hosts=tuple(sorted({kind for program in programs for kind in program.hosts})),
             history={kind: history[kind] for kind, (_, history) in newest.items() if kind in history},
             strict=programs[-1].strict,
+            strict_level=programs[-1].strict_level,
         )
 
     def open_effects(self) -> EffectLedger:

@@ -121,7 +121,7 @@ class Check(NamedTuple):
         with report.sealed():
             failure = asyncio.run(_start_and_leave(participant, report))
         # Set only now, since a strict participant does not start on a copy.
-        program.mistakes.enabled = checks.enabled(strict=last is not None and last.strict)
+        program.mistakes.enabled = checks.enabled(strict=last is not None and (last.strict_level or last.strict))
         if newest := epoch if failure else newest_epoch(store):
             trial = self._try(program, store, newest, local, report)
             if not (logs or failure):

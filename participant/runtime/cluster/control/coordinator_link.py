@@ -209,7 +209,7 @@ class CoordinatorLink:
             stands_in=program.stands_in,
             former_id=program.former_id or msgspec.UNSET,
             catalog=program.versions.catalog,
-            strict=config.strict or msgspec.UNSET,
+            strict=bool(config.strict) or msgspec.UNSET,
             renamed_from=_former_kinds(program) or msgspec.UNSET,
             new_kinds=_new_kinds(program, config) or msgspec.UNSET,
             stateless=(checks.RENAMED_KIND in program.mistakes.enabled and not _has_state(program)) or msgspec.UNSET,

@@ -149,7 +149,7 @@ class StepRunner(Part):
         input_durable: Callable[[], Awaitable[None]] | None = None,
         before_open: Callable[[], Awaitable[None]] | None = None,
         max_steps: int = STEPS_MAX,
-        strict: bool = False,
+        strict: bool | int = False,
         strict_await: bool = False,
         keep_tokens: float | None = None,
         permit_client: Callable[[], PermitClient] | None = None,

@@ -15,7 +15,7 @@ from protocol import checks
 from protocol.errors import ConfigError
 from protocol.postgres.cluster import DEFAULT_NAME, VARIABLE
 from protocol.postgres_url import names_postgres
-from protocol.settings import bare
+from protocol.settings import bare, read_strict
 from protocol.system.folder import UNUSED_NAME
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ def complete(
         raise ConfigError("store", f"must be a URL that all workers can open, since they share {source}")
     if given["transport"] == "memory":
         raise ConfigError("transport", f"'memory' does not reach the other processes that share {source}. Leave it out")
-    is_checked = checks.FORGOTTEN_DATABASE in checks.enabled(strict=given["strict"])
+    is_checked = checks.FORGOTTEN_DATABASE in checks.enabled(strict=read_strict("strict", given["strict"]))
     if folder is not None and moved is None and is_checked:
         _mark_unused(NamedFolder(folder).path)
     defaults = {"id": mint_id(), "cluster": DEFAULT_NAME, "durability": "turn", "log": url}

@@ -86,5 +86,7 @@ def describe_program(program: Program, participant: str) -> LastProgram:
         elif cls.__cleancut_history__ is False:
             history[cls.kind] = False
     here = dict.fromkeys(program.declared, participant)
-    strict = program.mistakes.enabled == checks.enabled(strict=True)
-    return LastProgram(codes=codes, here=here, hosts=program.hosted, history=history, strict=strict)
+    level = checks.level_of(program.mistakes.enabled)
+    return LastProgram(
+        codes=codes, here=here, hosts=program.hosted, history=history, strict=bool(level), strict_level=level
+    )
