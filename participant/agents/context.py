@@ -235,6 +235,10 @@ class Steps(Protocol):
         """The token of a position in an agent's turn, for a round."""
         ...
 
+    async def wait_for_given_up(self, agent: str) -> None:
+        """Wait for the running attempts of an agent's side effects that nothing awaits."""
+        ...
+
     def turn_over(self, context: Context, calls: TurnSteps, *, done: bool) -> None:
         """A turn that made calls has ended; `done`: its message will never be handled again."""
         ...

@@ -126,10 +126,13 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
         while ctx.committed < self.turns_used and self._is_keyed_by_name(ctx):
             await Context.commit(ctx)  # each commit gives the turn a new id
         assert ctx.host.caller is not None, "turns have a scheduler"
-        sender, receiver, running = await ctx.host.caller.exchanges().open(ctx, [*map(decode_envelope, self.early)])
+        sender, receiver, running = await ctx.host.caller.exchanges().open(
+            ctx, [*map(decode_envelope, self.early)], waits_on_cancel=self.definition.waits_on_cancel
+        )
         try:
             result = await self.definition.function(ctx, *arguments)
             await running.children.notice_cancellations()
+            await running.before_end()
             await sender.flush()
             with noting_mistakes(ctx):
                 refuses_enums = checks.UNTYPED_ENUM in ctx.enabled_checks
@@ -148,9 +151,12 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
             elif ctx.cancelled and isinstance(error, CancelledError):
                 outcome = Outcome(CANCELLED)
             else:
+                await running.before_end()
                 sender.attempt_failed()
                 receiver.attempt_failed()
                 raise
+            running.give_up_branches()
+            await running.before_end()
             # The error rolls the turn back, and without a saved outcome the name could be started again.
             self._end(ctx, outcome, digest, receiver)
             await Context.commit(ctx)

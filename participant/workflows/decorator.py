@@ -48,6 +48,7 @@ def workflow(
     failure: FailurePolicy = DEFAULT_RETRY,
     priority: int = 0,
     history: bool | Callable[[str], str] = True,
+    on_cancel: Literal["abandon", "wait"] = "abandon",
 ) -> _Decorator: ...
 def workflow(
     function: Callable[..., Coroutine[Any, Any, Any]] | None = None,
@@ -61,6 +62,7 @@ def workflow(
     failure: FailurePolicy = DEFAULT_RETRY,
     priority: int = 0,
     history: bool | Callable[[str], str] = True,
+    on_cancel: Literal["abandon", "wait"] = "abandon",
 ) -> object:
     """Make ``async def name(ctx: WorkflowContext, ...)`` a workflow. List it in ``hosts=``, and start it by name.
 
@@ -76,10 +78,12 @@ def workflow(
         failure: What happens when the function raises, as for an `Agent`.
         priority: As for an `Agent`.
         history: As for an `Agent`.
+        on_cancel: A step's running attempt continues when the wait for it is cancelled, as by a timeout or a failing
+            ``TaskGroup``. With ``wait``, whatever follows waits for that attempt, so a compensation cannot overtake it.
 
     Raises:
         TypeError: The function is not an ``async def``, or its parameters cannot be saved.
-        ValueError: The schedule, `overlap` or `keep` is invalid.
+        ValueError: The schedule, `overlap`, `keep` or `on_cancel` is invalid.
     """
     names = sys._getframe(1).f_locals  # noqa: SLF001 - to resolve annotations, as `Agent` does
     declared = None
@@ -88,6 +92,8 @@ def workflow(
         declared = SetSchedule(rule / 1e9 if isinstance(rule, int) else rule, zone_name or "UTC")
     if overlap not in {"allow", "skip"}:
         raise ValueError(f"@workflow: overlap= must be 'allow' or 'skip', got {overlap!r}")
+    if on_cancel not in {"abandon", "wait"}:
+        raise ValueError(f"@workflow: on_cancel= must be 'abandon' or 'wait', got {on_cancel!r}")
     keep_seconds = _read_keep(keep)
     if isinstance(failure, Retry):
         # Other messages must wait during a backoff. A second start would otherwise run beside the first.
@@ -103,6 +109,7 @@ def workflow(
             names,
             keep_seconds=keep_seconds,
             skips_overlap=overlap == "skip",
+            waits_on_cancel=on_cancel == "wait",
         )
         members = {
             "__module__": function.__module__,

@@ -43,6 +43,7 @@ class Definition:
         *,
         keep_seconds: float | None = None,
         skips_overlap: bool = False,
+        waits_on_cancel: bool = False,
     ) -> None:
         self.function = function
         self.kind = kind
@@ -50,6 +51,7 @@ class Definition:
         self.keep_seconds = keep_seconds
         """How long a name lasts after the end. It may be infinite. None: as long as an idempotency key."""
         self.skips_overlap = skips_overlap
+        self.waits_on_cancel = waits_on_cancel
         parameters = list(inspect.signature(function).parameters.values())
         if not parameters or any(parameter.kind not in _POSITIONAL for parameter in parameters):
             raise TypeError(f"workflow {kind} must take ctx and then positional parameters, without * or **")

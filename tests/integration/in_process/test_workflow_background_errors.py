@@ -121,6 +121,18 @@ async def by_message(ctx, flying, failed):
     ctx.send("desk/1", Note("undo" if failed.is_set() else "confirm"))
 
 
+async def by_call(ctx, flying, failed):
+    await ctx.call("desk/1", Note("undo" if failed.is_set() else "confirm"))
+
+
+async def act_on_last_word(text):
+    await act(text.split()[-1])
+
+
+async def at_the_end_of_a_long_text(ctx, flying, failed):
+    await ctx.step(act_on_last_word, "word " * 500 + ("undo" if failed.is_set() else "confirm"), idempotent=True)
+
+
 async def once_it_has_ended(ctx, flying, failed):
     await asyncio.wait([flying])
     await attempt(ctx, "undo")
@@ -150,7 +162,9 @@ def reacting(react):
 
 
 @both_modes
-@pytest.mark.parametrize("react", [on_a_flag, with_an_alternative, by_message, once_it_has_ended])
+@pytest.mark.parametrize(
+    "react", [on_a_flag, with_an_alternative, by_message, by_call, at_the_end_of_a_long_text, once_it_has_ended]
+)
 async def test_an_error_for_which_another_task_has_compensated_is_not_retried(react, durability):
     async with shop(reacting(react), durability, outages={"fly": 1}) as it:
         await it.advance(5)

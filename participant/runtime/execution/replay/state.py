@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from participant.agents.steps.rules import Parking, StepCall, TurnSteps
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.sequencer import Sequencer
+    from participant.runtime.execution.turns.given_up_steps import GivenUpSteps
     from participant.runtime.execution.turns.receiving import Receiver
     from participant.runtime.execution.turns.sending import Sender
 
@@ -50,6 +51,8 @@ class RunState:
         """In a workflow's run, sends its messages."""
         self.receiver: Receiver | None = None
         """In a workflow's run, receives its messages."""
+        self.given_up: GivenUpSteps | None = None
+        """Set in the run of a workflow with ``on_cancel="wait"``."""
 
         self.postponed = False
         """Whether `postpone` has aborted the run."""

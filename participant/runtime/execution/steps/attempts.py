@@ -22,6 +22,8 @@ The ledger and the outside world share no transaction. These orderings are what 
   the handler does not wait for the sync: whatever it does next leaves the process only after a later one. If the power
   fails before that, the step is in doubt, but nothing outside depends on its result.
 
+A step is tried again only while somebody waits for it, because its turn may have compensated for it since.
+
 A *lane* is the handler or one of its asyncio tasks, with a name that stays the same on replay. A *gap* is a period
 whose steps may have run without a surviving record, as after a restore from a backup.
 """
@@ -34,7 +36,7 @@ import logging
 import secrets
 from contextlib import nullcontext, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from participant.agents.calls.errors import Rejected, is_repairable
 from participant.agents.exchanges.deadlines import last_backoff, record_backoff
@@ -46,7 +48,7 @@ from participant.agents.replay.lanes import LANE, NO_LANE
 from participant.agents.steps.courses import merge_claim
 from participant.agents.steps.errors import encode_error
 from participant.agents.steps.identity import Match, decode_identity
-from participant.agents.steps.nested import release_threads
+from participant.agents.steps.nested import enclosing_steps, release_threads
 from participant.agents.steps.rules import (
     IN_RESOLVER,
     IN_STEP,
@@ -347,6 +349,7 @@ class StepCaller:
             asked_at = _LONG_AGO
         lease = None if call.idempotent else self._lease
         check = partial(self._before_call, lease, step)
+        doubtful = True
         while True:
             if attempt == 1 and not call.idempotent and not _may_call(step, lease):
                 await self._renew_or_release(step, lease, claim_id)
@@ -367,6 +370,10 @@ class StepCaller:
             permit = step.permit
             if permit is not None and not permit.is_ready():
                 continue  # it was recalled, or its lease expired, during those waits
+            is_repetition = asked_at == _LONG_AGO
+            if is_repetition and not _is_wanted(step):
+                # A step that is not idempotent gets here only if it is known not to have happened.
+                await self._give_up(step, claim_id, may_have_acted=doubtful and call.idempotent)
             doubtful = True
             previous_source = step.source
             call.claim = claim_id
@@ -482,6 +489,19 @@ class StepCaller:
                     return outcome_or_claim
                 claim_id = outcome_or_claim
 
+    async def _give_up(self, step: RunningStep, claim_id: bytes, *, may_have_acted: bool) -> NoReturn:
+        """End a step instead of trying it again.
+
+        Raises:
+            StepSuspended: Nothing waits for it. A turn that returns to it starts it again.
+            TimeoutError: The code that waits for it has itself been given up, and must not start it again.
+        """
+        error_type = TimeoutError if step.is_awaited else StepSuspended
+        if not may_have_acted:
+            notes = self._update_course(step.call, RAN, claim_id)
+            await self._record_outcome(step.token, claim_id, State.RELEASED, reason=notes)
+        raise error_type(f"its turn had stopped waiting, so step {plain_name(step.call.name)} was not tried again")
+
     async def _back_off(self, step: RunningStep, context: Context, wait_ns: int, reason: str) -> None:
         self._gate.step_slots.release(step.call)
         with self._gate.backing_off(context):
@@ -523,7 +543,7 @@ class StepCaller:
                         await lease.wait()
                     elif permit is not None:
                         await permit.changed()
-        if not _may_call(step, lease) and _is_awaited(step):
+        if not _may_call(step, lease) and step.is_awaited:
             notes = self._update_course(step.call, RAN, claim_id)
             ledger = self._ledger
             # If the claim has been settled or taken over meanwhile, this changes nothing, and the turn finds that out.
@@ -562,13 +582,15 @@ class StepCaller:
             self._gate.step_slots.release(call)
             with self._gate.queueing_for(permit, context):
                 await self._running.pause_until(step, permit.changed())
+            if call.idempotent and not step.is_awaited:
+                await self._give_up(step, claim_id, may_have_acted=True)
         if released is None:
             return claim_id
         return await self._claim_if_awaited(step, context, released.entry)
 
     async def _claim_if_awaited(self, step: RunningStep, context: Context, released: Entry) -> bytes:
         """Claim a step again that has released its own claim. Raises `StepSuspended` if it must not run."""
-        if not _is_awaited(step):
+        if not step.is_awaited:
             # A rollback or a cancellation has taken the released claim as proof that the call is not made.
             raise StepSuspended("its turn had stopped waiting, so the call was not made")
         new_claim_id = await self._claim_again(step, context, released)
@@ -876,9 +898,19 @@ def _may_call(step: RunningStep, lease: LeaseManager | None) -> bool:
     return (lease is None or lease.holds()) and (step.permit is None or step.permit.is_ready())
 
 
-def _is_awaited(step: RunningStep) -> bool:
-    """Whether an open turn is waiting for a step."""
-    return any(not context.closed for context, _ in step.waiters.values())
+def _is_wanted(step: RunningStep) -> bool:
+    """Whether a step's result can still reach a handler."""
+    return any(_leads_to_handler(context) for context, _ in step.waiters.values())
+
+
+def _leads_to_handler(context: Context) -> bool:
+    if context.closed:
+        return False
+    workflow = run_of(context).top.workflow
+    if workflow is not None and workflow.has_ended:
+        return False
+    runs = map(run_of, enclosing_steps(context))
+    return all(run.step is not None and run.outer.waits_for(run.step) for run in runs)
 
 
 def _retrieve_exception(task: asyncio.Task[Any]) -> None:

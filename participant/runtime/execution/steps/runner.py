@@ -171,6 +171,7 @@ class StepRunner(Part):
         self.tokens = TokenLookup(self._ledger, hosts)
         self._running = RunningSteps(self._ledger, self, StepSlots(max_steps, clock.now))
         self.stay = self._running.stay
+        self.wait_for_given_up = self._running.wait_for_given_up
         self.enabled_checks = checks.enabled(strict=strict, strict_await=strict_await)
         self.gate = StepGate(self._running, self, max_steps, permit_client)
         self._caller = StepCaller(self._ledger, self.tokens, self.gate, self._running, hooks, lease)
@@ -226,7 +227,9 @@ class StepRunner(Part):
     def _start(self, run: HandlerRun, calls: TurnSteps, call: Call) -> Coroutine[Any, Any, Any]:
         workflow = run.top.workflow if run.context.within else run.workflow
         if workflow is not None and call.kind is Kind.STEP and not call.repeatable:
-            workflow.note_call(f"ran {shown_call(call.name, call.shown):.100}", run)
+            assert call.identity is not None, "`step` has set it"
+            description = f"ran {shown_call(call.name, call.shown):.100}"
+            workflow.note_call(description, call.name, call.identity.arguments, run)
         operation = run.matching.begin(call)
         work = functools.partial(self.dispatcher.dispatch, run.context, calls, run, operation, call)
         if run.workflow is not None and run.workflow.retry_check.pending is not None:

@@ -1,7 +1,7 @@
 """Tracks the steps that are running in this process.
 
 Each step runs in its own task, so it can outlive the turn that waits for it. Interrupting it would leave its effect
-unknown, so it runs to completion and its outcome is recorded. A rerun of the turn joins it. Its streamed output is
+unknown, so its running attempt completes and its outcome is recorded. A rerun of the turn joins it. Its stream is
 dropped while no turn is waiting.
 
 Only a `repeatable` step is stopped: when its turn is cancelled, ends, or continues without it. It is not stopped when
@@ -54,6 +54,7 @@ class RunningStep:
 
     __slots__ = (
         "agent",
+        "attempt_ended",
         "backoff",
         "call",
         "calling",
@@ -99,6 +100,13 @@ class RunningStep:
         """Whether an attempt of its turn has timed out, which suggests that the step is hanging."""
         self.unwanted = False
         """Whether it is repeatable and abandoned, and will be stopped if its turn continues."""
+        self.attempt_ended: asyncio.Event | None = None
+        """Exists only once `RunningSteps.wait_for_given_up` needs it."""
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether an open turn is waiting for it."""
+        return any(not context.closed for context, _ in self.waiters.values())
 
 
 class RunningSteps:
@@ -144,6 +152,8 @@ class RunningSteps:
             del self.by_token[step.token]
         elif step in self.hanging:
             del self.hanging[step]
+        if step.attempt_ended is not None and not step.task.get_loop().is_closed():
+            step.attempt_ended.set()
         for ended in step.waiters:
             if not ended.done() and not ended.get_loop().is_closed():
                 ended.set_result(None)
@@ -196,10 +206,19 @@ class RunningSteps:
 
     def _set_pausing(self, step: RunningStep, *, pausing: bool) -> None:
         step.pausing = pausing
+        if step.attempt_ended is not None:
+            step.attempt_ended.set()
         for context, calls in step.waiters.values():
             _show_next_attempt(step, calls)
             calls.waiting += 1 if pausing else -1
             self._runner.update_waiting(context, calls)
+
+    async def wait_for_given_up(self, agent: str) -> None:
+        """Wait for the running attempts of an agent's side effects that nothing awaits. Each has its time limit."""
+        while step := next((step for step in self if step.agent == agent and _acts_unawaited(step)), None):
+            step.attempt_ended = step.attempt_ended or asyncio.Event()
+            step.attempt_ended.clear()
+            await step.attempt_ended.wait()
 
     def cancel(self, step: RunningStep) -> None:
         """Cancel a step's task. A function in a thread keeps running, and its result is dropped."""
@@ -215,7 +234,7 @@ class RunningSteps:
 
     def stop(self, step: RunningStep) -> None:
         """Cancel a step that is repeatable or has nested steps, unless an open turn is waiting for it."""
-        if self.by_token.get(step.token) is step and all(context.closed for context, _ in step.waiters.values()):
+        if self.by_token.get(step.token) is step and not step.is_awaited:
             step.task.add_done_callback(lambda _: self.abandon(step.token, repeatable=step.call.idempotent))
             self.cancel(step)
             self.detach(step)
@@ -263,6 +282,11 @@ class RunningSteps:
             return await repeated
         finally:
             repeated.cancel()
+
+
+def _acts_unawaited(step: RunningStep) -> bool:
+    may_have_effect = step.call.has_steps or not step.call.repeatable
+    return may_have_effect and not (step.pausing or step.is_awaited)
 
 
 def _show_next_attempt(step: RunningStep, calls: TurnSteps) -> None:

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 _CANCEL_SENT: Final = b"cleancut child cancelled\0"
 _TOO_LATE: Final = b"cleancut child had ended\0"
-_CANCEL_ITERATIONS: Final = 8
+CANCEL_ITERATIONS: Final = 8
 """Loop iterations in which ``task.cancel()`` reaches a call, also through ``wait_for`` and ``gather``."""
 
 
@@ -247,7 +247,7 @@ class ChildCalls:
 
     async def notice_cancellations(self, *, is_retried: bool = False) -> None:
         """Let a ``task.cancel()`` just before the function's end reach its child, unless a retry needs that child."""
-        for _ in range(_CANCEL_ITERATIONS):
+        for _ in range(CANCEL_ITERATIONS):
             if self._open_calls:
                 await asyncio.sleep(0)
         if is_retried:

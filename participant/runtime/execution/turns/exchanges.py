@@ -13,6 +13,7 @@ from participant.agents.calls.answers import signal
 from participant.agents.calls.journal import record_call, remove_message
 from participant.agents.failures.policies import DeadLettered
 from participant.runtime.execution.replay.run import run_of
+from participant.runtime.execution.turns.given_up_steps import GivenUpSteps
 from participant.runtime.execution.turns.receiving import Receiver
 from participant.runtime.execution.turns.sending import Sender
 from participant.runtime.execution.turns.workflow_run import WorkflowRun, refuse_unconfirmed_retry
@@ -69,11 +70,15 @@ class Exchanges:
         self._tasks = tasks
         self._variables = variables
 
-    async def open(self, context: Context, early: Sequence[Envelope]) -> tuple[Sender, Receiver, WorkflowRun]:
+    async def open(
+        self, context: Context, early: Sequence[Envelope], *, waits_on_cancel: bool
+    ) -> tuple[Sender, Receiver, WorkflowRun]:
         """Load a turn's records, and enable its exchanges."""
         refuse_unconfirmed_retry(context)
         run = run_of(context)
         await run.store.load_in_advance()
+        if waits_on_cancel:
+            run.given_up = GivenUpSteps(run)
         run.sender = Sender(run, self)
         run.receiver = Receiver(run, self, early)
         run.workflow = WorkflowRun(run, run.sender, self)

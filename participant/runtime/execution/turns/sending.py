@@ -153,6 +153,8 @@ class Sender:
                     if self.waits_for_replay:
                         await self._wait_for_replay()
                     batch = list(self._queue)
+                    if run.given_up is not None:
+                        await run.given_up.wait()
                     for send in batch:
                         if isinstance(send, Send):
                             run.history.requests.setdefault(send.id, send.request)

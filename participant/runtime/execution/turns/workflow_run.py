@@ -21,12 +21,12 @@ from __future__ import annotations
 import asyncio
 import shlex
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from participant.agents.calls.answers import rejection_in
 from participant.agents.calls.errors import is_repairable
 from participant.agents.exchanges.final_errors import FAILURE_POSITION, FinalErrors, LastFailure, last_failure
-from participant.agents.exchanges.retry_check import RetryCheck
+from participant.agents.exchanges.retry_check import Action, RetryCheck
 from participant.agents.failures.policies import DeadLetter, Retry, Unhandled, is_backpressure
 from participant.agents.hosting.cancelling import CANCELLATION
 from participant.agents.replay.history import LIMIT, PAUSE
@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from participant.agents.context import Context
     from participant.agents.hosting.turn import Turn
     from participant.agents.replay.history import ReplayEvent
+    from participant.agents.steps.identity import Fingerprint
     from participant.runtime.execution.replay.call_executor import Work
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.run import HandlerRun
@@ -64,6 +65,9 @@ class WorkflowRun:
         self._exchanges = exchanges
         self._sequencer = run.sequencer
         self._stall = run.stall
+        self._given_up = run.given_up
+        self.has_ended = False
+        """Whether the function has ended with a rejection or a cancellation, and only its commit is left."""
         self.retry_check = RetryCheck(run.history)
         self.errors = FinalErrors(run.history, run.attempt.raised, self._is_unretrieved)
         run.attempt.final = self.errors
@@ -92,7 +96,9 @@ class WorkflowRun:
         lane = self._attempt.step_lanes.get(position)
         return lane is not None and self._sequencer.children.holds_error(lane)
 
-    def note_call(self, description: str, run: HandlerRun, *, resumes_wait: bool = False) -> None:
+    def note_call(
+        self, description: str, name: str, arguments: Fingerprint | None, run: HandlerRun, *, resumes_wait: bool = False
+    ) -> None:
         """Note that the running task starts a step or a call that is an action. `run` may be that of a step."""
         if not resumes_wait:
             self.children.cancel_abandoned()
@@ -100,7 +106,7 @@ class WorkflowRun:
         if run.step is not None and not run.step.repeatable:
             # A replay does not enter a finished step, so the retry's check counts only the outer action.
             self.errors.note_action(description, is_in_branch=is_in_branch)
-        elif not self._admit(description, is_in_branch=is_in_branch):
+        elif not self._admit(description, call=Action(name, arguments), is_in_branch=is_in_branch):
             raise asyncio.CancelledError
 
     def note_send(self, description: str, content: bytes) -> None:
@@ -109,9 +115,11 @@ class WorkflowRun:
         if not self._admit(description, content):
             raise asyncio.CancelledError
 
-    def _admit(self, description: str, content: bytes = b"", *, is_in_branch: bool = False) -> bool:
+    def _admit(
+        self, description: str, content: bytes = b"", *, call: Action | None = None, is_in_branch: bool = False
+    ) -> bool:
         """Note an action, or abort the attempt and return False. The cleanup after a cancellation may always run."""
-        if self.retry_check.admit(description, content) or self._is_cancelled():
+        if self.retry_check.admit(description, content, call) or self._is_cancelled():
             self.errors.note_action(description, is_in_branch=is_in_branch)
             return True
         self._fail_retry_check()
@@ -142,6 +150,21 @@ class WorkflowRun:
         """Whether these errors are unnoticed, and this run knows all the actions that have followed them."""
         is_complete = self.retry_check.pending is None and not self._history.ahead
         return is_complete and self.errors.are_unnoticed(final)
+
+    def give_up_branches(self) -> None:
+        """Cancel the steps and waits that the function has left behind, as a failed ``gather`` does.
+
+        The last commit would await them. A call continues, since cancelling it would cancel a child.
+        """
+        self.has_ended = True
+        for operation in cast("list[Operation]", [*self._sequencer.calls.values()]):
+            if operation.request is None and operation.task is not None:
+                operation.task.cancel()
+
+    async def before_end(self) -> None:
+        """Wait until the workflow may have an outcome, on which its parent or a client will act."""
+        if self._given_up is not None:
+            await self._given_up.wait()
 
     def watch(self, coroutine: Coroutine[Any, Any, Any], description: str) -> Coroutine[Any, Any, Any]:
         """Have what a method of ``ctx`` returns reported if it is never awaited."""
