@@ -2,13 +2,20 @@
 
 import pytest
 
-from simulations.workloads.sagas.plans import CANCELLING_SHAPES, COMPENSATING_SHAPES, RACING_SHAPES, RETRIED_SHAPES
+from simulations.workloads.sagas.plans import (
+    CANCELLING_SHAPES,
+    COMPENSATING_SHAPES,
+    GIVING_UP_SHAPES,
+    RACING_SHAPES,
+    RETRIED_SHAPES,
+)
 from tests.simulation.reaching import run_until_reached
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 
 def test_each_shape_of_saga_keeps_its_promise_under_faults():
-    compensated = {f"sagas.{shape}_compensated" for shape in (*COMPENSATING_SHAPES, *CANCELLING_SHAPES, "race")}
+    compensating = (*COMPENSATING_SHAPES, *CANCELLING_SHAPES, *GIVING_UP_SHAPES, "race")
+    compensated = {f"sagas.{shape}_compensated" for shape in compensating}
     kept = {f"sagas.{shape}_kept" for shape in (*RETRIED_SHAPES, *RACING_SHAPES)}
     run_until_reached("sagas", {"sagas.final_error", *compensated, *kept}, seeds=range(60))

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from participant.agents.exchanges.final_errors import FinalErrors
 from participant.agents.exchanges.retry_check import RetryCheck
+from participant.runtime.execution.steps import attempts, running
 from participant.runtime.execution.turns.child_calls import ChildCalls
 
 if TYPE_CHECKING:
@@ -40,7 +41,17 @@ def _wait_cancels_nothing(patcher: Patcher) -> None:
     patcher.method(ChildCalls, "_wait_cancelled", lambda _: lambda self, *_: None)
 
 
+def _always_wanted(patcher: Patcher) -> None:
+    patcher.method(attempts, "_is_wanted", lambda _: lambda step: True)
+
+
+def _attempt_not_awaited(patcher: Patcher) -> None:
+    patcher.method(running, "_acts_unawaited", lambda _: lambda step: False)
+
+
 BUGS: Final = {
+    "given-up-step-retried": ("a step that nobody awaits is tried again", _always_wanted),
+    "compensation-overtakes-attempt": ("on_cancel does not wait for the running attempt", _attempt_not_awaited),
     "compensated-error-retried": (
         "a retry repeats the call for whose error a saga has compensated",
         _error_never_final,

@@ -1,6 +1,7 @@
 """The travel agency of the `sagas` workload, whose book is the oracle of I141. It never asks the product.
 
 - Nothing that was compensated is relied on: not by a later step, and not by a saga's result.
+- A step that was given up is not tried again, and does not act after a compensation that was to wait for it.
 - Nothing is booked or cancelled twice.
 - In the end the customer holds exactly what the result says. So a cancelled child has stopped and cleaned up.
 - A saga fails only if it has compensated for an error. Any other error is retried.
@@ -62,6 +63,19 @@ class Booking:
             raise ConnectionError(f"the service for the {item} is unavailable")
         self.booked[item] = token
         await self._respond(f"books the {item}")
+
+    async def book_slowly(self, item: str, *, token: str) -> None:
+        """Book an item at the end of a long request."""
+        await asyncio.sleep(0.6)
+        await self.book(item, token=token)
+
+    async def ask_for_standby(self) -> None:
+        """Refuse a seat. Only the first request may still be on its way when the trip is given up."""
+        if "standby" in self.refusals and "car" in self.cancelled:
+            self.violations.append("a step that nobody awaits is tried again after the car was cancelled")
+        self.refusals.append("standby")
+        await self._respond("refuses a standby seat")
+        raise ConnectionError("the airline is unavailable")
 
     async def cancel(self, item: str, *, token: str) -> None:
         """Cancel an item. A cleanup may do so without knowing whether it was booked."""

@@ -19,7 +19,10 @@ CANCELLING_SHAPES: Final = ("cancel-wait", "timeout", "cancel-handle")
 RACING_SHAPES: Final = ("race", "impatient", "poll")
 """The child ends soon. One parent cancels it, and refunds only if that was in time. The others give up waits for the
 result and wait again, which must not cancel the child."""
-SHAPES: Final = (*COMPENSATING_SHAPES, *RETRIED_SHAPES, *CANCELLING_SHAPES, *RACING_SHAPES)
+GIVING_UP_SHAPES: Final = ("deadline", "group")
+"""A trip stops waiting for a step, and compensates. A deadline ends the retries of a flight. A failing task group
+leaves the request for a room running, which ``on_cancel="wait"`` must await."""
+SHAPES: Final = (*COMPENSATING_SHAPES, *RETRIED_SHAPES, *CANCELLING_SHAPES, *RACING_SHAPES, *GIVING_UP_SHAPES)
 
 
 class Plan(msgspec.Struct, frozen=True):

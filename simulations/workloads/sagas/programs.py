@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
 _RETRY: Final = Retry(attempts=8, backoff=Backoff(first=0.2, factor=1))
 _STEP_RETRY: Final = Retry(attempts=2, backoff=Backoff(first=0.2))
+_LONG_RETRY: Final = Retry(attempts=50, backoff=Backoff(first=0.3, factor=1))
 
 
 class ReturnCar(msgspec.Struct, frozen=True):
@@ -46,6 +47,11 @@ async def _trip(ctx: WorkflowContext, plan: Plan) -> set[str]:
     await _pause(ctx, plan.pauses[0])
     if plan.shape in {"background", "flag"}:
         return await _fly_in_background(ctx, plan)
+    if plan.shape == "deadline":
+        return await _fly_before_deadline(ctx, plan)
+    if plan.shape == "group":
+        await ctx.call_workflow(weekend, ctx.name, plan)
+        return {"car"}
     if plan.shape == "finally":
         try:
             await _book_flight(ctx, plan)
@@ -93,6 +99,30 @@ async def _fly_in_background(ctx: WorkflowContext, plan: Plan) -> set[str]:
     finally:
         flying.cancel()  # asyncio would log the error of an interrupted run
     return items
+
+
+async def _fly_before_deadline(ctx: WorkflowContext, plan: Plan) -> set[str]:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(0.5):
+            await ctx.step(_booking(ctx).ask_for_standby, idempotent=True, retry=_LONG_RETRY)
+    await _compensate(ctx, plan)
+    return set()
+
+
+@workflow(on_cancel="wait")
+async def weekend(ctx: WorkflowContext, plan: Plan) -> None:
+    """Book a room beside a payment that is declined, and give the room back."""
+
+    async def pay() -> None:
+        await ctx.sleep(plan.pauses[1] + 0.01)
+        raise Rejected("the card is declined")
+
+    try:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(ctx.step(_booking(ctx).book_slowly, "room", idempotent=True))
+            group.create_task(pay())
+    except* Rejected:
+        await _cancel(ctx, "room")
 
 
 async def _book_flight(ctx: WorkflowContext, plan: Plan) -> None:
@@ -201,7 +231,7 @@ async def stay(ctx: WorkflowContext, plan: Plan) -> None:
         raise
 
 
-CLASSES: Final[tuple[type[Agent], ...]] = (saga, flight, car_return, Garage, broker, stay)
+CLASSES: Final[tuple[type[Agent], ...]] = (saga, flight, car_return, Garage, broker, stay, weekend)
 
 
 def make_agent(agent_id: str, booking: Booking) -> Agent:

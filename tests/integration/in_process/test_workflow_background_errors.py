@@ -122,7 +122,7 @@ async def by_message(ctx, flying, failed):
 
 
 async def by_call(ctx, flying, failed):
-    await ctx.call("desk/1", Note("undo" if failed.is_set() else "confirm"))
+    await ctx.call("desk/1", Note("undo" if failed.is_set() else "confirm"), diverged="anew")
 
 
 async def act_on_last_word(text):
