@@ -90,6 +90,7 @@ OPT_IN_WORKLOADS: Final = (
     "payrolls",
     "sagas",
     "mistakes",
+    "books",
 )
 """Workloads that run only when selected with `--workload`. Each generates its own options and faults."""
 RECOVERING_WORKLOADS: Final = (*WORKLOADS, "orders", "failing", "calls", "customers", "guests", *OPT_IN_WORKLOADS)
@@ -105,6 +106,7 @@ _WITHOUT_PEERS: Final = (
     "payrolls",
     "sagas",
     "mistakes",
+    "books",
 )
 """Some seeds of these workloads generate a single participant."""
 FEATURES: Final = (

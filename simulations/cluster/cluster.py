@@ -256,6 +256,7 @@ class SimulatedCluster:
                 logger.propagate = False
                 logger.addHandler(handler)
             self.limits.apply(stack, self._clocks)
+            self.workload.patch(stack)
             if self.options.database:
                 self.fleet.apply(stack)
             if isinstance(self.log, RowLog):
@@ -842,6 +843,7 @@ class _TraceHandler(logging.Handler):
         process = self._cluster.acting
         if process is not None and process.alive:
             self._cluster.trace.note(process.now, process.name, f"log {record.levelname}", record.getMessage())
+            self._cluster.workload.logged(record)
 
 
 def _restore(logger: logging.Logger, level: int, propagate: bool, handler: logging.Handler) -> None:  # noqa: FBT001 - as read

@@ -81,6 +81,7 @@ def simulate() -> None:
             "payrolls",
             "sagas",
             "mistakes",
+            "books",
         ]
     ),
     help="What the agents do.",

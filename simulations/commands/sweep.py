@@ -103,6 +103,7 @@ class SeedRange(click.ParamType[range]):
             "payrolls",
             "sagas",
             "mistakes",
+            "books",
             ALL,
         ]
     ),

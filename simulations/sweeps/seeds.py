@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from simulations.faults.backlog import generate_backlog
 from simulations.faults.blocked_loops import add_blocked_loop
+from simulations.faults.books import generate_books
 from simulations.faults.database_mode import generate_database_mode
 from simulations.faults.edits import generate_edits, generate_restarts
 from simulations.faults.erasure import generate_erasure
@@ -81,6 +82,7 @@ _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
     "payrolls": partial(generate_restarts, workload="payrolls"),
     "sagas": partial(generate_restarts, workload="sagas"),
     "mistakes": partial(generate_restarts, workload="mistakes"),
+    "books": generate_books,
     "routine": generate_routine,
     "routine-raft": partial(generate_routine_with_raft, broker=False),
     "routine-mqtt": partial(generate_routine_with_raft, broker=True),

@@ -21,6 +21,8 @@ from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+    from contextlib import ExitStack
+    from logging import LogRecord
 
     from participant.agents.agent import Agent
     from participant.agents.failures.policies import DeadLettered, Stopped
@@ -118,6 +120,12 @@ class Workload(ABC):
 
     def connected(self, cluster: SimulatedCluster) -> None:  # noqa: B027 - most have nothing to do here
         """Called when the cluster has been created, before anything runs."""
+
+    def patch(self, stack: ExitStack) -> None:  # noqa: B027 - as above
+        """Change global settings until the stack is closed, at the end of the run."""
+
+    def logged(self, record: LogRecord) -> None:  # noqa: B027 - as above
+        """Called for each line that a process logs."""
 
     def sinks(self, process: ParticipantProcess) -> list[Sink]:
         """Create the output sinks of a process."""

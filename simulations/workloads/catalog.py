@@ -9,6 +9,7 @@ from simulations.workloads.backlog import Bursts
 from simulations.workloads.bank import Bank
 from simulations.workloads.base import Workload
 from simulations.workloads.batches import Batches
+from simulations.workloads.books.workload import Books
 from simulations.workloads.calls import Calls
 from simulations.workloads.cancels import Cancels
 from simulations.workloads.cleanups import Cleanups
@@ -110,5 +111,6 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "sagas": Sagas,
     "payrolls": Payrolls,
     "mistakes": Mistakes,
+    "books": Books,
     "routine": Routine,
 }

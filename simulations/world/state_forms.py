@@ -125,6 +125,13 @@ class AwaitingForms(StateForms):
             return b""
 
 
+class UnreadForms(AwaitingForms):
+    """Keeps the general oracles from reading state, for workloads whose outcome depends on what a turn has read."""
+
+    def of(self, agent: Agent) -> bytes:
+        return b""
+
+
 @cache
 def _may_await(agent: type[Agent]) -> bool:
     """Whether a turn of this agent class can span more than one simulator event."""

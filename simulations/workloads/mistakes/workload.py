@@ -18,7 +18,7 @@ from simulations.workloads.mistakes.agents import MISTAKES, ORDERS_PER_SHOP, Ord
 from simulations.workloads.mistakes.bank import Bank, receipt_of
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import stream
-from simulations.world.state_forms import AwaitingForms
+from simulations.world.state_forms import UnreadForms
 from simulations.world.violations import LivenessViolation, Violation
 
 if TYPE_CHECKING:
@@ -36,13 +36,6 @@ _POLL_SECONDS: Final = 0.25
 _FINISH_NS: Final = 60 * SECOND
 
 
-class _UnreadState(AwaitingForms):
-    """Keeps the general oracles from reading state in a turn, since the checks depend on what the turn has read."""
-
-    def of(self, agent: Agent) -> bytes:
-        return b""
-
-
 class Mistakes(WorkloadWithoutTotal):
     """The workload."""
 
@@ -50,11 +43,11 @@ class Mistakes(WorkloadWithoutTotal):
     has_external_effects: ClassVar[bool] = True
     hosted: ClassVar[tuple[type[Agent], ...]] = (Shop,)
     brief = True
-    strict = True
+    strict: bool | int = True
 
     def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
         super().__init__(options, targets)
-        self.forms = _UnreadState()
+        self.forms = UnreadForms()
 
     def connected(self, cluster: SimulatedCluster) -> None:
         self._random = stream(self.options.seed, "mistakes")

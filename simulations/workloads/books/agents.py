@@ -1,0 +1,284 @@
+"""The agents of the `books` workload. They are written the obvious way, with no care for failures between steps."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from participant import Agent, Backoff, CallFailed, Context, NotDone, Rejected, Retry, handler, keyed, value
+from simulations.workloads.books.plans import ATTEMPTS, OPENING_BALANCE, Order
+
+if TYPE_CHECKING:
+    from simulations.workloads.books.services import Services
+
+BACKOFF: Final = Backoff(first=0.2, maximum=0.4, jitter=0.2)
+_ENDLESS: Final = Retry(attempts=1000, backoff=BACKOFF, order="sender")
+_TIMER_SECONDS: Final = 0.15
+_LAST_SEAT: Final = 1
+
+
+class Schedule(msgspec.Struct, frozen=True):
+    """Asks an agent to give itself an order by a timer."""
+
+    order: Order
+
+
+class Credit(msgspec.Struct, frozen=True):
+    """The second half of a transfer."""
+
+    order: Order
+
+
+class Count(msgspec.Struct, frozen=True):
+    """Reads how many orders an agent has finished."""
+
+
+class CaseAgent(Agent):
+    """An agent with the step functions of its case."""
+
+    def __init__(self, name: str, services: Services) -> None:
+        super().__init__(name)
+        self._services = services
+
+    async def debit_card(self, order: Order, *, token: str) -> None:
+        """Pay, with the step's id as the idempotency key."""
+        await self._services.pay(order, token)
+
+    async def debit_card_by_name(self, order: Order) -> None:
+        """Pay, with the order's name as the idempotency key."""
+        await self._services.pay(order, order.name)
+
+    async def mail(self, order: Order) -> None:
+        """Send the receipt."""
+        await self._services.mail(order)
+
+
+class Relay(CaseAgent, kind="relay"):
+    """Passes one order on, so that it has a sender of its own."""
+
+    @handler
+    async def on_order(self, ctx: Context, order: Order) -> None:
+        """Send or call."""
+        if order.route == "send":
+            ctx.send(order.agent, order)
+            return
+        with suppress(Rejected, CallFailed):
+            await ctx.call(order.agent, order, timeout=None)
+
+
+class Cashier(CaseAgent, kind="cashier"):
+    """Pays for another agent, whose only side effect is then a call."""
+
+    @handler
+    async def on_order(self, ctx: Context, order: Order) -> None:
+        """Pay."""
+        await ctx.step(self.debit_card, order, idempotent=True)
+
+
+class OrderTaker(CaseAgent):
+    """An agent to which orders are addressed."""
+
+    finished = keyed(str, bool)
+    """Handlers write it last, so it never makes a failed turn count as having used the state."""
+
+    @handler
+    def on_schedule(self, ctx: Context, schedule: Schedule) -> None:
+        """Set the order's timer."""
+        ctx.after(_TIMER_SECONDS, schedule.order, key=self.timer_key(schedule.order))
+
+    def timer_key(self, order: Order) -> str | None:
+        """The key of an order's timer, if it has one."""
+        return None
+
+
+class Seller(OrderTaker):
+    """Checks its state, pays and mails a receipt. Each subclass keeps its books in another kind of field."""
+
+    def booked(self) -> list[str]:
+        """The orders that the state shows as paid."""
+        raise NotImplementedError
+
+    def can_serve(self, order: Order) -> bool:
+        """Whether the state allows this payment."""
+        return not self.booked()
+
+    def book(self, order: Order) -> None:
+        """Add a payment to the state."""
+        raise NotImplementedError
+
+    @handler
+    async def on_order(self, ctx: Context, order: Order) -> None:
+        """Serve the order if the state allows it."""
+        self._services.reach(order, "start")
+        if order.cancels:
+            ctx.cancel_timer(order.cancels)
+            self.finished[order.cancels] = True
+        elif self.can_serve(order):
+            await self._serve(ctx, order)
+        self.finished[order.name] = True
+
+    async def _serve(self, ctx: Context, order: Order) -> None:
+        services = self._services
+        services.audit.decided(order, self.booked())
+        if not services.plan.books_last:
+            self.book(order)
+        services.reach(order, "decided")
+        await self._pay(ctx, order)
+        services.reach(order, "paid")
+        if order.pause_ms:
+            await ctx.sleep(order.pause_ms / 1000)
+        if order.ending == "rejected":
+            services.audit.gave_up(order)
+            raise Rejected("sold out")
+        if order.ending == "cancelled":
+            services.is_first_stuck = True
+            await ctx.sleep("1h")
+        await ctx.step(self.mail, order, idempotent=True)
+        if services.plan.books_last:
+            self.book(order)
+        services.reach(order, "end")
+
+    async def _pay(self, ctx: Context, order: Order) -> None:
+        async def checkout(order: Order) -> None:
+            await ctx.step(self.debit_card, order, idempotent=True)
+
+        match self._services.plan.spelling:
+            case "plain":
+                await ctx.step(self.debit_card, order)
+            case "idempotent":
+                await ctx.step(self.debit_card, order, idempotent=True)
+            case "no-token":
+                await ctx.step(self.debit_card_by_name, order, idempotent=True)
+            case "resolve":
+                await ctx.step(self.debit_card, order, resolve=self._services.find)
+            case "nested":
+                await ctx.step(checkout, order, idempotent=True)
+            case _:
+                await ctx.call(f"cashier/{self.name}", order, timeout=None)
+
+
+class Account(Seller, kind="account"):
+    """Pays while its balance lasts."""
+
+    debits = value(dict[str, int], default={})
+
+    def booked(self) -> list[str]:
+        return list(self.debits)
+
+    def can_serve(self, order: Order) -> bool:
+        return order.cents <= OPENING_BALANCE - sum(self.debits.values())
+
+    def book(self, order: Order) -> None:
+        self.debits[order.name] = order.cents
+
+
+class OrderedAccount(Account, kind="ordered-account"):
+    """Has a policy of its own, which gives a turn up at any level of ``strict``."""
+
+    failure = Retry(attempts=ATTEMPTS, backoff=BACKOFF, order="agent")
+
+
+class Hall(Seller, kind="hall"):
+    """Sells its last seat."""
+
+    seats = keyed(int, str)
+
+    def booked(self) -> list[str]:
+        return list(self.seats.values())
+
+    def book(self, order: Order) -> None:
+        self.seats[_LAST_SEAT] = order.name
+
+
+class Subscription(Seller, kind="subscription"):
+    """Is renewed once, by its timer or on request."""
+
+    renewed_by = value(str, default="")
+
+    def timer_key(self, order: Order) -> str:
+        return order.name
+
+    def booked(self) -> list[str]:
+        return [self.renewed_by] if self.renewed_by else []
+
+    def book(self, order: Order) -> None:
+        self.renewed_by = order.name
+
+
+class Trader(OrderTaker, kind="trader"):
+    """An account that transfers money to others."""
+
+    failure = _ENDLESS
+    entries = keyed(str, int)
+
+    @handler
+    async def on_order(self, ctx: Context, order: Order) -> None:
+        """Transfer the amount if the balance covers it."""
+        if order.cents <= OPENING_BALANCE + sum(self.entries.values()):
+            self.entries[order.name] = -order.cents
+            if order.pause_ms:
+                await ctx.sleep(order.pause_ms / 1000)
+            await ctx.call(order.payee, Credit(order), timeout=None)
+            self._services.reach(order, "paid")
+        self.finished[order.name] = True
+
+    @handler
+    def on_credit(self, ctx: Context, credit: Credit) -> None:
+        """Add the amount, so that a repeated credit would show."""
+        order = credit.order
+        self.entries[order.name] = self.entries.get(order.name, 0) + order.cents
+
+
+class Worker(OrderTaker, kind="worker"):
+    """Fails its first order until the second has passed it."""
+
+    failure = _ENDLESS
+    started = value(int, default=0)
+
+    @handler
+    async def on_order(self, ctx: Context, order: Order) -> None:
+        """Handle either order."""
+        if order == self._services.plan.orders[0]:
+            await self._begin_first(ctx, order)
+            self._services.fail_until_overtaken()
+        else:
+            self._services.was_overtaken = True
+        self.finished[order.name] = True
+
+    @handler(read_only=True)
+    def on_count(self, ctx: Context, count: Count) -> int:
+        """Answer without a turn."""
+        return len(self.finished)
+
+    async def _begin_first(self, ctx: Context, order: Order) -> None:
+        plan = self._services.plan
+        if plan.shape != "stateless":
+            self.started += 1
+        if plan.shape == "lookup":
+            await ctx.step(self._look_up, repeatable=True)
+        elif plan.shape == "declined":
+            await ctx.step(self._decline, idempotent=True)
+        elif plan.shape != "no-step":
+            await ctx.step(self.debit_card, order, idempotent=True)
+        if plan.shape == "awaits-task":
+            self._services.is_first_stuck = True
+            await ctx.wait_task(plan.orders[1].name)
+
+    async def _look_up(self) -> None:
+        pass
+
+    async def _decline(self, *, token: str) -> None:
+        self._services.fail_until_overtaken(NotDone)
+
+
+class Webhook(Worker, kind="webhook"):
+    """Declares that its messages are independent of each other."""
+
+    failure = msgspec.structs.replace(_ENDLESS, **dict.fromkeys({"overtake"} & {*Retry.__struct_fields__}, True))
+
+
+CLASSES: Final[dict[str, type[CaseAgent]]] = {
+    cls.kind: cls for cls in (Relay, Cashier, Account, OrderedAccount, Hall, Subscription, Trader, Worker, Webhook)
+}

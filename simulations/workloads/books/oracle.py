@@ -1,0 +1,127 @@
+"""The oracle of I170: an agent's state accounts for each payment in the bank's own book.
+
+It is checked when an order pays, against the state by which that order has decided, and again at the end. The state may
+lack a payment for two reasons, both known from the plan. In each case a dead letter or a warning must name the payment.
+
+* Its turn was given up.
+* A rollback has undone its turn, and the plan has a way not to repeat that turn (`_may_lose_undone_payment`).
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+
+from simulations.workloads.books.plans import OPENING_BALANCE
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping
+
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.workloads.books.plans import Order, Plan
+
+INVARIANT: Final = "I170"
+_PAYMENT: Final = re.compile(r"\b(debit_card|checkout|cashier/)")
+"""How a report names a payment: by its step, or by the agent that was called."""
+
+
+class Audit:
+    """What has really happened in one case."""
+
+    def __init__(self, plan: Plan, cluster: SimulatedCluster) -> None:
+        self._plan = plan
+        self._cluster = cluster
+        self.payments: dict[str, int] = {}
+        """The orders that have paid, each with the incarnation of its decision."""
+        self.given_up: set[str] = set()
+        self.violations: list[str] = []
+        self._decisions: dict[str, tuple[frozenset[str], int]] = {}
+        """For each order's latest decision to pay: the payments in its state, and its incarnation."""
+        self._excused: set[str] = set()
+        """The payments that a state has lacked for an accepted reason."""
+        self._is_reported = False
+
+    def note(self, text: str) -> None:
+        """Add a line to the trace."""
+        self._cluster.trace.note(self._cluster.world.now, self._plan.name, "Books", text)
+
+    def decided(self, order: Order, booked: Collection[str]) -> None:
+        """Record that a handler has decided to pay, by a state that has these payments."""
+        acting = self._cluster.acting
+        incarnation = int(acting.machine.incarnation)  # type: ignore[union-attr]  # a participant runs the handler
+        self._decisions[order.name] = frozenset(booked), incarnation
+
+    def paid(self, order: Order) -> None:
+        """Record a payment, and check the state that it was decided by."""
+        self.note(f"{order.name} pays")
+        if order.name in self.payments:
+            self.violations.append(f"{order.name} is paid twice")
+        if self._plan.shape != "contest":
+            self.payments[order.name] = 0
+            return
+        booked, incarnation = self._decisions[order.name]
+        for missing in self._unexcused(booked):
+            self.violations.append(f"{order.agent} pays {order.name} by a state that lacks {missing}")
+        self.payments[order.name] = incarnation
+
+    def gave_up(self, order: Order) -> None:
+        """Record that the program, a user or the failure policy has ended an order's turn."""
+        self.note(f"{order.name} is given up")
+        self.given_up.add(order.name)
+
+    def read_report(self, text: str) -> None:
+        """Read a warning, or a dead letter's agent and reason."""
+        agents = (self._plan.orders[0].agent, f"cashier/{self._plan.name}")
+        for agent in agents:
+            if agent in text and _PAYMENT.search(text.replace(agent, "")):
+                self._is_reported = True
+
+    def disagreement(self, booked: Collection[str]) -> str:
+        """Compare a contest's final state with the bank's book. Return what is wrong, or ""."""
+        agent = self._plan.orders[0].agent
+        if unpaid := sorted(set(booked) - self.payments.keys()):
+            return f"{agent} has booked {unpaid[0]}, which the bank has not paid"
+        if missing := self._unexcused(booked):
+            return f"{agent} ends with a state that lacks {missing[0]}"
+        if self._excused and not self._is_reported:
+            return f"{agent} has continued without the payment of {min(self._excused)}, and nobody was told"
+        return ""
+
+    def _unexcused(self, booked: Collection[str]) -> list[str]:
+        """Describe the payments that a state lacks without a reason, and remember those that it lacks with one."""
+        newest = max(self._cluster.placements.begun, default=0)
+        unexcused = []
+        for name in sorted(self.payments.keys() - set(booked)):
+            precedes_rollback = self.payments[name] < newest
+            if name in self.given_up:
+                self._excused.add(name)
+                self._cluster.probes.hit(f"books.given_up_{self._plan.orders[0].ending}")
+            elif precedes_rollback and self._may_lose_undone_payment():
+                self._excused.add(name)
+                self._cluster.probes.hit("books.undone_payment_lost")
+            else:
+                unexcused.append(f"the payment of {name}" + (", made before a rollback" if precedes_rollback else ""))
+        return unexcused
+
+    def _may_lose_undone_payment(self) -> bool:
+        """Whether an order that makes no new payment itself can keep an undone one from being reached again."""
+        if self._plan.spelling == "cashier":
+            return True  # the undone step is the cashier's, so the deciding agent has none to wait for
+        if any(order.cancels for order in self._plan.orders):
+            return True  # the cancellation may now precede the timer
+        # An order that had run out of attempts may now succeed, and use up the balance.
+        first = self._plan.orders[0]
+        return first.name in self.given_up and first.ending in {"outage", "bounce"}
+
+
+def transfer_disagreement(plan: Plan, entries: Mapping[str, Mapping[str, int]]) -> str:
+    """Check that each transfer is in both accounts or in neither. `entries` has each account's amounts by order."""
+    for order in plan.orders:
+        debited = -entries[order.agent].get(order.name, 0)
+        credited = entries[order.payee].get(order.name, 0)
+        if debited != credited:
+            return f"{order.name} has taken {debited} from {order.agent}, and given {credited} to {order.payee}"
+    for agent, amounts in entries.items():
+        if OPENING_BALANCE + sum(amounts.values()) < 0:
+            return f"{agent} is overdrawn"
+    return ""

@@ -1,0 +1,149 @@
+"""Generates the cases of the `books` workload. A case is a few orders that compete for agents of its own.
+
+* A *contest* has orders for one account, hall or subscription, which cannot serve them all. Any of them may fail at any
+  point, and the first may be given up after it has paid.
+* In an *overtaking*, the first order fails until the second has passed it. An agent that is held never finishes.
+* *Transfers* go round a ring of accounts by `ctx.call`, so their calls form cycles.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from simulations.world.prng import shuffled
+
+if TYPE_CHECKING:
+    from simulations.world.prng import Prng
+
+OPENING_BALANCE: Final = 100
+ATTEMPTS: Final = 5
+"""The attempts of the default policy in this workload. Production's would last ten minutes."""
+GIVING_UP: Final = ("rejected", "cancelled", "outage", "bounce")
+"""What may follow the first payment. An outage outlasts `ATTEMPTS`, and a bounce is a `StepFailed`."""
+OVERTAKINGS: Final = ("no-step", "lookup", "declined", "stateless", "declared", "awaits-task", "read")
+"""Why the second order may pass: the first has had no side effect (three ways), has not used the state, has
+``Retry(overtake=True)`` or waits for the second's task; or the second only reads."""
+_ROUTES: Final = ("input", "call", "send", "agent-call", "timer")
+_SPELLINGS: Final = ("plain", "idempotent", "resolve", "nested", "cashier")
+_POINTS_BEFORE_PAYMENT: Final = ("start", "decided", "bank-declines")
+_POINTS_AFTER_PAYMENT: Final = ("paid", "mail", "end")
+
+
+class Order(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, repr_omit_defaults=True):
+    """Asks an agent for one payment. It is also the message."""
+
+    name: str
+    agent: str
+    cents: int = 0
+    route: str = "input"
+    """How it reaches the agent."""
+    at_ms: int = 0
+    """When its customer submits it, from the start of the run."""
+    failures: tuple[str, ...] = ()
+    """The points at which its attempts fail, one after the other."""
+    pause_ms: int = 0
+    """How long its handler waits in the middle of the turn."""
+    ending: str = ""
+    """One of `GIVING_UP`, or ""."""
+    payee: str = ""
+    """The account that a transfer credits."""
+    cancels: str = ""
+    """The order whose timer it cancels, instead of paying."""
+
+
+class Plan(msgspec.Struct, frozen=True, kw_only=True):
+    """One case. The names of its agents and orders start with its own."""
+
+    name: str
+    shape: str
+    """``contest``, ``transfers`` or one of `OVERTAKINGS`."""
+    orders: tuple[Order, ...]
+    spelling: str = "idempotent"
+    """How the handler pays."""
+    books_last: bool = False
+    """Whether the handler changes its state only after its last step."""
+
+
+def generate_plans(random: Prng, *, level: int, until_ms: int) -> list[Plan]:
+    """Generate the cases of a run with this level of ``strict``, which start before `until_ms`."""
+
+    def start_ms() -> int:
+        return random.between(500, until_ms)
+
+    contests = [_contest(random, name, start_ms(), level) for name in "abc"]
+    generate_other = random.pick((_overtaking, _transfers))
+    return [*contests, generate_other(random, "d", start_ms())]
+
+
+def _contest(random: Prng, name: str, start_ms: int, level: int) -> Plan:
+    kind = random.pick(("account", "account", "hall", "subscription", "ordered-account"))
+    orders = [
+        Order(
+            name=f"{name}-{number}",
+            agent=f"{kind}/{name}",
+            cents=random.between(40, 70),
+            route=random.pick(_ROUTES),
+            at_ms=start_ms + number * random.below(300),
+            failures=_failures(random) if number == 0 or random.chance(1, 3) else (),
+            pause_ms=random.pick((0, 0, 400)),
+        )
+        for number in range(random.between(2, 3))
+    ]
+    if kind == "subscription":
+        orders[0] = msgspec.structs.replace(orders[0], route="timer")
+        if random.chance(1, 2):
+            orders[-1] = msgspec.structs.replace(orders[-1], cancels=orders[0].name)
+    elif random.chance(2, 5):
+        orders[0] = _with_ending(orders[0], random.pick(GIVING_UP))
+    # Below level 2, an idempotent step without a token counts as a read.
+    spelling = random.pick((*_SPELLINGS, "no-token") if level == 2 else _SPELLINGS)
+    return Plan(name=name, shape="contest", orders=tuple(orders), spelling=spelling, books_last=random.chance(1, 2))
+
+
+def _failures(random: Prng) -> tuple[str, ...]:
+    """Generate fewer failures than `ATTEMPTS`."""
+    points = []
+    if random.chance(1, 3):
+        points.append(random.pick(_POINTS_BEFORE_PAYMENT))
+    if random.chance(3, 4):
+        points.append(random.pick(("bank-times-out", *_POINTS_AFTER_PAYMENT)))
+        # A retry may fail before it has reached its payment again.
+        points += [random.pick(("start", "decided", *_POINTS_AFTER_PAYMENT)) for _ in range(random.below(3))]
+    return tuple(points)
+
+
+def _with_ending(order: Order, ending: str) -> Order:
+    failures = {"outage": ("mail",) * (ATTEMPTS + 1), "bounce": ("bounce",)}.get(ending, order.failures)
+    # A cancellation names the token of an input.
+    route = "input" if ending == "cancelled" else order.route
+    return msgspec.structs.replace(order, ending=ending, failures=failures, route=route)
+
+
+def _overtaking(random: Prng, name: str, start_ms: int) -> Plan:
+    shape = random.pick(OVERTAKINGS)
+    agent = f"webhook/{name}" if shape == "declared" else f"worker/{name}"
+    first = Order(name=f"{name}-0", agent=agent, route=random.pick(_ROUTES), at_ms=start_ms)
+    # It needs another sender, because each sender's messages keep their order.
+    route = "read" if shape == "read" else random.pick(("send", "agent-call"))
+    return Plan(name=name, shape=shape, orders=(first, Order(name=f"{name}-1", agent=agent, route=route)))
+
+
+def _transfers(random: Prng, name: str, start_ms: int) -> Plan:
+    ring = [f"trader/{name}-{number}" for number in range(random.between(2, 3))]
+    pairs = [(payer, ring[index - 1]) for index, payer in enumerate(ring)]
+    orders = [
+        Order(
+            name=f"{name}-{number}",
+            agent=payer,
+            payee=payee,
+            cents=random.between(51, OPENING_BALANCE),
+            route=random.pick(_ROUTES),
+            at_ms=start_ms + random.below(200),
+            failures=random.pick(((), (), ("paid",))),
+            pause_ms=random.pick((0, 200)),
+        )
+        for number, (payer, payee) in enumerate(shuffled(random, pairs * 2))
+    ]
+    return Plan(name=name, shape="transfers", orders=tuple(orders))
