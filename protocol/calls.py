@@ -24,6 +24,8 @@ SIGNAL: Final = 0
 CALL: Final = "call"
 CHILD: Final = "child"
 """The `FinishedStep.shown` of the call that ``ctx.start`` makes. Other calls have the id of their step there."""
+AWAIT_END: Final = "workflow.AwaitEnd"
+"""The type of a request that only waits for the end of a workflow."""
 
 UNDO_PREFIX: Final = "cleancut:"
 """Prefix of the message types in `protocol.undo.orders`. Unlike hooks and signals, these are ordinary calls."""

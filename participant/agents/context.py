@@ -77,6 +77,7 @@ from protocol.outputs.output import output_id
 if TYPE_CHECKING:
     from collections.abc import Collection
 
+    from participant.agents.exchanges.continuation import Continuation
     from participant.agents.hosting.host import AgentHost
     from participant.agents.steps.heuristics.fresh import Now
     from participant.agents.steps.nested import InnerContext
@@ -198,6 +199,10 @@ class Caller(Protocol):
         """Raise `asyncio.CancelledError` in the handler of a cancelled turn, and cancel its pending requests."""
         ...
 
+    async def has_begun(self, context: Context, position: Position) -> bool:
+        """Whether the function of a turn's step may have been called."""
+        ...
+
     def turn_over(self, context: Context, *, done: bool) -> None:
         """End the waits of a turn. `done`: its message is not handled again."""
         ...
@@ -307,7 +312,9 @@ class Context:
         "carried",
         "closed",
         "commit_count",
+        "continuation",
         "epoch_requests",
+        "first_turn_id",
         "forgets",
         "has_read_committed",
         "host",
@@ -350,6 +357,10 @@ class Context:
         self._message_id = message_id
         self.turn_id = message_id
         """See `Envelope.turn_id`."""
+        self.continuation: Continuation | None = None
+        """Internal: set if this turn continues a cancelled child workflow."""
+        self.first_turn_id = b""
+        """Internal: in that case it replaces `turn_id` in step ids and random values."""
         self.commit_count = 0
         """Internal: `committed`, for the runtime."""
         self.has_read_committed = False
@@ -382,7 +393,7 @@ class Context:
     @property
     def message_id(self) -> bytes:
         """Id of the message being handled: the same whenever it is handled again. It prints as hexadecimal digits."""
-        return PrintedId(self._message_id)
+        return PrintedId(self.first_turn_id or self._message_id)
 
     @property
     def committed(self) -> int:
@@ -1221,7 +1232,13 @@ class Context:
         return self._blocking
 
     def _seed(self, purpose: str, lane: str) -> bytes:
-        parts = ("cleancut chance", self.within or self.turn_id, self.host.id_bytes, lane, purpose)
+        parts = (
+            "cleancut chance",
+            self.within or self.first_turn_id or self.turn_id,
+            self.host.id_bytes,
+            lane,
+            purpose,
+        )
         return blake3(msgspec.msgpack.encode(parts)).digest(length=16)
 
     def _caller_for(self, method: str, remedy: str = "use the standard library there") -> Caller:

@@ -7,6 +7,7 @@ before the start, or after a failure   It is kept in `early`, and the next run c
 while the function runs                It waits in the mailbox for a ``receive``.
 after the end, or is never received    It is kept in `late`. A caller gets an error.
 and starts the workflow again          Likewise, but with the same arguments a caller gets the saved outcome.
+and calls a cancelled child again      The child continues, if it has saved a `Continuation` for that parent.
 =====================================  ===========================================================================
 """
 
@@ -24,6 +25,7 @@ from participant.agents.agent import Handler, handler
 from participant.agents.calls.answers import Refusal, rejection_in
 from participant.agents.calls.errors import CallCancelled, CallFailed, Rejected, is_repairable
 from participant.agents.context import Context
+from participant.agents.exchanges.continuation import Continuation, decode_continuation
 from participant.agents.exchanges.status import status_in, status_of
 from participant.agents.failures.policies import Unhandled
 from participant.agents.hosting.cancelling import CANCELLATION
@@ -60,6 +62,8 @@ from protocol.errors import describe
 from protocol.limits import KEYS_KEPT_SECONDS, TASK_CONTROL_KEPT_NS
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
     from participant.agents.hosting.host import AgentHost
     from participant.agents.hosting.reading import ReadContext
     from participant.runtime.execution.turns.receiving import Receiver
@@ -119,7 +123,9 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
         arguments = self.definition.arguments_in(message)
         digest = intent_digest(canonical_encoding(message))
         if self.outcome is not None:
-            return self._repeat(ctx, self.outcome, digest, message)
+            if self._continuation_for(ctx.host.mailbox[0][0]) is None:
+                return self._repeat(ctx, self.outcome, digest, message)
+            self._offer_late_messages()
         if (failure := self._other_run(ctx)) is not None:
             # A second run would have other step ids, and would repeat the first one's payments.
             raise Unhandled(failure.problem(self.id))
@@ -157,12 +163,53 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
                 raise
             running.give_up_branches()
             await running.before_end()
+            if outcome.state == CANCELLED and running.cancelled is not None:
+                outcome = replace(outcome, result=await running.cancelled.save())
             # The error rolls the turn back, and without a saved outcome the name could be started again.
             self._end(ctx, outcome, digest, receiver)
             await Context.commit(ctx)
             raise
         self._end(ctx, Outcome(DONE, result_type=result_type, result=encoded), digest, receiver)
         return result
+
+    def _continuation_for(self, message: Envelope) -> Continuation | None:
+        """Return the saved continuation, if this message repeats the call whose wait the parent has given up."""
+        outcome = self.outcome
+        if outcome is None or outcome.state != CANCELLED or not outcome.result:
+            return None
+        # A start with a commit is the one that has saved this outcome.
+        if message.commits or not self.definition.is_input(message.type):
+            return None
+        continuation = decode_continuation(outcome.result)
+        if not continuation.is_requested_by(message):
+            return None
+        wanted = self.definition.digest_as_read_now(message.type, abs(message.version), bytes(message.body))
+        return continuation if wanted == self.definition.digest_as_read_now(*continuation.request) else None
+
+    def adopt_continuation(self, ctx: Context) -> None:
+        """Give a turn the records of the cancelled run that it continues, if any. Called before each of its runs."""
+        if self.outcome is None or ctx.closed:
+            return
+        ctx.continuation = self._continuation_for(ctx.host.mailbox[0][0])
+        if ctx.continuation is not None:
+            ctx.first_turn_id = ctx.continuation.first_turn_id
+            ctx.continuation.copy_into(ctx.host.journals.setdefault(ctx.turn_id, {}), ctx.turn_id)
+
+    def _offer_late_messages(self) -> None:
+        """Let the function receive what has come while it was cancelled. Calls have been refused, and stay late."""
+        still_late: list[bytes] = []
+        for data in self.late:
+            message = decode_envelope(data)
+            is_receivable = not (message.is_call or self.definition.is_input(message.type))
+            (self.early if is_receivable else still_late).append(data)
+        self.late = still_late
+
+    def _final_outcome(self, messages: Iterable[Envelope]) -> Outcome | None:
+        """Return the saved outcome for others to see, unless one of these messages continues the workflow."""
+        outcome: Outcome | None = self.outcome
+        if outcome is None or outcome.state != CANCELLED:
+            return outcome
+        return None if any(map(self._continuation_for, messages)) else replace(outcome, result=b"")
 
     def _end(self, ctx: Context, outcome: Outcome, digest: bytes, receiver: Receiver) -> None:
         self.outcome = _in_task_of(ctx.host.mailbox[0][0], replace(outcome, status=status_of(ctx.host, ctx.turn_id)))
@@ -194,7 +241,10 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
                 return None
         if outcome.state == CANCELLED:
             error_type = CallCancelled if start.is_child_start else Rejected
-            return Refusal(error_type(f"workflow {self.id} was cancelled. Start it under a new name"))
+            reason = f"workflow {self.id} was cancelled. Start it under a new name"
+            if start.is_request:
+                reason += ". To wait more than once for a child that may clean up, use ctx.start and child.result"
+            return Refusal(error_type(reason))
         return self.definition.result_of(outcome, self.id)
 
     def _other_run(self, ctx: Context) -> Outcome | None:
@@ -264,10 +314,10 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
 
     @handler(read_only=True)
     def on_describe(self, ctx: ReadContext, _describe: Describe) -> Outcome:
-        saved: Outcome | None = self.outcome
+        host, sleeping_turn = ctx.open_work()
+        saved = self._final_outcome(_open_messages(host) if sleeping_turn is None else sleeping_turn.messages)
         if saved is not None:
             return replace(saved, arguments=self._digest_now(self.started_with))
-        host, sleeping_turn = ctx.open_work()
         if sleeping_turn is not None:
             return self._open_run(sleeping_turn.messages[0], Outcome(RUNNING, sleeping_turn.status))
         outcome = Outcome() if host is None else self._progress(host)
@@ -291,8 +341,9 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
 
     @handler
     def on_await_end(self, ctx: Context, _await_end: AwaitEnd) -> Outcome:
-        outcome = self.outcome or self._progress(ctx.host)
-        if self.outcome is None and ctx.source != OUTSIDE:
+        saved = self._final_outcome(letter.message for letter in ctx.host.dead_letters.all())
+        outcome = saved or self._progress(ctx.host)
+        if saved is None and ctx.source != OUTSIDE:
             # A parent would record an answer for good. As a dead letter, the request can be retried after the child.
             raise Unhandled(outcome.problem(self.id))
         return outcome
@@ -394,6 +445,12 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
             planned = planned.astimezone(ZoneInfo(definition.schedule.zone))
         arguments = (planned,) if definition.takes_time else ()
         Context.send(ctx, agent, definition.input_message(arguments), task=agent)
+
+
+def _open_messages(host: AgentHost | None) -> Iterator[Envelope]:
+    if host is not None:
+        yield from (message for message, _ in host.unhandled())
+        yield from (letter.message for letter in host.dead_letters.all())
 
 
 def _content_of(start: Envelope) -> tuple[str, int, bytes] | None:

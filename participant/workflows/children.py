@@ -13,7 +13,8 @@ from participant.agents.steps.options import limit_ns
 from participant.agents.steps.rules import IN_STEP
 from participant.workflows.arguments import at_least_a_moment, noting_mistakes, running_workflow
 from participant.workflows.definition import definition_of
-from participant.workflows.messages import AWAIT_END, DONE, AwaitEnd, Outcome
+from participant.workflows.messages import DONE, AwaitEnd, Outcome
+from protocol.calls import AWAIT_END
 
 R = TypeVar("R")
 
@@ -54,7 +55,10 @@ class ChildWorkflow(Generic[R]):
         """
         if self._start is None:
             raise TypeError(f"only the handle that ctx.start has returned can cancel {self.id}")
-        running_workflow(self._context, "child.cancel").children.cancel(self.id, self._start.type, self._start.id)
+        parent = running_workflow(self._context, "child.cancel")
+        if parent.cancelled is not None:
+            parent.cancelled.has_sent = True
+        parent.children.cancel(self.id, self._start.type, self._start.id)
         return _OptionalWait(self._ends_cancelled)
 
     async def _ends_cancelled(self) -> bool:

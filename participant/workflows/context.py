@@ -217,7 +217,8 @@ class WorkflowContext(Context):
     ) -> Coroutine[Any, Any, R]:
         """Run a child workflow as a part of this task, and await its result. It raises as `Context.call` does.
 
-        Cancelling this wait, as ``asyncio.timeout`` does, cancels the child, unless it is awaited again at once.
+        Cancelling this wait, as ``asyncio.timeout`` does, cancels the child. Calling it again continues it, unless
+        it has cleaned up.
         """
         definition = definition_of(workflow)
         message = definition.input_message(arguments)

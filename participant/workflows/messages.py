@@ -11,6 +11,7 @@ from participant.agents.calls.errors import CallCancelled, CallFailed
 from participant.agents.messaging.message_types import message
 from participant.agents.steps.errors import decode_error
 from participant.state.dropped_fields import read_outcome
+from protocol.calls import AWAIT_END
 
 NOT_STARTED: Final = "not started"
 RUNNING: Final = "running"
@@ -19,7 +20,6 @@ DONE: Final = "done"
 REJECTED: Final = "rejected"
 CANCELLED: Final = "cancelled"
 
-AWAIT_END: Final = "workflow.AwaitEnd"
 SCHEDULE_NAME: Final = "schedule"
 """The name of the agent that starts the scheduled runs of its kind."""
 
@@ -33,7 +33,7 @@ class Outcome(msgspec.Struct, frozen=True):
     """The token of the task that it belongs to."""
     result_type: str = ""
     result: bytes = b""
-    """The encoded return value or rejection."""
+    """The encoded return value or rejection. A cancelled child may have its `Continuation` here."""
     reason: str = ""
     """Why it has failed."""
     owns_task: bool = False

@@ -82,6 +82,7 @@ class InnerContext(Context):
         message = outer._message  # noqa: SLF001 - of this class
         super().__init__(host, bytes(message_id), outer.source, outer.attempt, outer.taken_in, message)
         self.turn_id = outer.turn_id
+        self.first_turn_id = outer.first_turn_id
         self.commit_count = outer.commit_count
         self.carried = outer.carried
         self.outer = outer

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 from participant.agents.exchanges.final_errors import FinalErrors
 from participant.agents.exchanges.retry_check import RetryCheck
 from participant.runtime.execution.steps import attempts, running
+from participant.runtime.execution.turns.cancelled_child import CancelledChild
 from participant.runtime.execution.turns.child_calls import ChildCalls
 
 if TYPE_CHECKING:
@@ -49,6 +50,14 @@ def _attempt_not_awaited(patcher: Patcher) -> None:
     patcher.method(running, "_acts_unawaited", lambda _: lambda step: False)
 
 
+def _child_never_continues(patcher: Patcher) -> None:
+    patcher.method(CancelledChild, "_has_cleaned_up", lambda _: lambda self: True)
+
+
+def _child_always_continues(patcher: Patcher) -> None:
+    patcher.method(CancelledChild, "_has_cleaned_up", lambda _: lambda self: False)
+
+
 BUGS: Final = {
     "given-up-step-retried": ("a step that nobody awaits is tried again", _always_wanted),
     "compensation-overtakes-attempt": ("on_cancel does not wait for the running attempt", _attempt_not_awaited),
@@ -60,6 +69,8 @@ BUGS: Final = {
     "background-error-final": ("an error that only waited in a task is not retried", _background_error_final),
     "background-retry-unchecked": ("a step is retried although another task has compensated", _retry_unchecked),
     "poll-cancels-child": ("a parent that waits again after a timeout has lost its child", _poll_cancels_child),
+    "reminder-ends-child": ("a child without a cleanup stays cancelled when called again", _child_never_continues),
+    "cleaned-up-child-continues": ("a child continues after it has given its room back", _child_always_continues),
     "child-never-cancelled": ("a cancellation does not reach the child", _handle_cancels_nothing),
     "cancelled-wait-keeps-child": (
         "cancelling the wait for call_workflow leaves the child running",

@@ -22,7 +22,10 @@ result and wait again, which must not cancel the child."""
 GIVING_UP_SHAPES: Final = ("deadline", "group")
 """A trip stops waiting for a step, and compensates. A deadline ends the retries of a flight. A failing task group
 leaves the request for a room running, which ``on_cancel="wait"`` must await."""
-SHAPES: Final = (*COMPENSATING_SHAPES, *RETRIED_SHAPES, *CANCELLING_SHAPES, *RACING_SHAPES, *GIVING_UP_SHAPES)
+REMINDING_SHAPES: Final = ("remind", "remind-too-late")
+"""A parent sends a reminder between two waits. A child without a cleanup continues, and one with a cleanup must not."""
+STAYING_SHAPES: Final = (*CANCELLING_SHAPES, *RACING_SHAPES, *REMINDING_SHAPES)
+SHAPES: Final = (*COMPENSATING_SHAPES, *RETRIED_SHAPES, *STAYING_SHAPES, *GIVING_UP_SHAPES)
 
 
 class Plan(msgspec.Struct, frozen=True):

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import msgspec
 
 from participant import Agent, Backoff, Context, Rejected, Retry, WorkflowContext, handler, workflow
-from simulations.workloads.sagas.plans import CANCELLING_SHAPES, RACING_SHAPES, Plan
+from simulations.workloads.sagas.plans import CANCELLING_SHAPES, REMINDING_SHAPES, STAYING_SHAPES, Plan
 
 if TYPE_CHECKING:
     from simulations.workloads.sagas.oracle import Booking
@@ -29,7 +29,7 @@ async def saga(ctx: WorkflowContext, plan: Plan) -> None:
     booking = _booking(ctx)
     booking.trace("runs")
     booking.result = None
-    has_stay = plan.shape in CANCELLING_SHAPES or plan.shape in RACING_SHAPES
+    has_stay = plan.shape in STAYING_SHAPES
     try:
         items = await (_stay_or_refund(ctx, plan) if has_stay else _trip(ctx, plan))
     except Rejected:
@@ -176,11 +176,32 @@ class Garage(Agent, kind="garage"):
 
 
 async def _stay_or_refund(ctx: WorkflowContext, plan: Plan) -> set[str]:
+    if plan.shape in REMINDING_SHAPES:
+        return await _stay_with_reminders(ctx, plan)
     if await _keeps_stay(ctx, plan):
         return {"room"}
     await _book(ctx, "refund")
     await _pause(ctx, plan.pauses[2])
     return {"refund"}
+
+
+async def _stay_with_reminders(ctx: WorkflowContext, plan: Plan) -> set[str]:
+    child = broker if plan.has_grandchild else stay
+    reminders: set[str] = set()
+    for patience in (plan.pauses[0] + 0.05, plan.pauses[2] + 0.05, None):
+        try:
+            async with asyncio.timeout(patience):
+                await ctx.call_workflow(child, ctx.name, plan)
+            break
+        except TimeoutError:
+            reminder = f"reminder {len(reminders)}"
+            await _book(ctx, reminder)
+            reminders.add(reminder)
+        except Rejected:
+            if plan.shape == "remind":
+                raise
+            return reminders
+    return {"room", "breakfast", *reminders} if plan.shape == "remind" else {"room", *reminders}
 
 
 async def _keeps_stay(ctx: WorkflowContext, plan: Plan) -> bool:
@@ -223,9 +244,14 @@ async def broker(ctx: WorkflowContext, plan: Plan) -> None:
 @workflow
 async def stay(ctx: WorkflowContext, plan: Plan) -> None:
     """Hold a room, and give it back if cancelled."""
+    if plan.shape == "remind":
+        await _book(ctx, "room")
+        await _pause(ctx, plan.pauses[1])
+        await _book(ctx, "breakfast")
+        return
     try:
         await _book(ctx, "room")
-        await _pause(ctx, plan.pauses[1] if plan.shape in RACING_SHAPES else 3600)
+        await _pause(ctx, 3600 if plan.shape in CANCELLING_SHAPES else plan.pauses[1])
     except asyncio.CancelledError:
         await _cancel(ctx, "room")
         raise

@@ -34,7 +34,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import cached_property
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from participant.agents.hosting.cancelling import CANCELLATION
 from participant.agents.replay.before_commit import entry_of
@@ -80,6 +80,9 @@ class HandlerRun(RunState):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
+        if context.is_workflow and context.run is None:
+            # A pending cancellation loads the records before the handler starts, so the handler cannot do this.
+            cast("Any", context.host.agent).adopt_continuation(context)
         outer = self.outer if context.within else None
         self.attempt = Attempt()
         self.records: RunRecords = RunRecords(context, self.attempt, outer.records if outer else None)

@@ -226,8 +226,18 @@ class Dispatcher:
     def token_at(self, host: AgentHost, context: Context, position: Position, number: int) -> str:
         """Derive the token for a position in a turn and a round number."""
         kind, name, ordinal, key = position
-        token = effect_token(self._cluster(), host.lineage, context.turn_id, _KINDS[kind], name, ordinal, key)
+        turn_id = context.first_turn_id if context.first_turn_id and kind == Kind.STEP else context.turn_id
+        token = effect_token(self._cluster(), host.lineage, turn_id, _KINDS[kind], name, ordinal, key)
         return round_token(token, number) if number else token
+
+    async def has_begun(self, context: Context, position: Position) -> bool:
+        """Whether the function of a turn's step may have been called."""
+        number = round_of(context.host.journals.get(context.turn_id, _NO_JOURNAL), position)
+        token = self.token_at(context.host, context, position, number)
+        if token in self._running.by_token:
+            return True
+        entry = await self._entry(token)
+        return entry is not None and entry.state is not State.RELEASED
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
@@ -289,6 +299,8 @@ class Dispatcher:
         elif source is Source.TOKEN:
             with self._gate.queueing(context):
                 state.token, facts.unclear = await self._places.token(host, context, call)
+            if context.continuation is not None and await self._has_lost_entry(state):
+                facts.unclear = "was running when its workflow was cancelled, and its outcome is no longer recorded"
             state.calls.record_token(call.position_id, state.token)
             facts.token = state.token
             facts.alike = run.records.keyed_otherwise(call)
@@ -306,6 +318,15 @@ class Dispatcher:
         else:
             await run.cancelling.hold(state.operation)
             facts.entries.clear()
+
+    async def _has_lost_entry(self, state: _CallState) -> bool:
+        """Whether retention or a move has taken the entry of a side effect that a continued workflow had begun."""
+        call = state.call
+        continuation = state.context.continuation
+        assert continuation is not None, "the caller has checked it"
+        if not isinstance(call, StepCall) or call.idempotent or call.position not in continuation.running_steps:
+            return False
+        return state.token not in self._running.by_token and await self._entry(state.token) is None
 
     def _check_key_reuse(self, state: _CallState, entry: Entry) -> None:
         """Raise `Rejected` if the entry is that of an earlier input with the same, expired idempotency key."""

@@ -243,6 +243,9 @@ class StepRunner(Part):
         kind, name, ordinal, key = position
         return round_token(effect_token(self._cluster(), lineage, turn_id, Kind(kind), name, ordinal, key), number)
 
+    async def has_begun(self, context: Context, position: Position) -> bool:
+        return await self.dispatcher.has_begun(context, position)
+
     def turn_over(self, context: Context, calls: TurnSteps, *, done: bool) -> None:
         """Cancel a run's waits. If the turn is `done` and will not run again, close its ledger entries."""
         self._waiting.pop(context, None)

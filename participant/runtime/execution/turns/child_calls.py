@@ -13,6 +13,7 @@ Rules:
     * A ``TaskGroup`` cancels its waits when an error passes through it, but the retry needs those children. So the
       child of a cancelled wait is cancelled only once the function acts, waits, or ends without such a retry.
     * If the function first calls that child again, as a polling loop does, the new wait takes over the old requests.
+      A later call continues the cancelled child (`participant.agents.exchanges.continuation`).
 """
 
 from __future__ import annotations
@@ -66,7 +67,8 @@ class ChildCalls:
         self._admit = admit
         self._awaited: dict[bytes, list[asyncio.Future[None]]] = {}
         """The requests that a task waits for, each with the other tasks' waits."""
-        self._open_calls = 0
+        self.open_calls: set[Operation] = set()
+        """The calls of ``call_workflow`` that the function waits for."""
         self._abandoned: dict[tuple[str, bytes], list[_Abandoned]] = {}
         """The waits that have just been cancelled, by child and arguments."""
         self._abandoned_at = 0
@@ -193,7 +195,7 @@ class ChildCalls:
         assert operation.request is not None, "it is a call"
         child = operation.request.target, operation.request.body
         earlier = self._requests_of(self._abandoned.pop(child, []))
-        self._open_calls += 1
+        self.open_calls.add(operation)
         try:
             return await reply()
         except asyncio.CancelledError:
@@ -205,7 +207,7 @@ class ChildCalls:
                 self._run.sequencer.after_reaction(self.cancel_abandoned)
             raise
         finally:
-            self._open_calls -= 1
+            self.open_calls.remove(operation)
 
     def is_abandoned(self, request: Envelope) -> bool:
         """Whether the function has just cancelled a wait for this child, which still runs."""
@@ -248,7 +250,7 @@ class ChildCalls:
     async def notice_cancellations(self, *, is_retried: bool = False) -> None:
         """Let a ``task.cancel()`` just before the function's end reach its child, unless a retry needs that child."""
         for _ in range(CANCEL_ITERATIONS):
-            if self._open_calls:
+            if self.open_calls:
                 await asyncio.sleep(0)
         if is_retried:
             self._keep_abandoned()

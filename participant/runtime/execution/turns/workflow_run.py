@@ -32,6 +32,7 @@ from participant.agents.hosting.cancelling import CANCELLATION
 from participant.agents.replay.history import LIMIT, PAUSE
 from participant.runtime.execution.replay.pending import WatchedResult
 from participant.runtime.execution.replay.supervision import abort
+from participant.runtime.execution.turns.cancelled_child import CancelledChild
 from participant.runtime.execution.turns.child_calls import ChildCalls
 from participant.runtime.execution.turns.workflow_timeouts import Timeouts
 from protocol.control.alerts import one_line
@@ -73,6 +74,8 @@ class WorkflowRun:
         run.attempt.final = self.errors
         self.timeouts = Timeouts(run.history, run.sequencer, exchanges.calls)
         self.children = ChildCalls(run, sender, exchanges.calls, self._admit)
+        self.cancelled: CancelledChild | None = None
+        """Set once the function has received a cancellation."""
         self.mistake: Exception | None = None
         """The latest error of ``ctx`` for wrong arguments."""
         self._last_failure = last_failure(context.host.journals.get(context.turn_id, {}).values())
@@ -109,8 +112,14 @@ class WorkflowRun:
         elif not self._admit(description, call=Action(name, arguments), is_in_branch=is_in_branch):
             raise asyncio.CancelledError
 
+    def note_cancellation(self, run: HandlerRun) -> None:
+        """Note that the function is about to receive its cancellation."""
+        self.cancelled = self.cancelled or CancelledChild(run, self.children, self.timeouts.pending)
+
     def note_send(self, description: str, content: bytes) -> None:
         """Note that the function sends a message or an output."""
+        if self.cancelled is not None:
+            self.cancelled.has_sent = True
         self.children.cancel_abandoned()
         if not self._admit(description, content):
             raise asyncio.CancelledError
