@@ -2,6 +2,9 @@
 
 That function is a source's ``route`` or ``token``, or a sink's ``encode``. An outage is waited for, so the order is
 kept. A bad record is set aside, so the later ones continue. A workflow's own error is classed in the same way.
+
+A *bare* error, such as ``IOError("bad checksum")``, may mean either. `OutageJudge` waits for about five minutes. It
+then blames the record, unless the function now also fails for the last record that it had accepted.
 """
 
 from __future__ import annotations
@@ -9,7 +12,12 @@ from __future__ import annotations
 import errno
 from gzip import BadGzipFile
 from http import HTTPStatus
-from typing import Final
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Hashable
+
+T = TypeVar("T")
 
 _ABOUT_THE_RECORD: Final = (ValueError, BadGzipFile, FileNotFoundError, IsADirectoryError, NotADirectoryError)
 """Errors that say "this is malformed" or "there is no such thing", even if they are an `OSError`."""
@@ -21,6 +29,11 @@ _TEMPORARY_STATUSES: Final = frozenset(
     {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS}
 )
 _CAUSES_MAX: Final = 16
+SOURCE_ATTEMPTS: Final = 300
+SINK_ATTEMPTS: Final = 18
+"""Both take about five minutes: a source tries each second, and a sink backs off to 30 seconds."""
+_REMEMBERED_MAX: Final = 20_000
+"""More than the records of one read, whose verdicts must last until that read is done."""
 
 
 def is_outage(error: BaseException) -> bool:
@@ -34,6 +47,62 @@ def is_outage(error: BaseException) -> bool:
             return True
         cause = cause.__cause__ or cause.__context__
     return False
+
+
+class OutageJudge(Generic[T]):
+    """Applies `is_outage` to the errors of one source or sink, and limits the wait for a bare one to `attempts`."""
+
+    def __init__(self, attempts: int) -> None:
+        self.attempts = attempts
+        self.accepted: T | None = None
+        """The last record for which the function has succeeded. The caller sets it."""
+        self._failures: dict[Hashable, int] = {}
+        self._blamed: dict[Hashable, None] = {}
+
+    def must_wait(
+        self, error: Exception, function: Callable[[T], object], record: Hashable, batch: Hashable = None
+    ) -> bool:
+        """Whether to try a record again. `record` identifies it, and the records of one `batch` share their wait."""
+        if not is_outage(error):
+            return False
+        if not _is_bare(error):
+            return True
+        if record in self._blamed:
+            return False
+        self._forget_oldest()
+        wait = record if batch is None else batch
+        self._failures[wait] = self._failures.get(wait, 0) + 1
+        if self._failures[wait] < self.attempts:
+            return True
+        if self.accepted is None:
+            # Nothing shows that the function works. If this is an outage, it must not take the whole batch.
+            del self._failures[wait]
+        elif _meets_outage(function, self.accepted):
+            del self._failures[wait]
+            return True
+        self._blamed[record] = None
+        return False
+
+    def _forget_oldest(self) -> None:
+        for table in (self._failures, self._blamed):
+            if len(table) > _REMEMBERED_MAX:
+                del table[next(iter(table))]
+
+
+def _meets_outage(function: Callable[[T], object], record: T) -> bool:
+    try:
+        function(record)
+    except Exception as error:  # noqa: BLE001 - the user's function may raise anything
+        return is_outage(error)
+    return False
+
+
+def _is_bare(error: Exception) -> bool:
+    """Whether neither its class, its code nor its cause says that an `OSError` comes from the network or a device."""
+    if type(error) is not OSError or error.errno is not None:
+        return False
+    cause = error.__cause__ or error.__context__
+    return cause is None or not is_outage(cause)
 
 
 def _blames_the_record(error: BaseException) -> bool:

@@ -11,10 +11,12 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from cleancut.streams.readers import WHOLE_SOURCE
 from participant import Agent
 from participant.sources import SourceHost
+from protocol.outages import SOURCE_ATTEMPTS, OutageJudge
 from protocol.sources import SplitState, SplitStatus
 
 if TYPE_CHECKING:
     from cleancut.streams.base import Log, LogSource, Queue, QueueSource
+    from cleancut.streams.records import Record
 
 log = logging.getLogger("cleancut.streams")
 
@@ -64,6 +66,7 @@ class Driver(ABC, Generic[S]):
         self.whole_source = f"{source.reader_class.kind}/{WHOLE_SOURCE}"
         self.kinds = {source.reader_class.kind}
         """The kinds that have got messages. Their backlog pauses the source."""
+        self.outages: OutageJudge[Record] = OutageJudge(SOURCE_ATTEMPTS)
         self._host: SourceHost | None = None
         self._changed = asyncio.Event()
         self._condition = Condition(f"source {source.name}")

@@ -22,6 +22,7 @@ from participant.sinks.expiry import Expiry
 from participant.sinks.threads import OwnThread
 from protocol.control.alerts import UNDERREPLICATED_JOURNAL, Alert
 from protocol.errors import ConfigError, FencedError
+from protocol.outages import SINK_ATTEMPTS, OutageJudge
 from protocol.outputs.output import check_fence
 
 if TYPE_CHECKING:
@@ -62,6 +63,7 @@ class KafkaSink:
         journal: str = "",
     ) -> None:
         self.name = sink_name(name)
+        self._outages: OutageJudge[SinkOutput] = OutageJudge(SINK_ATTEMPTS)
         self.topic = checked_topic(topic)
         self._journal = checked_topic(journal or f"{topic}.cleancut", "journal")
         self._settings = KafkaSettings("KafkaSink", servers, config)
@@ -92,7 +94,9 @@ class KafkaSink:
         self._writer = writer
 
     async def deliver(self, writer: FencingToken, outputs: Sequence[SinkOutput]) -> list[Receipt]:
-        return await self._run(writer, lambda connection: connection.deliver(writer, outputs, self._record_of))
+        return await self._run(
+            writer, lambda connection: connection.deliver(writer, outputs, self._record_of, self._outages)
+        )
 
     async def raise_fence(self, incarnation: int) -> None:
         """Before `open`, the cluster is not known, and only this object refuses older writers."""

@@ -29,7 +29,7 @@ from cleancut.streams.kafka_sink_topics import SinkTopics
 from participant.machine.outbox import DELIVERED, DUPLICATE
 from participant.sinks.base import BatchRefused, Outcome, Receipt, SinkOutput
 from protocol.errors import ConfigError, FencedError
-from protocol.outages import is_outage
+from protocol.outages import OutageJudge
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -113,15 +113,20 @@ class KafkaWriter:
         self._write_entries(writer, {})
 
     def deliver(
-        self, writer: FencingToken, outputs: Sequence[SinkOutput], encode: Callable[[SinkOutput], Encoded]
+        self,
+        writer: FencingToken,
+        outputs: Sequence[SinkOutput],
+        encode: Callable[[SinkOutput], Encoded],
+        outages: OutageJudge[SinkOutput],
     ) -> list[Receipt]:
         receipts: dict[str, Receipt] = {}
         records: dict[str, _Record] = {}
         for output in outputs:
             try:
                 records.setdefault(output.token, _Record(output.digest[:_DIGEST_BYTES], encode(output)))
+                outages.accepted = output
             except Exception as error:
-                if is_outage(error):
+                if outages.must_wait(error, encode, output.token):
                     raise
                 receipts[output.token] = Receipt(Outcome.REFUSED, f"key=, encode= or headers= has raised {error!r}")
         written = None

@@ -22,7 +22,7 @@ from participant.sinks.base import (
     sink_name,
 )
 from protocol.errors import ConfigError
-from protocol.outages import is_outage
+from protocol.outages import SINK_ATTEMPTS, OutageJudge
 from protocol.outputs.output import FenceState
 
 _PACKET_OVERHEAD: Final = 64
@@ -59,6 +59,7 @@ class MqttSink:
         tls: ssl.SSLContext | None = None,
     ) -> None:
         self.name = sink_name(name)
+        self._outages: OutageJudge[SinkOutput] = OutageJudge(SINK_ATTEMPTS)
         self._broker = Broker(url, tls)
         self._redactor = Redactor(passwords_in(url))
         self._topic = topic if callable(topic) else _checked_topic(topic)
@@ -134,16 +135,20 @@ class MqttSink:
         self._has_published = True
         return Receipt(Outcome.DELIVERED)
 
+    def _message_of(self, output: SinkOutput) -> tuple[str, bytes]:
+        value = output.value
+        topic = _checked_topic(self._topic(value)) if callable(self._topic) else self._topic
+        return topic, to_bytes(self._encode(value))
+
     def _publish(self, connection: MqttConnection, output: SinkOutput) -> int | Receipt:
         """Return the packet's id, or a refusal."""
-        value = output.value
         try:
-            topic = _checked_topic(self._topic(value)) if callable(self._topic) else self._topic
-            payload = to_bytes(self._encode(value))
+            topic, payload = self._message_of(output)
         except Exception as error:
-            if is_outage(error):
+            if self._outages.must_wait(error, self._message_of, output.token):
                 raise
             return Receipt(Outcome.REFUSED, f"topic= or encode= has failed: {error!r}")
+        self._outages.accepted = output
         limit = getattr(connection.limits, "MaximumPacketSize", None)
         if limit is not None and len(payload) + len(topic.encode()) + _PACKET_OVERHEAD > limit:
             return Receipt(Outcome.REFUSED, f"it exceeds the broker's maximum packet size of {limit} bytes")

@@ -15,16 +15,15 @@ from msgspec.structs import replace
 
 from cleancut.streams.driver import RETRY_SECONDS, Condition, Driver, wait_for
 from cleancut.streams.readers import Poll, Received, Subscribed
-from cleancut.streams.routing import Unreadable, agent_of, dead_letter_agent, safe_name
+from cleancut.streams.routing import Unreadable, agent_of, dead_letter_agent, fingerprint_of, safe_name
 from cleancut.streams.sessions import Session, SessionWatch
 from participant.sources import SourceHost
 from protocol.control.alerts import one_line
 from protocol.errors import LimitExceeded, Overloaded, Refused, SnapshotError
-from protocol.outages import is_outage
 from protocol.sources import SplitStatus
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Collection, Hashable, Sequence
 
     from cleancut.streams.base import Queue, QueueSource
     from cleancut.streams.records import Record
@@ -176,7 +175,7 @@ class QueueDriver(Driver["QueueSource"]):
         inputs: list[_Input] = []
         while len(inputs) < len(records) and host.may_receive(self.whole_source):
             try:
-                inputs.append(self._prepare(records[len(inputs)]))
+                inputs.append(self._prepare(records[len(inputs)], batch=fingerprint_of(records[0])))
             except Exception as error:  # noqa: BLE001 - `_prepare` raises only outages
                 self._condition.set("unavailable", self.describe_outage(error))
                 await host.sleep(RETRY_SECONDS)
@@ -184,15 +183,24 @@ class QueueDriver(Driver["QueueSource"]):
             self._agents = {item.received.agent for item in inputs if item.received and item.received.agent}
         return inputs
 
-    def _prepare(self, record: Record) -> _Input:
+    def _prepare(self, record: Record, batch: Hashable) -> _Input:
+        source = self.source
         try:
-            key = self.source.token_of(record)
+            key = source.token_of(record)
         except Exception as error:
-            if is_outage(error):
+            if self.outages.must_wait(error, source.token_of, fingerprint_of(record), batch):
                 raise
             return _Input(record, self._token(""), None)  # the function fails again in the dead letter's turn
         keyed = replace(record, position=key)
-        return _Input(record, self._token(key), Received(keyed, agent_of(self.source.route, keyed)))
+        try:
+            agent = agent_of(source.route, keyed)
+        except Exception as error:
+            if self.outages.must_wait(error, source.route, fingerprint_of(keyed), batch):
+                raise
+            agent = ""  # the reader's turn reports it
+        if agent:
+            self.outages.accepted = keyed
+        return _Input(record, self._token(key), Received(keyed, agent))
 
     async def _save(self, host: SourceHost, inputs: Sequence[_Input]) -> tuple[int, SnapshotError | None]:
         """Return how many leading records may be acknowledged, and why no more."""

@@ -29,7 +29,6 @@ from participant.agents.failures.policies import Outage
 from protocol.errors import LimitExceeded, NoHost
 from protocol.headers import RENUMBERED
 from protocol.ids import agent_id
-from protocol.outages import is_outage
 from protocol.system.python_gc import collector_off
 
 if TYPE_CHECKING:
@@ -84,13 +83,14 @@ class RoutedRead(msgspec.Struct):
 
 
 def agent_of(route: Route, record: Record) -> str:
-    """Return a record's agent, or "" if it is skipped or unreadable. Raises an outage."""
-    try:
-        return agent_id(_pair(route(record))[0])
-    except Exception as error:
-        if is_outage(error):
-            raise
-        return ""  # the reader's turn reports it
+    """Return a record's agent, or "" if it is skipped. Raises if it is unreadable."""
+    routed = route(record)
+    return "" if routed is None else agent_id(_pair(routed)[0])
+
+
+def fingerprint_of(record: Record) -> tuple[str, int | str, int]:
+    """Identify a record between attempts. The content counts too, because a queue's records may have no position."""
+    return record.split, record.position, crc32(record.value or b"")
 
 
 def safe_name(text: str) -> str:
@@ -151,6 +151,7 @@ class Router:
         self._ctx = ctx
         self._driver = driver
         self._route = driver.source.route
+        self._outages = driver.outages
         self._batch = driver.source.batch
         self._may_reroute = driver.source.reroute
         self.agents: set[str] = set()
@@ -172,7 +173,7 @@ class Router:
             else:
                 self._set_aside(Unreadable(record, token, is_rerouted=True))
         except Exception as error:  # noqa: BLE001 - the user's route may raise anything
-            self._raise_if_temporary(error)
+            self._raise_if_temporary(error, record)
             self._set_aside(Unreadable(record, token))
 
     def send_remains(self, remains: Remains) -> None:
@@ -243,6 +244,7 @@ class Router:
         routed = self._route(record)
         if routed is None:
             return None
+        self._outages.accepted = record
         agent, content = _pair(routed)
         return self._encode([record], agent, _batch_of([content]) if self._batch else content)
 
@@ -253,7 +255,7 @@ class Router:
                 if delivery := self._route_one(record):
                     deliveries.append(delivery)
             except Exception as error:  # noqa: BLE001 - the user's route may raise anything
-                self._raise_if_temporary(error)
+                self._raise_if_temporary(error, record)
                 deliveries.append(Delivery([record]))
         return deliveries
 
@@ -266,10 +268,11 @@ class Router:
                 routed = route(record)
                 if routed is None:
                     continue
+                self._outages.accepted = record
                 agent, content = routed
                 group = by_agent.get(agent)
             except Exception as error:  # noqa: BLE001 - the user's route may raise anything
-                self._raise_if_temporary(error)
+                self._raise_if_temporary(error, record)
                 deliveries.append(Delivery([record]))
                 continue
             if group is None:
@@ -297,12 +300,12 @@ class Router:
         self._ctx.send_input(delivery.agent, delivery.message, token)
         self.agents.add(delivery.agent)
 
-    def _raise_if_temporary(self, error: Exception) -> None:
+    def _raise_if_temporary(self, error: Exception, record: Record) -> None:
         """Fail the whole turn for an error that will pass. It is then retried, which keeps the order."""
         if isinstance(error, NoHost):
             if error.code != "unknown-kind" or self._driver.expects_hosts:
                 raise error
-        elif is_outage(error):
+        elif self._outages.must_wait(error, self._route, fingerprint_of(record), self._ctx.turn_id):
             raise Outage(self._driver.note_outage(self._ctx.self_id, error)) from None
 
     def _set_aside_rerouted(self, records: Sequence[Record], prefix: str) -> None:

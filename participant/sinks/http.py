@@ -35,7 +35,7 @@ from participant.machine.outbox import DELIVERED, DUPLICATE, Outcome, Receipt
 from participant.sinks.base import IN_DOUBT, SinkError, SinkOutput, sink_name
 from protocol.errors import ConfigError, printable
 from protocol.lazy import LazyModule
-from protocol.outages import is_outage
+from protocol.outages import SINK_ATTEMPTS, OutageJudge
 from protocol.outputs.output import FencingToken, OlderIncarnation
 from protocol.system.descriptors import keep_from_children
 
@@ -129,6 +129,7 @@ class HttpSink:
         self._receipts: dict[tuple[str, bytes], Receipt] = {}
         """Receipts of a partly delivered batch. These outputs are not resent, since their keys may expire."""
         self.name = sink_name(name)
+        self._outages: OutageJudge[SinkOutput] = OutageJudge(SINK_ATTEMPTS)
         self._url = url
         self._method = method
         self._fence_url = fence_url
@@ -190,9 +191,10 @@ class HttpSink:
             body = self._encode(output)
         except Exception as error:
             reason = f"cannot encode the request body: {type(error).__name__}: {error}"
-            if is_outage(error):
+            if self._outages.must_wait(error, self._encode, output.token):
                 raise SinkError(self.name, reason) from error
             return Receipt(Outcome.REFUSED, reason)
+        self._outages.accepted = output
         key = self._key_format.replace("{token}", output.token)
         now = time.time()
         first = output.token not in self._first_sent

@@ -26,7 +26,7 @@ from participant.sinks.expiry import Expiry, expire
 from participant.sinks.tables import Tables
 from participant.sinks.threads import OwnThread
 from protocol.errors import FencedError
-from protocol.outages import is_outage
+from protocol.outages import SINK_ATTEMPTS, OutageJudge
 from protocol.outputs.output import FencingToken
 from protocol.outputs.sql_fence import Connection
 from protocol.system.failpoints import fp
@@ -97,6 +97,7 @@ class SqlSink:
         prefix: str = "cleancut",
     ) -> None:
         self.name = sink_name(name)
+        self._outages: OutageJudge[SinkOutput] = OutageJudge(SINK_ATTEMPTS)
         self._connect = connect
         self._statement = statement
         self._row = row
@@ -168,12 +169,15 @@ class SqlSink:
         return self._transact(take, with_rows=True)
 
     def _write(self, cursor: Cursor, outputs: list[SinkOutput]) -> None:
-        try:
-            rows = [tuple(self._row(output.value)) for output in outputs]
-        except Exception as error:
-            if is_outage(error):
-                raise
-            raise RowRefused(f"cannot convert the output to a row: {type(error).__name__}: {error}") from error
+        rows = []
+        for output in outputs:
+            try:
+                rows.append(tuple(self._row(output.value)))
+            except Exception as error:
+                if self._outages.must_wait(error, lambda other: self._row(other.value), output.token):
+                    raise
+                raise RowRefused(f"cannot convert the output to a row: {type(error).__name__}: {error}") from error
+            self._outages.accepted = output
         with _refusing_wrong_rows():
             cursor.executemany(self._statement, rows)
 

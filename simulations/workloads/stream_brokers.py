@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, cast
 import msgspec
 
 from cleancut.streams.base import LogSource, QueueSource
+from cleancut.streams.log_driver import LogDriver
 from cleancut.streams.records import Chunk, Cursor, Record, RecordsGone, Split
 from simulations.faults.streams import is_routine
 from simulations.world.event_queue import MS
@@ -64,6 +65,9 @@ class Broker:
         self.acknowledged: set[int] = set()
         self.has_session = False
         self.filters_change_at = random.between(1000 * MS, 2 * cluster.options.faults_ns)
+        damage = stream(cluster.options.seed, "damaged record")
+        if not self.is_routine and damage.chance(1, 3):
+            oracle.damaged.add(("a", damage.below(COUNTS["a"])))
 
     @property
     def now(self) -> int:
@@ -98,6 +102,8 @@ class Broker:
         if self.is_failing(25):
             raise ConnectionRefusedError("the simulated schema registry is down")
         number = int(record.value or b"")
+        if (record.split, number) in self.oracle.damaged:
+            raise OSError("bad checksum")
         return f"wallet/{number // 2 % 2}", Deposit(record.split, number)
 
 
@@ -214,6 +220,11 @@ class SimulatedLog(LogSource):
     def __init__(self, broker: Broker) -> None:
         super().__init__("log", route=broker.route, batch=bool(broker.random.chance(1, 2)))
         self._broker = broker
+
+    def driver(self) -> LogDriver:
+        driver = LogDriver(self)
+        driver.outages.attempts = 3  # a run is shorter than five minutes
+        return driver
 
     async def connect(self, host: SourceHost) -> _Log:
         return _Log(self._broker, host)

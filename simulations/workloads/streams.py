@@ -24,7 +24,7 @@ from participant.sources import idle_readers
 from protocol.errors import SnapshotError
 from protocol.offline.reader import EpochReader
 from simulations.faults.operators.operator import REASON
-from simulations.oracles.delivery.sources import SourceOracle, remains_in
+from simulations.oracles.delivery.sources import SourceOracle, remains_in, unreadable_in
 from simulations.workloads.customers import Customers
 from simulations.workloads.stream_brokers import (
     BACKLOG_BYTES,
@@ -158,7 +158,9 @@ class Streams(Customers):
             super().on_dead_letter(process, letter)
 
     def _is_expected(self, letter: DeadLettered) -> bool:
-        """Expect only the remains of a batch whose records the broker has deleted, and their receipts."""
+        """Expect only damaged records, and the remains of a batch that has lost records, with their receipts."""
+        if letter.message.type == "source.unreadable":
+            return unreadable_in(letter.message.body) in self._oracle.damaged
         if letter.message.type == OUTPUT_TYPE:
             return tuple(msgspec.msgpack.decode(_receipt_in(letter))) in self._oracle.remains
         if letter.message.type == "source.remains":

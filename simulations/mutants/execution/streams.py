@@ -5,6 +5,8 @@ from __future__ import annotations
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Final
 
+from protocol import outages
+
 if TYPE_CHECKING:
     from simulations.world.patcher import Patcher
 
@@ -87,9 +89,11 @@ def _trusts_shifted_ids(patcher: Patcher) -> None:
 
 
 def _outage_blames_record(patcher: Patcher) -> None:
-    from cleancut.streams import routing
+    patcher.method(outages, "is_outage", lambda _: lambda _error: False)
 
-    patcher.method(routing, "is_outage", lambda _: lambda _error: False)
+
+def _damage_is_outage(patcher: Patcher) -> None:
+    patcher.method(outages, "_is_bare", lambda _: lambda _error: False)
 
 
 def _acknowledges_own_log(patcher: Patcher) -> None:
@@ -132,6 +136,7 @@ BUGS: Final = {
     "plan-by-first-record": ("a plan is lost when the broker deletes its first record", _plan_by_first_record),
     "shifted-ids-trusted": ("the remains of a batch emit under the ids of deleted records", _trusts_shifted_ids),
     "outage-blames-record": ("an outage inside `route` makes a dead letter", _outage_blames_record),
+    "bad-record-blocks": ("a bare `IOError` for one record stops its split for ever", _damage_is_outage),
     "acknowledged-on-own-disk": ("a queue's record is acknowledged before an epoch has it", _acknowledges_own_log),
     "stop-skips-acknowledging": ("a graceful stop leaves saved records unacknowledged", _leaves_unacknowledged),
     "old-filter-stays": ("a reader forgets the filters of its session", _forgets_filters),

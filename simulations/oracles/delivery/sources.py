@@ -33,6 +33,8 @@ class SourceOracle:
         self.missing = sorted(self._all)
         """The records that the newest epoch has not booked."""
         self.deleted: set[tuple[str, int]] = set()
+        self.damaged: set[tuple[str, int]] = set()
+        """Records that no route can read. Each must become a dead letter, and hold up no other."""
         self.filters: set[str] = set()
         """Those of the queue's session."""
         self._session_problem = ""
@@ -67,7 +69,7 @@ class SourceOracle:
                 numbers = [number for split, number in own if split == log and (log, number) not in self.remains]
                 if numbers != sorted(numbers):
                     raise Violation("I120", f"epoch {epoch}: {agent} has booked split {log} in the order {numbers}")
-        present = Counter([*booked, *_waiting_records(reader)])
+        present = Counter([*booked, *_waiting_records(reader, self.damaged)])
         for log in self._logs:
             position = states.get(f"source.log/{log}", {}).get("position")
             due = range(0 if position is None else position // 2 + 1)
@@ -76,20 +78,20 @@ class SourceOracle:
                 raise Violation("I120", f"epoch {epoch} has split {log} at {position}, with the records {numbers}")
         if repeated := [record for record, count in present.items() if count > 1]:
             raise Violation("I122", f"epoch {epoch} has the records {repeated} more than once")
-        self.missing = sorted(self._all.difference(booked, self.deleted))
+        self.missing = sorted(self._all.difference(booked, self.deleted, self.damaged.intersection(present)))
 
     def check_effects(self, receipts: Iterable[bytes]) -> None:
         """Check payments and outputs, once all records are booked."""
         emitted = Counter(tuple(msgspec.msgpack.decode(payload)) for payload in receipts)
-        for record in sorted(self._all):
+        for record in sorted(self._all - self.damaged):
             payments = len(self._payments.get(record, ()))
             allowed = {0, 1} if record in self.deleted else {1}
             if not allowed >= {payments, emitted[record]}:
                 raise Violation("I121", f"record {record} has {payments} payments and {emitted[record]} receipts")
 
 
-def _waiting_records(reader: EpochReader) -> Iterator[tuple[str, int]]:
-    """Yield the records that an epoch has in messages, and in the dead letters of batches that have lost some."""
+def _waiting_records(reader: EpochReader, damaged: set[tuple[str, int]]) -> Iterator[tuple[str, int]]:
+    """Yield the records that an epoch has in messages, and in the dead letters that are expected."""
     letters = (letter.message for agent in reader.agents() for letter in reader.dead_letters(agent))
     for message in chain(messages_in(reader), letters):
         if "Deposit" in message.type:
@@ -97,6 +99,14 @@ def _waiting_records(reader: EpochReader) -> Iterator[tuple[str, int]]:
             yield from ((item["split"], item["number"]) for item in body.get("items", [body]))
         elif message.type == "source.remains":
             yield from remains_in(message.body)
+        elif message.type == "source.unreadable" and unreadable_in(message.body) in damaged:
+            yield unreadable_in(message.body)
+
+
+def unreadable_in(body: bytes) -> tuple[str, int]:
+    """Return the record in the body of a `cleancut.streams.routing.Unreadable`."""
+    record = msgspec.msgpack.decode(body)["record"]
+    return record["split"], int(record["value"])
 
 
 def remains_in(body: bytes) -> list[tuple[str, int]]:

@@ -3,15 +3,18 @@
 import bz2
 import errno
 import gzip
+import sqlite3
+from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
 from urllib.error import HTTPError, URLError
 
 import pytest
 
-from cleancut.sinks import MemorySink
+from cleancut.sinks import MemorySink, SqlSink
 from cleancut.streams import MemorySource, Record
 from cleancut.testing import Cluster
+from protocol.outages import OutageJudge
 from tests.support.programs.stream_shop import PAID, Account, Deposit, ListQueue, route, splits_of
 from tests.support.waiting import until
 
@@ -50,6 +53,7 @@ def shop(source, tmp_path):
 
 OUTAGES = {
     "refused": lambda: throw(ConnectionRefusedError()),
+    "bare": lambda: throw(OSError("the registry is down")),
     "timeout": lambda: throw(TimeoutError()),
     "url": lambda: throw(URLError("no route")),
     "firewall": lambda: throw(PermissionError(errno.EPERM, "Operation not permitted")),
@@ -104,6 +108,95 @@ async def test_restore_during_an_outage_waits_too(kind, tmp_path):
         registry.problem = None
         await cluster.advance(3)
         assert (cluster["account/ann"].numbers, PAID, cluster.dead_letters) == ([0, 1, 2], [0, 1, 2], ())
+
+
+def numbered_source(kind, damaged):
+    """Six records, of which those in `damaged` raise."""
+
+    def check(record):
+        if int(record.value) in damaged:
+            raise OSError("bad checksum")
+        return record
+
+    records = [Record(None, b"%d" % number, position=number) for number in range(6)]
+    if kind == "token":
+        source = ListQueue(*records, route=route)
+        source.token_of = lambda record: str(check(record).position)
+        return source
+    if kind == "queue":
+        return ListQueue(*records, route=lambda record: route(check(record)))
+    return MemorySource("orders", range(6), route=lambda record: route(check(record)), batch=kind == "batch")
+
+
+@pytest.mark.parametrize("kind", ["log", "batch", "queue", "token"])
+async def test_records_with_a_bare_error_are_dead_letters_after_one_wait(kind, tmp_path):
+    damaged = {1, 2, 4}
+    async with shop(numbered_source(kind, damaged), tmp_path) as cluster:
+        await cluster.advance(310)
+        assert PAID == [0, 3, 5]
+        assert len(cluster.dead_letters) == 3
+        assert "bad checksum" in cluster.dead_letters[0].reason
+        damaged.clear()
+        await cluster.retry_dead_letters()
+        await cluster.advance(2)
+        assert PAID == [0, 3, 5, 1, 2, 4]
+
+
+async def test_a_long_outage_with_a_bare_error_loses_nothing(tmp_path):
+    damaged = set()
+    source = numbered_source("log", damaged)
+    async with shop(source, tmp_path) as cluster:
+        await cluster.advance(2)
+        damaged.update(range(7))  # now the route fails for the earlier records too
+        source.append(b"6")
+        await cluster.advance(620)
+        damaged.clear()
+        await cluster.advance(2)
+        assert PAID == [0, 1, 2, 3, 4, 5, 6]
+
+
+async def test_without_any_good_record_each_one_gets_the_whole_wait(tmp_path):
+    async with shop(numbered_source("log", {0, 1}), tmp_path) as cluster:
+        await cluster.advance(310)
+        assert not cluster.dead_letters
+        await cluster.advance(300)
+        assert PAID == [2, 3, 4, 5]
+
+
+@pytest.mark.parametrize(
+    ("problem", "waits"),
+    [
+        (lambda: throw(OSError("bad checksum"), KeyError("crc")), False),
+        (lambda: throw(OSError("no schema"), ConnectionResetError()), True),
+        (lambda: throw(OSError(errno.ENETUNREACH, "unreachable")), True),
+        (OUTAGES["url"], True),
+    ],
+)
+def test_only_the_wait_for_a_bare_error_is_limited(problem, waits):
+    with pytest.raises(OSError) as raised:  # noqa: PT011 - each has another text
+        problem()
+    assert OutageJudge(attempts=1).must_wait(raised.value, route, "record") == waits
+
+
+async def test_an_output_with_a_bare_error_does_not_block_its_sink(tmp_path):
+    def row(number):
+        if number == 1:
+            raise OSError("bad checksum")
+        return (number,)
+
+    path = tmp_path / "receipts.db"
+    with closing(sqlite3.connect(path)) as database:
+        database.execute("CREATE TABLE receipts (number)")
+        sink = SqlSink("receipts", lambda: sqlite3.connect(path), "INSERT INTO receipts VALUES (?)", row=row)
+        async with Cluster(hosts=[Account], sinks=[sink], strict=True) as cluster:
+            for number in range(3):
+                await cluster.send("account/ann", Deposit(number))
+            await cluster.wait_quiet()
+            await cluster.advance("4m")
+            assert not cluster.dead_letters
+            await cluster.advance("2m")
+            assert len(cluster.dead_letters) == 1
+        assert database.execute("SELECT number FROM receipts").fetchall() == [(0,), (2,)]
 
 
 class UnreachableSink(MemorySink):
