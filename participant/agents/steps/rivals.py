@@ -40,6 +40,14 @@ def _look(identity: Identity) -> tuple[bytes, bytes]:
     return identity.stable_digest, b"" if identity.data is None else identity.data.stable_digest
 
 
+def _may_be_reordered(recorded: Identity, call: Identity) -> bool:
+    """Whether the code or the data that decide the order of the calls have changed."""
+    if recorded.caller_situation:
+        return recorded.caller_situation != call.caller_situation
+    # Version 0.6.0 recorded only the wider digest, and version 0.5.0 neither.
+    return bool(recorded.situation) and recorded.situation != call.situation
+
+
 class Rivals:
     """The records that one run has given away without proof. Only calls with the same `name` compete."""
 
@@ -56,8 +64,7 @@ class Rivals:
         self._forgotten.discard(position)
         for clue in set(recorded.clues).difference(taker.clues):
             self._by_missing_clue[name, clue] = guess
-        has_changed = bool(recorded.situation) and recorded.situation != taker.situation
-        if taker.has_unknowns and has_changed:
+        if taker.has_unknowns and _may_be_reordered(recorded, taker):
             self._by_look[name, _look(taker)] = guess
 
     def forget(self, position: Position) -> None:

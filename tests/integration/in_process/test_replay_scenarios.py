@@ -5,6 +5,7 @@ Its ``records:`` are the calls of the first run. Each further section is a repla
 
     restart:     a crash
     deploy:      a crash, and new code
+    unrelated:   a crash, and an edit of a function that only shares its module with the steps
     revert:      a crash, and the code of the first run
     settle:      an operator's --did-not-happen
 
@@ -169,9 +170,10 @@ def stops_of(participant):
 @pytest.mark.parametrize(("kind", "sections", "source"), list(read_scenarios()))
 async def test_each_call_gets_its_verdict(tmp_path, monkeypatch, kind, sections, source):
     # A real deploy starts a new process, which computes its code version again.
-    monkeypatch.setattr(records, "code_version", lambda *_: world.version)
+    monkeypatch.setattr(records, "code_version", lambda _, module: world.version + world.edits * bool(module))
     (_, world.lines), *replays = sections
     world.count, world.version = 0, 1
+    world.edits = 0
     agent = f"{kind.removeprefix('strict ')}/main"
     durability = "turn" if source == "log" else "epoch"
     settings = {"local": str(tmp_path), "durability": durability, "strict": kind.startswith("strict")}
@@ -184,7 +186,9 @@ async def test_each_call_gets_its_verdict(tmp_path, monkeypatch, kind, sections,
             participant = cluster.participant_of(agent)
             epoch = await cluster.epoch() if source == "epoch" else None
             world.lines, world.results = lines, []
-            world.version = {"deploy": number, "revert": 1, "restart": world.version, "settle": world.version}[cause]
+            world.version = {"deploy": number, "revert": 1}.get(cause, world.version)
+            if cause == "unrelated":
+                world.edits += 100
             if cause == "settle":
                 await participant.settle(participant.parked[0].token, DidNotHappen())
             else:
