@@ -12,3 +12,8 @@ class TaskSelection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     prefix: str = ""
     tokens: list[str] | None = None
     dry_run: bool = False
+    confirm: bool = False
+    """Also retry workflows that have acted on their errors.
+
+    This is not the action ``retry-confirmed``, because a leader of version 0.6.0 would cancel the tasks for that.
+    """

@@ -521,12 +521,20 @@ class BlockingClient:
         prefix: str = "",
         tokens: Sequence[str] | None = None,
         dry_run: bool = False,
+        confirm: bool = False,
         timeout: float | None = 600,
     ) -> BulkResult:
         """See `Client.retry_tasks`."""
         return self._thread().run(
             self._client.retry_tasks(
-                labels=labels, state=state, kind=kind, prefix=prefix, tokens=tokens, dry_run=dry_run, timeout=timeout
+                confirm=confirm,
+                labels=labels,
+                state=state,
+                kind=kind,
+                prefix=prefix,
+                tokens=tokens,
+                dry_run=dry_run,
+                timeout=timeout,
             )
         )
 

@@ -436,11 +436,23 @@ class Client(UndoMethods):
         prefix: str = "",
         tokens: Sequence[str] | None = None,
         dry_run: bool = False,
+        confirm: bool = False,
         timeout: float | None = 600,
     ) -> BulkResult:
-        """Do `TaskHandle.retry_failed` for many tasks, which are selected as in `cancel_tasks`."""
+        """Do `TaskHandle.retry_failed` for many tasks, which are selected as in `cancel_tasks`.
+
+        Without `confirm`, it skips the workflows that have acted on their errors. `BulkResult.skipped` lists them.
+        """
         return await self._act_on_tasks(
-            "retry", timeout, labels=labels or {}, state=state, kind=kind, prefix=prefix, tokens=tokens, dry_run=dry_run
+            "retry",
+            timeout,
+            confirm=confirm,
+            labels=labels or {},
+            state=state,
+            kind=kind,
+            prefix=prefix,
+            tokens=tokens,
+            dry_run=dry_run,
         )
 
     async def _act_on_tasks(self, action: TaskAction, timeout: float | None, **selection: object) -> BulkResult:
@@ -452,8 +464,11 @@ class Client(UndoMethods):
         except TimeoutError:
             problem = f"{action}_tasks has not finished within {timeout} s, and may have reached some tasks"
             raise TimeoutError(f"{problem}. It is safe to repeat; `cleancut doctor` checks the cluster") from None
-        if result.unanswered:
-            log.warning("%s_tasks may be incomplete, so repeat it: %s", action, "; ".join(result.unanswered))
+        explained = set(result.skipped.values())
+        if missed := [reason for reason in result.unanswered if reason not in explained]:
+            log.warning("%s_tasks may be incomplete, so repeat it: %s", action, "; ".join(missed))
+        if result.skipped:
+            log.warning("retry_tasks needs confirm=True for %d of the tasks: see `skipped`", len(result.skipped))
         return result
 
     async def start(

@@ -76,7 +76,9 @@ class BulkResult(JsonStruct, kw_only=True):
     dry_run: bool = False
     """This is a preview, and nothing has changed."""
     unanswered: list[str] = []
-    """Why tasks may have been missed. If it is not empty, repeat the request."""
+    """Why tasks may have been missed. It includes the texts of `skipped`. For any other, repeat the request."""
+    skipped: dict[str, str] = {}
+    """The tasks whose retry needs ``confirm``, by token. Each text says what the workflow has done after its error."""
 
 
 class TaskRequest(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -128,6 +128,7 @@ class TaskRoutes:
             tokens: A list of tasks, instead of these filters. Required without ``labels``, ``state``, ``kind`` or
                 ``prefix``.
             dry_run: true: only report what would happen.
+            confirm: true: a retry includes the workflows that have [acted on their errors](docs/workflows.md#errors).
 
         Refusals:
             wrong-agent: The access token is limited to some agents.
@@ -143,7 +144,16 @@ class TaskRoutes:
         if not service.leads:
             return await service.forward.pass_on(request, seconds_max=BULK_TASKS_SECONDS)
         body = await read_object(
-            request, {"labels": dict, "state": str, "kind": str, "prefix": str, "tokens": list, "dry_run": bool}
+            request,
+            {
+                "labels": dict,
+                "state": str,
+                "kind": str,
+                "prefix": str,
+                "tokens": list,
+                "dry_run": bool,
+                "confirm": bool,
+            },
         )
         try:
             result = await service.driver.task_service().bulk.run(action, read_selection(body), caller_of(request))

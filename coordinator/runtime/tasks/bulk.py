@@ -61,8 +61,7 @@ class BulkActions:
         for start in range(0, len(tokens), TASKS_PER_PROBE_MAX):
             batch = tuple(tokens[start : start + TASKS_PER_PROBE_MAX])
             if action == "retry":
-                skipped = await self.retry(batch, by, result)
-                result.unanswered += skipped
+                await self.retry(batch, by, result, confirmed=selection.confirm)
                 continue
             answers = await probe(self._coordinator, ProbeTasks(tokens=batch))
             await self._cancel([token for token in batch if has_pending(answers, token)], by, result)
@@ -72,6 +71,7 @@ class BulkActions:
                 result.unanswered += answers.unanswered or [NO_MEMBERS]
         await self._cancel(await self._unfinished(quiet, result), by, result)
         result.tasks.sort()
+        result.unanswered += result.skipped.values()  # programs of version 0.6.0 look only there
         result.unanswered = list(dict.fromkeys(result.unanswered))
         return result
 
@@ -151,22 +151,16 @@ class BulkActions:
                 )
             await asyncio.sleep(_POLL_SECONDS)
 
-    async def retry(
-        self, tokens: tuple[str, ...], by: str, result: BulkResult, *, confirmed: bool = False
-    ) -> list[str]:
-        """Run the phases of a retry for tasks that fit into one probe, and add the outcome to `result`.
-
-        Returns:
-            An explanation for each task that was skipped because it needs a confirmation.
-        """
+    async def retry(self, tokens: tuple[str, ...], by: str, result: BulkResult, *, confirmed: bool = False) -> None:
+        """Run the phases of a retry for tasks that fit into one probe, and add the outcome to `result`."""
         answers = await probe(self._coordinator, ProbeTasks(tokens=tokens, retry=RetryPhase("list")))
         unconfirmed = {token: why for report in answers.reports for token, why in report.unconfirmed.items()}
         if unconfirmed and not confirmed:
             # The whole task waits: its other dead letters may be the very work that was compensated.
-            skipped = [_needs_confirmation(token, why) for token, why in unconfirmed.items()]
+            result.skipped |= {token: _needs_confirmation(token, why) for token, why in unconfirmed.items()}
             if others := tuple(token for token in tokens if token not in unconfirmed):
-                skipped += await self.retry(others, by, result)
-            return skipped
+                await self.retry(others, by, result)
+            return
         if not result.dry_run:
             requests = tuple(request for report in answers.reports for request in report.failed_requests)
             if requests or unconfirmed:
@@ -184,7 +178,6 @@ class BulkActions:
             result.unanswered.append("some agents have no host at the moment, and their messages were not retried")
         if not all(report.durable for report in answers.reports):
             result.unanswered.append("no epoch has the retry yet, so a crash would bring the dead letters back")
-        return []
 
 
 def _needs_confirmation(token: str, why: str) -> str:

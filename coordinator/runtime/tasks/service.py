@@ -272,8 +272,9 @@ class TaskService:
             raise Refused("task-cancelled", f"task {token!a} is cancelled; start it again with a new token")
         result = BulkResult()
         await self.bulk.wait_for_handovers()
-        if skipped := await self.bulk.retry((token,), by, result, confirmed=confirmed):
-            raise Refused("needs-confirmation", skipped[0])
+        await self.bulk.retry((token,), by, result, confirmed=confirmed)
+        if result.skipped:
+            raise Refused("needs-confirmation", result.skipped[token])
         status = self._status(await self._progress(token))
         status.retried = result.retried
         status.unanswered = list(dict.fromkeys((*status.unanswered, *result.unanswered)))

@@ -83,6 +83,19 @@ def act_on_many(session: Session, action: str, selection: dict[str, object], *, 
         say(f"retried {plural(result['retried'], 'message')} in {extent}")
     else:
         say(f"cancelled {extent}")
-    if result["unanswered"]:
-        problem = f"tasks may have been missed: {'; '.join(result['unanswered'])}"
+    _report_incomplete(session, result)
+
+
+def _report_incomplete(session: Session, result: dict[str, Any]) -> None:
+    skipped = result.get("skipped", {})  # a coordinator of version 0.6.0 lacks it
+    if not session.as_json:
+        for token, reason in sorted(skipped.items()):
+            say(f"skipped {token}: {reason}")
+    explained = set(skipped.values())
+    if missed := [reason for reason in result["unanswered"] if reason not in explained]:
+        problem = f"tasks may have been missed: {'; '.join(missed)}"
         raise Failure(Exit.FAILED, problem, "repeat the command", code="not-reached", shown=True)
+    if skipped:
+        problem = f"skipped {plural(len(skipped), 'task')} in which a workflow has acted on its error"
+        remedy = "if those actions were harmless, such as a notice, repeat the command with --confirm"
+        raise Failure(Exit.FAILED, problem, remedy, code="needs-confirmation", shown=True)

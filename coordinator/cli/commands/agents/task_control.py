@@ -118,7 +118,7 @@ def cancel(session: Session, *, token: str | None, **options: object) -> None:
 
 @click.command()
 @click.argument("token", required=False, callback=_not_empty)
-@click.option("--confirm", is_flag=True, help="Retry a workflow although it has acted on its error. Needs a TOKEN.")
+@click.option("--confirm", is_flag=True, help="Retry a workflow although it has acted on its error.")
 @bulk_options
 @pass_session
 def retry(session: Session, *, token: str | None, confirm: bool, **options: object) -> None:
@@ -126,19 +126,17 @@ def retry(session: Session, *, token: str | None, confirm: bool, **options: obje
 
     With filters instead of a TOKEN, retry every task that matches all of them.
     """
-    if confirm and token is None:
-        raise click.UsageError("--confirm needs a TOKEN: check each workflow by itself")
-    _act(session, "retry", token, options, {"confirm": "true"} if confirm else None)
+    _act(session, "retry", token, options, confirm=confirm)
 
 
-def _act(
-    session: Session, action: str, token: str | None, options: dict[str, Any], query: dict[str, object] | None = None
-) -> None:
+def _act(session: Session, action: str, token: str | None, options: dict[str, Any], *, confirm: bool = False) -> None:
     if (selection := selection_of(token, options)) is not None:
+        if confirm:
+            selection["confirm"] = True
         act_on_many(session, action, selection, dry_run=options["dry_run"], yes=options["yes"])
         return
     assert token is not None, "there is no filter"
-    document = _post(session, token, action, query)
+    document = _post(session, token, action, {"confirm": "true"} if confirm else None)
     if action == "retry" and not session.as_json:
         say(f"retried {plural(document['retried'], 'message')}")
     _print(session, document)
