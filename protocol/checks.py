@@ -73,6 +73,15 @@ IDEMPOTENT_EFFECT: Final = Check(
     otherwise="The step counts as a read, and the log warns.",
     level=2,
 )
+UNDONE_FIRST: Final = Check(
+    "undone-first",
+    Action.SAVES,
+    finds="After a rollback, new input wants a side effect before [the undone ones](failures.md#after-a-rollback) "
+    "are replayed, or any turn does before an undone call is.",
+    remedy="None is needed: it waits for them, for 10 s at most.",
+    otherwise="It continues. A side effect that is not reached again raises an alert.",
+    level=2,
+)
 REFUSED_OUTPUT: Final = Check(
     "refused-output",
     Action.SAVES,

@@ -85,7 +85,6 @@ TYPES: Final = {
     "str": "text",
     "bytes": "bytes",
     "bool": "true or false",
-    "bool | int": "true, false or a level",
     "float": "number",
     "int": "number",
     "HttpTlsConfig": "table",

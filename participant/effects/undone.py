@@ -455,6 +455,18 @@ class UndoneEffects:
         """The entries from earlier runs of a turn that no run has reached since."""
         return list(self._unreached.get(message_id, {}).values())
 
+    def is_unassigned(self, entry: Entry) -> bool:
+        """Whether an undone entry is still waiting for a call."""
+        return entry.token in self._unassigned.by_id
+
+    def was_given(self, step_id: str) -> bool:
+        """Whether a step continues under an id that another position has had."""
+        return step_id in self._reassigned
+
+    def may_run_again(self, message_id: bytes) -> bool:
+        """Whether a turn has entries from an earlier run, and has not ended since."""
+        return bool(self._unreached.get(message_id)) and message_id not in self._unassigned.ended_turns
+
     def open_questions(self) -> list[Entry]:
         """Unanswered questions without a key, whose turns were not undone."""
         begun = (entry for entries in self._unreached.values() for entry in entries.values())

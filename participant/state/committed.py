@@ -33,6 +33,9 @@ class CommittedState:
 
     def __init__(self, state: AgentState, reader: str, *, lasting: bool) -> None:
         self._reader = reader
+        self.mistakes = state.mistakes
+        self.was_read = False
+        """Fields set this through their cells, so a read-only handler does not set that of a running turn."""
         self._copies: list[tuple[Any, Any, Any]] = []
         """(Cell, committed form, decoded copy) for each mutable value that was read."""
         self._watches_opaque = checks.CHANGE_IN_READ in state.mistakes.enabled
@@ -107,10 +110,8 @@ def _is_unchanged(cell: Any, stored: object, value: object) -> bool:  # noqa: AN
 
 class _ValueView:
     def __init__(self, state: CommittedState, cell: PlainCell | ObjectCell) -> None:
-        self._state = state
+        self.state = state
         self._cell = cell
-        self.state = cell.state
-        """The agent's own state, as a field finds it in any cell."""
         self._stored = cell.committed if isinstance(cell, PlainCell) else cell.stored
         self._value: object = MISSING
 
@@ -119,22 +120,22 @@ class _ValueView:
         if isinstance(self._cell, PlainCell) or self._stored is MISSING:
             return self._stored
         if self._value is MISSING:
-            self._value = self._state.load(self._cell, self._stored)
+            self._value = self.state.load(self._cell, self._stored)
         return self._value
 
     def set(self, _value: object) -> NoReturn:
-        self._state.refuse(self._cell.name)
+        self.state.refuse(self._cell.name)
 
 
 class _KeyedView(MutableMapping[Any, Any]):
     def __init__(self, state: CommittedState, cell: KeyedState[Any, Any], *, lasting: bool) -> None:
-        self._state = state
+        self.state = state
         self._cell = cell
         self._data = dict(cell.data) if lasting else cell.data
 
     def __getitem__(self, key: object) -> object:
         stored = self._data[key]
-        return stored if self._cell.form is None else self._state.load(self._cell, stored)
+        return stored if self._cell.form is None else self.state.load(self._cell, stored)
 
     def __contains__(self, key: object) -> bool:
         return key in self._data
@@ -146,10 +147,10 @@ class _KeyedView(MutableMapping[Any, Any]):
         return len(self._data)
 
     def __setitem__(self, key: object, value: object) -> NoReturn:
-        self._state.refuse(self._cell.name)
+        self.state.refuse(self._cell.name)
 
     def __delitem__(self, key: object) -> NoReturn:
-        self._state.refuse(self._cell.name)
+        self.state.refuse(self._cell.name)
 
     def scan(self, prefix: str | bytes | tuple[Any, ...]) -> Iterator[tuple[Any, Any]]:
         self._cell.check_prefix(prefix)

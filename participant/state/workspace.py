@@ -120,6 +120,8 @@ class WorkspaceField(Field[str]):
         if agent is None:
             return self
         state = agent._cc_state  # noqa: SLF001 - the agent's state is ours
+        if (cell := agent._cc_cells.get(self.name)) is not None:  # noqa: SLF001 - as above
+            cell.state.was_read = True
         # During a read-only handler, the agent may have gone to sleep and lost its cells.
         return Workspace(state.cells.get(self.name) or WorkspaceCell(self, state))
 

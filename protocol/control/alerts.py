@@ -71,6 +71,12 @@ PROGRAM_MISTAKE: Final = "program-mistake"
 """A participant with ``strict=True`` has found a mistake outside any turn."""
 HELD_MESSAGE: Final = "held-message"
 """An agent's next message needs another version of the application."""
+HELD_AGENT: Final = "held-agent"
+"""A half-done turn keeps failing, and all other messages of its agent wait."""
+STEP_IN_DOUBT: Final = "step-in-doubt"
+"""A step may or may not have happened, and no turn is parked on it."""
+UNDONE_EFFECTS: Final = "undone-effects"
+"""A recent rollback undid turns whose side effects no turn has reached again."""
 RETRYING: Final = "retrying"
 """Messages have failed, and wait for their next attempt."""
 SUSPENDED: Final = "suspended"
@@ -96,7 +102,9 @@ KINDS: Final = (
     MISSING_CODE,
     CANNOT_WAKE,
     STOPPED,
+    HELD_AGENT,
     DEAD_LETTERS,
+    STEP_IN_DOUBT,
     OUTPUT_IN_DOUBT,
     RECORDS_GONE,
     RECORDS_AT_RISK,
@@ -105,6 +113,7 @@ KINDS: Final = (
     GAP,
     LOST_INPUT,
     UNDONE_CALLS,
+    UNDONE_EFFECTS,
     DEADLOCK,
     SUSPENDED,
     MISSING_AGENT,

@@ -18,6 +18,7 @@ from protocol.control.alerts import (
     DISK_FULL,
     FAILED_START,
     GAP,
+    HELD_AGENT,
     HELD_MESSAGE,
     INCOMPLETE_HISTORY,
     KINDS,
@@ -37,10 +38,12 @@ from protocol.control.alerts import (
     SAVEPOINT_INPUT,
     SINK_FAILING,
     SOURCE_UNAVAILABLE,
+    STEP_IN_DOUBT,
     STOPPED,
     SUSPENDED,
     UNDERREPLICATED_JOURNAL,
     UNDONE_CALLS,
+    UNDONE_EFFECTS,
     UNREACHABLE_PEER,
     UNSAVED_FILES,
     Alert,
@@ -233,6 +236,24 @@ _TEXTS: Final = {
         "no agent's state is harmed; make history/ in the store writable before you restart {participant}. "
         "After a loss this alert ends in a day, or with that restart",
     ),
+    HELD_AGENT: AlertText(
+        "agent is held by a half-done turn",
+        "agents are held by a half-done turn",
+        "its other messages wait until a retry succeeds, so fix the cause; `cleancut agent cancel {agent}` gives the "
+        "turn up. If its messages are independent of each other, declare `failure = Retry(overtake=True)`",
+    ),
+    STEP_IN_DOUBT: AlertText(
+        "step in doubt that no turn waits for",
+        "steps in doubt that no turn waits for",
+        "check whether it took effect, and record that with `cleancut steps settle {name}`; "
+        "`cleancut steps list --in-doubt` shows all. Declare a step that only reads as `repeatable=True`",
+    ),
+    UNDONE_EFFECTS: AlertText(
+        "side effect is missing from its agent's state",
+        "side effects are missing from their agents' state",
+        "a rollback undid its turn, and no turn has reached it again; see `cleancut steps list --agent {agent}`, and "
+        "correct the state or reverse the effect. This alert ends an hour after the rollback",
+    ),
     RETRYING: AlertText(
         "message waits for a retry",
         "messages wait for a retry",
@@ -277,10 +298,10 @@ def alert(participant: str, reported: Alert) -> dict[str, Any]:
         agent=shlex.quote(reported.agent),
         peer=reported.peer,
         gap=shlex.quote(reported.gap),
-        name=shlex.quote(reported.detail.partition(" ")[0]),  # of a rule or a limit
+        name=shlex.quote(reported.detail.partition(" ")[0]),  # of a rule, a limit or a step
     )
     return {
-        # disk-full, database-away, blocked-loop, unreachable-peer, not-joined, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, dead-letters, output-in-doubt, records-gone, records-at-risk, source-unavailable, sink-failing, gap, lost-input, undone-calls, deadlock, suspended, missing-agent, held-message, paused-limit, max-steps, program-mistake, unsaved-files, incomplete-history, savepoint-input, async-standby, few-replicas or retrying  # noqa: E501, RUF100 - the docs generator reads one line
+        # disk-full, database-away, blocked-loop, unreachable-peer, not-joined, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, held-agent, dead-letters, step-in-doubt, output-in-doubt, records-gone, records-at-risk, source-unavailable, sink-failing, gap, lost-input, undone-calls, undone-effects, deadlock, suspended, missing-agent, held-message, paused-limit, max-steps, program-mistake, unsaved-files, incomplete-history, savepoint-input, async-standby, few-replicas or retrying  # noqa: E501, RUF100 - the docs generator reads one line
         "kind": reported.kind,
         "participant": participant,  # the reporting participant
         "agent": reported.agent or None,  # the affected agent, if any

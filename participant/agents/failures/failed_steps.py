@@ -48,7 +48,7 @@ def reset_failed_steps(
     journal: dict[Position, FinishedStep], error: BaseException, final: Container[Position] = ()
 ) -> None:
     """Prepare the journal of a message for a retry, after its last attempt has raised. `final` failures stay."""
-    if not _comes_from_step(error, _DEPTH_MAX):
+    if not is_recorded_failure(error):
         return
     for step in reversed(
         [step for step in journal.values() if not step.kind.startswith((ROUND, CALL, REPLAY_HISTORY, *EXCHANGES))]
@@ -65,6 +65,11 @@ def blocks_startup(known: FinishedStep, call: StepCall) -> bool:
     if call.idempotent and not call.wants_token and not call.key:
         return failed or diverged  # it does not deduplicate by step id, so a new id is safe
     return failed and diverged and not known.reason.startswith(DONE_BUT)
+
+
+def is_recorded_failure(error: BaseException) -> bool:
+    """Whether an error comes from a failed step or an expired question, which each automatic retry would replay."""
+    return _comes_from_step(error, _DEPTH_MAX)
 
 
 def _comes_from_step(error: BaseException | None, depth: int) -> bool:

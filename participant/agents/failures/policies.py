@@ -13,9 +13,11 @@ import msgspec
 from blake3 import blake3
 
 from participant.agents.failures.retry_after import retry_after_ns
+from protocol.control.alerts import one_line
 from protocol.envelope import Envelope
 from protocol.epochs.journal import FinishedStep
 from protocol.errors import NoHost, OutboxFull, SnapshotError, describe
+from protocol.limits import REASON_CHARS_MAX
 from protocol.plain import Plain
 
 NS_PER_SECOND: Final = 1_000_000_000
@@ -72,13 +74,19 @@ class Retry(Plain, frozen=True, kw_only=True):
     """What happens when all attempts have failed."""
     order: Literal["agent", "sender"] = "agent"
     """Which later messages wait meanwhile. ``agent``: all that are for this agent. ``sender``: only those of the same
-    sender. With both, a timer that fails delays no other timer."""
+    sender. With both, a timer that fails delays no other timer. But a turn that has used the state and may have had a
+    side effect is *half done*, and all messages wait for it."""
+    overtake: bool = False
+    """Other senders' messages may run before a half-done turn is retried, on a state that lacks its changes. This
+    implies ``order="sender"``. It suits an agent whose messages are independent, such as a sender of webhooks."""
 
     def __post_init__(self) -> None:
         if not 1 <= self.attempts <= ATTEMPTS_MAX:
             raise ValueError(f"Retry: attempts= must be 1 to {ATTEMPTS_MAX}, got {self.attempts}")
         if self.order not in {"agent", "sender"}:
             raise ValueError(f"Retry: order= must be 'agent' or 'sender', got {self.order!r}")
+        if type(self.overtake) is not bool:
+            raise ValueError(f"Retry: overtake= must be True or False, got {self.overtake!r}")
 
 
 DEFAULT_RETRY: Final = Retry(attempts=20, backoff=Backoff(maximum=60.0, jitter=DEFAULT_JITTER), order="sender")
@@ -94,10 +102,10 @@ RESOLVER_BACKOFF: Final = Backoff(maximum=60.0, jitter=DEFAULT_JITTER)
 
 def until_it_succeeds(policy: FailurePolicy, attempt: int) -> Retry:
     """The policy for ``on_start``, ``on_restored`` and migrations. Skipping one would leave the agent uninitialized."""
-    return policy if isinstance(policy, Retry) and attempt < policy.attempts else _ENDLESS
+    return policy if isinstance(policy, Retry) and attempt < policy.attempts else ENDLESS
 
 
-_ENDLESS: Final = Retry(attempts=ATTEMPTS_MAX, backoff=DEFAULT_RETRY.backoff, then=Stop())
+ENDLESS: Final = Retry(attempts=ATTEMPTS_MAX, backoff=DEFAULT_RETRY.backoff, then=Stop())
 
 
 class RetryAfter(Plain, frozen=True, kw_only=True):
@@ -157,6 +165,11 @@ class Stopped(Plain, frozen=True, kw_only=True):
 
 
 FailureOutcome: TypeAlias = RetryAfter | DeadLettered | Stopped
+
+
+def with_note(reason: str, note: str) -> str:
+    """Append what an operator must know besides the error, if anything. Views cut a long reason, but not the note."""
+    return f"{one_line(reason, REASON_CHARS_MAX // 2).rstrip('.')}. {note}" if note else reason
 
 
 def _reason(error: BaseException) -> str:

@@ -8,11 +8,13 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Final
 
+from participant.agents.failures.half_done import describe_hold
 from participant.agents.messaging.message_types import RESERVED_PREFIX
 from protocol.control.alerts import (
     DATABASE_UNAVAILABLE,
     DISK_FULL,
     FAILED_START,
+    HELD_AGENT,
     MISSING_AGENT,
     MISSING_CODE,
     PROGRAM_MISTAKE,
@@ -34,6 +36,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.participant")
 
+_LONG_HOLD_ATTEMPTS: Final = 10
+"""With the default backoff, this attempt comes after about 45 s."""
 _MANY_AGENTS: Final = 1_000
 _REUSE_FACTOR: Final = 20
 """With many agents, alerts are cached for this multiple of the collection time (0.1 s for 20,000 failing agents)."""
@@ -132,7 +136,7 @@ def retry_alerts(hosts: Sequence[AgentHost]) -> Iterator[Alert]:
     for host in hosts:
         if host.parked is not None or host.lacks_code or not (host.wait_until or host.retries or host.mailbox):
             continue
-        failed = [(retry.message, retry.reason) for retry in host.retrying()]
+        failed = [(retry.message, retry.reason) for retry in host.retrying() if retry.message.attempts]
         # Keep the alert up while the next attempt runs, which can take a full timeout. The exception is an attempt that
         # waits for a person's answer: that can take days, and is listed with the questions.
         head = host.mailbox[0][0] if host.mailbox else None
@@ -148,5 +152,8 @@ def retry_alerts(hosts: Sequence[AgentHost]) -> Iterator[Alert]:
             hook = "its migration" if host.migrating else f"on_{message.type.removeprefix(RESERVED_PREFIX)}"
             yield Alert(kind=FAILED_START, agent=host.id, detail=f"{hook} {failure}")
         else:
-            detail = f"{message.type} from {message.source} {failure}"
+            hold = describe_hold(host)
+            detail = hold or f"{message.type} from {message.source} {failure}"
             yield Alert(kind=RETRYING, agent=host.id, count=len(failed), detail=detail)
+            if hold and head is not None and head.attempts >= _LONG_HOLD_ATTEMPTS:
+                yield Alert(kind=HELD_AGENT, agent=host.id, detail=hold)

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from participant.agents.calls.answers import FORGOTTEN, failure_message
+from participant.agents.failures.half_done import describe_hold
 from participant.logs.inputs import came_with_token, token_hash, token_message_id
 from participant.machine.events import EpochWanted
 from participant.runtime.api.ingress.reply_json import document_of
@@ -252,6 +253,8 @@ class Replies(Part):
             return ""
         if host.stopped and host.stop_cause is not None:
             return f"the agent has stopped after {host.stop_cause.reason}"
+        if hold := describe_hold(host):
+            return hold
         ahead = (retry for retry in host.retrying() if host.wait_until or retry.message.source == OUTSIDE)
         return next((f"an earlier {retry.message.type} has failed with {retry.reason}" for retry in ahead), "")
 

@@ -213,6 +213,7 @@ class StepCaller:
         if answer.entry.ended:
             self.counts["steps_replayed"] += 1
             return answer
+        step.may_have_acted = True
         if call.course is not None:
             merge_claim(call.course, answer.entry)
         # Decide here, so that the step gets an outcome even if its turn has stopped waiting.
@@ -460,6 +461,7 @@ class StepCaller:
                     permit.release()
                 if self._lease is not None:
                     self._lease.calls -= 1
+            step.may_have_acted |= doubtful
             is_last = attempt >= call.retry.attempts or step.elsewhere or is_repairable(failure)
             # After `NotDone` the next attempt has the same claim.
             how = IN_DOUBT if doubtful and not call.repeatable else RAN

@@ -17,6 +17,7 @@ import msgspec
 
 from participant.agents.context import Context
 from participant.agents.failures.failed_steps import next_round, round_of
+from participant.agents.failures.side_effects import is_side_effect
 from participant.agents.hosting.host import AgentHost
 from participant.agents.hosting.running import refuse_lost_change
 from participant.agents.steps.binding import binding_error
@@ -84,6 +85,7 @@ if TYPE_CHECKING:
     from participant.runtime.execution.steps.running import Runner, RunningSteps
     from participant.runtime.execution.steps.thread_slots import Slot
     from participant.runtime.execution.steps.token_lookup import TokenLookup
+    from participant.runtime.execution.steps.undone_watch import UndoneWatch
     from protocol.epochs.journal import FinishedStep, Position
     from protocol.ids import ClusterIdentity
     from protocol.undo.records import Effect  # noqa: TC004 - `_CallState` is never decoded, and few programs use undo
@@ -124,7 +126,9 @@ class Dispatcher:
         questions: Questions,
         cluster: Callable[[], ClusterIdentity],
         expired_keys: ExpiredKeys,
+        undone: UndoneWatch,
     ) -> None:
+        self.undone = undone
         self._expired_keys = expired_keys
         self._runner = runner
         self._ledger = ledger
@@ -445,6 +449,8 @@ class Dispatcher:
         calls = state.calls
         run = state.run
         call = state.call
+        if state.host.undone_effects is not None and _is_first_execution(state, do):
+            self.undone.before_new_effect(context)
         if run.records.exist and do.token in self._running.by_token:
             # The turn may end during the waits below. Its history must still count the execution in progress.
             call.course = self._running.by_token[do.token].call.course
@@ -506,6 +512,8 @@ class Dispatcher:
                     state.facts = state.facts or self._new_facts(state)
                     return
             step, ended = self._begin_or_join(state, call, do, existing, slot, permit)
+            started = (run.top.calls if context.within else calls).started
+            started[call.position] = call.traits
             if call.bound_values is not None:
                 call.bound_values.step_starts()
             try:
@@ -526,7 +534,12 @@ class Dispatcher:
                 and not (self._ledger.closed or context.closed)
             ):
                 return  # it had nested steps, and was cancelled with the run that started it
-            known = step.task.result()
+            try:
+                known = step.task.result()
+            except Exception:
+                if not step.may_have_acted:
+                    started.pop(call.position, None)
+                raise
         if known.entry.closed_after >= 0:
             self._check_key_reuse(state, known.entry)
         state.claimed = known
@@ -808,6 +821,15 @@ class Dispatcher:
         if step.unwanted and not (context.closed and run_of(context).ended_uncommitted):
             self._running.stop(step)
         step.unwanted = False
+
+
+def _is_first_execution(state: _CallState, do: Do) -> bool:
+    """Whether a step is a side effect that no turn has claimed before."""
+    call = state.call
+    if not isinstance(call, StepCall) or not is_side_effect(call.traits, call.key, state.context.enabled_checks):
+        return False
+    undone = state.host.undone_effects
+    return not state.run.records.was_started(call.position) and undone is not None and not undone.was_given(do.token)
 
 
 def _is_own_outcome(entry: Entry, call: Call) -> bool:

@@ -41,6 +41,7 @@ from participant.runtime.execution.replay.pending import PendingResult
 from participant.runtime.execution.replay.run import is_busy, run_of
 from participant.runtime.execution.steps.attempts import StepCaller
 from participant.runtime.execution.steps.dispatch import Dispatcher
+from participant.runtime.execution.steps.doubt_watch import DoubtWatch
 from participant.runtime.execution.steps.expired_keys import ExpiredKeys
 from participant.runtime.execution.steps.gate import StepGate
 from participant.runtime.execution.steps.history_pages import HistoryPages
@@ -50,6 +51,7 @@ from participant.runtime.execution.steps.questions import Questions
 from participant.runtime.execution.steps.running import RunningSteps
 from participant.runtime.execution.steps.step_slots import StepSlots
 from participant.runtime.execution.steps.token_lookup import TokenLookup
+from participant.runtime.execution.steps.undone_watch import UndoneWatch
 from participant.runtime.execution.transactions.registry import TABLES, erase_records, expire_records
 from participant.state.encoding.untyped_enums import enum_values
 from protocol import checks
@@ -86,6 +88,7 @@ if TYPE_CHECKING:
     from participant.runtime.shared.lease import LeaseManager
     from participant.runtime.shared.user_code.hooks import Hooks
     from participant.state.encoding.schema import Schema
+    from protocol.control.alerts import Alert
     from protocol.epochs.journal import Position
     from protocol.epochs.sleeping_turns import SleepingTurn
     from protocol.ids import ClusterIdentity
@@ -178,6 +181,8 @@ class StepRunner(Part):
         self.times = self._caller.times
         self.questions = Questions(self._ledger, hosts, clock, self, listener.question_asked)
         self.histories = HistoryPages(self._ledger, self.tokens, cluster, self.spawn, self.gate.flows)
+        self.undone = UndoneWatch(self._ledger, hosts, self.enabled_checks)
+        self.doubts = DoubtWatch(self._ledger, hosts, self._is_interrupted, self.spawn)
         self.dispatcher = Dispatcher(
             self,
             self._ledger,
@@ -188,6 +193,7 @@ class StepRunner(Part):
             self.questions,
             cluster,
             ExpiredKeys(keep_tokens),
+            self.undone,
         )
         self._poller: asyncio.Task[None] | None = None
         self._settled_early: set[str] = set()
@@ -259,6 +265,8 @@ class StepRunner(Part):
                     self._running.stop(step)
         self.histories.turn_over(context)
         run = context.run
+        if calls.started and not calls.started.keys() <= context.host.journals.get(context.turn_id, {}).keys():
+            self.doubts.check_soon()
         if done and run is not None and not calls.failed:
             run.unreached.warn()
         if calls.parking is not None and not done and context.host.may_have_slept:
@@ -374,6 +382,8 @@ class StepRunner(Part):
             base = min(base, self._unreported_rollback[0])
         self._unreported_rollback = base, self._fence().incarnation
         self._lost_from = base
+        self.undone.reset()
+        self.doubts.check_soon()
         self._rollbacks_reported.clear()
         if ancestry is None or not self.extras.has_places:
             self.spawn(self._reopen())
@@ -382,7 +392,9 @@ class StepRunner(Part):
             history = RecoveryHistory(ancestry)
             if self.logged is not None:
                 history = RecoveryHistory(ancestry, fence.participant, fence.session, base, self.logged, line)
-            self.tokens.loading = self._start_task(self._load_undone(history, self.tokens.rolled_back(shards)))
+            undone = self.tokens.rolled_back(shards)
+            rolled_back_to = base if self.logged is None else None
+            self.tokens.loading = self._start_task(self._load_undone(history, undone, rolled_back_to))
             self.questions.add_check(self.tokens.loading)
         self.questions.check(self._hosts)
 
@@ -391,6 +403,7 @@ class StepRunner(Part):
     ) -> None:
         """Load the undone steps of agents that were handed over. They may still have turns to repeat after a crash."""
         self.questions.check(hosts)
+        self.doubts.check_soon()
         if not self.extras.has_places or (ancestry.incarnation == 1 and not logged):
             return
         history = RecoveryHistory(ancestry, self._fence().participant if logged else "")
@@ -553,6 +566,13 @@ class StepRunner(Part):
         turn = self.questions.sleeping.of(entry.agent)
         return turn is not None and entry.token in turn.steps
 
+    def _is_interrupted(self, entry: Entry) -> bool:
+        is_here = self.questions.sleeping.is_here(entry.agent)
+        return is_here and entry.token not in self.running and not self.needs_no_end(entry)
+
+    def alerts(self) -> list[Alert]:
+        return [*self.gate.step_slots.alerts(), *self.undone.alerts(), *self.doubts.alerts()]
+
     async def in_doubt(self, agents: Collection[str]) -> tuple[DoubtfulStep, ...]:
         return tuple(
             DoubtfulStep(step=entry.name, ordinal=entry.ordinal, token=entry.token, shown=entry.shown)
@@ -614,6 +634,7 @@ class StepRunner(Part):
             self._running.detach(step)
         if any(host.id == settled.entry.agent and host.turn is not None for host in self._hosts):
             self._settled_early.add(token)
+        self.doubts.settled(token)
         return settled
 
     async def accept(self, token: str, intent: bytes) -> Known:
@@ -708,13 +729,14 @@ class StepRunner(Part):
             self._unreported_rollback = None
             self._rollbacks_reported.set()
 
-    async def _load_undone(self, history: RecoveryHistory, undone: PendingLoad) -> None:
+    async def _load_undone(self, history: RecoveryHistory, undone: PendingLoad, base: int | None = None) -> None:
         await self._reopen()
         # Steps of undone turns keep running. Wait for their claims, or the read below would miss them.
         await self._caller.wait_claimed()
         if history.ancestry.left_out:
             await self.questions.withdraw_left_out(history)
         entries = await self.tokens.load(history, undone)
+        self.undone.learn(self.tokens.loaded_for(undone), entries, history, base)
         self.questions.interrupted.learn(entries, self.questions.sleeping.is_here)
         for host in undone.hosts:
             self.questions.withdraw_orphans(host)

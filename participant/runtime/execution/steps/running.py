@@ -61,6 +61,7 @@ class RunningStep:
         "elsewhere",
         "has_started",
         "late",
+        "may_have_acted",
         "next_attempt",
         "pausing",
         "permit",
@@ -96,6 +97,8 @@ class RunningStep:
         """Resolving this future ends that wait early."""
         self.elsewhere = False
         """Its agent has moved to another participant, so its function is not called here again."""
+        self.may_have_acted = False
+        """An attempt has ended without showing whether it took effect."""
         self.late = False
         """Whether an attempt of its turn has timed out, which suggests that the step is hanging."""
         self.unwanted = False

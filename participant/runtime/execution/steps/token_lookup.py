@@ -98,6 +98,11 @@ class TokenLookup:
         hosts = (host.id for host in self._hosts if host.undone_effects is not None and not host.undone_effects.empty)
         return {*hosts, *(agent for agent, effects in self._absent.items() if not effects.empty)}
 
+    def loaded_for(self, undone: PendingLoad) -> dict[str, UndoneEffects]:
+        """Return by agent what `load` has filled."""
+        absent = {agent: effects for agent, effects in self._absent.items() if agent in undone.shards}
+        return absent | {str(host.id): effects for host, effects in undone.hosts.items()}
+
     def may_have_undone(self, agent: str) -> bool:
         """Whether a crash or rollback may have undone steps of an agent that is not in memory."""
         return agent in self._absent or self._partial is not None or bool(self._expected)

@@ -681,7 +681,7 @@ class TurnLog(Part):
         self._logger.writer.add(DiscardedRecord(agent, messages))
 
     def overtaking(self, message: Envelope) -> None:
-        """Log that a message runs ahead of paused ones."""
+        """Log that a message runs ahead of others that the log has before it."""
         self._logger.writer.add(OvertakingRecord(message.target, message.turn_id))
 
     async def left(self) -> None:

@@ -138,6 +138,7 @@ class TurnScheduler(Part):
             environment,
             streams=streams,
             send=self._batch.send_now,
+            reschedule=lambda host: self.reschedule(host.id),
             may_send=self.blocker.runs_here,
             commit=self._commits.commit,
             in_handler=self._handlers.in_handler,
@@ -165,6 +166,7 @@ class TurnScheduler(Part):
             cancelling=self._cancelling,
             listener=listener,
             errors=self._errors,
+            steps=steps,
             on_error=on_error,
             unblock_when_loaded=self.blocker.block_until_loaded,
         )
@@ -650,7 +652,7 @@ class TurnScheduler(Part):
         return host in self._threads.abandoned
 
     def alerts(self) -> list[Alert]:
-        return self.calls.alerts() + ([] if self._steps is None else self._steps.gate.step_slots.alerts())
+        return self.calls.alerts()
 
     def statistics(self) -> dict[str, int]:
         return {

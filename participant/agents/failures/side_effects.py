@@ -1,0 +1,111 @@
+"""Lists what a turn that has not committed may have done outside its agent, in any of its attempts. No I/O.
+
+A side effect is a step, a transaction, or a call that is not a read. No single record has them all:
+    * The journal has the finished steps and the calls, but a crash loses its steps.
+    * The effect ledger has the steps from before a crash, until a replay reaches them.
+    * The running attempt knows which steps it has started and not finished.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+
+from participant.agents.replay.history import calls_in, decode_traits
+from participant.effects.entries import Kind, State, plain_name, took_effect
+from protocol import checks
+from protocol.calls import CALL, CANCELLED, decode_note
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from participant.agents.hosting.host import AgentHost
+    from participant.agents.replay.history import Traits
+    from participant.effects.entries import Entry
+    from protocol.epochs.journal import FinishedStep, Position
+
+_NAMED_MAX: Final = 5
+
+
+class Effect(NamedTuple):
+    """One side effect of a turn."""
+
+    name: str
+    is_finished: bool
+    """False: it may or may not have happened."""
+
+
+Effects: TypeAlias = "dict[Position, Effect]"
+
+
+def is_side_effect(traits: Traits | None, key: bytes, enabled: frozenset[checks.Check]) -> bool:
+    """Whether a step changes something, by what its call declares. The oldest releases recorded no traits."""
+    if traits is None:
+        return True
+    if traits.repeatable:
+        return False
+    # Released programs mark their reads as idempotent. A token or a key shows that a step is more than that.
+    may_be_read = traits.harmless and not key
+    return not may_be_read or checks.IDEMPOTENT_EFFECT in enabled
+
+
+def has_acted(entry: Entry, enabled: frozenset[checks.Check]) -> bool:
+    """Whether a ledger entry is a side effect that may have happened."""
+    if entry.kind is not Kind.STEP or not (entry.state is State.CLAIMED or took_effect(entry)):
+        return False
+    return is_side_effect(decode_traits(entry.traits) if entry.traits else None, entry.key, enabled)
+
+
+def side_effects(host: AgentHost, turn_id: bytes, enabled: frozenset[checks.Check]) -> Effects:
+    """Return the side effects of the running turn, or of another one if none runs."""
+    effects = dict(host.retries.half_done.get(turn_id, {}))
+    entries = None if host.steps is None else host.steps.histories.earlier(host, turn_id)
+    for entry in entries or ():
+        if has_acted(entry, enabled):
+            position = entry.kind.value, entry.name, entry.ordinal, entry.key
+            effects[position] = Effect(plain_name(entry.name), entry.ended)
+
+    journal = host.journals.get(turn_id, {})
+    records = calls_in(journal.values())
+    context = None if host.turn is None else host.turn.context
+    if context is not None and context.run is not None and context.calls is not None:
+        records += context.run.calls_made()
+        for started, declared in context.calls.started.items():
+            if is_side_effect(declared, started[3], enabled):
+                effects.setdefault(started, Effect(plain_name(started[1]), is_finished=False))
+
+    # An outcome in the journal overrules what was uncertain before.
+    traits = {record.position: record.traits for record in records}
+    for outcome in journal.values():
+        effects.pop(outcome.position, None)
+        if (effect := _effect_of(outcome, traits.get(outcome.position), enabled)) is not None:
+            effects[outcome.position] = effect
+    return effects
+
+
+def _effect_of(outcome: FinishedStep, traits: Traits | None, enabled: frozenset[checks.Check]) -> Effect | None:
+    if outcome.kind == Kind.STEP and took_effect(outcome) and is_side_effect(traits, outcome.key, enabled):
+        return Effect(plain_name(outcome.name), is_finished=True)
+    if outcome.kind != CALL:
+        return None
+    note = decode_note(outcome.result)
+    answer = note.answer
+    if note.read or (answer is not None and answer.read):
+        return None
+    if answer is not None and (answer.error or answer.reason == CANCELLED):
+        return None  # the other agent has rolled its turn back for good, whereas a dead letter may be retried
+    return Effect(f"a call of {note.target}", is_finished=answer is not None and bool(answer.value))
+
+
+def describe_effects(effects: Effects) -> str:
+    """For example ``finished pay, and started mail``."""
+    finished = _names(effect.name for effect in effects.values() if effect.is_finished)
+    started = _names(effect.name for effect in effects.values() if not effect.is_finished)
+    if finished and started:
+        return f"finished {finished}, and started {started}"
+    return f"finished {finished}" if finished else f"started {started}"
+
+
+def _names(names: Iterable[str]) -> str:
+    distinct = list(dict.fromkeys(names))
+    more = f" and {len(distinct) - _NAMED_MAX} more" if len(distinct) > _NAMED_MAX else ""
+    return ", ".join(distinct[:_NAMED_MAX]) + more

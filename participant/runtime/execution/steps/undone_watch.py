@@ -1,0 +1,106 @@
+"""Applies `participant.agents.failures.undone_first`, and reports the undone side effects that stay unreached."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Final
+
+from participant.agents.failures.undone_first import WAIT_NS, SetAside, UndoneWork
+from participant.effects.entries import shown_call
+from protocol.control.alerts import UNDONE_EFFECTS, Alert
+from protocol.limits import UNDONE_CALLS_ALERT_NS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from participant.agents.context import Context
+    from participant.agents.hosting.host import AgentHost
+    from participant.effects.entries import Entry
+    from participant.effects.recovery_history import RecoveryHistory
+    from participant.effects.undone import UndoneEffects
+    from participant.runtime.execution.steps.ledger_client import LedgerClient
+    from protocol import checks
+
+log = logging.getLogger("cleancut.participant.steps")
+
+_RECENT_NS: Final = 600_000_000_000
+"""The replay of a step this young may have been interrupted by a second crash or a move."""
+_REFRESH_NS: Final = 5_000_000_000
+"""Finding the alerts visits every resident agent, which is too much for each heartbeat."""
+
+
+class UndoneWatch:
+    """The undone side effects of one participant's agents. `hosts` is a live view of the resident ones."""
+
+    def __init__(self, ledger: LedgerClient, hosts: Iterable[AgentHost], enabled: frozenset[checks.Check]) -> None:
+        self._ledger = ledger
+        self._hosts = hosts
+        self._enabled = enabled
+        self._work: dict[str, UndoneWork] = {}
+        self._alerts: dict[str, Alert] = {}
+        self._refresh_at = 0
+
+    def reset(self) -> None:
+        """Forget everything, because another rollback begins."""
+        self._work = {}
+        self._alerts = {}
+
+    def learn(
+        self, agents: Mapping[str, UndoneEffects], entries: Iterable[Entry], history: RecoveryHistory, base: int | None
+    ) -> None:
+        """Take the entries that were loaded for these agents. `base` is the epoch, if this load follows a rollback."""
+        by_agent: dict[str, list[Entry]] = {}
+        recent = self._ledger.wall_ns() - _RECENT_NS
+        for entry in entries:
+            if history.owner_of(entry) is not None or history.just_lost(entry):
+                continue  # a restart from the log keeps the order of turns
+            # The ledger also has what earlier rollbacks have left, which must not delay each later start.
+            is_newly_undone = base is not None and entry.assignments[-1].after >= base
+            if is_newly_undone or entry.claimed_at >= recent:
+                by_agent.setdefault(history.agent_of(entry), []).append(entry)
+        for agent, undone in by_agent.items():
+            if agent in agents:
+                self._work[agent] = UndoneWork(agents[agent], undone, self._enabled, self._ledger.now())
+
+    def before_new_effect(self, context: Context) -> None:
+        """Raise `SetAside` if the turn must let undone side effects go first."""
+        host = context.host
+        work = self._work.get(host.id)
+        if work is None or work.undone is not host.undone_effects or host.turn is None or context.closed:
+            return
+        now = self._ledger.now()
+        repeats_work = context.taken_in < self._ledger.fence().incarnation
+        if (deadline := work.deadline_for(host.turn, now, repeats_work=repeats_work)) is not None:
+            raise SetAside(host.id, deadline)
+
+    def turn_ended(self, host: AgentHost) -> None:
+        """End the wait of the turns that were set aside, if nothing is left to wait for."""
+        if (work := self._work.get(host.id)) is not None:
+            work.review(host, self._ledger.now())
+
+    def alerts(self) -> list[Alert]:
+        """Return an alert for each agent with unreached side effects, and log the new ones."""
+        now = self._ledger.now()
+        if self._work and now >= self._refresh_at:
+            self._refresh_at = now + _REFRESH_NS
+            self._refresh(now)
+        return list(self._alerts.values())
+
+    def _refresh(self, now: int) -> None:
+        self._work = {
+            agent: work
+            for agent, work in self._work.items()
+            if now < work.since + UNDONE_CALLS_ALERT_NS and not work.undone.empty
+        }
+        hosts: dict[str, AgentHost] = {host.id: host for host in self._hosts if host.id in self._work}
+        logged = self._alerts
+        self._alerts = {}
+        for agent, work in self._work.items():
+            if now < work.since + WAIT_NS or not (steps := work.unreached(hosts.get(agent))):
+                continue
+            more = f", and {len(steps) - 1} more" if len(steps) > 1 else ""
+            detail = f"step {steps[0].token}: {shown_call(steps[0].name, steps[0].shown):.200}{more}"
+            self._alerts[agent] = Alert(kind=UNDONE_EFFECTS, agent=agent, count=len(steps), detail=detail)
+            if agent not in logged:
+                names = ", ".join(dict.fromkeys(step.name for step in steps))
+                log.warning("agent %s: its state lacks what it did before a rollback: %.200s", agent, names)
