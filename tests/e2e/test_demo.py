@@ -65,6 +65,7 @@ def test_two_demos_in_parallel_commit_epochs_survive_every_kill_and_conserve_mon
     assert document["participants"] == 4
     assert document["messages"] > 1000
     assert document["orders_made"] > 0
+    assert document["payouts"] > 0
     assert other.returncode == 0, other_err
     assert json.loads(other_out)["consistent"] is True
     assert processes_naming(str(tmp_path)) == []

@@ -171,6 +171,8 @@ def _print_summary(outcome: Outcome, folder: Path) -> None:
         f"{outcome.epochs_committed} epochs committed, "
         f"{outcome.charges} charges: {outcome.charges_duplicated} twice, {outcome.charges_lost} lost"
     )
+    if outcome.payouts:
+        click.echo(f"{outcome.payouts} payouts of wallets compared with the bank")
     if outcome.inputs:
         click.echo(f"{outcome.inputs} inputs acknowledged, {outcome.replies} of them answered calls")
     for problem in outcome.problems:

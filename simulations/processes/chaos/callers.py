@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 from protocol.errors import SnapshotError
 from simulations.processes.chaos.worker import Buy, Line, ShowBook
 from simulations.processes.demo.charges import some
+from simulations.processes.demo.wallet import ShowPayouts
 from simulations.world.prng import stream
 
 if TYPE_CHECKING:
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
     from simulations.processes.demo.outside import Charge
 
 CALLERS: Final = 12
+WALLETS: Final = tuple(f"wallet/{number}" for number in range(6))
+"""Enough for most hosts to have one."""
 ORDERS_OF_A_CUSTOMER: Final = 40
 """After this many orders, a caller moves to a new customer agent, and the old one goes to sleep."""
 PAUSE_MS: Final = (50, 600)
@@ -117,6 +120,13 @@ class Callers:
         return {
             customer: await self._client.call(customer, ShowBook(), answer=list[Line], timeout=ANSWER_SECONDS)
             for customer in set(self.records.acknowledged.values())
+        }
+
+    async def payouts(self) -> dict[str, list[str]]:
+        """Read each wallet's payouts. The first request starts a wallet, which then works by its own timers."""
+        return {
+            wallet: await self._client.call(wallet, ShowPayouts(), answer=list[str], timeout=ANSWER_SECONDS)
+            for wallet in WALLETS
         }
 
     async def stop(self) -> None:

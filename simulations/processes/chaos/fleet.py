@@ -31,6 +31,7 @@ from simulations.processes.chaos.status import ANSWER_SECONDS, POLL_SECONDS
 from simulations.processes.demo import charges, children
 from simulations.processes.demo.cluster import ClusterFailed
 from simulations.processes.demo.outside import audit
+from simulations.processes.demo.wallet import audit_wallet
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -86,6 +87,7 @@ class Fleet:
         try:
             async with self._stack:
                 callers = await self._set_up(store, durability)
+                await callers.payouts()  # starts the wallets
                 self._say(f"{outcome.participants} workers work; {seconds:.0f} s of failures by seed {outcome.seed}")
                 self._begun = self._clock()
                 for fault in fleet_faults(outcome.seed, outcome.participants, self.kinds):
@@ -99,6 +101,9 @@ class Fleet:
                         break
                 books, ledger, records = await callers.books(), self._bank.charges(), callers.records
                 outcome.problems += records.problems(books, ledger)
+                for wallet, booked in (await callers.payouts()).items():
+                    outcome.payouts += len(booked)
+                    outcome.problems += audit_wallet(wallet, booked, self._bank.payouts())
                 outcome.inputs, outcome.replies = len(records.acknowledged), len(records.replies)
                 outcome.agents, outcome.charges = len(books), len(ledger)
                 report = audit(ledger, (line.order for book in books.values() for line in book))
@@ -134,7 +139,7 @@ class Fleet:
         )
         await self._fill_up(first=True)
         await self._command("policy", "set", *POLICY)
-        token = await self._command("keys", "token", "client", "--name=callers", "--kind=customer")
+        token = await self._command("keys", "token", "client", "--name=callers", "--kind=customer", "--kind=wallet")
         callers = Callers(Client(coordinators=self._urls, token=token, ca_file=authority), self._outcome.seed)
         self._stack.push_async_callback(callers.stop)
         await self._until("the bank charges", "status", lambda _: bool(self._bank.charges()))

@@ -14,6 +14,7 @@ from typing import Any
 
 from participant import Agent, Context, Participant, Rejected, Retry, handler, keyed, migration, value
 from simulations.processes.demo.agents import BankClient
+from simulations.processes.demo.wallet import Wallet
 
 
 @dataclass(frozen=True)
@@ -87,7 +88,12 @@ def main(name: str, keys: str, disk: str, database: str, bank: str, version: str
     settings: dict[str, Any] = {"database": database}
     if keys:
         settings = {"id": name, "folder": keys, "local": disk, "log": database, "listen": "0.0.0.0:7600"}
-    worker = Participant(hosts={kind: lambda customer: kind(customer, client)}, idle_after="10s", **settings)
+    payouts = BankClient(f"{bank}/payouts")
+    worker = Participant(
+        hosts={kind: lambda customer: kind(customer, client), Wallet: lambda wallet: Wallet(wallet, payouts)},
+        idle_after="10s",
+        **settings,
+    )
     asyncio.run(worker.run())
 
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from participant import Agent, Context, DidNotHappen, EpochView, Retry, handler, keyed, rule, value
 from protocol.lazy import import_quickly
+from simulations.processes.demo.wallet import Wallet
 
 START_CENTS = 1_000_00
 """Every account begins with this much."""
@@ -19,7 +20,7 @@ TRANSFERS_PER_TICK = 8
 TICK_SECONDS = 0.02
 ORDER_SECONDS = 0.05
 STAGES = ("kitchen/main", "courier/main")
-KINDS = ("account", "intake", "cashier", "kitchen", "courier")
+KINDS = ("account", "intake", "cashier", "kitchen", "courier", "wallet")
 CASHIER = "cashier/main"
 BANK_SECONDS = 10.0
 """Longest time of a request to the bank. After that the resolver asks the bank whether it made the charge."""
@@ -228,7 +229,7 @@ def place(participants: int, *, cashier: bool = False) -> list[list[tuple[str, s
 
     Args:
         participants: Number of participants.
-        cashier: Whether orders are charged.
+        cashier: Whether there is a bank. Then orders are charged, and a wallet runs beside the cashier.
 
     Returns:
         For each participant, (kind, name) pairs.
@@ -239,6 +240,8 @@ def place(participants: int, *, cashier: bool = False) -> list[list[tuple[str, s
     pipeline = ("intake", "cashier", "kitchen", "courier") if cashier else ("intake", "kitchen", "courier")
     for index, kind in enumerate(pipeline):
         hosts[index % participants].append((kind, "main"))
+        if kind == "cashier":
+            hosts[index % participants].append(("wallet", "main"))
     return hosts
 
 
@@ -248,7 +251,7 @@ def make(
     """Create one of the demo's agents.
 
     Args:
-        kind: ``account``, ``intake``, ``cashier``, ``kitchen`` or ``courier``.
+        kind: One of `KINDS`.
         name: Its name.
         accounts: Ids of all accounts, as a ring. An account's peers are its two neighbours and the one opposite.
         bank: Address of the bank where orders are charged; "": they are not charged.
@@ -265,6 +268,8 @@ def make(
             return Intake(name, first=CASHIER if bank else STAGES[0])
         case "cashier":
             return Cashier(name, bank=BankClient(bank, cards), careless=careless)
+        case "wallet":
+            return Wallet(name, BankClient(f"{bank}/payouts"))
         case "kitchen":
             return Stage(name, then=STAGES[1])
         case _:

@@ -18,6 +18,7 @@ from simulations.processes.demo import agents, charges, summary
 from simulations.processes.demo.cluster import ClusterFailed
 from simulations.processes.demo.process import Spec
 from simulations.processes.demo.recovery import Recovery, RecoverySeconds, epoch_open, incarnation_of, kill_participant
+from simulations.processes.demo.wallet import WALLET, audit_wallet
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -81,6 +82,8 @@ class Result(msgspec.Struct, kw_only=True):
     charges_lost: int = 0
     """Orders that the cluster holds as paid although the bank never charged them."""
     charges_cents: int = 0
+    payouts: int = 0
+    """Number of payouts in the wallets' state, which were compared with the bank's ledger."""
     seconds: float = 0.0
 
 
@@ -355,6 +358,9 @@ async def verify(cluster: LocalCluster, bank: BankProcess, result: Result) -> li
         result.charges_duplicated = len(audit.duplicated)
         result.charges_lost = len(audit.lost)
         result.charges_cents = audit.cents
+        booked = charges.booked_payouts(store, sums[-1].epoch)
+        result.payouts = len(booked)
+        result.problems += audit_wallet(WALLET, booked, bank.payouts())
     rollbacks = (await cluster.call("GET", "/v1/incarnations?fresh=1"))["rollbacks"]
     result.rollbacks = len(rollbacks)
     if rollbacks and rollbacks[0]["state"] != "done":

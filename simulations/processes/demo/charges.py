@@ -12,7 +12,8 @@ from protocol.offline.reader import EpochReader
 from simulations.processes.demo import children, summary
 from simulations.processes.demo.agents import CASHIER, price
 from simulations.processes.demo.cluster import ClusterFailed
-from simulations.processes.demo.outside import audit, read_ledger
+from simulations.processes.demo.outside import audit, payouts_beside, read_ledger
+from simulations.processes.demo.wallet import WALLET
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -40,6 +41,10 @@ class BankProcess:
     def charges(self) -> list[Charge]:
         """The bank's ledger so far."""
         return read_ledger(self.ledger) if self.ledger.exists() else []
+
+    def payouts(self) -> list[Charge]:
+        """The wallets' ledger so far."""
+        return read_ledger(payouts_beside(self.ledger))
 
     async def wait_charge(self) -> Charge:
         """Wait for the next charge, returning after it is recorded but before the bank has replied.
@@ -86,6 +91,13 @@ def paid_orders(store: ObjectStore, epoch: int) -> dict[int, str]:
     reader = EpochReader(store, summary.read_manifest(store, epoch))
     paid = summary.fields(reader, CASHIER).get("paid", {})
     return {int(number): str(receipt) for number, receipt in paid.items()}
+
+
+def booked_payouts(store: ObjectStore, epoch: int) -> list[str]:
+    """The wallet's payouts in one cut, in order."""
+    reader = EpochReader(store, summary.read_manifest(store, epoch))
+    payouts = summary.fields(reader, WALLET).get("payouts", {})
+    return [payouts[number] for number in sorted(payouts)]
 
 
 def audit_orders(charges: Sequence[Charge], paid: dict[int, str]) -> tuple[Audit, list[str]]:

@@ -89,7 +89,8 @@ def demo(
     external bank and pass through a pipeline. An epoch commits every second. The demo kills and restarts two
     participants, one of them during a charge, and the leader during an epoch. The cluster recovers automatically.
     Finally, the demo verifies every manifest offline. Every cut must hold the same total to the cent, and the bank's
-    own ledger must contain each charge exactly once.
+    own ledger must contain each charge exactly once. A wallet, whose receipts fail after it has paid, must agree with
+    the bank too.
 
     With --topology and --events it runs a scripted network instead, in which servers pass tokens to each other. Each
     server is a process, and every cut must hold exactly the number of tokens in the topology file.
@@ -243,6 +244,8 @@ def _report_bank(result: Result, say: Callable[[str], None], *, as_json: bool) -
             f"the bank's own ledger      {result.charges} charges, {result.charges_cents / 100:.2f}: "
             f"{result.charges_duplicated} twice, {result.charges_lost} lost"
         )
+        agreed = "; its state agrees with the bank" if result.consistent else ""
+        say(f"payouts of the wallet      {result.payouts}{agreed}")
         for problem in result.problems:
             say(f"WRONG: {problem}")
         say(

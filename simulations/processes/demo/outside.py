@@ -9,6 +9,8 @@ ledger therefore reveals duplicate and missing charges.
     POST /charges {"token", "order", "cents"}   -> {"receipt"}
     GET  /charges/{token}                       -> {"receipt"} of the first charge with this token, or 404
     GET  /ledger                                -> [{"receipt", "token", "order", "cents"}, ...] in order
+
+The same routes under ``/payouts`` serve the wallets, with a second ledger beside the first.
 """
 
 from __future__ import annotations
@@ -154,10 +156,18 @@ def read_ledger(path: Path) -> list[Charge]:
     return [msgspec.json.decode(line, type=Charge) for line in lines.splitlines()]
 
 
+def payouts_beside(ledger: Path) -> Path:
+    """The file of the wallets' ledger."""
+    return ledger.with_suffix(".payouts.jsonl")
+
+
 async def serve(ledger: Path, answer_seconds: float, host: str = "127.0.0.1") -> int:
     """Serve on a free port until standard input ends. Returns the process's exit code."""
     bank = OutsideBank(ledger, answer_seconds=answer_seconds)
-    runner = web.AppRunner(bank.application(), access_log=None)
+    payouts = OutsideBank(payouts_beside(ledger), answer_seconds=answer_seconds)
+    application = bank.application()
+    application.add_subapp("/payouts", payouts.application())
+    runner = web.AppRunner(application, access_log=None)
     await runner.setup()
     site = web.TCPSite(runner, host, 0)
     await site.start()
@@ -170,6 +180,7 @@ async def serve(ledger: Path, answer_seconds: float, host: str = "127.0.0.1") ->
     await reader.read()
     await runner.cleanup()
     bank.close()
+    payouts.close()
     return 0
 
 
