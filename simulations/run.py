@@ -22,6 +22,8 @@ from simulations.cluster.cluster import SimulatedCluster
 from simulations.cluster.driver_checks import check_no_leaks, check_scrub_repairs
 from simulations.components.edges.log_reader import read_beside_writer
 from simulations.components.edges.transports import carry_frames
+from simulations.faults.chosen import fails_step
+from simulations.faults.failing_steps import failing_steps
 from simulations.faults.injection import Injector
 from simulations.faults.operators.forking import options_of_fork, run_fork
 from simulations.oracles.liveness import (
@@ -120,7 +122,8 @@ def _run(spec: Run, trace: Trace, recorder: Recorder | None, make_workload: Make
                 if recorder is not None:
                     recorder.attach(cluster)
                 injector = Injector(cluster)
-                _phases(cluster, injector, spec)
+                with failing_steps(injector.chosen) if any(map(fails_step, spec.faults)) else nullcontext():
+                    _phases(cluster, injector, spec)
             for forked in cluster.forks:
                 _run_fork(spec, forked, cluster, trace, make_workload)
             if spec.options.namesake:

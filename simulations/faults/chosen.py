@@ -14,17 +14,28 @@ from protocol.ids import AgentId
 from simulations.options import LEADER, Fault
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import stream
+from simulations.world.probes import StepEvent
 from simulations.world.violations import LivenessViolation
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.world.probes import StepEvent
 
 PREFIX: Final = "chosen-"
 """Distinguishes a chosen fault's kind from the simulator's own kinds, in a run and its replay file."""
-CHOSEN_KINDS: Final = ("crash", "freeze", "partition", "leader-change", "store-down", "database-down", "deploy")
+STEP_FAILURES: Final = ("step-error", "step-timeout")
+"""The kinds that fail a step instead of a process (`simulations.faults.failing_steps`)."""
+CHOSEN_KINDS: Final = (
+    "crash",
+    "freeze",
+    "partition",
+    "leader-change",
+    "store-down",
+    "database-down",
+    "deploy",
+    *STEP_FAILURES,
+)
 MOMENTS: Final = {
     "epoch-started": "start.applied",
     "markers-sent": "local.encoded",
@@ -63,26 +74,74 @@ def is_of_target(step: StepEvent, target: str) -> bool:
     return target in {"", LEADER, step.agent, step.participant}
 
 
+def fails_step(fault: Fault) -> bool:
+    """Whether a fault is one of `STEP_FAILURES`."""
+    return fault.kind.removeprefix(PREFIX) in STEP_FAILURES
+
+
 def _is_aimed_at(fault: Fault, step: StepEvent) -> bool:
     # An adapter names a step such as "tool charge".
     return is_of_target(step, fault.who) and fault.other in {step.name, step.name.rpartition(" ")[2]}
 
 
 class ChosenFaults:
-    """The chosen faults of one run. `start` applies one of the simulator's faults, and says whether it took effect."""
+    """The chosen faults of one run.
 
-    def __init__(self, cluster: SimulatedCluster, start: Callable[[Fault], bool]) -> None:
+    Args:
+        cluster: The cluster of the run.
+        start: Applies one of the simulator's faults, and says whether it took effect.
+        count: Counts a kind of fault that has fired without `start`.
+    """
+
+    def __init__(self, cluster: SimulatedCluster, start: Callable[[Fault], bool], count: Callable[[str], None]) -> None:
         self._cluster = cluster
         self._start = start
+        self._count = count
         self._random = stream(cluster.options.seed, "chosen faults")
         self._pending: list[Fault] = []
         self._busy_until = 0
+        self._step_outages: list[tuple[Fault, int]] = []
+        """The failures of steps that have fired, each with the time at which it ends."""
 
     def schedule(self, fault: Fault) -> None:
         """Wait for the fault's time, and then for its moment or its target."""
         self._pending.append(fault)
         self._busy_until = max(self._busy_until, fault.at_ns)
-        self._cluster.world.at(fault.at_ns, self._random, self._arm if fault.point else self._attempt, fault)
+        if not fails_step(fault):
+            self._cluster.world.at(fault.at_ns, self._random, self._arm if fault.point else self._attempt, fault)
+
+    def fire_at_step(self, point: str, agent: str, name: str) -> tuple[Fault, int] | None:
+        """Return the fault that fails a running step at this point, if any, and how many nanoseconds it still lasts."""
+        cluster = self._cluster
+        assert cluster.acting is not None, "a process runs the step"
+        now = cluster.world.now
+        step = StepEvent(cluster.acting.now, cluster.acting.name, point, agent, name)
+
+        def applies(fault: Fault) -> bool:
+            return fault.point == point and _is_aimed_at(fault, step)
+
+        for fault, ends_at in self._step_outages:
+            if now < ends_at and applies(fault):
+                return fault, ends_at - now
+        for fault in filter(fails_step, self._pending):
+            if now >= fault.at_ns and applies(fault):
+                self._begin_step_outage(fault, step)
+                return fault, fault.for_ns
+        return None
+
+    def _begin_step_outage(self, fault: Fault, step: StepEvent) -> None:
+        probes = self._cluster.probes
+        self._pending.remove(fault)
+        self._step_outages.append((fault, self._cluster.world.now + fault.for_ns))
+        self._note_fired(fault)
+        self._count(fault.kind.removeprefix(PREFIX))
+        # Pictures look the hit up among the steps' events. A start has one already, but a failed return gets none.
+        same = [event for event in probes.steps if event._replace(at=step.at) == step]
+        if same and step.point == MOMENTS["step-started"]:
+            step = same[-1]
+        else:
+            probes.steps.append(step)
+        probes.steps_hit.append(step)
 
     def finish(self) -> None:
         """Extend the fault phase until all chosen faults have fired and ended.

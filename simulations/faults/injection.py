@@ -53,7 +53,7 @@ class Injector:
         self._random = stream(cluster.options.seed, "faults")
         self.fired: dict[str, int] = {}
         """Fault kind -> number of faults that took effect."""
-        self.chosen = ChosenFaults(cluster, self._begin)
+        self.chosen = ChosenFaults(cluster, self._begin, self.count)
 
     def inject(self, faults: list[Fault]) -> None:
         """Schedule each fault at its start time."""

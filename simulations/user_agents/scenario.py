@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from protocol.errors import ConfigError
 from protocol.settings import read_duration_ms
-from simulations.faults.chosen import CHOSEN_KINDS, MOMENTS, PREFIX
+from simulations.faults.chosen import CHOSEN_KINDS, MOMENTS, PREFIX, STEP_FAILURES
 from simulations.options import LEADER, LENGTH_MAX_NS
 from simulations.options import Fault as ScheduledFault
 from simulations.world.event_queue import MS
@@ -29,6 +29,8 @@ class Fault:
 
     Attributes:
         kind: ``crash``, ``freeze``, ``partition``, ``leader-change``, ``store-down``, ``database-down`` or ``deploy``.
+            ``step-error`` and ``step-timeout`` make `step` raise `ConnectionError`, or hang and raise `TimeoutError`:
+            before it acts, or with ``when="step-returned"`` after it has.
         target: An agent id (for its current host), a participant such as ``p1``, or ``leader``. Without a target, an
             outage affects all processes, and a deploy restarts the participants one after the other.
         at: Virtual time since the start of the run, in seconds or such as ``"2s"``. With `when`, the earliest time.
@@ -53,6 +55,9 @@ class Fault:
             raise ConfigError("faults", f"unknown moment {self.when!r}; choose from {', '.join(MOMENTS)}")
         if self.step is not None and not (type(self.step) is str and self.step.strip()):
             raise ConfigError("faults", f'step must be a name, as in step="charge"; got {self.step!r}')
+        if self.kind in STEP_FAILURES:
+            _check_step_failure(self)
+            return
         if self.step is not None and not (self.when or "").startswith("step-"):
             raise ConfigError("faults", 'step= needs a moment of a step: add when="step-returned"')
         if self.at is None and self.when is None:
@@ -67,15 +72,28 @@ class Fault:
             raise ConfigError("faults", f"{self.kind} with a duration of 0 has no effect; give a longer one")
 
 
+def _check_step_failure(fault: Fault) -> None:
+    if fault.step is None:
+        raise ConfigError("faults", f'{fault.kind} needs the name of a step: add step="charge"')
+    if fault.when not in {None, "step-started", "step-returned"}:
+        raise ConfigError(
+            "faults", f'a step cannot fail at {fault.when}; use when="step-started" or when="step-returned"'
+        )
+    if fault.target == LEADER:
+        raise ConfigError("faults", f"{fault.kind} cannot apply to the leader; name an agent or a participant")
+    scheduled(fault)  # checks its times
+
+
 def scheduled(fault: Fault) -> ScheduledFault:
     """Convert a fault to the form in which runs and replay files hold it."""
+    when = fault.when or ("step-started" if fault.kind in STEP_FAILURES else None)
     return ScheduledFault(
         kind=PREFIX + fault.kind,
         who=fault.target,
         other=(fault.step or "").strip(),
         at_ns=_nanoseconds("at", fault.at or 0),
         for_ns=_nanoseconds("duration", fault.duration),
-        point=MOMENTS[fault.when] if fault.when else "",
+        point=MOMENTS[when] if when else "",
     )
 
 
