@@ -220,7 +220,7 @@ class Trader(OrderTaker, kind="trader"):
             self.entries[order.name] = -order.cents
             if order.pause_ms:
                 await ctx.sleep(order.pause_ms / 1000)
-            await ctx.call(order.payee, Credit(order), timeout=None)
+            await ctx.call(order.payee, Credit(order), timeout=self._services.plan.call_seconds)
             self._services.reach(order, "paid")
         self.finished[order.name] = True
 
@@ -229,6 +229,12 @@ class Trader(OrderTaker, kind="trader"):
         """Add the amount, so that a repeated credit would show."""
         order = credit.order
         self.entries[order.name] = self.entries.get(order.name, 0) + order.cents
+
+
+class OrderedTrader(Trader, kind="ordered-trader"):
+    """Lets no message pass a failed one, except to break a cycle."""
+
+    failure = msgspec.structs.replace(_ENDLESS, order="agent")
 
 
 class Worker(OrderTaker, kind="worker"):
@@ -276,9 +282,10 @@ class Worker(OrderTaker, kind="worker"):
 class Webhook(Worker, kind="webhook"):
     """Declares that its messages are independent of each other."""
 
-    failure = msgspec.structs.replace(_ENDLESS, **dict.fromkeys({"overtake"} & {*Retry.__struct_fields__}, True))
+    failure = msgspec.structs.replace(_ENDLESS, overtake=True)
 
 
 CLASSES: Final[dict[str, type[CaseAgent]]] = {
-    cls.kind: cls for cls in (Relay, Cashier, Account, OrderedAccount, Hall, Subscription, Trader, Worker, Webhook)
+    cls.kind: cls
+    for cls in (Relay, Cashier, Account, OrderedAccount, Hall, Subscription, Trader, OrderedTrader, Worker, Webhook)
 }

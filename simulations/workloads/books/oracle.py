@@ -34,6 +34,8 @@ class Audit:
         self.payments: dict[str, int] = {}
         """The orders that have paid, each with the incarnation of its decision."""
         self.given_up: set[str] = set()
+        self.last_input_in = 0
+        """The incarnation in which a customer has last submitted an order."""
         self.violations: list[str] = []
         self._decisions: dict[str, tuple[frozenset[str], int]] = {}
         """For each order's latest decision to pay: the payments in its state, and its incarnation."""
@@ -96,17 +98,18 @@ class Audit:
             if name in self.given_up:
                 self._excused.add(name)
                 self._cluster.probes.hit(f"books.given_up_{self._plan.orders[0].ending}")
-            elif precedes_rollback and self._may_lose_undone_payment():
+            elif precedes_rollback and self._may_lose_undone_payment(name):
                 self._excused.add(name)
                 self._cluster.probes.hit("books.undone_payment_lost")
             else:
                 unexcused.append(f"the payment of {name}" + (", made before a rollback" if precedes_rollback else ""))
         return unexcused
 
-    def _may_lose_undone_payment(self) -> bool:
-        """Whether an order that makes no new payment itself can keep an undone one from being reached again."""
-        if self._plan.spelling == "cashier":
-            return True  # the undone step is the cashier's, so the deciding agent has none to wait for
+    def _may_lose_undone_payment(self, name: str) -> bool:
+        """Whether the rules let another order keep this undone payment from being reached again."""
+        has_new_input = self.last_input_in > self.payments[name]
+        if self._cluster.workload.strict < 2 and (has_new_input or self._plan.spelling == "cashier"):
+            return True  # only level 2 makes new input wait, and waits for an undone call
         if any(order.cancels for order in self._plan.orders):
             return True  # the cancellation may now precede the timer
         # An order that had run out of attempts may now succeed, and use up the balance.

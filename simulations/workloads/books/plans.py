@@ -64,15 +64,18 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """How the handler pays."""
     books_last: bool = False
     """Whether the handler changes its state only after its last step."""
+    call_seconds: float | None = None
+    """The timeout of a transfer's call. A short one ends the call before its cycle is found."""
 
 
-def generate_plans(random: Prng, *, level: int, until_ms: int) -> list[Plan]:
-    """Generate the cases of a run with this level of ``strict``, which start before `until_ms`."""
+def generate_plans(random: Prng, *, level: int, last_fault_ms: int) -> list[Plan]:
+    """Generate the cases of a run with this level of ``strict``. The last fault finds the first case in progress."""
 
     def start_ms() -> int:
-        return random.between(500, until_ms)
+        return random.between(500, max(500, last_fault_ms - 200))
 
-    contests = [_contest(random, name, start_ms(), level) for name in "abc"]
+    starts_ms = {"a": last_fault_ms - random.between(150, 700), "b": start_ms(), "c": start_ms()}
+    contests = [_contest(random, name, at_ms, level) for name, at_ms in starts_ms.items()]
     generate_other = random.pick((_overtaking, _transfers))
     return [*contests, generate_other(random, "d", start_ms())]
 
@@ -131,7 +134,8 @@ def _overtaking(random: Prng, name: str, start_ms: int) -> Plan:
 
 
 def _transfers(random: Prng, name: str, start_ms: int) -> Plan:
-    ring = [f"trader/{name}-{number}" for number in range(random.between(2, 3))]
+    kind = random.pick(("trader", "trader", "ordered-trader"))
+    ring = [f"{kind}/{name}-{number}" for number in range(random.between(2, 3))]
     pairs = [(payer, ring[index - 1]) for index, payer in enumerate(ring)]
     orders = [
         Order(
@@ -146,4 +150,4 @@ def _transfers(random: Prng, name: str, start_ms: int) -> Plan:
         )
         for number, (payer, payee) in enumerate(shuffled(random, pairs * 2))
     ]
-    return Plan(name=name, shape="transfers", orders=tuple(orders))
+    return Plan(name=name, shape="transfers", orders=tuple(orders), call_seconds=random.pick((None, None, 0.3)))

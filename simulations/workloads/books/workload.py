@@ -55,7 +55,7 @@ class Books(WorkloadWithoutTotal):
         self.forms = UnreadForms()
         self.strict = random.pick((False, True, 2, 2))
         self.idle_after = random.pick((None, None, 0.3))
-        plans = generate_plans(random, level=self.strict, until_ms=max(500, self.options.faults_ns // MS - 700))
+        plans = generate_plans(random, level=self.strict, last_fault_ms=self.options.faults_ns // MS - 500)
         self._cases = {plan.name: Services(plan, Audit(plan, cluster)) for plan in plans}
         self._acknowledged: set[str] = set()
         for case in self._cases.values():
@@ -116,6 +116,7 @@ class Books(WorkloadWithoutTotal):
             is_due = case.is_first_stuck or not is_overtaker
             if is_due and _hosts(process, target):
                 with suppress(SnapshotError, TimeoutError):  # the participant is leaving or being restored
+                    case.audit.last_input_in = int(process.machine.incarnation)
                     await _submit(process, case, order, target)
                     self._acknowledged.add(order.name)
             await asyncio.sleep(_POLL_SECONDS)
