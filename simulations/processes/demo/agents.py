@@ -176,6 +176,16 @@ class BankClient:
         ):
             return str((await response.json())["receipt"])
 
+    async def mail_receipt(self, order: str) -> None:
+        """Have the receipt of a payout mailed."""
+        async with self._http.ClientSession(timeout=self._http.ClientTimeout(total=BANK_SECONDS)) as session:
+            await session.post(f"{self._url}/mail", data=order, raise_for_status=True)
+
+    async def repair_mail(self) -> None:
+        """End the mail server's deliberate failures."""
+        async with self._http.ClientSession(timeout=self._http.ClientTimeout(total=BANK_SECONDS)) as session:
+            await session.post(f"{self._url}/mail/repair", raise_for_status=True)
+
     async def find_charge(self, token: str) -> str | DidNotHappen:
         """Ask the bank whether it made a charge whose answer was lost."""
         async with (

@@ -140,6 +140,8 @@ async def run(
         if len(cluster.coordinators) > 1:
             await cluster.work_for(seconds / 10)
             await _kill_leader(cluster, say, result)
+        # A cluster that is kept must not show the alerts of deliberate failures.
+        await agents.BankClient(f"{bank.url}/payouts").repair_mail()
         await cluster.work_for(max(seconds - (loop.time() - begun), 2.0))
         await last_epoch(cluster)
         await _check_money_rule(cluster, result)

@@ -10,7 +10,7 @@ ledger therefore reveals duplicate and missing charges.
     GET  /charges/{token}                       -> {"receipt"} of the first charge with this token, or 404
     GET  /ledger                                -> [{"receipt", "token", "order", "cents"}, ...] in order
 
-The same routes under ``/payouts`` serve the wallets, with a second ledger beside the first.
+The same routes under ``/payouts`` serve the wallets, with a second ledger. Their `MailServer` is there too.
 """
 
 from __future__ import annotations
@@ -114,6 +114,30 @@ class OutsideBank:
         return web.Response(body=msgspec.json.encode(self.charges), content_type="application/json")
 
 
+class MailServer:
+    """Refuses the first attempt at the receipt of each payday's first withdrawal, until it is repaired."""
+
+    def __init__(self) -> None:
+        self._refused: set[str] = set()
+        self._is_repaired = False
+
+    def routes(self) -> list[web.RouteDef]:
+        """Its HTTP routes."""
+        return [web.post("/mail", self._send), web.post("/mail/repair", self._repair)]
+
+    async def _send(self, request: web.Request) -> web.Response:
+        withdrawal = await request.text()
+        if self._is_repaired or withdrawal in self._refused or not withdrawal.endswith("a"):
+            self._refused.discard(withdrawal)
+            return web.Response()
+        self._refused.add(withdrawal)
+        return web.Response(status=503, reason="refused on purpose")
+
+    async def _repair(self, _request: web.Request) -> web.Response:
+        self._is_repaired = True
+        return web.Response()
+
+
 class Audit(msgspec.Struct, frozen=True, kw_only=True):
     """Differences between the ledger and the orders that the cluster holds as paid."""
 
@@ -166,7 +190,9 @@ async def serve(ledger: Path, answer_seconds: float, host: str = "127.0.0.1") ->
     bank = OutsideBank(ledger, answer_seconds=answer_seconds)
     payouts = OutsideBank(payouts_beside(ledger), answer_seconds=answer_seconds)
     application = bank.application()
-    application.add_subapp("/payouts", payouts.application())
+    for_wallets = payouts.application()
+    for_wallets.add_routes(MailServer().routes())
+    application.add_subapp("/payouts", for_wallets)
     runner = web.AppRunner(application, access_log=None)
     await runner.setup()
     site = web.TCPSite(runner, host, 0)

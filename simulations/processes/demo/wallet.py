@@ -52,8 +52,6 @@ class Wallet(Agent, kind="wallet"):
     def __init__(self, name: str, bank: BankClient) -> None:
         super().__init__(name)
         self._bank = bank
-        self._refused_receipts: set[str] = set()
-        """The mail server's memory, which no turn rolls back."""
 
     async def on_start(self, ctx: Context) -> None:
         """Begin with the first payday."""
@@ -76,18 +74,12 @@ class Wallet(Agent, kind="wallet"):
         self.payouts[len(self.payouts)] = withdrawal.name
         bank = self._bank
         await ctx.step(bank.charge, withdrawal.name, ALLOWANCE_CENTS, resolve=bank.find_charge, retry=Retry(attempts=5))
-        await ctx.step(self._mail_receipt, withdrawal.name, idempotent=True)
+        await ctx.step(bank.mail_receipt, withdrawal.name, idempotent=True)
 
     @handler
     def on_show(self, ctx: Context, show: ShowPayouts) -> list[str]:
         """Answer in a turn, which shows that the wallet is not held."""
         return [self.payouts[number] for number in range(len(self.payouts))]
-
-    async def _mail_receipt(self, withdrawal: str) -> None:
-        if withdrawal.endswith("a") and withdrawal not in self._refused_receipts:
-            self._refused_receipts.add(withdrawal)
-            raise ConnectionError("the demo's mail server refuses the first attempt on purpose")
-        self._refused_receipts.discard(withdrawal)
 
 
 def audit_wallet(wallet: str, booked: Sequence[str], ledger: Sequence[Charge]) -> list[str]:
