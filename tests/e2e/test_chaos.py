@@ -152,6 +152,7 @@ def test_a_fleet_with_its_log_in_postgresql_loses_no_input_changes_no_reply_and_
     )
     document = json.loads(done.stdout) if done.stdout.strip() else {}
     assert done.returncode == 0, (document.get("problems"), done.stderr)
+    assert document["payouts"] > 0
     assert (document["faults"], document["version"]) == ({"vanish-and-database": 1}, 2)
     ledger = [json.loads(line) for line in (tmp_path / "d" / "bank.jsonl").read_text().splitlines()]
     assert len(ledger) == len({charge["order"] for charge in ledger}) == document["inputs"] > document["replies"] > 0
