@@ -63,7 +63,7 @@ if TYPE_CHECKING:
 
     from coordinator.ledger import LedgerState
     from participant.agents.agent import Agent
-    from participant.agents.failures.policies import DeadLettered
+    from participant.agents.failures.policies import DeadLettered, Stopped
     from participant.agents.hosting.turn import Turn
     from protocol.control.messages import ToParticipant
     from simulations.cluster.api.world import ApiWorld
@@ -274,7 +274,7 @@ class SimulatedCluster:
         """Report the start of each turn to the oracles: a cut during a turn must contain the state from before it."""
         begin_turn = AgentHost.begin_turn
 
-        def watched(host: AgentHost, now: int) -> Turn | DeadLettered:
+        def watched(host: AgentHost, now: int) -> Turn | DeadLettered | Stopped:
             envelope = host.mailbox[0][0]
             who = "" if self.acting is None else self.acting.name
             self.trace.note(now, who, "Turn", f"{host.id} {envelope.type}", envelope.id)

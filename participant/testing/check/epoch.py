@@ -19,7 +19,7 @@ import msgspec
 from participant.agents.agent import Agent
 from participant.agents.exchanges.final_errors import confirmed, last_failure
 from participant.agents.failures.dead_letters import retry_rejected
-from participant.agents.failures.policies import DeadLettered
+from participant.agents.failures.policies import DeadLettered, Stopped
 from participant.agents.hosting.host import START_TYPE, AgentHost, decode_envelope
 from participant.agents.hosting.placeholder import NO_STATE
 from participant.agents.messaging.messages import RESERVED_PREFIX
@@ -283,7 +283,7 @@ class EpochTrial:
         host.id = message.target
         host.mailbox = deque([(msgspec.structs.replace(message, timer=None), b"")])
         turn = host.begin_turn(0)
-        if isinstance(turn, DeadLettered):
+        if isinstance(turn, DeadLettered | Stopped):
             return turn.reason
         turn.abandon()
         return ""

@@ -87,7 +87,7 @@ class Edits(WorkloadWithoutTotal):
         self._orders: dict[str, Order] = {}
         self._deployments: dict[ParticipantProcess, Deployment] = {}
         self._release = self._random.below(2)
-        self.strict = bool(self._random.chance(1, 2))
+        self.strict: bool = bool(self._random.chance(1, 2))
         self.idle_after = self._random.pick((None, None, 0.3))
 
     def connect(self, process: ParticipantProcess, sinks: list[Sink]) -> None:

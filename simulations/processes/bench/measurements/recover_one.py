@@ -20,8 +20,8 @@ import msgspec
 from blake3 import blake3
 
 from participant import Agent, Context, handler, keyed
-from participant.agents.failures.policies import DeadLettered
 from participant.agents.hosting.host import AgentHost
+from participant.agents.hosting.turn import Turn
 from participant.agents.messaging.messages import MessageRegistry, encode_envelope
 from participant.logs.recovery import LogIdentity
 from participant.logs.turns.records import decode_records
@@ -191,7 +191,7 @@ class _World:
         host.deliver(envelope, data)
         logger.writer.received("p2", host.turns + 1, envelope, data)
         turn = host.begin_turn(0)
-        assert not isinstance(turn, DeadLettered), "its own message"
+        assert isinstance(turn, Turn), "its own message"
         turn.start()
         result = turn.commit(0)
         logger.writer.turn(

@@ -51,7 +51,7 @@ class Payrolls(WorkloadWithoutTotal):
         self._releases: dict[ParticipantProcess, int] = {}
         self._incarnation = 0
         self.forms = RecordForms()
-        self.strict = bool(self._random.chance(1, 2))
+        self.strict: bool = bool(self._random.chance(1, 2))
         self.idle_after = self._random.pick((None, None, 0.3))
         self._payrolls = {str(number): self._generate(str(number)) for number in range(_PAYROLLS)}
 
