@@ -384,7 +384,7 @@ class Wiring(ABC):
                 hooks=self.program.hooks,
                 lease=self.lease,
                 input_durable=self.log.inputs.wait_durable if self.log is not None and waits else None,
-                before_open=self._check_folder,
+                before_open=self._before_ledger_opens,
                 permit_client=lambda: self.coordinators.permit_client(),
                 max_steps=self.config.max_steps,
                 strict=self.config.strict,
@@ -414,6 +414,12 @@ class Wiring(ABC):
             stands_in=bool(self.program.stands_in),
             lease=self.lease,
         )
+
+    async def _before_ledger_opens(self) -> None:
+        await self._check_folder()
+        if self.turn_log is not None:
+            # Otherwise a second crash could keep a step's claim, and lose the order of the turns that led to it.
+            await self.turn_log.wait_continued()
 
     async def _check_folder(self) -> None:
         """Check for a stale folder before an operator's request opens the effect ledger and erases the evidence."""
