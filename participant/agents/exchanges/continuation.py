@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 
     from protocol.envelope import Envelope
 
+_OWN_PAGE: Final = (REPLAY_HISTORY, "")
+"""The kind and name of the function's own pages, as opposed to those of its steps."""
 _OPEN_TIMEOUTS: Final = b"cleancut timeouts at the cancellation"
 
 
@@ -76,7 +78,7 @@ def journal_before_cancellation(
     journal: Mapping[Position, FinishedStep], lost_requests: Collection[bytes], history_digest: int
 ) -> tuple[FinishedStep, ...]:
     """Return a journal without its cancellation, and without the requests whose answers will never reach it."""
-    pages = [decode_page(entry.result) for entry in journal.values() if entry.position[:2] == (REPLAY_HISTORY, "")]
+    pages = [decode_page(entry.result) for entry in journal.values() if entry.position[:2] == _OWN_PAGE]
     history = ReplayHistory(pages, [], 0, history_digest)
     history.events = list(takewhile(lambda event: event.of != CANCELLATION, history.events))
     history.pages = 0  # the effect ledger has none of the new turn
@@ -86,7 +88,8 @@ def journal_before_cancellation(
     kept = dict(journal)
     kept.pop(CANCELLATION, None)
     for position, entry in journal.items():
-        if entry.kind == CALL and entry.key in lost_requests:
+        is_lost_call = entry.kind == CALL and entry.key in lost_requests
+        if is_lost_call or position[:2] == _OWN_PAGE:
             del kept[position]
     for request_id in lost_requests:
         history.requests.pop(request_id, None)

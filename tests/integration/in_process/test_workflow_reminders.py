@@ -89,6 +89,18 @@ async def test_a_child_continues_with_its_old_deadline(wait, durability):
         assert World.done == ["pack", "remind", "remind", "ship"]
 
 
+async def test_a_child_continues_if_the_cancellation_was_its_only_event():
+    async def delegate(ctx, what):
+        if what == "label":
+            return await ctx.sleep("1h")
+        await ctx.call_workflow(shipment, "label", "label")
+        return what
+
+    async with shop(reminding(), child=delegate) as it:
+        await it.advance("2h")
+        assert await it.result() == "ship"
+
+
 async def test_a_child_does_nothing_until_it_is_called_again():
     async with shop(reminding(pause="2h"), child=packing(lambda ctx: ctx.receive(Note))) as it:
         await it.advance("11m")
