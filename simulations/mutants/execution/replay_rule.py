@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from participant.agents.steps import identify, verdicts
+from participant.agents.steps import identify, rivals, verdicts
 from participant.agents.steps.heuristics import forms
 from participant.agents.steps.matching import Matcher
 from participant.agents.steps.verdicts import Evidence, Verdict
@@ -28,6 +28,10 @@ def _misjudged(right: Verdict, wrong: Verdict) -> Callable[[Patcher], None]:
         return lambda evidence: wrong if judge(evidence) is right else judge(evidence)
 
     return lambda patcher: patcher.method(verdicts, "judge", mutate)
+
+
+def _any_edit_ties(patcher: Patcher) -> None:
+    patcher.method(rivals, "_may_be_reordered", lambda _: lambda recorded, call: recorded.situation != call.situation)
 
 
 def _parked_turn_unreported(patcher: Patcher) -> None:
@@ -57,6 +61,7 @@ BUGS: Final = {
         "row 5: a call runs although it fits a record better than its taker",
         _returns(Matcher, "wrongly_taken", result=None),
     ),
+    "unrelated-edit-ties": ("row 5: an edit elsewhere in a step's module stops a loop", _any_edit_ties),
     "other-call-takes-record": (
         "row 6: a call that differs in any other way takes the next record",
         _misjudged(Verdict.DIVERGED, Verdict.EDITED),

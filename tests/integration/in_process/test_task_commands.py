@@ -5,7 +5,20 @@ import shlex
 
 import pytest
 
-from cleancut import Agent, Client, Context, Limit, LimitExceeded, Participant, Say, handler, limited
+from cleancut import (
+    Agent,
+    Client,
+    Context,
+    DeadLetter,
+    Limit,
+    LimitExceeded,
+    Participant,
+    Say,
+    WorkflowContext,
+    handler,
+    limited,
+    workflow,
+)
 from coordinator.cli.display.task_status import progress_display
 from participant.runtime.api.calling.task_handle import unfinished
 from protocol.advice import shell_words
@@ -164,3 +177,43 @@ async def test_the_queue_of_a_batch_does_not_make_the_list_incomplete(team, monk
     for token in ("first", "second"):
         await team.call("batch/1", Start(plain=100), token=token)
     assert {job.token async for job in team.tasks(state="running", timeout=1)} == {"first", "second"}
+
+
+async def test_a_bulk_retry_names_what_it_skips_and_takes_a_confirmation(folder, cleancut):
+    failures = {"quiet": 1, "a": 1, "b": 1, "c": 1}
+    notices = []
+
+    async def book(name):
+        if failures.pop(name, 0):
+            raise ConnectionError("the airline is down")
+
+    async def notify(name):
+        notices.append(name)
+
+    @workflow(failure=DeadLetter())
+    async def journey(ctx: WorkflowContext) -> None:
+        try:
+            await ctx.step(book, ctx.name, idempotent=True, intent=ctx.name)
+        except ConnectionError:
+            if ctx.name != "quiet":
+                await ctx.step(notify, ctx.name, intent=ctx.name)
+            raise
+
+    async with Participant(hosts=[journey], folder=folder) as participant, Client(folder=folder) as remote:
+        runs = [await participant.client.start(journey, name) for name in list(failures)]
+        await until(lambda: len(participant.dead_letters) == 4)
+
+        shown = await cleancut("task", "retry", "--kind", "journey", "--yes", code=1)
+        assert "retried 1 message in 1 of 4" in shown
+        assert "skipped journey/a: " in shown
+        assert "ran notify('a')" in shown
+        assert "may have been missed" not in shown
+        assert sorted((await remote.retry_tasks(kind="journey")).skipped) == ["journey/a", "journey/b", "journey/c"]
+
+        assert "would retry 3 of 4" in await cleancut("task", "retry", "--kind", "journey", "--confirm", "--dry-run")
+        assert (await remote.retry_tasks(tokens=["journey/a"], confirm=True)).retried == 1
+        assert (await participant.client.retry_tasks(tokens=["journey/b"], confirm=True)).retried == 1
+        assert "retried 1 message" in await cleancut("task", "retry", "--kind", "journey", "--confirm", "--yes")
+        for run in runs:
+            await run.result(30)
+        assert sorted(notices) == ["a", "b", "c"]

@@ -5,6 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from participant import Backoff, Context, Retry, WorkflowContext
+from participant.runtime.execution.replay.records import _CodeVersions
+from participant.runtime.execution.replay.run import run_of
+from simulations.workloads.edits.payrolls.plans import UNRELATED_EDIT
 from simulations.workloads.edits.payrolls.spellings import PAYROLL, pay
 
 if TYPE_CHECKING:
@@ -13,12 +16,22 @@ if TYPE_CHECKING:
 RETRY: Final = Retry(attempts=3, backoff=Backoff(first=0.2))
 
 
+class _EditedModules(_CodeVersions):
+    """Gives the steps' modules another digest. Both releases run in one process, which computes each digest once."""
+
+    def __missing__(self, owner: str) -> int:
+        self[owner] = super().__missing__(owner) + bool(owner)
+        return self[owner]
+
+
 async def run_plan(ctx: Context, clearance_type: type) -> None:
     """Pay everybody as the agent's release does, and tell the oracle what happens."""
     payroll, release = cast("Any", ctx.host.agent).assignment()
     PAYROLL.set(payroll)
     payroll.run_begins(release)
     plan = payroll.plan
+    if release and plan.edit == UNRELATED_EDIT:
+        run_of(ctx).records._versions = _EditedModules(ctx.host)  # noqa: SLF001 - see that class
     for index, payee in enumerate(plan.payees(release)):
         has_patch = release and plan.edit == "patch" and index == plan.patch_at
         if has_patch and ctx.patched("fee"):

@@ -39,6 +39,8 @@ SPELLINGS: Final = {
 }
 LIST_EDITS: Final = ("swap", "drop")
 """Release 1 swaps the first two payees, or lacks the first. The list is in the code, or is read from outside."""
+UNRELATED_EDIT: Final = "unrelated"
+"""Release 1 changes a function that only shares its module with the step."""
 ARGUMENT_EDITS: Final = ("reword-step", "argument-field")
 WORKFLOW_EDITS: Final = (*ARGUMENT_EDITS, "reword-question", "add-key", "message-field", "patch")
 """Ordinary edits of a workflow's code. Releases alternate, so whatever is added is also removed."""
@@ -83,6 +85,9 @@ def generate_plan(random: Prng, *, strict: bool) -> Plan:
     """Generate a payroll for which the rule promises each payee's own receipt."""
     while True:
         plan = _any_plan(random, strict=strict)
+        if plan.edit == "none" and not plan.changes_code and plan.spelling in {"iterator", "address", "closure"}:
+            # Only calls that cannot be told apart are sensitive to this edit.
+            return msgspec.structs.replace(plan, edit=UNRELATED_EDIT, spelling="iterator")
         if _is_decidable(plan):
             return plan
 
