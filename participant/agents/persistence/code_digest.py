@@ -105,13 +105,20 @@ def _digest(queue: list[object], module: str, *, with_names: bool = False) -> st
     for part in queue:
         # `isinstance` would ask a proxy object for its class, which runs its code.
         if issubclass(type(part), _CONSTANT):
-            hasher.update((hex(part) if type(part) is int else ascii(part)).encode() + b"\0")
+            hasher.update(_text_of(part).encode() + b"\0")
         elif id(part) not in seen and len(queue) < _OBJECTS_MAX:
             seen.add(id(part))
             queue.extend(_parts(part, own_package))
             if with_names and type(part) is FunctionType:
                 queue.append(part.__qualname__)  # two functions of one library differ in nothing else
     return hasher.hexdigest(length=16)
+
+
+def _text_of(constant: object) -> str:
+    if type(constant) is Retry:
+        # Every workflow has a policy. A field that version 0.6.0 lacks must not make an upgrade look like an edit.
+        return ascii(constant).replace(", overtake=False", "")
+    return hex(constant) if type(constant) is int else ascii(constant)
 
 
 def _parts(value: object, own_package: str) -> Iterator[object]:

@@ -5,7 +5,8 @@ from types import ModuleType
 
 import pytest
 
-from cleancut import DidNotHappen, Participant, Say, TakeRecorded
+from cleancut import DidNotHappen, Participant, Retry, Say, Stop, TakeRecorded
+from participant.agents.persistence.code_digest import code_digest
 from tests.support.waiting import until
 
 PROGRAM = """
@@ -124,3 +125,8 @@ async def test_replacing_a_step_whose_result_could_not_be_saved_does_not_pay_aga
         await shop.settle(shop.parked[0].token, decision)
         assert await reply_of(shop) == "sold"
     assert bank == (["charge"] if isinstance(decision, TakeRecorded) else ["charge", "create_payment"])
+
+
+def test_a_failure_policy_has_the_digest_that_version_0_6_0_recorded():
+    shop = type("Shop", (), {"failure": Retry(then=Stop())})
+    assert code_digest(shop) == "8dd11cc862c5f1b25a14617330453cfb"
