@@ -59,6 +59,9 @@ NO_REPLY_REASON: Final = (
     "its reply has expired, its dead letter was dropped, or its agent was renamed or forgotten"
 )
 
+AWAITS_CODE: Final = "a workflow waits for this call, and "
+"""Begins the reason of a dead letter whose caller was not told of a failure. It is stored, so it must not change."""
+
 
 class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
     """The outcome of a request."""
@@ -103,6 +106,8 @@ class CallNote(msgspec.Struct, frozen=True, omit_defaults=True):
     """Sent after the handler received its turn's cancellation, which therefore does not apply to this call."""
     ends_with_wait: bool = False
     """The callee is cancelled if the caller cancels its wait."""
+    awaits_code: bool = False
+    """The callee has set the request aside (`AWAITS_CODE`), so the call no longer times out."""
 
 
 encode: Final = msgspec.msgpack.Encoder().encode

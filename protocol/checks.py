@@ -82,6 +82,15 @@ UNDONE_FIRST: Final = Check(
     otherwise="It continues. A side effect that is not reached again raises an alert.",
     level=2,
 )
+RENAMED_FIELD: Final = Check(
+    "renamed-field",
+    Action.SAVES,
+    finds="A deploy renames a field of a message, reply or answer that [a workflow has consumed]"
+    "(deploys.md#the-messages-of-a-workflow).",
+    remedy="The workflow is held. Deploy code that has the old field too.",
+    otherwise="It continues with the new field's default, and the log warns.",
+    level=2,
+)
 REFUSED_OUTPUT: Final = Check(
     "refused-output",
     Action.SAVES,

@@ -137,6 +137,7 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
         )
         try:
             result = await self.definition.function(ctx, *arguments)
+            await running.hold_if_unproven()
             await running.children.notice_cancellations()
             await running.before_end()
             await sender.flush()
@@ -147,6 +148,7 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
             if ctx.closed:
                 raise
             receiver.hold_if_patch_withdrawn(error)
+            await running.hold_if_unproven(error)
             await running.children.notice_cancellations(is_retried=running.retry_resumes_waits(error))
             await sender.flush()
             if is_repairable(error):

@@ -18,7 +18,17 @@ from blake3 import blake3
 
 from participant.agents.hosting.cancelling import CLEANUP_SUFFIX, apply_cancellation, mark_failed_child
 from participant.agents.steps.identity import Identity, Match, compare, decode_identity
-from protocol.calls import ANSWER_TYPE, CALL, CANCEL_TYPE, SIGNAL, Answer, decode_answer, decode_note
+from protocol.calls import (
+    ANSWER_TYPE,
+    AWAITS_CODE,
+    CALL,
+    CANCEL_TYPE,
+    FAILING_TYPE,
+    SIGNAL,
+    Answer,
+    decode_answer,
+    decode_note,
+)
 from protocol.envelope import OUTSIDE
 from protocol.epochs.journal import with_call_note
 from protocol.ids import MESSAGE_ID_BYTES
@@ -186,6 +196,16 @@ def _answered(entry: FinishedStep, answer: Answer) -> FinishedStep:
     return with_call_note(entry, answer=None if is_withdrawal else answer)
 
 
+def _note_if_set_aside(host: AgentHost, notice: Answer) -> None:
+    if not notice.reason.startswith(AWAITS_CODE):
+        return
+    position = CALL, notice.to, 0, notice.request
+    for journal in host.journals.values():
+        if position in journal:
+            journal[position] = with_call_note(journal[position], awaits_code=True)
+            host.touch()
+
+
 def apply_signal(host: AgentHost, message: Envelope) -> Answer | None:
     """Apply a signal, and return it if it is an answer.
 
@@ -194,8 +214,10 @@ def apply_signal(host: AgentHost, message: Envelope) -> Answer | None:
     """
     if message.type == CANCEL_TYPE:
         apply_cancellation(host, message)
-        if host.agent.__cleancut_fallback__ and message.source != OUTSIDE:
-            mark_failed_child(host.dead_letters, message)
+        if host.dead_letters and message.source != OUTSIDE:
+            mark_failed_child(host.dead_letters, message, is_workflow=host.agent.__cleancut_fallback__ is not None)
+    elif message.type == FAILING_TYPE:
+        _note_if_set_aside(host, decode_answer(message.body))
     if message.type != ANSWER_TYPE:
         return None
     answer = decode_answer(message.body)

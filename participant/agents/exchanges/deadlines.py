@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from protocol.calls import encode
+from protocol.epochs.journal import Position
 
 if TYPE_CHECKING:
     from participant.agents.replay.history import ReplayHistory
-    from protocol.epochs.journal import Position
 
 _STARTED: Final = b"cleancut timeout\0"
 _LEFT: Final = b"cleancut timeout left\0"
@@ -29,18 +29,45 @@ class Deadlines:
 
     def __init__(self, history: ReplayHistory) -> None:
         self._history = history
+        self.reached: set[Position] = set()
+        self._resized: dict[Position, tuple[int, int]] = {}
+        """The first and the present duration of each timeout for which they differ."""
 
     def remaining(self, timer: Position, duration: int, now: int) -> int | None:
         """Return how long a timeout has left, or None if an earlier run has left its block in time."""
+        self.reached.add(timer)
         if self._history.reads.get(_LEFT + encode(timer)):
             return None
         key = _STARTED + encode(timer)
         if not self._history.reads.get(key):
             self._history.replace_read(key, encode((now, duration)))
         began, first_duration = msgspec.msgpack.decode(self._history.reads[key], type=tuple[int, int])
+        if not _is_close(duration, first_duration):
+            self._resized[timer] = first_duration, duration
         # A deploy may extend it. A shorter duration may be the same deadline, computed from a later clock reading.
         deadline = began + max(duration, first_duration)
         return max(0, min(duration, deadline - now))
+
+    def has_moved(self, timer: Position) -> bool:
+        """Whether an earlier timeout of its lane now has the duration that was recorded for this one."""
+        if timer not in self._resized:
+            return False
+        earlier = (other for other in self._resized if other[1] == timer[1] and other[2] < timer[2])
+        return any(_is_close(self._resized[other][1], self._resized[timer][0]) for other in earlier)
+
+    def recorded(self) -> dict[Position, bool]:
+        """Before the replay, return the timeouts that have started, each with whether it has ended."""
+        reads = self._history.reads
+        keys = (key.removeprefix(_STARTED) for key in reads if key.startswith(_STARTED))
+        timers = (msgspec.msgpack.decode(key, type=Position) for key in keys)
+        return {timer: timer in self._history.ahead or bool(reads.get(_LEFT + encode(timer))) for timer in timers}
+
+    def of_sleep(self, sleep: Position, length: int, first: int, from_now: int) -> int:
+        """Return when a sleep ends. If a deploy has shortened it, the new length counts from its first replay."""
+        shortened = (f"sleep of {length}", *sleep[1:])
+        if from_now < first:
+            return self._history.time(shortened, from_now)
+        return self._history.recorded_time(shortened) or first
 
     def set_left(self, timer: Position, *, is_left: bool) -> None:
         """Record whether a block has ended in time. Its replay must then not expire, however late that is."""
@@ -51,6 +78,11 @@ class Deadlines:
     def restart(self, timer: Position) -> None:
         """Give a timeout its whole duration in the next run."""
         self._history.replace_read(_STARTED + encode(timer), b"")
+
+
+def _is_close(duration: int, other: int) -> bool:
+    """A duration is computed from two clock readings, so it varies a little."""
+    return abs(duration - other) <= other // 10
 
 
 def record_backoff(history: ReplayHistory, step_id: str, failed_attempts: int, next_at: int) -> None:

@@ -339,6 +339,10 @@ class ReplayHistory:
             self.due = True
         return self._times[position]
 
+    def recorded_time(self, position: Position) -> int | None:
+        """The time recorded at this position, if any."""
+        return self._times.get(position)
+
     def record_read(self, request: bytes, answer: bytes) -> None:
         """Record the answer to a read-only call."""
         if request not in self.reads:
@@ -397,6 +401,14 @@ class ReplayHistory:
             self.ahead.pop(position, None)
             self.errors.pop(position, None)
         self._changed(0)
+
+    def forget_calls(self, should_drop: Callable[[RecordedCall], bool]) -> None:
+        """Drop calls that have not started. The journal is rewritten, but the effect ledger keeps its pages."""
+        self.calls[:] = [call for call in self.calls if not should_drop(call)]
+        self._journal = _Written()
+        self._journal.failed_calls = {**self.failed_calls}
+        self._journal_pages = 0
+        self._ledger.calls = 0
 
     def replace_last(self, position: Position) -> None:
         """Replace the last observed event, and any after it, with one at this position."""

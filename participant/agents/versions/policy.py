@@ -12,7 +12,8 @@ is newer, and has had none for longer (rollout undone)   is held until it `block
 is older and has none (a field was removed on purpose)   is handled as if there were no other version
 =======================================================  ==========================================================
 
-Such a dead letter is retried automatically by code that reads all of it (`should_retry`).
+Such a dead letter is retried automatically by code that reads all of it (`should_retry`). If it is a workflow's call,
+the workflow waits for that: a failure would make it compensate, or need an operator.
 
 Of two shapes of a message, the *newer* is the one that the cluster first saw later. Each message type is ordered
 separately, so a release that reverts one type and changes another still counts as undoing the first.
@@ -32,8 +33,9 @@ from participant.agents.versions.shapes import fields_read, is_default, unknown_
 from participant.agents.versions.state_types import StateTypes
 from participant.state.dropped_fields import refuse_renamed
 from participant.state.encoding.unknown_fields import listed
+from participant.state.warn_once import warn_once
 from protocol import checks
-from protocol.calls import UNDO_PREFIX
+from protocol.calls import AWAITS_CODE, UNDO_PREFIX
 from protocol.epochs.contents import decode_value
 from protocol.errors import ObjectCorrupt, describe
 from protocol.limits import ROLLOUT_GRACE_NS
@@ -56,6 +58,8 @@ if TYPE_CHECKING:
 
 _UNDONE: Final = "the rollout was undone: "
 """Begins the reason of a dead letter that newer code retries. It is stored, so it must not change."""
+_OF_EVERY_WORKFLOW: Final = "workflow.Describe"
+"""A kind that handles this message is a workflow."""
 
 
 class Mismatch(NamedTuple):
@@ -82,6 +86,8 @@ class Hold(NamedTuple):
     """The end of the mailbox at the last check. Only messages after it can change the decision."""
     stops_replay: bool = False
     """A run of its workflow has found records that need other code, so another run here would be in vain."""
+    was_cancelled: bool = False
+    """Whether that run knew of a cancellation. A new one may let the workflow clean up and end."""
 
 
 class MessageVersions:
@@ -95,6 +101,7 @@ class MessageVersions:
         self._kinds = {kind for cls in classes for kind in cls.__cleancut_kinds__}
         self.workflows = {cls.kind: cls for cls in classes if cls.__cleancut_fallback__}
         self._registered = False
+        self._statuses: Sequence[CatalogStatus] = ()
         self._catalogs: dict[Catalog, Shapes] = {}
         """Oldest first."""
         self._live: set[Catalog] = set()
@@ -125,6 +132,7 @@ class MessageVersions:
     def update(self, statuses: Sequence[CatalogStatus], now: int) -> None:
         """Take the cluster's catalogs, oldest first."""
         self._registered = True
+        self._statuses = statuses
         relevant = [status.catalog for status in statuses if not self._kinds.isdisjoint(status.catalog.kinds)]
         self._catalogs = {catalog: self._catalogs.get(catalog) or decode_catalog(catalog.data) for catalog in relevant}
         live = {status.catalog for status in statuses if status.live and status.catalog in self._catalogs}
@@ -188,9 +196,10 @@ class MessageVersions:
         problem = ""
         for candidate in candidates:
             try:
-                self.decode(
-                    message, candidate, None if is_consumed else self._check_for(candidate, is_received=bool(read_as))
-                )
+                if is_consumed:
+                    self.decode_consumed(message, candidate)
+                else:
+                    self.decode(message, candidate, self._check_for(candidate, is_received=bool(read_as)))
             except (Exception, SystemExit) as error:  # noqa: BLE001 - a message class's own validation may raise anything
                 problem = problem or f"message {message.type!r} cannot be decoded: {describe(error)}"
             else:
@@ -204,6 +213,30 @@ class MessageVersions:
         body = message.body if text is None else schema.encode(schema.decode_json(text), "", read_as.shown)
         return schema.read(body, self._registry.fields_elsewhere.get(message.type, ()), check)
 
+    def decode_consumed(self, message: Envelope, read_as: MessageType) -> object:
+        """Decode a message that a workflow has taken, perhaps under other code."""
+        value = self.decode(message, read_as)
+        text = json_in(message.body)
+        if text is None:
+            self.check_consumed(read_as.schema.unknown_fields(message.body, value))
+            return value
+        # Posted JSON may have any extra fields, so only those count that another version has read.
+        registry = self._registry
+        known = {*registry.removed_fields.get(message.type, ()), *registry.fields_elsewhere.get(message.type, ())}
+        if known:
+            unknown = read_as.schema.unknown_fields(msgspec.msgpack.encode(msgspec.json.decode(text)), value)
+            self.check_consumed([field for field in unknown if field.name in known])
+        return value
+
+    def check_consumed(self, unknown: Sequence[UnknownField]) -> None:
+        """Refuse a renamed field in what a workflow has already consumed, or warn of it."""
+        try:
+            refuse_renamed(unknown)
+        except ValueError as error:
+            if checks.RENAMED_FIELD in self._registry.mistakes.enabled:
+                raise ValueError(checks.RENAMED_FIELD.describe(str(error))) from None
+            warn_once(checks.RENAMED_FIELD.describe(f"a workflow continues with a part of an earlier message: {error}"))
+
     def _check_for(self, read_as: MessageType, *, is_received: bool) -> FieldCheck | None:
         if checks.DROPPED_FIELD in self._registry.mistakes.enabled:
             return partial(self._registry.check_unknown, read_as)
@@ -215,15 +248,27 @@ class MessageVersions:
             later.is_call or not self.mismatch(later.target, later.type, later.version, later.body) for later in behind
         )
 
+    def refusal(self, message: Envelope, mismatch: Mismatch) -> str:
+        """The reason for the dead letter of a held message that blocks work."""
+        if message.is_call and self._is_workflow(message.source.partition("/")[0]):
+            return AWAITS_CODE + mismatch.reason
+        return mismatch.reason
+
+    def _is_workflow(self, kind: str) -> bool:
+        # The caller may belong to another program.
+        catalogs = (status.catalog for status in self._statuses if kind in status.catalog.kinds)
+        return any((kind, _OF_EVERY_WORKFLOW, 1) in decode_catalog(catalog.data) for catalog in catalogs)
+
     def should_retry(self, letter: Letter) -> bool:
         """Whether a message was set aside after an undone rollout, and this code reads all of it.
 
-        A call is never retried automatically: its caller was told that it failed, and may have acted on that.
+        A call is not retried automatically if its caller was told that it failed, and may have acted on that.
         """
         message = letter.message
-        if not letter.reason.startswith(_UNDONE) or (message.is_call and not message.is_child_start):
+        has_caller = message.is_call and not message.is_child_start
+        if not letter.reason.startswith(AWAITS_CODE if has_caller else _UNDONE):
             return False
-        handled = self._handled_type((message.target.partition("/")[0], message.type, message.version))
+        handled = self._handled_type((message.target.partition("/")[0], message.type, abs(message.version)))
         if handled is None or self.mismatch(message.target, message.type, message.version, message.body):
             return False
         # The undone release's catalog may have been dropped since, so the lack of a mismatch is not enough.

@@ -29,6 +29,7 @@ from participant.runtime.execution.turns.held_messages import HeldMessages
 from participant.runtime.execution.turns.outgoing_call import CALL_DIVERGED
 from participant.runtime.execution.turns.replacements import has_sends
 from participant.runtime.execution.turns.scheduler import TurnScheduler
+from participant.runtime.execution.turns.wait_guard import WAITS_EDITED
 from participant.runtime.shared.user_code.hooks import Hooks
 from participant.testing.check.assumptions import Assumptions, NoSteps
 from protocol.envelope import MIGRATION_TYPE
@@ -93,6 +94,10 @@ class _AtTheCut(CallEnvironment):
         self._report.patch_answered(agent, name, is_new=is_new)
 
     def step_edited(self, agent: str, step: str) -> None:
+        if step == Kind.QUESTION:
+            advice = "If it is another question, put it under ctx.patched"
+            self._report.add("warning", agent, f"a question has another text now, and keeps its answer. {advice}")
+            return
         self._report.add(
             "warning",
             agent,
@@ -197,6 +202,7 @@ class Rehearsal:
                     next_extra = 0 if unseen else extra_polls + 1
                     pending[host] = next_idle, next_extra
                     if host.hold_reason:
+                        self._report.needs_patch |= WAITS_EDITED in host.hold_reason
                         self._add("problem", host.id, f"it would wait for other code: {host.hold_reason}")
                         del pending[host]
                     elif host.stopped or not any(message.id in self._attempts for message, _ in host.unhandled()):
@@ -299,6 +305,9 @@ class Rehearsal:
         unmatched = run.records.matcher.unmatched
         is_at_new_step = host.id in self._no_steps.reached
         for (kind, name, *_), record in unmatched.items():
+            has_begun = run.records.was_started(record.position) or record.position in run.history.errors
+            if run.workflow is not None and kind == Kind.STEP and not has_begun:
+                continue  # a held run may have wanted it
             # A deploy may remove a harmless step. A framework's steps depend on each other, so there they count.
             is_optional = kind == Kind.STEP and run.records.is_harmless(record)
             if not is_optional or (is_at_new_step and context.is_conversation):

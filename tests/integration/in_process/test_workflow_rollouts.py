@@ -4,14 +4,17 @@ import contextlib
 import sys
 from types import ModuleType
 
+import aiohttp
 import pytest
 
-from cleancut import Say
+from cleancut import Participant, Say
 from cleancut.testing import Cluster
 from participant.agents.messaging.messages import MessageRegistry
 from participant.agents.versions.catalog import decode_catalog, encode_catalog
 from protocol.errors import Refused
+from protocol.keys import ClusterKeys, read_secret
 from protocol.limits import CATALOG_CHARS_MAX, ROLLOUT_GRACE_NS
+from tests.support.waiting import until
 
 AFTER_GRACE = ROLLOUT_GRACE_NS / 1e9 + 1
 PROGRAM = """
@@ -149,9 +152,9 @@ class Shop:
 @pytest.fixture
 def shop_with(tmp_path, monkeypatch):
     @contextlib.asynccontextmanager
-    async def start(way, release):
+    async def start(way, release, *, strict=True):
         shop = Shop(way, monkeypatch)
-        settings = {"local": str(tmp_path), "durability": "turn", "strict": True}
+        settings = {"local": str(tmp_path), "durability": "turn", "strict": strict}
         async with Cluster([], [], hosts=shop.load(release), **settings) as shop.cluster:
             await shop.cluster.epoch()
             shop.host = shop.cluster.participant_of("order/1").id
@@ -300,6 +303,86 @@ async def test_an_early_message_that_a_deploy_makes_unreadable_is_a_dead_letter_
         if decision == "drop":
             await shop.send(shop.app.Data(5, "second"))
         assert (await shop.finish())["note"] == {"retry": "", "drop": "second"}[decision]
+
+
+@pytest.mark.parametrize("way", ["start", "receive", "reply", "answer", "handle"])
+@pytest.mark.parametrize("first", [NOTE, CHANNEL], ids=["deploy", "rollback"])
+async def test_at_level_two_a_renamed_field_holds_the_workflow_that_has_consumed_it(shop_with, first, way):
+    async with shop_with(way, first, strict=2) as shop:
+        await shop.deploy(NOTE)
+        await shop.begin()
+        await shop.deploy(CHANNEL)
+        assert shop.is_held
+        await shop.deploy(NOTE)
+        assert await shop.finish() == {"cents": 5, "note": "urgent"}
+
+
+@pytest.mark.parametrize(("posted", "is_held"), [("note", True), ("never_declared", False)])
+async def test_at_level_two_posted_json_is_held_only_for_a_field_that_was_read(tmp_path, monkeypatch, posted, is_held):
+    shop = Shop("receive", monkeypatch)
+    noted = {"edit": 'book("received")'}
+    async with Participant(hosts=shop.load(NOTE | noted), folder=tmp_path, http="127.0.0.1:0", strict=2) as worker:
+        await worker.client.start(shop.app.order, "1", 1)
+        token = ClusterKeys.from_secret(read_secret(worker.config.secret_file)).token("operator")
+        url = f"http://{worker.http_address}/v1/agents/order/1/messages"
+        body = {"type": "Data", "body": {"cents": 5, posted: "urgent"}}
+        async with aiohttp.request("POST", url, json=body, headers={"Authorization": f"Bearer {token}"}):
+            await until(lambda: shop.paid)
+    async with Participant(hosts=shop.load(CHANNEL), folder=tmp_path, strict=2) as worker:
+        await worker.ingest("order/1", Say("go"))
+        await until(lambda: 5 in shop.paid or worker._running().roster.get("order/1").hold_reason)
+        assert (5 not in shop.paid) == is_held
+
+
+@pytest.mark.parametrize(("before", "after"), [(NOTE, PLAIN), (PLAIN, CHANNEL)], ids=["removed", "added"])
+async def test_at_level_two_other_changes_of_fields_hold_nothing(shop_with, before, after):
+    async with shop_with("receive", before, strict=2) as shop:
+        await shop.begin()
+        await shop.deploy(after)
+        assert (await shop.finish())["cents"] == 5
+
+
+@contextlib.asynccontextmanager
+async def rolled_back_call(shop_with):
+    """The workflow has called a bank on the old worker with a new field, and that deploy is rolled back."""
+    async with shop_with("receive", PLAIN) as shop:
+        banks = (f"bank/{number}" for number in range(99))
+        bank = next(bank for bank in banks if shop.cluster.participant_of(bank).id == shop.other)
+        call = {"edit": f"await ctx.call({bank!r}, data)"}
+        await shop.deploy(NOTE | call, shop.host)
+        for message in (shop.app.order.definition.input_message((1,)), shop.app.SAMPLE):
+            await shop.cluster.participants[shop.host].client.ingest("order/1", message)
+        await shop.cluster.idle()
+        await shop.deploy(call, shop.host)
+        await shop.cluster.advance("2h")
+        (letter,) = shop.cluster.dead_letters
+        assert letter.agent == bank
+        assert shop.paid == []
+        yield shop, NOTE | call
+
+
+async def test_a_call_with_a_new_field_continues_by_itself_when_its_code_returns(shop_with):
+    async with rolled_back_call(shop_with) as (shop, release):
+        await shop.deploy(release, shop.host)
+        await shop.cluster.advance("1m")
+        await shop.deploy(release, shop.other)
+        await shop.finish()
+        assert shop.paid == ["filed", 5]
+
+
+async def test_dropping_such_a_call_fails_it(shop_with):
+    async with rolled_back_call(shop_with) as (shop, _):
+        await shop.cluster.drop_dead_letters()
+        await shop.cluster.advance("1m")
+        assert shop.paid == ["refund"]
+
+
+async def test_such_a_call_is_not_handled_after_its_workflow_was_cancelled(shop_with):
+    async with rolled_back_call(shop_with) as (shop, release):
+        await shop.cluster.client.workflow(shop.app.order, "1").cancel()
+        await shop.cluster.advance("8d")
+        await shop.deploy(release)
+        assert shop.paid == []
 
 
 def registered(monkeypatch, events, imports):

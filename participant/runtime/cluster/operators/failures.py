@@ -328,6 +328,8 @@ class Failures(Part):
                 continue
             if retry and self._retry_from_point(host, identity, by):
                 continue
+            if not retry and (letter := host.dead_letters.get(identity)) is not None:
+                self._scheduler.calls.dropping(letter.message, letter.reason)
             self._log(DecidedRecord(host.id, identity, retry))
             if host.history is not None and (letter := host.dead_letters.get(identity)) is not None:
                 host.history.decided(host, letter.message, RETRIED if retry else DROPPED, by)

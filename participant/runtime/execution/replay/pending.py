@@ -119,9 +119,15 @@ class WatchedResult(PendingResult):
 
     def __del__(self) -> None:
         context = self._context
-        if self._earlier_tests is None or context.closed or context.calls is None:
+        if self._earlier_tests is None or context.calls is None:
             return
         if inspect.getcoroutinestate(self._coroutine) != inspect.CORO_CREATED:
+            return
+        run = context.run
+        if run is not None and (run.postponed or run.ended_uncommitted or context.calls.parking is not None):
+            self._coroutine.close()  # the run was stopped, perhaps before it came to the `await`
+            return
+        if context.closed:
             return
         if any(test.coroutine is self._coroutine for test in context.calls.truth_tests):
             return  # that fails the turn

@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable, Mapping
 
     from participant.agents.replay.history import RecordedCall, ReplayHistory
+    from participant.runtime.execution.turns.wait_guard import WaitGuard
     from participant.state.in_step import ChangeDetector
     from protocol.epochs.journal import Position
 
@@ -98,6 +99,11 @@ class Wait:
         """Whether the call was held by a cancellation and may now proceed."""
 
 
+def has_duration(timer: Wait, event: ReplayEvent) -> bool:
+    """Whether a timer is about as long as a recorded one."""
+    return abs(timer.seconds - event.seconds) <= 0.005 + event.seconds / 10
+
+
 class UnmatchedCall(NamedTuple):
     """A call that is not yet matched to a record, because another lane may be a better match.
 
@@ -131,6 +137,8 @@ class Sequencer:
         self.busy = False
         """Whether a delivery is pending that needs no external event."""
         self.closed = False
+        self.guard: WaitGuard | None = None
+        """In a workflow's run, checks the waits that a deploy may have edited."""
         self.paused = False
         """Suspends delivery while the agent's workspace is restored before the handler, or saved after it."""
         self.suspended = 0
@@ -321,7 +329,7 @@ class Sequencer:
     def reset(self, seen: Callable[[list[ReplayEvent]], None]) -> None:
         """Reset for the turn that follows a commit. The handler's tasks and timers carry over."""
         self._on_race = seen
-        self.history = None
+        self.history = self.guard = None
         self.calls_started = 0
         self._stuck_since = None
         self.waits_indefinitely = self._diverged = self._raced_early = False
@@ -459,7 +467,7 @@ class Sequencer:
     def _replay_next(self, history: ReplayHistory) -> bool:
         """Deliver the next recorded batch, once all its events are available."""
         batch = history.batch()
-        waits = [self._ready.get(event.of) or self._same_timer(event) for event in batch]
+        waits = [self._same_timer(event) or self._ready.get(event.of) for event in batch]
         missing = [event for event, wait in zip(batch, waits, strict=True) if wait is None]
         if not missing and (self._diverged or self.calls_started >= batch[0].begun):
             for event, wait in zip(batch, waits, strict=True):
@@ -503,14 +511,17 @@ class Sequencer:
         # Omitting a sleep does not count as divergence.
         self._diverged = self._diverged or not missing or any(event.of[0] != PAUSE for event in missing)
         history.skip(missing)
+        if self.guard is not None:
+            for event in missing:
+                self.guard.edits.skip(event.of)
         return True
 
     def _same_timer(self, event: ReplayEvent) -> Wait | None:
-        """Return the timer for a recorded event, if it may fire early. A timeout must have about the same duration."""
+        """Return the timer for a recorded event, if it may fire early. Only a workflow's timeout may be edited."""
         wait = self.timers.get(event.of)
-        if wait is None or (event.of[0] == LIMIT and abs(wait.seconds - event.seconds) > 0.005 + event.seconds / 10):
-            return None
-        return wait
+        if event.of[0] != LIMIT or (wait is not None and has_duration(wait, event)):
+            return wait
+        return None if self.guard is None else self.guard.edited_timeout(event)
 
     def _when_stuck(
         self,

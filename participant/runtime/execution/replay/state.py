@@ -90,6 +90,8 @@ class RunState:
         self.sequencer.close()
         for task in list(self.sequencer.tasks):
             task.cancel()
+        for stalled in list(self.sequencer.stalled):
+            stalled.cancel()  # a workflow's sender is none of those tasks
 
     def park(self, parking: Parking) -> None:
         """Park the turn. No more events are delivered, so the history is intact for the run after the decision."""

@@ -462,6 +462,9 @@ class Dispatcher:
             # The handler may have compensated for this step since, so it must not start while the replay catches up.
             await run.stall(state.operation, lambda: not run.history.ahead)
             run.cancel_if_over()
+        workflow = run.top.workflow if context.within else run.workflow
+        if workflow is not None and workflow.guard.edits.missing and _is_new_action(run, call):
+            await workflow.guard.before_new(f"run step {plain_name(call.name)}", state.operation)
         if run.records.exist and self._may_be_closed(state) and run.records.reached_before(state.operation):
             has_entry = await self._questions.dormant_entries.use(state.host.id, do.token)
             if state.facts is not None:
@@ -861,6 +864,10 @@ def _placeholder(host: AgentHost, name: str) -> StepCall:
         intent=(),
         diverged="refuse",
     )
+
+
+def _is_new_action(run: HandlerRun, call: Call) -> bool:
+    return isinstance(call, StepCall) and not (call.repeatable or run.records.was_started(call.position))
 
 
 def _is_new_side_effect(run: HandlerRun, call: Call) -> bool:

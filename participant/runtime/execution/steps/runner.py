@@ -238,6 +238,8 @@ class StepRunner(Part):
             workflow.note_call(description, call.name, call.identity.arguments, run)
         operation = run.matching.begin(call)
         work = functools.partial(self.dispatcher.dispatch, run.context, calls, run, operation, call)
+        if run.workflow is not None and call.kind is Kind.QUESTION:
+            work = functools.partial(run.workflow.guard.ask, operation, work)
         if run.workflow is not None and run.workflow.retry_check.pending is not None:
             work = functools.partial(run.workflow.after_retry_check, operation, work)
         return run.executor.execute(operation, work)

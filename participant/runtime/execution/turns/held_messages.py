@@ -94,7 +94,7 @@ class HeldMessages(Part):
             return host.in_lifecycle_turn or is_tick(host.mailbox[0][0]) or self._workflows.admit(host)
         mismatch = self._check(host) if self._versions.mixed else None
         if mismatch is not None and host.version_hold is None:
-            self._scheduler.refuse(host, mismatch.reason)
+            self._scheduler.refuse(host, self._versions.refusal(host.mailbox[0][0], mismatch))
         return mismatch is None
 
     def _check(self, host: AgentHost) -> Mismatch | None:

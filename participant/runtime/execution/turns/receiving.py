@@ -12,6 +12,7 @@ from functools import lru_cache, partial
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final
 
+from participant.agents.exchanges.edited_waits import FOREVER
 from participant.agents.exchanges.receipts import Receipt, Receipts, refusal_entry
 from participant.agents.hosting.cancelling import mark_of, why_left_out
 from participant.agents.messaging.messages import MessageRegistry
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.turns.exchanges import Exchanges
+    from participant.runtime.execution.turns.wait_guard import WaitGuard
     from participant.state.encoding.schema import Schema
     from participant.state.encoding.unknown_fields import UnknownField
     from protocol.envelope import Envelope
@@ -81,12 +83,16 @@ class Receiver:
         """The ``where`` of each open slot that has one."""
         self._decoded: dict[tuple[bytes, str], object] = {}
         """The messages that a filter has seen, by id and types, so that each is decoded once for all filters."""
-        self._held_waits = 0
         self._count = 0
         self._last_timeout = "", (0, 0)
         """The slot that timed out last, and `_activity` at that time."""
         self.waits: dict[asyncio.Future[None], str] = {}
         """Each pending wait, with the name of its types."""
+
+    @property
+    def _guard(self) -> WaitGuard:
+        assert self._run.workflow is not None, "only a workflow has a receiver"
+        return self._run.workflow.guard
 
     def receive(
         self, classes: tuple[type, ...], timeout_ns: int | None, where: Callable[[Any], object] | None
@@ -112,6 +118,8 @@ class Receiver:
             message = await self._run.executor.execute(
                 operation, partial(self._wait, operation, slot, types, timeout_ns)
             )
+            if message is not None and self._guard.edits.missing and not self._is_wanted(slot, types, message):
+                self._guard.refused_message(operation.position)
         finally:
             self._filters.pop(slot, None)
             if self._reserved.pop(slot, None) is not None:
@@ -131,7 +139,7 @@ class Receiver:
 
     def _decode_consumed(self, message: Envelope, types: _Types) -> object:
         try:
-            value = self._versions.decode(message, types.type_of(message))
+            value = self._versions.decode_consumed(message, types.type_of(message))
         except Exception as error:  # noqa: BLE001 - a message class's own validation may raise anything
             self._holds.stop_replay(self._context, f"the received {message.type} cannot be decoded: {describe(error)}")
             raise asyncio.CancelledError from None
@@ -143,7 +151,7 @@ class Receiver:
         if IN_STEP.get():
             return schema.read(data, check=check_result)  # a running step must get its outcome
         try:
-            return schema.read(data, check=self._check_if_new if is_message else check_result)
+            return schema.read(data, check=self._check_reply if is_message else check_result)
         except StrictError:
             raise
         except Exception as error:
@@ -153,8 +161,10 @@ class Receiver:
             self._holds.stop_replay(self._context, f"a recorded {schema.shown} cannot be decoded: {describe(error)}")
             raise asyncio.CancelledError from None
 
-    def _check_if_new(self, unknown: Sequence[UnknownField]) -> None:
-        if not self._is_replaying():
+    def _check_reply(self, unknown: Sequence[UnknownField]) -> None:
+        if self._is_replaying():
+            self._versions.check_consumed(unknown)
+        else:
             check_result(unknown)
 
     def _is_replaying(self) -> bool:
@@ -179,11 +189,13 @@ class Receiver:
     async def _wait(self, operation: Operation, slot: str, types: _Types, timeout_ns: int | None) -> Envelope | None:
         run = self._run
         exchanges = self._exchanges
+        has_expired = self._receipts.has_timed_out(slot)
+        replayed = None if has_expired else self._receipts.replayed(slot, partial(self._is_wanted, slot, types))
+        length = FOREVER if timeout_ns is None else timeout_ns
+        await self._guard.before_wait(operation, length, has_expired=has_expired, has_message=replayed is not None)
         # The start is recorded, not the deadline, so that a deploy can change the timeout.
         began = run.history.time(operation.position, exchanges.wall())
-        if self._receipts.has_timed_out(slot):
-            return None
-        if (replayed := self._receipts.replayed(slot, partial(self._is_wanted, slot, types))) is not None:
+        if has_expired or replayed is not None:
             return replayed
         deadline = None
         if timeout_ns is not None:
@@ -200,12 +212,11 @@ class Receiver:
         while True:
             run.cancel_if_over()
             is_owed = self._receipts.is_owed(slot)
+            candidates = self._candidates(types, with_cancelled=is_owed)
+            if not is_owed:  # a recorded outcome does not depend on the filter, which a deploy may have edited
+                candidates = filter(partial(self._is_wanted, slot, types), candidates)
             # Once the replay is over, a receipt that no slot has reached must not block its message forever.
-            message = self._receipts.choose(
-                slot,
-                filter(partial(self._is_wanted, slot, types), self._candidates(types, with_cancelled=is_owed)),
-                respects_owners=is_owed or bool(run.history.ahead),
-            )
+            message = self._receipts.choose(slot, candidates, respects_owners=is_owed or bool(run.history.ahead))
             if message is not None and why_left_out(message):
                 return None
             if message is not None:
@@ -256,7 +267,7 @@ class Receiver:
         if mismatch.in_rollout or not self._versions.blocks_work(message, others):
             await self._hold(mismatch, types)
         else:
-            self._refuse(message, mismatch.reason)
+            self._refuse(message, self._versions.refusal(message, mismatch))
         return False
 
     def _refuse(self, message: Envelope, reason: str) -> None:

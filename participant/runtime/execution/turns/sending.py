@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
     from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.turns.exchanges import Exchanges
+    from participant.runtime.execution.turns.wait_guard import WaitGuard
 
 _decode_request: Final = msgspec.msgpack.Decoder(RecordedRequest).decode
 
@@ -75,12 +76,19 @@ class Sender:
         """Whether the side effects of other code are known to be reached or settled."""
 
     @property
+    def _guard(self) -> WaitGuard:
+        assert self._run.workflow is not None, "only a workflow has a sender"
+        return self._run.workflow.guard
+
+    @property
     def is_busy(self) -> bool:
         return self._task is not None
 
     @property
     def waits_for_replay(self) -> bool:
-        """Whether a new send is held back, because it may replace a side effect that the replay has not reached."""
+        """Whether a new send is held back, because the replay has not reached a side effect or an open wait."""
+        if self._guard.is_unproven:
+            return not all(isinstance(send, Send) and send.id in self._run.history.requests for send in self._queue)
         if self._is_cleared or not self._run.omissions.unreached_after_edit():
             return False
         return any(isinstance(send, Send) and send.id not in self._run.history.requests for send in self._queue)
@@ -124,6 +132,11 @@ class Sender:
         self._contents[send] = content
         for assigned in self._matcher.assign(send):
             records.waits_reached.add((CALL, "", 0, assigned.id))
+            recorded = run.history.requests.get(assigned.id)
+            if recorded is None:
+                self._guard.before_send()
+            elif recorded.waits_seen > assigned.request.waits_seen:
+                self._guard.edits.depart("skips an earlier wait")  # a send has no event that would show this
             if assigned.id not in self._entries:
                 self._queue[assigned] = None
         if self._calls_started != run.sequencer.calls_started:
@@ -171,6 +184,7 @@ class Sender:
             self._task = None
 
     async def _wait_for_replay(self) -> None:
+        await self._guard.before_new("send a message or an output")
         try:
             await self._exchanges.calls.replacements.before_sends(self._context)
         except (Parking, StrictError):

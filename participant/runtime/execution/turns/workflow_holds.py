@@ -5,7 +5,7 @@ the message                                 what happens
 ==========================================  =======================================================================
 is new, and another version reads more      It is held: a start in the mailbox, and any other by its ``receive``.
 is new, and no version can read it          It becomes a dead letter.
-was consumed by an earlier run              It is decoded leniently: fields that this code lacks are ignored.
+was consumed by an earlier run              Fields that this code lacks are ignored, except as `RENAMED_FIELD` says.
 was consumed, and cannot be decoded at all  The workflow is held, with all its records, until other code runs it.
 ==========================================  =======================================================================
 
@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
+from participant.agents.hosting.cancelling import mark_of
 from participant.agents.versions.policy import Hold, Mismatch
 from participant.runtime.execution.replay.run import run_of
 from participant.runtime.execution.replay.supervision import end_parked
@@ -59,7 +60,9 @@ class WorkflowHolds:
         message = host.mailbox[0][0]
         hold = host.version_hold
         if hold is not None and hold.message is message and hold.stops_replay:
-            return False
+            is_newly_cancelled = mark_of(host, message) is not None and not hold.was_cancelled
+            if not is_newly_cancelled:
+                return False
         host.version_hold = None
         workflow = cast("WorkflowAgent", host.agent)
         mismatch = self.versions.mismatch(host.id, message.type, message.version, message.body)
@@ -107,7 +110,7 @@ class WorkflowHolds:
     def hold(self, host: AgentHost, mismatch: Mismatch, *, stops_replay: bool = False) -> None:
         """Report that a workflow waits for other code, and keep it in memory."""
         start = host.mailbox[0][0]
-        self._hold(host, Hold(start, mismatch, start, stops_replay))
+        self._hold(host, Hold(start, mismatch, start, stops_replay, was_cancelled=mark_of(host, start) is not None))
 
     def stop_replay(self, context: Context, problem: str) -> None:
         """End a run whose records need other code. That is no failure, so the function cannot compensate for it."""

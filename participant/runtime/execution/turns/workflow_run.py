@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from participant.agents.calls.answers import rejection_in
 from participant.agents.calls.errors import is_repairable
+from participant.agents.exchanges.edited_waits import WAIT_KINDS
 from participant.agents.exchanges.final_errors import FAILURE_POSITION, FinalErrors, LastFailure, last_failure
 from participant.agents.exchanges.retry_check import Action, RetryCheck
 from participant.agents.failures.policies import DeadLetter, Retry, Unhandled, is_backpressure
@@ -34,6 +35,7 @@ from participant.runtime.execution.replay.pending import WatchedResult
 from participant.runtime.execution.replay.supervision import abort
 from participant.runtime.execution.turns.cancelled_child import CancelledChild
 from participant.runtime.execution.turns.child_calls import ChildCalls
+from participant.runtime.execution.turns.wait_guard import WaitGuard
 from participant.runtime.execution.turns.workflow_timeouts import Timeouts
 from protocol.control.alerts import one_line
 from protocol.errors import describe
@@ -73,6 +75,7 @@ class WorkflowRun:
         self.errors = FinalErrors(run.history, run.attempt.raised, self._is_unretrieved)
         run.attempt.final = self.errors
         self.timeouts = Timeouts(run.history, run.sequencer, exchanges.calls)
+        self.guard = run.sequencer.guard = WaitGuard(run, exchanges, self.timeouts.deadlines)
         self.children = ChildCalls(run, sender, exchanges.calls, self._admit)
         self.cancelled: CancelledChild | None = None
         """Set once the function has received a cancellation."""
@@ -169,6 +172,17 @@ class WorkflowRun:
         for operation in cast("list[Operation]", [*self._sequencer.calls.values()]):
             if operation.request is None and operation.task is not None:
                 operation.task.cancel()
+
+    async def hold_if_unproven(self, error: BaseException | None = None) -> None:
+        """Keep an edited wait from ending the function. An error that a retry may fix is left to the failure policy."""
+        if not self.guard.is_unproven:
+            return
+        if error is not None and rejection_in(error) is None:
+            fatal = self._attempt.fatal_events(error, self._history)
+            may_pass = bool(fatal) or is_outage(error)
+            if may_pass and WAIT_KINDS.isdisjoint(kind for kind, *_ in fatal):
+                return
+        await self.guard.before_new("end" if error is None else f"raise {type(error).__name__}")
 
     async def before_end(self) -> None:
         """Wait until the workflow may have an outcome, on which its parent or a client will act."""

@@ -1,0 +1,148 @@
+"""Holds a workflow whose edited waits are unproven. `participant.agents.exchanges.edited_waits` has the rules.
+
+Something *new* is a side effect, a question, a call, a send or a wait without a record, and the end of the function.
+A new wait counts so that the hold comes at once, where ``cleancut check`` sees it, and not when that wait ends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final, NoReturn
+
+from participant.agents.exchanges.edited_waits import EditedWaits
+from participant.agents.replay.history import LIMIT
+from participant.effects.entries import intent_digest
+from participant.runtime.execution.replay.sequencer import has_duration
+
+if TYPE_CHECKING:
+    from participant.agents.exchanges.deadlines import Deadlines
+    from participant.agents.replay.history import ReplayEvent
+    from participant.runtime.execution.replay.call_executor import Work
+    from participant.runtime.execution.replay.operation import Operation
+    from participant.runtime.execution.replay.run import HandlerRun
+    from participant.runtime.execution.replay.sequencer import Wait
+    from participant.runtime.execution.turns.exchanges import Exchanges
+    from protocol.epochs.journal import Position
+
+WAITS_EDITED: Final = "before it reaches the wait that was open"
+"""``cleancut check`` recognizes the hold by these words."""
+
+
+class WaitGuard:
+    """Guards one run of a workflow's function. Its replay history must be loaded, and not yet replayed."""
+
+    def __init__(self, run: HandlerRun, exchanges: Exchanges, deadlines: Deadlines) -> None:
+        self._run = run
+        self._exchanges = exchanges
+        self._deadlines = deadlines
+        self.edits = EditedWaits(run.records)
+        self._follows_deploy = bool(self.edits.missing) or self.edits.has_other_code or run.records.has_other_code
+        self._timeouts = deadlines.recorded() if self.edits.missing else {}
+        """Whether each timeout of the earlier runs has ended."""
+
+    # --- waits --------------------------------------------------------------------------------------------------------
+
+    async def before_wait(
+        self, operation: Operation, length: int, *, has_expired: bool, has_message: bool = False
+    ) -> None:
+        """Check and record a sleep or a receive. The flags give its recorded outcome."""
+        edits = self.edits
+        wait = operation.position
+        if edits.missing:
+            now = self._exchanges.wall()
+            is_new = self._run.history.recorded_time(wait) is None and not has_message
+            if wait in edits.missing or is_new:
+                self._check_timeouts_around(wait, wait[1])
+                edits.arrive(wait, length, now)
+            else:
+                edits.compare_length(wait, length, now, has_expired=has_expired)
+            if wait in edits.missing or is_new:
+                await self.before_new("begin another wait", operation)
+        edits.begin(wait, length=length)
+
+    def refused_message(self, wait: Position) -> None:
+        """Check a receive whose recorded message does not pass its filter."""
+        self.edits.depart("takes a message that its where= refuses")
+        kind, lane, number, types = wait
+        # Filters cannot be compared, so nothing could show that the later receives have kept their numbers.
+        if self._run.history.recorded_time((kind, lane, number + 1, types)) is not None:
+            self.hold("continue with it")
+
+    async def ask(self, operation: Operation, work: Work) -> object:
+        """Check and record a question that has been matched, and do its work."""
+        call = operation.call
+        assert call is not None, "it is a question"
+        matcher = self._run.records.matcher
+        text = call.arguments_digest or intent_digest(call.encoded_intent)
+        record = matcher.moved.get(call.position) or matcher.earlier.get(call.position)
+        self._check_timeouts_around(call.position, call.lane)
+        if record is not None and matcher.has_ended(record):
+            self.edits.compare_text(record.position, text, record.traits.bound_values_digest or record.intent)
+        elif not self.edits.was_asked(call.position):
+            await self.before_new("ask a question", operation)
+        self.edits.begin(call.position, text=text)
+        return await work()
+
+    def _check_timeouts_around(self, wait: Position, lane: str) -> None:
+        """Hold the workflow if the timeout of an open wait has moved to the number of one that has ended."""
+        if wait not in self.edits.missing:
+            return
+        timers = self._run.sequencer.timers
+        lost = {timer[1] for timer in self._timeouts.keys() - self._deadlines.reached if not self._timeouts[timer]}
+        around = [timer for timer in timers if timer in self._timeouts and lane.startswith(timer[1])]
+        for timer in around:
+            has_ended = self._timeouts[timer]
+            is_misplaced = timer[1] in lost if has_ended else self._deadlines.has_moved(timer)
+            if is_misplaced:
+                self.edits.depart("gives a timeout the record of another")
+                self.hold("wait under another's deadline")
+
+    def edited_timeout(self, expiry: ReplayEvent) -> Wait | None:
+        """Return the timeout that has expired, if none has both the recorded number and the recorded length."""
+        if not self._follows_deploy:
+            return None
+        timers = self._run.sequencer.timers
+        for position, timer in timers.items():
+            if position[:2] == (LIMIT, expiry.of[1]) and has_duration(timer, expiry):
+                return timer  # the deploy has added or removed an earlier timeout
+        resized = timers.get(expiry.of)
+        if resized is not None and resized.seconds > expiry.seconds:
+            self.edits.depart("takes the expiry of a shorter timeout")
+        return resized
+
+    # --- new things ---------------------------------------------------------------------------------------------------
+
+    @property
+    def is_unproven(self) -> bool:
+        """Whether new things must wait. The cleanup after a cancellation may always run."""
+        return self.edits.is_unproven and not self._run.context.cancelled
+
+    async def before_new(self, wanted: str, operation: Operation | None = None) -> None:
+        """Let the function's other tasks reach the open waits. If they do not, hold the workflow."""
+        if not self.edits.missing or self._run.sequencer.closed:
+            return
+        if self.is_unproven:
+            await self._run.stall(operation, lambda: not self.is_unproven)
+            self._run.cancel_if_over()
+        if self.is_unproven:
+            self.hold(wanted)
+        self.edits.add_call()
+
+    def before_send(self) -> None:
+        """Hold the workflow if a new send cannot be left in the queue, where it waits for `before_new`."""
+        if not self.is_unproven:
+            return
+        lane = self._run.context.current_lane().name
+        precedes_own_wait = any(self.edits.lane_of(wait) == lane for wait in self.edits.missing)
+        if precedes_own_wait or self._run.cancelling.is_requested:
+            self.hold("send a message or an output")
+
+    def hold(self, wanted: str) -> NoReturn:
+        """End the run, which has departed from the records. `wanted` says what it would do."""
+        problem = (
+            f"this code {self.edits.departure}, and would {wanted} {WAITS_EDITED}. "
+            "Put the edit under ctx.patched, or deploy the earlier code again"
+        )
+        self.edits.forget_held_calls()
+        self._exchanges.holds.stop_replay(self._run.context, problem)
+        raise asyncio.CancelledError

@@ -1,0 +1,176 @@
+"""Runs the scenarios of edited waits in ``wait_scenarios``, with records from a log, an epoch or the ledger.
+
+A scenario starts with ``== title``. Each line is a command. After ``->`` it has what the workflow then does: the names
+of its actions, ``held``, ``parked`` or ``ends``. Without an arrow, it must do nothing.
+
+    start CODE     CODE is a list of expressions of `vocabulary`, with semicolons between them
+    legacy CODE    the same, but without a description of each wait, as in the data of release 0.6.0
+    deploy CODE    a crash, and new code
+    restart        a crash
+    revert         a crash, and the first code
+    advance TIME, send MESSAGE, answer, cancel
+"""
+
+import asyncio
+import contextlib
+from dataclasses import dataclass
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from cleancut import Agent, Context, DeadLetter, Rejected, Say, WorkflowContext, handler, workflow
+from cleancut.testing import Cluster
+from participant.agents.exchanges.edited_waits import EditedWaits
+from participant.runtime.execution.replay import records
+from participant.workflows.messages import RUNNING, Describe
+
+world = SimpleNamespace(code="", version=1, done=[])
+
+
+@dataclass
+class Signed:
+    by: str = ""
+
+
+@dataclass
+class Paid:
+    pass
+
+
+async def act(what: str, token: str) -> None:
+    world.done.append(what)
+
+
+class Desk(Agent, kind="desk"):
+    @handler
+    async def on_say(self, ctx: Context, say: Say) -> None:
+        await ctx.step(act, say.text, idempotent=True)
+
+    @handler
+    async def on_paid(self, ctx: Context, paid: Paid) -> None:
+        await ctx.sleep("1d")
+
+
+def vocabulary(ctx):
+    async def within(hours, *waits):
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(hours * 3600):
+                await run_code(ctx, "; ".join(waits))
+
+    async def send(what):
+        ctx.send("desk/1", Say(what))
+
+    async def reject():
+        raise Rejected("too late")
+
+    async def unless_patched(code):
+        if not ctx.patched("edit"):
+            await run_code(ctx, code)
+
+    async def if_patched(name, code):
+        if ctx.patched(name):
+            await run_code(ctx, code)
+
+    return {
+        **{part.__name__: part for part in (Signed, Paid, within, send, reject, if_patched, unless_patched)},
+        "sleep": ctx.sleep,
+        "receive": ctx.receive,
+        "ask": ctx.ask,
+        "signed_by": lambda name: ctx.receive(Signed, where=lambda signed: signed.by == name),
+        "do": lambda what: ctx.step(act, what, name=what, idempotent=True),
+        "read": lambda: ctx.step(str, 1, repeatable=True),
+        "call": lambda what: ctx.call("desk/1", Say(what)),
+        "call_for_a_day": lambda: ctx.call("desk/2", Paid(), timeout=None),
+        "together": lambda *branches: asyncio.gather(*(run_code(ctx, "; ".join(branch)) for branch in branches)),
+    }
+
+
+async def run_code(ctx, code):
+    for expression in code.split("; "):
+        await eval(expression, vocabulary(ctx))
+
+
+@workflow(kind="job", failure=DeadLetter())
+async def job(ctx: WorkflowContext) -> None:
+    try:
+        await run_code(ctx, world.code)
+    finally:
+        if ctx.cancelled:
+            await ctx.step(act, "cleanup", idempotent=True)
+
+
+def read_scenarios():
+    for path in sorted(Path(__file__).with_name("wait_scenarios").glob("*.txt")):
+        for text in path.read_text().split("\n== ")[1:]:
+            title, *lines = (line for line in text.splitlines() if line and not line.startswith("#"))
+            yield pytest.param(lines, id=f"{path.stem}: {title}")
+
+
+async def state_of(cluster):
+    participant = cluster.participant_of("job/1")
+    host = participant._running().roster.get("job/1")
+    if participant.parked:
+        return ["parked"]
+    if host is not None and host.hold_reason:
+        return ["held"]
+    outcome = await cluster.client.call("job/1", Describe())
+    return [] if outcome.state == RUNNING else ["ends"]
+
+
+@pytest.mark.parametrize(
+    "source", ["log", *(pytest.param(source, marks=pytest.mark.thorough) for source in ("epoch", "ledger"))]
+)
+@pytest.mark.parametrize("lines", list(read_scenarios()))
+async def test_each_edit_continues_or_is_held(tmp_path, monkeypatch, lines, source):
+    # A real deploy starts a new process, which computes its code version again.
+    monkeypatch.setattr(records, "code_version", lambda *_: world.version)
+    write_record = EditedWaits._write
+    codes = []
+    durability = "turn" if source == "log" else "epoch"
+    async with Cluster(hosts=[job, Desk], local=str(tmp_path), durability=durability) as cluster:
+
+        def load(code):
+            codes.append(code)
+            world.code = code
+            world.version = codes.index(code) + 1
+
+        async def deploy(code):
+            epoch = await cluster.epoch() if source == "epoch" else None
+            await cluster.crash(cluster.participant_of("job/1").id)
+            load(code)
+            monkeypatch.setattr(EditedWaits, "_write", write_record)
+            await (cluster.resume() if durability == "turn" else cluster.restore(epoch))
+            await cluster.idle()
+            # A sleeping workflow meets the new code only when something wakes it.
+            await cluster.client.ingest("job/1", Say("wake up"))
+
+        await cluster.epoch()
+        for line in lines:
+            command, _, expected = line.partition("->")
+            verb, _, argument = command.strip().partition(" ")
+            world.done = []
+            match verb:
+                case "start" | "legacy":
+                    if verb == "legacy":
+                        monkeypatch.setattr(EditedWaits, "_write", lambda *_: None)
+                    load(argument)
+                    run = await cluster.client.start(job, "1")
+                case "deploy":
+                    await deploy(argument)
+                case "restart":
+                    await deploy(codes[-1])
+                case "revert":
+                    await deploy(codes[0])
+                case "advance":
+                    await cluster.advance(argument)
+                case "send":
+                    await cluster.client.ingest("job/1", eval(argument))
+                case "answer":
+                    await cluster.answer(cluster.questions()[-1].token, "yes")
+                case _:
+                    assert verb == "cancel"
+                    await run.cancel()
+            await cluster.idle()
+            assert world.done + await state_of(cluster) == expected.split(), line
+            assert not cluster.dead_letters
