@@ -91,7 +91,9 @@ class Limits:
         """Timeout for one store operation by the leader."""
         self.store_threads = random.pick((1, 2, 6)) if random.chance(1, 2) else driver.OWN_STORE_THREADS
         capacity = random.pick((4096, 32768)) if random.chance(1, 3) else 32 * MIB
-        member_bytes = WORKFLOW_MEMBER_BYTES if options.workload in {"payrolls", "sagas", "books"} else MEMBER_BYTES
+        member_bytes = (
+            WORKFLOW_MEMBER_BYTES if options.workload in {"payrolls", "waits", "sagas", "books"} else MEMBER_BYTES
+        )
         self.waiting_bytes = max(capacity, member_bytes * (options.nodes + options.spares))
         """Command buffer size for a slow participant. A topology must always fit, or no participant could join."""
         self.idle_seconds = random.pick((3.0, 30.0))

@@ -79,6 +79,7 @@ def simulate() -> None:
             "routine-mqtt",
             "edits",
             "payrolls",
+            "waits",
             "sagas",
             "mistakes",
             "books",

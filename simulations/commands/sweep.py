@@ -101,6 +101,7 @@ class SeedRange(click.ParamType[range]):
             "routine-mqtt",
             "edits",
             "payrolls",
+            "waits",
             "sagas",
             "mistakes",
             "books",

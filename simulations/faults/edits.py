@@ -1,4 +1,4 @@
-"""Generates the runs of `edits`, `payrolls`, `sagas` and `mistakes`: frequent crashes, deploys and rollbacks."""
+"""Generates the runs of `edits`, `payrolls`, `waits`, `sagas` and `mistakes`: crashes, deploys and rollbacks."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ _POINTS: Final = ("effect.claimed", "effect.called", "effect.before_record", "ef
 
 
 def generate_edits(seed: int) -> Run:
-    """Generate a run with orders for an even seed, and one with payrolls for an odd seed."""
-    return generate_restarts(seed, "payrolls" if seed % 2 else "edits")
+    """Generate a run with orders for an even seed, and one with payrolls or edited waits for an odd seed."""
+    return generate_restarts(seed, ("edits", "payrolls", "edits", "waits")[seed % 4])
 
 
 def generate_restarts(seed: int, workload: str) -> Run:

@@ -28,6 +28,7 @@ from simulations.mutants.execution import batches as at_batches
 from simulations.mutants.execution import calls as at_calls
 from simulations.mutants.execution import cancels as at_cancels
 from simulations.mutants.execution import dead_letters as at_letters
+from simulations.mutants.execution import edited_waits as at_waits
 from simulations.mutants.execution import edits as at_edits
 from simulations.mutants.execution import limits as at_limits
 from simulations.mutants.execution import long_turns as at_long_turns
@@ -1192,6 +1193,10 @@ MUTANTS: Final[dict[str, Mutant]] = {
     **{
         name: Mutant(what=what, patch=patch, blind=False, workload="sagas")
         for name, (what, patch) in at_sagas.BUGS.items()
+    },
+    **{
+        name: Mutant(what=what, patch=patch, blind=False, workload="waits")
+        for name, (what, patch) in at_waits.BUGS.items()
     },
     **{
         name: Mutant(what=what, patch=patch, blind=False, workload="mistakes")

@@ -13,6 +13,7 @@ from simulations.mutants.catalog import MUTANTS
 from simulations.mutants.epochs.history import BUGS as HISTORY_BUGS
 from simulations.mutants.epochs.offline import BUGS as OFFLINE_BUGS
 from simulations.mutants.execution import replay_rule, sagas
+from simulations.mutants.execution.edited_waits import BUGS as WAIT_BUGS
 from simulations.mutants.execution.edits import BUGS as EDIT_BUGS
 from simulations.mutants.execution.mistakes import BUGS as MISTAKE_BUGS
 from simulations.run import run
@@ -434,6 +435,7 @@ EXPECTED_INVARIANTS: Final = {
     **dict.fromkeys(EDIT_BUGS, "I100"),
     **dict.fromkeys(replay_rule.BUGS, "I100"),
     **dict.fromkeys(replay_rule.CHECK_BUGS, "I102"),
+    **dict.fromkeys(WAIT_BUGS, "I100 I102"),
     **dict.fromkeys(sagas.BUGS, "I141"),
     **dict.fromkeys(MISTAKE_BUGS, "I101"),
     "stand-in-not-awaited": "I31",

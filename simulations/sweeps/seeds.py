@@ -80,6 +80,7 @@ _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
     "left-out": generate_left_out,
     "edits": generate_edits,
     "payrolls": partial(generate_restarts, workload="payrolls"),
+    "waits": partial(generate_restarts, workload="waits"),
     "sagas": partial(generate_restarts, workload="sagas"),
     "mistakes": partial(generate_restarts, workload="mistakes"),
     "books": generate_books,

@@ -16,6 +16,7 @@ from simulations.workloads.cleanups import Cleanups
 from simulations.workloads.conversation import Conversation
 from simulations.workloads.customers import Customers
 from simulations.workloads.edits.payrolls.workload import Payrolls
+from simulations.workloads.edits.waits.workload import Waits
 from simulations.workloads.edits.workload import Edits
 from simulations.workloads.erasure import Erasing
 from simulations.workloads.failing import Failing
@@ -110,6 +111,7 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "edits": Edits,
     "sagas": Sagas,
     "payrolls": Payrolls,
+    "waits": Waits,
     "mistakes": Mistakes,
     "books": Books,
     "routine": Routine,

@@ -18,7 +18,13 @@ def test_each_kind_of_edit_meets_an_open_turn():
 def test_workflows_continue_through_each_ordinary_edit_and_check_predicts_the_outcome():
     continued = (f"continued_{name}" for name in (*WORKFLOW_EDITS, "swap", "xml", "rotated-key"))
     probes = {f"payrolls.{name}" for name in ("stopped", "check_passed", "check_problem", *continued)}
-    run_until_reached("edits", probes, seeds=range(1, 120, 2))
+    run_until_reached("payrolls", probes, seeds=range(1, 120, 2))
+
+
+def test_edited_waits_continue_or_are_held_as_check_predicts():
+    held = {f"waits.held_{edit}" for edit in ("remove", "add", "swap", "rename")}
+    continued = {f"waits.continued_{edit}" for edit in ("remove", "change", "patch")}
+    run_until_reached("edits", {*held, *continued, "waits.check_problem"}, seeds=range(3, 240, 4))
 
 
 def test_the_command_runs_a_seed_with_a_single_host(capsys):

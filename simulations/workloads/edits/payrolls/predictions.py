@@ -26,11 +26,13 @@ from simulations.world.prng import stream
 from simulations.world.trace import Trace
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
+    from participant import Agent
     from simulations.cluster.participant import ParticipantProcess
 
 _SECONDS: Final = 5
+_Findings = dict[str, tuple[Literal["passed", "untried", "problem"], str]]
 
 
 class _ReportByAgent(Report):
@@ -38,7 +40,7 @@ class _ReportByAgent(Report):
 
     def __init__(self) -> None:
         super().__init__()
-        self.worst: dict[str, tuple[Literal["passed", "untried", "problem"], str]] = {}
+        self.worst: _Findings = {}
 
     def add(self, level: Literal["problem", "untried", "warning"], agent: str, text: str) -> None:
         if level == "problem":
@@ -49,18 +51,30 @@ class _ReportByAgent(Report):
 
 def predict(stopped: ParticipantProcess, payrolls: Mapping[str, Payroll], release: int) -> dict[str, Prediction]:
     """Check a release against what a process has left. Both mappings are by the name of the payroll."""
-    cluster = stopped.cluster
-    store = cluster.store.as_written
-    epoch = newest_epoch(store)
-    leader = cluster.log.leader
-    if epoch is None or leader is None:
-        return {}
-    random = stream(cluster.options.seed, f"check after {stopped.number}")
+    random = stream(stopped.cluster.options.seed, f"copies after {stopped.number}")
     copies = {
         name: Payroll(payroll.agent, payroll.plan, random, trace=lambda _: None, has_failed=True)
         for name, payroll in payrolls.items()
     }
     hosts = dict.fromkeys(CLASSES[release], lambda name: make_agent(copies[name], release))
+    findings = run_check(stopped, hosts)
+    if findings is None:
+        return {}
+    return {
+        name: Prediction(*findings.get(copy.agent, ("passed", "")), payments=len(copy.receipts))
+        for name, copy in copies.items()
+    }
+
+
+def run_check(stopped: ParticipantProcess, hosts: Mapping[type[Agent], Callable[[str], Agent]]) -> _Findings | None:
+    """Return each agent's worst finding, or None if there is nothing to check."""
+    cluster = stopped.cluster
+    store = cluster.store.as_written
+    epoch = newest_epoch(store)
+    leader = cluster.log.leader
+    if epoch is None or leader is None:
+        return None
+    random = stream(cluster.options.seed, f"check after {stopped.number}")
     program = Program((), hosts=hosts, messages=(), takes=(), sinks=(), allow_cloudpickle=False)
     program.mistakes.enabled = checks.enabled(strict=cluster.workload.strict)
     catalogs = leader.ledger.state.catalogs.values()
@@ -77,10 +91,7 @@ def predict(stopped: ParticipantProcess, payrolls: Mapping[str, Payroll], releas
         task.result()
     finally:
         loop.close()
-    return {
-        name: Prediction(*report.worst.get(copy.agent, ("passed", "")), payments=len(copy.receipts))
-        for name, copy in copies.items()
-    }
+    return report.worst
 
 
 def _ledger_of(process: ParticipantProcess) -> Ledger:

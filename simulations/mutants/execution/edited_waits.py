@@ -1,0 +1,33 @@
+"""Mutants of the rules for edited waits, in both directions. The `waits` workload catches them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from participant.agents.exchanges.edited_waits import EditedWaits
+from participant.agents.versions.policy import MessageVersions
+from participant.runtime.execution.turns.wait_guard import WaitGuard
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from simulations.world.patcher import Patcher
+
+
+def _without(owner: type, method: str) -> Callable[[Patcher], None]:
+    return lambda patcher: patcher.method(owner, method, lambda _: lambda *_arguments, **_keywords: None)
+
+
+BUGS: Final = {
+    "unproven-code-acts": ("code that has departed from its waits acts at once", _without(EditedWaits, "depart")),
+    "wait-length-ignored": ("a long wait ends with the expiry of a short one", _without(EditedWaits, "compare_length")),
+    "question-text-ignored": ("an added question acts on another's answer", _without(EditedWaits, "compare_text")),
+    "moved-timeout-ignored": ("an open timeout gets another's record", _without(WaitGuard, "_check_timeouts_around")),
+    "open-wait-not-recognized": ("edited code is held although it reaches its wait", _without(EditedWaits, "arrive")),
+    "expired-deadline-reopens": ("a longer timeout waits again", _without(WaitGuard, "edited_timeout")),
+    "renamed-field-ignored": (
+        "a consumed message loses a field at level 2",
+        _without(MessageVersions, "check_consumed"),
+    ),
+}
+"""Mutant name -> (description, patch)."""

@@ -1,0 +1,1 @@
+"""The `waits` workload: workflows whose waits a deploy adds, removes, swaps or resizes."""

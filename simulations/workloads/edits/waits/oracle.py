@@ -1,0 +1,117 @@
+"""The oracle of edited waits. It keeps its own clock for each wait, and each answer or message names its wait.
+
+- No side effect and no end follows a wait that has ended with another's outcome.
+- Nothing is held that the plan lets continue.
+- ``cleancut check`` has predicted a hold, and nothing that it has refused ends.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+
+from simulations.workloads.edits.waits.plans import LONG, TIMED_KINDS
+from simulations.world.event_queue import SECOND
+from simulations.world.violations import Violation
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from simulations.workloads.edits.waits.plans import Plan, Stage
+
+INVARIANT: Final = "I100"
+_CHECK_INVARIANT: Final = "I102"
+
+
+@dataclass
+class Case:
+    """What the world knows of one workflow. No crash or rollback affects it."""
+
+    agent: str
+    plan: Plan
+    now: Callable[[], int]
+    trace: Callable[[str], None]
+    release: int = 0
+    """The release for its next worker."""
+    running_release: int = 0
+    waits_since: int | None = None
+    """When the latest run has come to the long wait."""
+    is_deployable: bool = False
+    """Whether its long wait is durably open. The edit of an open wait cannot be told from a change of its length."""
+    has_ended: bool = False
+    is_held: bool = False
+    prediction: str = ""
+    """The verdict of ``cleancut check`` on `release`, if it has run."""
+    awaited: set[str] = field(default_factory=lambda: {"start"})
+    sent: set[str] = field(default_factory=set)
+    began: dict[str, int] = field(default_factory=dict)
+    completed: set[str] = field(default_factory=set)
+    """The waits that have had their own outcomes."""
+    effects: dict[str, str] = field(default_factory=dict)
+    confusion: str = ""
+    """Describes a wait of the latest run that has got another's outcome."""
+    violations: list[Violation] = field(default_factory=list)
+    """They are raised later, because an exception in a step would only fail its turn."""
+
+    def __cleancut_parts__(self) -> tuple[()]:
+        return ()  # to a step it is a client, whose state does not identify the call
+
+    def _report(self, text: str, invariant: str = INVARIANT) -> None:
+        self.violations.append(Violation(invariant, f"{self.agent} ({self.plan.edit}) {text}"))
+
+    def deploy(self) -> None:
+        """Switch to the other release. Only an edit that is held or symmetric is rolled back."""
+        self.prediction = ""
+        self.waits_since = None
+        may_switch = self.release == 0 or self.is_held or self.plan.edit == "change"
+        if self.is_deployable and may_switch and LONG not in self.completed:
+            self.release = 1 - self.release
+            self.is_held = False
+
+    def run_begins(self, release: int) -> None:
+        self.trace(f"runs release {release}")
+        self.running_release = release
+        self.waits_since = None
+        self.confusion = ""
+        self.has_ended = False
+
+    def wait_begins(self, stage: Stage) -> None:
+        self.began.setdefault(stage.name, self.now())
+        if stage.name == LONG:
+            self.waits_since = self.now()
+        if stage.kind == "receive":
+            self.awaited.add(stage.name)
+
+    def wait_ends(self, stage: Stage, outcome: str) -> None:
+        self.trace(f"passes the {stage.name} {stage.kind}")
+        if stage.kind in TIMED_KINDS:
+            # The margin is for the clocks of two hosts.
+            has_lasted = self.now() - self.began[stage.name] >= (stage.seconds - 0.3) * SECOND
+            is_own = has_lasted or stage.name in self.completed
+        else:
+            is_own = outcome == stage.name
+        if is_own:
+            self.completed.add(stage.name)
+        else:
+            self.confusion = f"the {stage.name} {stage.kind} has ended with {outcome or 'no outcome of its own'}"
+
+    async def act(self, name: str, *, token: str) -> None:
+        """Have a side effect."""
+        self.trace(f"acts after {name}")
+        if name not in self.effects and self.confusion:
+            self._report(f"acts, although {self.confusion}")
+        if self.effects.setdefault(name, token) != token:
+            self._report(f"acts twice after {name}")
+
+    def run_ends(self) -> None:
+        self.has_ended = True
+        if self.prediction == "problem":
+            self._report("ends, although the check has refused it", _CHECK_INVARIANT)
+
+    def held(self, release: int, reason: str) -> None:
+        """Check a workflow that is held or parked."""
+        if not (release and self.plan.may_be_held):
+            self._report(f"is held under release {release}: {reason}")
+        if self.prediction == "passed":
+            self._report(f"has passed the check, and is held: {reason}", _CHECK_INVARIANT)
+        self.is_held = True

@@ -1,0 +1,75 @@
+"""Generates a workflow as data: short waits, one long wait, and an edit of what precedes that. No I/O."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from msgspec.structs import replace
+
+if TYPE_CHECKING:
+    from simulations.world.prng import Prng
+
+TIMED_KINDS: Final = ("sleep", "silence", "timeout")
+"""A ``silence`` is a receive that times out, and a ``timeout`` an ``asyncio.timeout`` that expires."""
+KINDS: Final = (*TIMED_KINDS, "question", "receive")
+EDITS: Final = ("remove", "add", "swap", "change", "patch", "rename")
+"""``change`` resizes or rewords, ``patch`` removes under ``ctx.patched``, and ``rename`` concerns a message's field."""
+LONG: Final = "long"
+"""The name of the wait that is open at the deploy."""
+_SHORT_SECONDS: Final = 0.1
+_LONG_SECONDS: Final = 3.0
+
+
+class Stage(msgspec.Struct, frozen=True):
+    """A wait, and the side effect that may follow it."""
+
+    name: str
+    kind: str
+    """Empty if the wait is removed."""
+    seconds: float
+    acts: bool
+    is_reworded: bool = False
+    is_patched_out: bool = False
+
+
+class Plan(msgspec.Struct, frozen=True):
+    """Both releases of one workflow."""
+
+    releases: tuple[list[Stage], list[Stage]]
+    edit: str
+    may_be_held: bool
+    """Whether the design lets release 1 stop. Release 0 must always continue."""
+
+
+def generate_plan(random: Prng, *, checks_fields: bool) -> Plan:
+    """Generate a workflow. Most of its waits have one kind, since only those can be confused."""
+    edit = random.pick([edit for edit in ("remove", *EDITS) if checks_fields or edit != "rename"])
+    usual_kind = "receive" if edit == "rename" else random.pick(KINDS)
+
+    def stage(name: str, seconds: float) -> Stage:
+        kind = usual_kind if name == "first" or random.chance(2, 3) else random.pick(KINDS)
+        return Stage(name, kind, seconds, acts=bool(random.chance(1, 2)))
+
+    first = stage("first", _SHORT_SECONDS)
+    between = [stage("second", _SHORT_SECONDS)] if random.chance(1, 3) else []
+    long = stage(LONG, _LONG_SECONDS)
+    last = [stage("last", _SHORT_SECONDS)] if random.chance(1, 2) else []
+    rest = [*between, long, *last]
+    may_be_held = edit in {"add", "swap", "rename"}
+    match edit:
+        case "remove":
+            edited = [replace(first, kind=""), *rest]
+            is_numbered = first.kind != "question"
+            may_be_held = is_numbered and any(later.kind == first.kind for later in (*between, long))
+        case "add":
+            edited = [Stage("added", first.kind, 1.0, acts=True), first, *rest]
+        case "swap":
+            edited = [long, *between, first, *last]
+        case "change":
+            edited = [replace(first, seconds=random.pick((0.05, 999.0, 999.0)), is_reworded=True), *rest]
+        case "patch":
+            edited = [replace(first, is_patched_out=True), *rest]
+        case _:
+            edited = [first, *rest]
+    return Plan(([first, *rest], edited), edit, may_be_held)

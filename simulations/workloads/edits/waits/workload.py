@@ -1,0 +1,157 @@
+"""Assembles the `waits` workload: users, and a deploy at each restart. ``cleancut check`` precedes a graceful one."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
+
+from protocol.errors import SnapshotError
+from simulations.workloads.awaited import WorkloadWithoutTotal
+from simulations.workloads.edits.waits.oracle import INVARIANT, Case
+from simulations.workloads.edits.waits.plans import LONG, generate_plan
+from simulations.workloads.edits.waits.programs import Consent, OpenCase, make_agent, procedure
+from simulations.workloads.workflows import RecordForms
+from simulations.world.event_queue import MS, SECOND
+from simulations.world.prng import stream
+from simulations.world.violations import LivenessViolation
+
+if TYPE_CHECKING:
+    from participant import Agent
+    from participant.effects.parked import Parked
+    from participant.sinks.base import Sink
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantProcess
+
+_CASES: Final = 6
+_POLL_SECONDS: Final = 0.2
+_DURABLE_NS: Final = 300 * MS
+"""After this time on one worker, a wait is on its disk."""
+_FINISH_NS: Final = 30 * SECOND
+
+
+class Waits(WorkloadWithoutTotal):
+    """The workload."""
+
+    has_external_effects: ClassVar[bool] = True
+    hosted: ClassVar[tuple[type[Agent], ...]] = (procedure,)
+    brief = True
+
+    def connected(self, cluster: SimulatedCluster) -> None:
+        self._cluster = cluster
+        random = stream(self.options.seed, "waits")
+        self.forms = RecordForms()
+        self.strict, checks_fields = random.pick(((False, False), (True, False), (2, True)))
+        self.idle_after = random.pick((None, None, 0.3))
+        agents = [f"procedure/{number}" for number in range(_CASES)]
+        self._cases = {agent: self._generate(agent, checks_fields=checks_fields) for agent in agents}
+
+    def _generate(self, agent: str, *, checks_fields: bool) -> Case:
+        cluster = self._cluster
+        plan = generate_plan(stream(self.options.seed, agent), checks_fields=checks_fields)
+        cluster.trace.note(0, agent, "Plan", repr(plan))
+        return Case(
+            agent,
+            plan,
+            lambda: cluster.world.now,
+            lambda text: cluster.trace.note(cluster.world.now, agent, "Case", text),
+        )
+
+    def connect(self, process: ParticipantProcess, sinks: list[Sink]) -> None:
+        process.loop.in_order = True
+        previous = self._cluster.processes.get(process.name)
+        if previous is None:
+            return
+        for case in self._cases.values():
+            case.deploy()
+        if previous.ended == "left" and self.options.nodes == 1:
+            self._check_release(previous)
+
+    def _check_release(self, stopped: ParticipantProcess) -> None:
+        # Imported here, because few workloads need the command's code.
+        from simulations.workloads.edits.payrolls.predictions import run_check
+
+        def make_copy(name: str) -> Agent:
+            case = self._cases[f"procedure/{name}"]
+            return make_agent(Case(case.agent, case.plan, case.now, lambda _: None, case.release))
+
+        findings = run_check(stopped, {procedure: make_copy})
+        if findings is None:
+            return
+        for agent, case in self._cases.items():
+            case.prediction = findings.get(agent, ("passed", ""))[0]
+            self._cluster.probes.hit(f"waits.check_{case.prediction}")
+
+    def agents(self, participant: str) -> list[Agent]:
+        return []
+
+    def take(self, agent: str) -> Agent:
+        return make_agent(self._cases[agent])
+
+    def begin(self, process: ParticipantProcess) -> None:
+        if not process.users_started and process.host is None:
+            process.users_started = True
+            process.run(self._use(process), name="user")
+
+    async def _use(self, process: ParticipantProcess) -> None:
+        """Send what the workflows wait for. The long waits get theirs when the faults are over."""
+        while True:
+            self._raise_violations()
+            if process.member:
+                with suppress(SnapshotError):  # the participant is leaving or being restored
+                    await self._respond(process)
+                self._observe(process)
+            await asyncio.sleep(_POLL_SECONDS)
+
+    async def _respond(self, process: ParticipantProcess) -> None:
+        for agent, case in self._cases.items():
+            for name in sorted(case.awaited - case.sent):
+                if self._is_due(name) and process.machine.router.is_here(agent):
+                    message = OpenCase() if name == "start" else Consent(name, name)
+                    await process.submit(agent, message, f"{agent}:{name}")
+                    case.sent.add(name)
+        for question in process.participant.questions():
+            name = question.question.split()[0]
+            if self._is_due(name) and not self._cases[question.agent].is_held:
+                await process.participant.answer(question.token, name)
+
+    def _is_due(self, wait: str) -> bool:
+        return wait != LONG or self._cluster.healing
+
+    def _observe(self, process: ParticipantProcess) -> None:
+        for case in self._cases.values():
+            if case.waits_since is not None and process.machine.router.is_here(case.agent):
+                case.is_deployable |= case.now() - case.waits_since > _DURABLE_NS
+        for host in process.scheduler.needing_attention():
+            if host.hold_reason:
+                case, release = cast("Any", host.agent).assignment()
+                case.held(release, host.hold_reason)
+                self._cluster.probes.hit(f"waits.held_{case.plan.edit}")
+
+    def parked(self, process: ParticipantProcess, turn: Parked) -> None:
+        case = self._cases[turn.agent]
+        case.held(case.running_release, turn.reason)
+
+    def _raise_violations(self) -> None:
+        for case in self._cases.values():
+            if case.violations:
+                raise case.violations[0]
+
+    def check_liveness(self, cluster: SimulatedCluster) -> None:
+        """Wait until each workflow has ended, or is held where it may be.
+
+        Raises:
+            Violation: I100 or I102.
+        """
+        deadline = cluster.world.now + _FINISH_NS
+        while True:
+            cluster.world.run(cluster.world.now + 500 * MS)
+            self._raise_violations()
+            unfinished = [case for case in self._cases.values() if not (case.has_ended or case.is_held)]
+            if not unfinished:
+                break
+            if cluster.world.now > deadline:
+                raise LivenessViolation(INVARIANT, f"{unfinished[0].agent} does not finish: {unfinished[0].plan}")
+        for case in self._cases.values():
+            if case.has_ended and case.running_release:
+                cluster.probes.hit(f"waits.continued_{case.plan.edit}")
