@@ -83,6 +83,7 @@ class Receiver:
         """The ``where`` of each open slot that has one."""
         self._decoded: dict[tuple[bytes, str], object] = {}
         """The messages that a filter has seen, by id and types, so that each is decoded once for all filters."""
+        self._held_waits = 0
         self._count = 0
         self._last_timeout = "", (0, 0)
         """The slot that timed out last, and `_activity` at that time."""
