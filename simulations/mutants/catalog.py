@@ -30,6 +30,7 @@ from simulations.mutants.execution import cancels as at_cancels
 from simulations.mutants.execution import dead_letters as at_letters
 from simulations.mutants.execution import edited_waits as at_waits
 from simulations.mutants.execution import edits as at_edits
+from simulations.mutants.execution import half_done as at_half_done
 from simulations.mutants.execution import limits as at_limits
 from simulations.mutants.execution import long_turns as at_long_turns
 from simulations.mutants.execution import mistakes as at_mistakes
@@ -1193,6 +1194,10 @@ MUTANTS: Final[dict[str, Mutant]] = {
     **{
         name: Mutant(what=what, patch=patch, blind=False, workload="sagas")
         for name, (what, patch) in at_sagas.BUGS.items()
+    },
+    **{
+        name: Mutant(what=what, patch=patch, blind=False, workload="books")
+        for name, (what, patch) in at_half_done.BUGS.items()
     },
     **{
         name: Mutant(what=what, patch=patch, blind=False, workload="waits")
