@@ -258,6 +258,28 @@ CHANGED_ATTRIBUTE: Final = Check(
     remedy="Declare it with `value(...)`.",
     otherwise="Only `plain-attribute` warns.",
 )
+UNDECLARED_ATTRIBUTE: Final = Check(
+    "undeclared-attribute",
+    Action.FAILS_TURN,
+    finds="A handler assigns data to [a public attribute](state.md#changes-that-are-not-saved) that is no field.",
+    remedy="Declare it with `value(...)`. Start the name of a cache with `_`.",
+    level=2,
+)
+DROPPED_STEP: Final = Check(
+    "dropped-step",
+    Action.FAILS_TURN,
+    finds="A step, call or question is [never awaited](steps.md#a-missing-await), or a workflow's wait or start.",
+    remedy="Add `await`. To discard it, call its `close()`.",
+    level=2,
+)
+UNHANDLED_TIMER: Final = Check(
+    "unhandled-timer",
+    Action.FAILS_TURN,
+    finds="An agent sets a timer or a schedule, and has no handler for its message.",
+    remedy="Add the handler. To reach another agent, send from there.",
+    otherwise="The log warns, and the message becomes a dead letter when it is due.",
+    level=2,
+)
 UNTYPED_ENUM: Final = Check(
     "untyped-enum",
     Action.FAILS_TURN,

@@ -199,10 +199,6 @@ class Caller(Protocol):
         """Raise `asyncio.CancelledError` in the handler of a cancelled turn, and cancel its pending requests."""
         ...
 
-    async def has_begun(self, context: Context, position: Position) -> bool:
-        """Whether the function of a turn's step may have been called."""
-        ...
-
     def turn_over(self, context: Context, *, done: bool) -> None:
         """End the waits of a turn. `done`: its message is not handled again."""
         ...
@@ -242,6 +238,10 @@ class Steps(Protocol):
 
     async def wait_for_given_up(self, agent: str) -> None:
         """Wait for the running attempts of an agent's side effects that nothing awaits."""
+        ...
+
+    async def has_begun(self, context: Context, position: Position) -> bool:
+        """Whether the function of a turn's step may have been called."""
         ...
 
     def turn_over(self, context: Context, calls: TurnSteps, *, done: bool) -> None:
@@ -784,6 +784,7 @@ class Context:
 
     def _set_once(self, delay: int, message: object, timer: Timer | None, task: object, labels: object) -> str | None:
         content = self.host.registry.encode(message, self.host.id)
+        self.check_timer(content)
         if task is False and labels is None:
             return self.set_timer(delay, content, timer)
         # Its metadata shows the history of a new task that the first message was a timer.
@@ -811,6 +812,7 @@ class Context:
         """
         rule = read_schedule(schedule, zone)
         content = self.host.registry.encode(message, self.host.id)
+        self.check_timer(content)
         if key is None:
             key = f"every {blake3(msgspec.msgpack.encode((rule, content))).hexdigest(length=8)}"
         if self.host.restoring and has_schedule(self.host, self.timers, self._own_key(key), rule, content):
@@ -830,6 +832,22 @@ class Context:
         Its message is not delivered, even if it is already due and waiting in the mailbox.
         """
         self.set_timer(0, (CANCEL_TIMER_TYPE, 1, b"\xc0"), Timer(self._own_key(key)))
+
+    def check_timer(self, content: tuple[str, int, bytes]) -> None:
+        """Internal: report a timer's message that has no handler. Otherwise that would show only when it is due."""
+        host = self.host
+        name, version, _ = content
+        if host.has_handler(name, version):
+            return
+        if host.caller is not None and host.caller.exchanges().holds.versions.is_handled_elsewhere(
+            host.id, name, version
+        ):
+            return
+        mistake = (
+            f"kind {host.agent.kind} sets a timer for {name}, and has no handler for that. "
+            "A timer's message goes to the agent that sets it, so add a method with @handler"
+        )
+        self.report_mistake(checks.UNHANDLED_TIMER, mistake)
 
     def _own_key(self, key: object) -> str:
         cls = type(self.host.agent)

@@ -167,6 +167,8 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
             await running.before_end()
             if outcome.state == CANCELLED and running.cancelled is not None:
                 outcome = replace(outcome, result=await running.cancelled.save())
+            if ctx.calls is not None:
+                ctx.calls.unawaited.clear()  # the error has kept the function from awaiting them
             # The error rolls the turn back, and without a saved outcome the name could be started again.
             self._end(ctx, outcome, digest, receiver)
             await Context.commit(ctx)

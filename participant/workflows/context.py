@@ -83,7 +83,8 @@ def _checked(method: F) -> F:
             note_mistake(self, error)
             raise
         workflow = None if self.run is None else self.run.workflow
-        if workflow is not None and isinstance(result, types.CoroutineType):
+        # Steps and calls return a proxy that watches itself.
+        if workflow is not None and type(result) is types.CoroutineType:
             return workflow.watch(result, description)
         return result
 

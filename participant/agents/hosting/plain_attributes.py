@@ -1,16 +1,24 @@
-"""Fails a turn that changes an annotated class attribute, which is not saved. No I/O.
+"""Fails a turn that changes a public attribute which is no field, and so is not saved. No I/O.
 
 ``count: int = 0`` may be state that its author has forgotten to declare, and ``model: str = "small"`` is a setting.
 Only a change tells them apart. Objects such as clients are not state, so a handler may set one.
+
+An annotated class attribute is also watched for changes in place. For any other only an assignment counts, because a
+list that ``__init__`` was given may belong to somebody else.
 """
 
 from __future__ import annotations
 
 from copy import deepcopy
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
 from functools import lru_cache
+from itertools import islice
 from typing import TYPE_CHECKING, Final
+from uuid import UUID  # noqa: TID251 - only its type
 
-from participant.agents.agent import Agent, is_plain_default, unsaved_attributes
+from participant.agents.agent import RESERVED_ATTRIBUTES, Agent, is_plain_default, unsaved_attributes
 from participant.agents.restoration import RESTORED_TYPE
 from protocol import checks
 from protocol.envelope import START_TYPE
@@ -20,6 +28,9 @@ if TYPE_CHECKING:
 
 _SETUP_TYPES: Final = (START_TYPE, RESTORED_TYPE)
 """Their handlers may derive attributes from the state, which is how a cache is rebuilt."""
+_SCALARS: Final = (type(None), int, float, str, bytes, Decimal, date, time, timedelta, UUID, Enum)
+_ITEMS_MAX: Final = 100
+"""This much of a value is examined. It may be large, or contain itself."""
 
 
 class PlainAttributes:
@@ -55,6 +66,54 @@ class PlainAttributes:
                 "If it is only a cache, start its name with _"
             )
             raise context.fail_turn(checks.CHANGED_ATTRIBUTE.describe(mistake))
+
+
+def check_assignments(context: Context, message_type: str, before: dict[str, object]) -> None:
+    """Before a commit, report the data that a turn has assigned to public attributes."""
+    if message_type in _SETUP_TYPES:
+        return
+    agent = context.host.agent
+    attributes = vars(agent)
+    lost = [name for name in tuple(attributes) if _is_lost(agent, name, before)]
+    if checks.UNDECLARED_ATTRIBUTE in context.enabled_checks:
+        for name in lost:  # so that a retry finds the mistake again
+            if name in before:
+                attributes[name] = before[name]
+            else:
+                del attributes[name]
+    for name in lost:
+        mistake = (
+            f"kind {agent.kind}: a handler has set self.{name}, which is no field, so a restart loses it. "
+            f"Declare it in the class, as {name} = value(...). If it is only a cache, start its name with _"
+        )
+        context.report_mistake(checks.UNDECLARED_ATTRIBUTE, mistake)
+
+
+def _is_lost(agent: Agent, name: str, before: dict[str, object]) -> bool:
+    if name.startswith("_") or name in RESERVED_ATTRIBUTES:
+        return False
+    # For a `cached_property` this is the descriptor, which is no data.
+    old = before[name] if name in before else getattr(type(agent), name, None)
+    new = vars(agent)[name]
+    if new is old or not (_is_data(agent, old) and _is_data(agent, new)):
+        return False
+    try:
+        return bool(new != old)
+    except Exception:  # noqa: BLE001 - a message may hold an array, which has no truth value
+        return True
+
+
+def _is_data(agent: Agent, value: object) -> bool:
+    """Whether a value consists of scalars and the agent's messages. Any other object may be a client."""
+    items = [value]
+    for item in islice(items, _ITEMS_MAX):
+        if isinstance(item, dict):
+            items += islice(item.values(), _ITEMS_MAX)
+        elif isinstance(item, list | tuple | set | frozenset):
+            items += islice(item, _ITEMS_MAX)
+        elif not isinstance(item, _SCALARS) and type(item) not in agent.__cleancut_handlers__:
+            return False
+    return True
 
 
 def _copy(value: object) -> object:

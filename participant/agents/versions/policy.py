@@ -120,6 +120,10 @@ class MessageVersions:
         """Whether `mismatch` can find anything."""
         return bool(self._others)
 
+    def is_handled_elsewhere(self, agent: str, name: str, version: int) -> bool:
+        """Whether another version has a handler for a type that this code lacks, so that its messages are held."""
+        return (agent.partition("/")[0], name, version) in self._others
+
     def is_mixed_for(self, agent: str) -> bool:
         """Whether a live or a withdrawn version has other message types for an agent's kind."""
         return any(kind == agent.partition("/")[0] for kind, _, _ in self._others)

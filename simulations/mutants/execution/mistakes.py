@@ -5,7 +5,10 @@ from __future__ import annotations
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Final
 
+from participant.agents.context import Context
+from participant.agents.hosting import turn
 from participant.runtime.execution.replay.sequencer import Sequencer
+from participant.runtime.execution.replay.unawaited import Unawaited
 from participant.runtime.execution.steps import dispatch
 from participant.runtime.execution.turns import commits
 from participant.state import fields, held
@@ -53,5 +56,8 @@ BUGS: Final[dict[str, tuple[str, Patch]]] = {
         _skipped(commits, "_check_restarted_changes"),
     ),
     "commit-beside-task": ("a commit forgets the step of a running task", _skipped(commits, "_check_other_tasks")),
+    "dropped-step-unseen": ("a turn commits without a step that it never awaited", _skipped(Unawaited, "report")),
+    "attribute-unseen": ("a turn may assign to an attribute that is no field", _skipped(turn, "check_assignments")),
+    "unhandled-timer-unseen": ("a turn may set a timer that has no handler", _skipped(Context, "check_timer")),
     "commit-after-task-refused": ("a task that has ended still fails a commit", _ended_tasks_count),
 }

@@ -39,6 +39,10 @@ class Order(msgspec.Struct, frozen=True):
         return f"{self.shop}-{self.number}"
 
 
+class PayLater(msgspec.Struct, frozen=True):
+    """The shop has no handler for it."""
+
+
 class Status(StrEnum):
     """Comes back as plain text where `Any` is declared."""
 
@@ -185,6 +189,30 @@ async def _commit_beside_task(shop: Shop, ctx: Context, order: Order) -> None:
     await _use_unreliable_service(ctx, order)
 
 
+async def _forget_await(shop: Shop, ctx: Context, order: Order) -> None:
+    payment = ctx.step(shop.pay, order, idempotent=True)
+    if shop.is_corrected:
+        await payment
+    shop.notes(order.number).append(receipt_of(order.name))
+    await _use_unreliable_service(ctx, order)
+
+
+async def _misspell_field(shop: Shop, ctx: Context, order: Order) -> None:
+    if not ctx.committed:
+        rows = [list(row) for row in shop.rows]
+        rows[_FIRST_ROW + order.number].append(receipt_of(order.name))
+        setattr(shop, "rows" if shop.is_corrected else "row", rows)
+        await ctx.commit()
+    await ctx.step(shop.pay, order, idempotent=True)
+
+
+async def _set_unhandled_timer(shop: Shop, ctx: Context, order: Order) -> None:
+    if not shop.is_corrected:
+        ctx.after("1d", PayLater())
+        return
+    shop.notes(order.number).append(await ctx.step(shop.pay, order, idempotent=True))
+
+
 async def _use_unreliable_service(ctx: Context, order: Order) -> None:
     """Leave time for a fault, and fail the first attempt of every second order."""
     await asyncio.sleep(0.1)
@@ -214,4 +242,9 @@ MISTAKES: Final = (
     Mistake("enum-state", _store_enum, ".value"),
     Mistake("commit-again", _commit_again, "ctx.committed"),
     Mistake("commit-beside-task", _commit_beside_task, "Commit after the other tasks"),
+)
+LEVEL_2_MISTAKES: Final = (
+    Mistake("no-await", _forget_await, "Add `await`"),
+    Mistake("misspelled-field", _misspell_field, "value(...)", is_deep=True),
+    Mistake("unhandled-timer", _set_unhandled_timer, "@handler"),
 )

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, ClassVar, Final
 from participant.agents.failures.policies import DeadLettered, Stopped
 from protocol.errors import SnapshotError
 from simulations.workloads.awaited import WorkloadWithoutTotal
-from simulations.workloads.mistakes.agents import MISTAKES, ORDERS_PER_SHOP, Order, Shop
+from simulations.workloads.mistakes.agents import LEVEL_2_MISTAKES, MISTAKES, ORDERS_PER_SHOP, Order, Shop
 from simulations.workloads.mistakes.bank import Bank, receipt_of
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import stream
@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 INVARIANT: Final = "I101"
 _SHOPS: Final = ("a", "b", "c")
+_LEVEL_2_EVERY: Final = 8
+"""One seed in this many makes the mistakes that only ``strict=2`` refuses."""
 _POLL_SECONDS: Final = 0.25
 _FINISH_NS: Final = 60 * SECOND
 
@@ -53,6 +55,9 @@ class Mistakes(WorkloadWithoutTotal):
         self._random = stream(self.options.seed, "mistakes")
         self._bank = Bank(cluster)
         self._mistakes = {shop: self._random.pick(MISTAKES) for shop in _SHOPS}
+        if self.options.seed % _LEVEL_2_EVERY == _LEVEL_2_EVERY - 1:
+            self.strict = 2
+            self._mistakes = dict(zip(_SHOPS, LEVEL_2_MISTAKES, strict=True))
         self._corrected = {shop for shop in _SHOPS if self._random.chance(1, 5)}
         """The shops whose code is correct in the newest release."""
         self._upgraded: set[str] = set()

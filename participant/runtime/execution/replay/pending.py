@@ -9,6 +9,8 @@ the tested coroutine is awaited or closed, the turn fails if it tries to:
 
 The last case is only a warning by default, because a valid program may await the tested coroutine later.
 A failure stands even if the handler catches the error.
+
+`participant.runtime.execution.replay.unawaited` deals with a coroutine that is neither tested nor awaited.
 """
 
 from __future__ import annotations
@@ -21,8 +23,8 @@ from contextvars import ContextVar
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Final
 
-from participant.agents.steps.rules import StepCall, TruthTest, TurnSteps
-from participant.effects.entries import plain_name
+from participant.agents.steps.rules import TruthTest, TurnSteps
+from participant.runtime.execution.replay.unawaited import Unawaited, describe_operation
 from participant.state.warn_once import warn_once
 from protocol import checks
 
@@ -53,23 +55,41 @@ class PendingResult(Coroutine[Any, Any, Any]):
         self._context = context
         self._coroutine = coroutine
         self._operation = operation
-        calls = context.calls
-        self._earlier_tests: tuple[TruthTest, ...] | None = _TASK_TESTS.get() if calls and calls.truth_tests else ()
+        calls = context.calls = context.calls or TurnSteps()
+        history = None if context.run is None else context.run.sequencer.history
+        events_seen = 0 if history is None else history.at
+        calls.unawaited[coroutine] = Unawaited(context, coroutine, operation, events_seen, calls.interruptions)
+        self._earlier_tests: tuple[TruthTest, ...] | None = _TASK_TESTS.get() if calls.truth_tests else ()
         """The tests that preceded this operation in its task. None once it is awaited."""
+
+    def __del__(self) -> None:
+        if self._earlier_tests is None:
+            return
+        calls = self._context.calls
+        if calls is not None:
+            unawaited = calls.unawaited.pop(self._coroutine, None)
+            if any(test.coroutine is self._coroutine for test in calls.truth_tests):
+                return  # that fails the turn
+            if unawaited is not None and not self._context.closed:
+                unawaited.report(calls)
+        self._coroutine.close()  # Python's own warning would name one of our functions
 
     def __bool__(self) -> bool:
         context = self._context
         if self._earlier_tests is not None and not context.closed:
             calls = context.calls = context.calls or TurnSteps()
-            test = TruthTest(self._coroutine, weakref.ref(self), _describe(self._operation))
+            test = TruthTest(self._coroutine, weakref.ref(self), describe_operation(self._operation))
             calls.truth_tests = (*_others_open(calls.truth_tests, test), test)
             _TASK_TESTS.set((*_others_open(_TASK_TESTS.get(), test), test))
         return True
 
     def __await__(self) -> Generator[Any, None, Any]:
         calls = self._context.calls
-        if calls is not None and calls.truth_tests:
-            self._add_guard(calls)
+        if calls is not None:
+            if self._coroutine in calls.unawaited:
+                del calls.unawaited[self._coroutine]
+            if calls.truth_tests or calls.never_awaited:
+                self._add_guard(calls)
         self._earlier_tests = None
         return self._coroutine.__await__()
 
@@ -94,7 +114,7 @@ class PendingResult(Coroutine[Any, Any, Any]):
         return getattr(self._coroutine, name)
 
     def __repr__(self) -> str:
-        return f"<coroutine {_describe(self._operation)}>"
+        return f"<coroutine {describe_operation(self._operation)}>"
 
     def _add_guard(self, calls: TurnSteps) -> None:
         if self._earlier_tests is None or inspect.getcoroutinestate(self._coroutine) != inspect.CORO_CREATED:
@@ -103,39 +123,6 @@ class PendingResult(Coroutine[Any, Any, Any]):
             calls.truth_tests = tuple(test for test in calls.truth_tests if test.coroutine is not self._coroutine)
         earlier = [test.coroutine for test in self._earlier_tests]
         self._coroutine = _guarded(self._context, calls, self._coroutine, earlier)
-
-
-class WatchedResult(PendingResult):
-    """In a workflow, also reports an operation that is dropped without ``await``. Closing it counts as intended."""
-
-    __slots__ = ()
-
-    @classmethod
-    def of(cls, context: Context, pending: Coroutine[Any, Any, Any], description: str) -> WatchedResult:
-        """Take over what a method of ``ctx`` has just returned."""
-        if type(pending) is PendingResult:
-            return cls(pending._context, pending._coroutine, pending._operation)  # noqa: SLF001 - its base class
-        return pending if isinstance(pending, cls) else cls(context, pending, description)
-
-    def __del__(self) -> None:
-        context = self._context
-        if self._earlier_tests is None or context.calls is None:
-            return
-        if inspect.getcoroutinestate(self._coroutine) != inspect.CORO_CREATED:
-            return
-        run = context.run
-        if run is not None and (run.postponed or run.ended_uncommitted or context.calls.parking is not None):
-            self._coroutine.close()  # the run was stopped, perhaps before it came to the `await`
-            return
-        if context.closed:
-            return
-        if any(test.coroutine is self._coroutine for test in context.calls.truth_tests):
-            return  # that fails the turn
-        self._coroutine.close()  # Python's own warning would name one of our functions
-        kind = context.self_id.partition("/")[0]
-        mistake = f"workflow {kind}: {_describe(self._operation)} was never awaited, so it has not run. Add `await`"
-        warn_once(mistake)
-        context.host.state.mistakes.alert(checks.NEVER_AWAITED, kind, mistake)
 
 
 async def _guarded(
@@ -172,9 +159,3 @@ def _fail_or_warn(context: Context, calls: TurnSteps, suspects: list[TruthTest])
 
 def _others_open(tests: tuple[TruthTest, ...], new: TruthTest) -> list[TruthTest]:
     return [test for test in tests if test.is_open and test.coroutine is not new.coroutine]
-
-
-def _describe(operation: Call | str) -> str:
-    if isinstance(operation, str):
-        return operation
-    return f"ctx.step({plain_name(operation.name)}, ...)" if isinstance(operation, StepCall) else "ctx.ask(...)"

@@ -200,6 +200,9 @@ class _Guarded(Coroutine[Any, Any, Any]):
             raise
 
     def throw(self, *error: Any) -> object:  # noqa: ANN401 - in either of its forms
+        turn = TURN_CONTEXT.get()
+        if isinstance(turn, Context) and turn.calls is not None:
+            turn.calls.interruptions += 1
         return self._resume(self._inner.throw, *error)
 
     def close(self) -> None:

@@ -31,7 +31,7 @@ from participant.agents.exchanges.retry_check import Action, RetryCheck
 from participant.agents.failures.policies import DeadLetter, Retry, Unhandled, is_backpressure
 from participant.agents.hosting.cancelling import CANCELLATION
 from participant.agents.replay.history import LIMIT, PAUSE
-from participant.runtime.execution.replay.pending import WatchedResult
+from participant.runtime.execution.replay.pending import PendingResult
 from participant.runtime.execution.replay.supervision import abort
 from participant.runtime.execution.turns.cancelled_child import CancelledChild
 from participant.runtime.execution.turns.child_calls import ChildCalls
@@ -121,6 +121,8 @@ class WorkflowRun:
 
     def note_send(self, description: str, content: bytes) -> None:
         """Note that the function sends a message or an output."""
+        if (calls := self._context.calls) is not None and calls.never_awaited is not None:
+            raise calls.never_awaited
         if self.cancelled is not None:
             self.cancelled.has_sent = True
         self.children.cancel_abandoned()
@@ -191,7 +193,7 @@ class WorkflowRun:
 
     def watch(self, coroutine: Coroutine[Any, Any, Any], description: str) -> Coroutine[Any, Any, Any]:
         """Have what a method of ``ctx`` returns reported if it is never awaited."""
-        return WatchedResult.of(self._context, coroutine, description)
+        return PendingResult(self._context, coroutine, description)
 
     def retry_resumes_waits(self, error: BaseException) -> bool:
         """Whether a call, a timeout or a task group has caused this error, and the retry is automatic."""
