@@ -179,12 +179,12 @@ async def test_staying_at_max_steps_raises_an_alert():
         for name in "abc":
             await cluster.send(f"doer/{name}", Go(name))
         await until(lambda: driver.steps.gate.step_slots.queue.flows)
-        assert not driver.scheduler.alerts()
+        assert not driver.steps.alerts()
         cluster.clock.move_to(cluster.clock.now() + 61_000_000_000)
-        assert [alert.kind for alert in driver.scheduler.alerts()] == ["max-steps"]
+        assert [alert.kind for alert in driver.steps.alerts()] == ["max-steps"]
         finish.set()
         await cluster.idle()
-        assert not driver.scheduler.alerts()
+        assert not driver.steps.alerts()
 
 
 class UnknownModel(Exception):

@@ -662,12 +662,12 @@ async def crash_with_log(cluster: Cluster, folder: Path, name: str) -> None:
     await cluster.crash(name)
 
 
-async def in_doubt(cluster: Cluster) -> str:
+async def in_doubt(cluster: Cluster, cause: str = "its agent was at") -> str:
     """The charge comes, and is not made; the reason."""
     await cluster.advance(61)
     (parked,) = cluster.participant_of("shop/main").parked
     assert parked.cause == "in-doubt"
-    assert "may have been done before: its agent was at" in parked.reason
+    assert f"may have been done before: {cause}" in parked.reason
     assert Bank.charges == ["o1"]
     return parked.reason
 
@@ -885,7 +885,8 @@ async def test_replayed_steps_are_in_doubt_if_the_effect_ledger_is_lost(
                 lose_steps(tmp_path / "p1")
             await cluster.resume()
             await cluster.idle()
-        await in_doubt(cluster)
+        # The timer's turn has continued after the first restart, and has left a claim that names the gap.
+        await in_doubt(cluster, "its record may be missing because of the gap p1/")
 
 
 async def test_lost_ledger_dismissed_by_an_operator_puts_no_new_step_in_doubt(

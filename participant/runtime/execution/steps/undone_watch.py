@@ -51,9 +51,11 @@ class UndoneWatch:
         """Take the entries that were loaded for these agents. `base` is the epoch, if this load follows a rollback."""
         by_agent: dict[str, list[Entry]] = {}
         recent = self._ledger.wall_ns() - _RECENT_NS
+        # A restart keeps the order of turns, unless the ledger is stored elsewhere and may be ahead of the log.
+        log_has_order = self._ledger.input_durable is None
         for entry in entries:
-            if history.owner_of(entry) is not None or history.just_lost(entry):
-                continue  # a restart from the log keeps the order of turns
+            if history.owner_of(entry) is not None or (log_has_order and history.just_lost(entry)):
+                continue
             # The ledger also has what earlier rollbacks have left, which must not delay each later start.
             is_newly_undone = base is not None and entry.assignments[-1].after >= base
             if is_newly_undone or entry.claimed_at >= recent:
