@@ -6,13 +6,17 @@ forward them to all workers. `participant.agents.versions` builds and interprets
 
 import binascii
 import zlib
-from typing import TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 
 from protocol.limits import CATALOG_DECODED_BYTES_MAX
 
 _Entry = TypeVar("_Entry")
+
+LEVEL_ENTRY: Final = "cleancut.strict"
+"""The name of an entry without a kind, whose version is the program's level of ``strict``. It is here because data
+format 7 has only a boolean in the registration, and is left out if that boolean suffices."""
 
 
 class Catalog(msgspec.Struct, frozen=True):
@@ -38,6 +42,12 @@ def decode_entries(data: str, entries: type[list[_Entry]]) -> list[_Entry]:
         return msgspec.msgpack.decode(packed, type=entries)
     except (ValueError, RecursionError, zlib.error, msgspec.MsgspecError):
         return []
+
+
+def recorded_level(data: str) -> int:
+    """Return the level in the `LEVEL_ENTRY` of `Catalog.data`, or 0 if it has none."""
+    entries = decode_entries(data, list[tuple[tuple[str, str, int], msgspec.Raw]])
+    return next((version for (_, name, version), _ in entries if name == LEVEL_ENTRY), 0)
 
 
 def kind_structures(data: str) -> dict[str, frozenset[object]]:

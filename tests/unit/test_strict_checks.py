@@ -7,9 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from cleancut import ConfigError
+from cleancut import ConfigError, Participant
 from protocol import checks
+from protocol.control.catalogs import recorded_level
 from protocol.settings import read_strict
+from tests.support.accounts import Account
 
 ROOT = Path(__file__).resolve().parents[2]
 SETTINGS = {"strict", "strict_await"}
@@ -95,6 +97,12 @@ def test_a_level_is_read_as_people_type_it(given, level):
 def test_an_unknown_level_is_refused(given):
     with pytest.raises(ConfigError, match="a level up to 2"):
         read_strict("strict", given)
+
+
+@pytest.mark.parametrize(("strict", "recorded"), [(False, 0), (True, 0), (2, 2)])
+def test_the_catalog_has_a_level_that_the_registration_cannot_hold(tmp_path, strict, recorded):
+    participant = Participant(hosts=[Account], folder=tmp_path, strict=strict)
+    assert recorded_level(participant._program.versions.catalog) == recorded
 
 
 def test_strict_await_enables_only_its_check():

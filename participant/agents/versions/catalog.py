@@ -25,7 +25,7 @@ from participant.state.encoding.models import aliases_of, is_pydantic
 from participant.state.encoding.protobuf import is_protobuf
 from participant.state.encoding.unknown_fields import name_of
 from participant.state.warn_once import warn_once
-from protocol.control.catalogs import decode_entries
+from protocol.control.catalogs import LEVEL_ENTRY, decode_entries
 from protocol.errors import ConfigError
 from protocol.limits import CATALOG_CHARS_MAX
 
@@ -56,9 +56,11 @@ _CONSTANT_FACTORIES: Final = (list, dict, set, frozenset, tuple, str, bytes, int
 """Any other default factory may return a new value each time, as ``uuid4`` does."""
 
 
-def encode_catalog(classes: Sequence[type[Agent]]) -> str:
+def encode_catalog(classes: Sequence[type[Agent]], level: int = 0) -> str:
     """The catalog of these agent classes. If it is too large, the largest types are listed without their fields."""
     shapes: Shapes = {}
+    if level not in {False, True}:
+        shapes["", LEVEL_ENTRY, level] = (_ANY,)
     for cls in classes:
         for kind in cls.__cleancut_kinds__:
             shapes.setdefault((kind, STATE_ENTRY, 0), _state_summary(cls))

@@ -113,7 +113,8 @@ class MessageVersions:
     @cached_property
     def catalog(self) -> str:
         """The encoded catalog of this program; empty if it has no agent classes."""
-        return encode_catalog(self._classes) if self._classes else ""
+        level = checks.level_of(self._registry.mistakes.enabled)
+        return encode_catalog(self._classes, level) if self._classes else ""
 
     @property
     def mixed(self) -> bool:

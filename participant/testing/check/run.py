@@ -36,7 +36,7 @@ from protocol.storage import open_store
 from protocol.system.folder import LOCAL_NAME, local_root, read_description
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from participant.agents.steps.interruptions import Interruptions
     from protocol.ports import ObjectStore
@@ -70,7 +70,7 @@ class Check(NamedTuple):
         epoch: int,
         local: Path | None,
         *,
-        strict_kinds: Collection[str] = (),
+        strict_levels: Mapping[str, int] | None = None,
         catalogs: Iterable[Catalog] = (),
     ) -> Report:
         """Check an epoch. Raises `SnapshotError`.
@@ -79,14 +79,15 @@ class Check(NamedTuple):
             store: Has the epoch.
             epoch: Its number.
             local: Has the participants' folders, with their effect ledgers.
-            strict_kinds: The kinds that the cluster runs under ``strict``.
+            strict_levels: By kind, the level of ``strict`` with which the cluster runs it. The lowest one applies.
             catalogs: Those of the cluster's earlier versions, oldest first.
         """
         report = Report()
         agents, hosts = self._app(store, epoch, None, report)
         program = Program(agents, hosts=hosts, messages=(), takes=(), sinks=(), allow_cloudpickle=True)
         kinds = (cls.__cleancut_kinds__ for cls in program.classes)
-        strict = bool(strict_kinds) and all(any(kind in strict_kinds for kind in names) for names in kinds)
+        levels = strict_levels or {}
+        strict = min((max(levels.get(kind, 0) for kind in names) for names in kinds), default=0)
         program.mistakes.enabled = checks.enabled(strict=strict)
         # This is the situation after the deploy, when no worker has another version.
         program.versions.update([CatalogStatus(catalog, live=False) for catalog in catalogs], 0)
