@@ -406,7 +406,10 @@ class StepRunner(Part):
         """Load the undone steps of agents that were handed over. They may still have turns to repeat after a crash."""
         self.questions.check(hosts)
         self.doubts.check_soon()
-        if not self.extras.has_places or (ancestry.incarnation == 1 and not logged):
+        may_have_undone = ancestry.incarnation != 1 or logged
+        # Only the ledger shows that an open turn has a step in doubt, and so is half done.
+        has_open_turns = any(host.journals for host in hosts)
+        if not (self.extras.has_places and (may_have_undone or has_open_turns)):
             return
         history = RecoveryHistory(ancestry, self._fence().participant if logged else "")
         earlier = self.tokens.loading
