@@ -420,6 +420,14 @@ UNSAFE_LATE_RETRY: Final = Check(
     remedy="Send a new message for the remaining work. Move the side effect into a tool, or give its step a `key=`.",
     otherwise="It starts again.",
 )
+HOOK_ERROR: Final = Check(
+    "hook-error",
+    Action.REFUSES_REQUEST,
+    finds="A hook or a guardrail [raises an error](frameworks.md#errors-of-a-run) that is no outage.",
+    remedy='If it means "no", name it in `kind(rejects=...)`. If it is a bug, fix it and send the message again.',
+    otherwise="The turn is retried, so the hook is asked again. The log warns.",
+    level=2,
+)
 HIDDEN_HANDOFF: Final = Check(
     "hidden-handoff",
     Action.REFUSES_START,
@@ -450,6 +458,13 @@ UNSAVABLE_VALUE: Final = Check(
     "is harmless for a client.",
     remedy="Keep state as plain data, dataclasses or pydantic models, or write it to a file and keep the path. Make "
     "`deps` or the context with a function.",
+    otherwise=SAME,
+)
+CAPABILITY_STATE: Final = Check(
+    "capability-state",
+    Action.WARNS,
+    finds="A [capability](pydantic-ai.md) keeps state in its attributes, which a crash loses.",
+    remedy="Keep it in the conversation's `deps`, or in a store outside the process. A cache needs no change.",
     otherwise=SAME,
 )
 SHARED_CHANGE: Final = Check(

@@ -18,6 +18,9 @@ fails after a tool call, for good          closes and commits. The message then 
 is parked, or loses its host               does nothing, since the same turn will continue
 =========================================  ====================================================================
 
+An exchange that fails loses its final answer, since a guardrail has blocked it or has not seen it. So does a stopped
+one that does not stream.
+
 A commit and the failure that follows it are not atomic. After a crash between them the handler starts again, so each
 such commit stores enough to raise the same failure without running the framework.
 
@@ -47,6 +50,7 @@ from cleancut.adapters.earlier_calls import (
 from cleancut.adapters.following import LineDetails, RunningExchange
 from cleancut.adapters.late_results import TOOL_RUNS, ToolRun, collect
 from cleancut.adapters.messages import Attachment, DeleteChat, History, Line, Say
+from cleancut.adapters.origins import may_mean_no
 from cleancut.adapters.stored_lines import StoredLines
 from cleancut.adapters.transcript import Answer, Transcript, wake_followers, writing_into
 from cleancut.adapters.turns import raise_swallowed_mistake, setting, take_mistake
@@ -139,8 +143,8 @@ class Conversation(Agent, sleeps_while_waiting=True):
             remember: Updates the framework's memory before that commit. It is also called on entry if `keep` left an
                 earlier message open, and that message became a dead letter.
         """
-        exchange = _Exchange(self, ctx, remember)
-        await exchange.begin(said, streams=self._streams)
+        exchange = _Exchange(self, ctx, remember, streams=self._streams)
+        await exchange.begin(said)
         try:
             with (
                 writing_into(exchange.transcript),
@@ -164,7 +168,7 @@ class Conversation(Agent, sleeps_while_waiting=True):
     def keep(self, ctx: Context, written: Transcript) -> None:
         """Put the open transcript into the state. Call it before each commit inside `exchange`."""
         writer = _LineWriter(self, ctx)
-        writer.save_details(written)
+        writer.save_details(written if self._streams else written.unchecked_removed())
         # Settled lines are stored once. Only the rest is written again with each commit.
         writer.append(written.take_settled())
         other_effect = _first_other_effect(self, ctx)
@@ -174,7 +178,8 @@ class Conversation(Agent, sleeps_while_waiting=True):
 class _Exchange:
     """One attempt at one message. Call `begin`, and then `finish`, `stop` or `fail`."""
 
-    def __init__(self, agent: Conversation, ctx: Context, remember: Remember) -> None:
+    def __init__(self, agent: Conversation, ctx: Context, remember: Remember, *, streams: bool) -> None:
+        self._streams = streams
         self._agent = agent
         self._ctx = ctx
         self._remember = remember
@@ -189,7 +194,7 @@ class _Exchange:
 
     # --- the start ----------------------------------------------------------------------------------------------------
 
-    async def begin(self, said: Say | None, *, streams: bool) -> None:
+    async def begin(self, said: Say | None) -> None:
         """Start the transcript, or continue it from the message's last commit."""
         agent = self._agent
         vars(agent).pop("failure", None)  # see `_override_policy`
@@ -203,7 +208,7 @@ class _Exchange:
             await self._close_abandoned_message()
             if said is not None:
                 self.transcript.said(said)
-        self._writer.publish(self.transcript, said, streams=streams)
+        self._writer.publish(self.transcript, said, streams=self._streams)
 
     def earlier_calls(self) -> EarlierCalls | None:
         """In a late retry, the tool calls that must not be made again."""
@@ -281,6 +286,7 @@ class _Exchange:
             await self._protect_uncommitted_calls(error)
 
     async def _reject(self, rejection: Rejected) -> None:
+        self.transcript.withdraw()
         if not (self.transcript.led_to_something or self._ctx.committed):
             return  # the rollback leaves no trace of the message
         await self._close(self.transcript)
@@ -290,7 +296,10 @@ class _Exchange:
     async def _protect_uncommitted_calls(self, error: Exception) -> None:
         """Keep later messages from reaching a model that does not know of this turn's tool calls."""
         committed = StoredLines(self._agent).open_transcript() or Transcript()
-        if self.transcript.done() == committed.done():
+        has_uncommitted_calls = self.transcript.done() != committed.done()
+        # A dead letter would leave a committed answer in the history, although a hook has blocked it.
+        has_blocked_answer = may_mean_no(error) and committed.lines() != committed.unchecked_removed().lines()
+        if not (has_uncommitted_calls or has_blocked_answer):
             return
         policy = self._agent.failure
         if isinstance(policy, Retry):
@@ -328,6 +337,8 @@ class _Exchange:
 
     async def _close(self, transcript: Transcript, *, stopped: bool = False) -> None:
         """Bring both the framework's memory and the stored lines to the end of an unfinished reply."""
+        if not (stopped and self._streams):
+            transcript.withdraw()
         lines = transcript.lines(closed=True)
         if stopped or transcript.led_to_something:
             await self._remember(transcript.closed())
@@ -375,8 +386,17 @@ class _LineWriter:
     def save_details(self, transcript: Transcript, *, closed: bool = False) -> None:
         """Store what the transcript's lines leave out, such as reasoning and typed results."""
         described: dict[str, LineDetails] = {}
-        transcript.describe(described, closed=closed)
+        lines = transcript.describe(described, closed=closed)
         stored = self._agent.line_details
+        # An answer's reasoning is stored with the line before it, and must follow if the answer is withdrawn.
+        for line in lines:
+            if line.id not in described and line.id in stored:
+                described[line.id] = replace(stored[line.id], reasoning="")
+        first = transcript.entries[0] if transcript.entries else None
+        if transcript.earlier and isinstance(first, Answer) and (line_id := StoredLines(self._agent).last_id()):
+            before = stored.get(line_id, LineDetails())
+            if before.reasoning != first.reasoning:
+                described[line_id] = replace(before, reasoning=first.reasoning)
         live = self._live_view()
         for line_id, details in described.items():
             # The transcript does not know of attachments.
@@ -400,13 +420,14 @@ class _LineWriter:
 
     def append_interrupted(self, transcript: Transcript, lines: list[Line], *, stopped: bool) -> None:
         """Store the lines of a closed transcript, and mark on the last one why the reply ends there."""
-        self.append_last(lines)
-        if not lines:
-            return
         self.save_details(transcript, closed=True)
+        self.append_last(lines)
+        last_id = StoredLines(self._agent).last_id() if lines or transcript.earlier else ""
+        if not last_id:
+            return
         stored = self._agent.line_details
-        details = stored.get(lines[-1].id, LineDetails())
-        stored[lines[-1].id] = replace(details, ending="stopped" if stopped else "failed")
+        details = stored.get(last_id, LineDetails())
+        stored[last_id] = replace(details, ending="stopped" if stopped else "failed")
 
     def discard(self, lines: list[Line]) -> None:
         """End a transcript without storing its lines."""

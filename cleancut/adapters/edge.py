@@ -5,34 +5,53 @@ The first matching row applies:
 =====================================================  ==========================================
 a Cleancut control exception, such as a parked turn    propagates unchanged
 `Rejected`, even if the framework wrapped it           reject
+an error that the kind names in ``rejects=``           reject
 a non-repeatable tool failed                           reject
 the model refused the request                          reject
 invalid API key or exhausted balance                   reject if a caller waits, otherwise retry
 model outage                                           retry
 a permanent error of the framework                     reject
 another outage, such as a node's broken connection     retry
+any other error of a hook, at ``strict=2``             reject
 anything else, such as a bug                           reject if it recurs and a caller waits
 =====================================================  ==========================================
 
-Only the application's own `Rejected` discards a message that no caller awaits. The others make it a dead letter.
+Only `Rejected` and ``rejects=`` discard a message that no caller awaits. The other rows make it a dead letter.
 After the last row, the caller can retry with the same idempotency key (`participant.agents.calls.retry_point`).
 """
 
 from __future__ import annotations
 
+from typing import TypeAlias
+
 from cleancut.adapters.failures import Failure, failure_of, most_retryable
 from cleancut.adapters.keys import hide_keys
 from cleancut.adapters.models import noted_failure, rejection_for
+from cleancut.adapters.origins import may_mean_no
 from cleancut.adapters.tools import tool_failure
 from participant import Rejected, current
 from participant.agents.calls.errors import repairable
 from participant.agents.failures.retry_after import errors_in
+from participant.agents.hosting.running import is_enabled, report
 from participant.agents.steps.rules import Parking
 from participant.state.strict import StrictError
+from protocol import checks
 from protocol.errors import FencedError, NoHost, describe
 
+Rejects: TypeAlias = type[Exception] | tuple[type[Exception], ...]
+"""The errors with which a program's guardrails say "no", written as in an ``except`` clause."""
 
-def verdict(error: BaseException, *, lasting: tuple[type[BaseException], ...] = ()) -> Rejected | None:
+
+def check_rejects(rejects: object) -> None:
+    """Raise `TypeError` now for a ``rejects=`` that would otherwise fail at a guardrail's first "no"."""
+    for member in rejects if isinstance(rejects, tuple) else (rejects,):
+        if not (isinstance(member, type) and issubclass(member, Exception)):
+            raise TypeError(f"rejects= takes a tuple of exception classes, such as (Blocked,), not {rejects!r}")
+
+
+def verdict(
+    error: BaseException, *, lasting: tuple[type[BaseException], ...] = (), rejects: Rejects = ()
+) -> Rejected | None:
     """Return the rejection for an error that ended a framework's run, or None to re-raise it and retry the turn.
 
     Call it once, in the handler. An outage is retried after the delay that the server requested. An unclassified error
@@ -43,6 +62,7 @@ def verdict(error: BaseException, *, lasting: tuple[type[BaseException], ...] = 
         error: The error that the framework raised.
         lasting: Framework errors that depend only on recorded responses, such as a call limit or a guardrail. They are
             not treated as permanent if a model request raised them.
+        rejects: Errors that are the application's own "no", even if the framework has wrapped them.
 
     Returns:
         A rejection with the error's class name in ``error``. A model's refusal has ``status``, and a tool's failure
@@ -57,17 +77,40 @@ def verdict(error: BaseException, *, lasting: tuple[type[BaseException], ...] = 
     # A rejection without a cause is the program's own text, which may deliberately contain a link with a token.
     if rejection is None or rejection.__cause__ or rejection.__context__:
         hide_keys(error)
-    if (rejection := rejection or tool_failure(error)) is not None:
+    if rejection is not None:
+        return rejection
+    for cause in errors:
+        if (noted := noted_failure(cause)) and not may_mean_no(cause) and noted.sort != "unknown":
+            break  # a model's failure is no decision, even if a class as broad as `RuntimeError` covers it
+        if isinstance(cause, rejects):
+            return Rejected(describe(cause), error=type(cause).__name__)
+    if (rejection := tool_failure(error)) is not None:
         return rejection
     model_failures = [found for cause in errors if (found := noted_failure(cause)) is not None]
     failure = most_retryable(model_failures) if model_failures else Failure("unknown")
     if failure.sort != "unknown":
         return rejection_for(error, failure)
+    is_from_hook = may_mean_no(error)
     while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     is_permanent = not model_failures and isinstance(error, lasting)
+    if is_from_hook and not is_permanent:
+        is_permanent = _is_hook_error_final(error)
     has_recurred = ctx.attempt > 1 and ctx.is_call and failure_of(error, of_model=False).sort != "outage"
     turn = ctx.host.turn
     if has_recurred and not is_permanent and turn is not None:
         turn.unclassified_error = error
     return repairable(describe(error), error=type(error).__name__) if is_permanent or has_recurred else None
+
+
+def _is_hook_error_final(error: BaseException) -> bool:
+    """Whether an undeclared error of a hook rejects the message. If not, warn that the hook is asked again."""
+    if is_enabled(checks.HOOK_ERROR):
+        return True
+    name = type(error).__name__
+    report(
+        checks.HOOK_ERROR,
+        f"a hook or guardrail of kind {current().self_id.partition('/')[0]} has raised {name}. The turn is retried, so "
+        f'it is asked again and may then say yes. If that error means "no", pass rejects=({name},) to kind()',
+    )
+    return False

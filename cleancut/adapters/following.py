@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Final, Literal
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -13,7 +14,10 @@ from cleancut.adapters.results import ToolResult
 from protocol.following import TranscriptItem, item_id
 
 if TYPE_CHECKING:
-    from cleancut.adapters.transcript import Transcript
+    from cleancut.adapters.transcript import Shown, Transcript
+
+_RECENT_STREAMS_MAX: Final = 16
+"""Enough for an answer and the requests of the guardrails that judge it."""
 
 
 class LineDetails(Struct, frozen=True, omit_defaults=True):
@@ -94,16 +98,17 @@ class RunningExchange:
         self.written: list[Line] = []
         """Lines that have moved into the state, where followers see them only after the commit."""
         self.details: dict[str, LineDetails] = {}
+        self.recent_streams: deque[Shown] = deque(maxlen=_RECENT_STREAMS_MAX)
+        """The requests whose text can still be retracted."""
         self._streams = streams
 
     def items(self, *, details: bool = False) -> list[TranscriptItem]:
         """The turn's items so far."""
         lines: list[Line] = []
         extras = dict(self.details)
-        if self.transcript is not None and details:
-            lines = self.transcript.describe(extras, live=True)
-        elif self.transcript is not None:
-            lines = self.transcript.lines(live=True)
+        if self.transcript is not None:
+            transcript = self.transcript if self._streams else self.transcript.unchecked_removed()
+            lines = transcript.describe(extras, live=True) if details else transcript.lines(live=True)
         if not self._streams:  # a guardrail may still change the text
             lines = [line for line in lines if line.role != "assistant"]
             extras = {name: replace(extra, reasoning="") for name, extra in extras.items()}

@@ -13,6 +13,7 @@ import msgspec
 from cleancut.adapters.failures import Failure, failure_of
 from cleancut.adapters.inputs import Identified
 from cleancut.adapters.keys import hide_keys
+from cleancut.adapters.origins import raised_by
 from cleancut.adapters.recording.streams import complete_streams
 from cleancut.adapters.turns import Work, awaited, setting
 from cleancut.adapters.values import is_user_defined
@@ -204,7 +205,7 @@ async def model_step(
     ctx = current()
     work = _Request(request, name, codec, retry, asked, about)
     work.spec.limit = None if limit is None else limited_by(limit, tokens)
-    with work.own_errors():
+    with raised_by("model"), work.own_errors():
         return cast("T", await awaited(ctx.step, work.awaiting, _about(ctx, about), **work.settings))
 
 
@@ -223,5 +224,5 @@ def model_step_blocking(
     ctx = current()
     work = _Request(request, name, codec, retry, asked, about)
     work.spec.limit = None if limit is None else limited_by(limit, tokens)
-    with work.own_errors():
+    with raised_by("model"), work.own_errors():
         return cast("T", ctx.blocking.step(work.blocking, _about(ctx, about), **work.settings))

@@ -40,6 +40,11 @@ class StoredLines:
             return field
         return [field[index] for index in range(len(field))]
 
+    def last_id(self) -> str:
+        """The id of the newest settled line, or "" if there is none."""
+        field = self._field()
+        return field[len(field) - 1].id if len(field) else ""
+
     def open_transcript(self) -> Transcript | None:
         """The transcript of an unfinished message, as its last commit has stored it."""
         unfinished = self._agent.unfinished
@@ -49,6 +54,8 @@ class StoredLines:
         """The settled lines, and then those of an unfinished message."""
         lines = list(self.settled())
         if (transcript := self.open_transcript()) is not None:
+            if not self._agent._streams:  # noqa: SLF001 - a view of this agent
+                transcript = transcript.unchecked_removed()
             lines += transcript.lines()
         return lines
 

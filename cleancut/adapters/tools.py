@@ -28,6 +28,7 @@ from cleancut.adapters.late_results import OPEN_CALL, TOOL_RUNS, tracked
 from cleancut.adapters.limits import tool_limit
 from cleancut.adapters.messages import Say
 from cleancut.adapters.models import noted_failure
+from cleancut.adapters.origins import raised_by
 from cleancut.adapters.resumable_tools import SafeSection, record, record_blocking
 from cleancut.adapters.tool_code import Analysis, read
 from cleancut.adapters.tool_errors import HANDLED_ERRORS, FailedCommand, allows_another_call
@@ -253,7 +254,8 @@ class _Call(Work):
     def around(self) -> Iterator[None]:
         """Wrap the step, and mark errors that the tool itself raised."""
         try:
-            yield
+            with raised_by("tool"):
+                yield
         except Parking as parking:
             # The turn parks in any case. A framework would pass an ordinary error to its handlers or to the model.
             raise asyncio.CancelledError from parking

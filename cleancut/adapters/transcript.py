@@ -3,9 +3,10 @@
 Model APIs require a result for every tool call. Closing follows these rules:
     * A finished call keeps its result. A started call gets `UNKNOWN`, with a list of its nested calls. Any other call
       gets `NOT_MADE`.
-    * Text that was streamed to listeners is kept as the model's last response.
+    * A turn that fails loses its final answer, which a guardrail has blocked or has not seen (`Transcript.withdraw`).
+    * After a stop, text that was streamed to listeners is kept as the model's last response.
     * Results that the model has not read are shortened, since their size may have caused the failure.
-    * A message that failed without any effect or output is dropped, since it may have caused the failure.
+    * A message that failed without any effect or remaining output is dropped, since it may have caused the failure.
 
 A `Transcript` is not agent state, so steps and threads may write to it.
 """
@@ -13,28 +14,37 @@ A `Transcript` is not agent state, so steps and threads may write to it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, MutableSequence
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar, copy_context
+from itertools import takewhile
 from typing import Final, Literal, cast
 
-from msgspec import Struct
+from msgspec import Struct, json
 from msgspec.structs import replace
 
-from cleancut.adapters.following import LineDetails
+from cleancut.adapters.following import LineDetails, RunningExchange
 from cleancut.adapters.late_results import OPEN_CALL, ReadResult
 from cleancut.adapters.messages import Attachment, Line, Say
 from cleancut.adapters.results import ToolResult, result_of
 from cleancut.adapters.tools import UNKNOWN
 from cleancut.adapters.turns import setting
 from participant import Context, NotDone, Restarted, Words, current
+from participant.agents.steps.nested import top_of
 from participant.state.fields import TURN_CONTEXT
 from protocol.following import item_id
 
 NOT_MADE: Final = "The call was not made, because the turn ended before it."
 """The result that the model receives for a tool call that certainly had no effect."""
+WITHHELD: Final = "[This was withheld.]"
+"""Stands for a blocked answer where the model needs some text."""
+RESULT_WITHHELD: Final = "The call was made. Its result is withheld."
+_OUTPUT_MARK: Final = "output"
+"""The key of an output call's empty `Call.inner`. Older releases could not write a new field of `Call` back."""
 _UNREAD_CHARS: Final = 2_000
 """The budget for all unread results together. It is small compared with any context window."""
+_GUARDRAIL_CALLS_MAX: Final = 16
+"""A response stays open for this many calls of the program's own code. Each commit writes the open entries again."""
 _RESULT_CHARS_MIN: Final = 200
 """The minimum per result, which is enough for a receipt."""
 
@@ -65,6 +75,15 @@ class Call(Struct):
         """Whether it may have had an effect."""
         return self.begun or bool(self.inner and self.inner.done())
 
+    @property
+    def is_output(self) -> bool:
+        """Whether its arguments are the run's structured answer."""
+        return self.inner is not None and self.inner.key == _OUTPUT_MARK
+
+    def mark_as_output(self) -> None:
+        """See `is_output`."""
+        self.inner = Transcript(key=_OUTPUT_MARK)
+
     def outcome(self) -> str:
         """Return the result, or a description of what is known if there is none."""
         if self.result is not None:
@@ -89,6 +108,22 @@ class Answer(Struct):
     finish: str = ""
     """See `TranscriptItem.finish`."""
 
+    @property
+    def was_accepted(self) -> bool:
+        """Whether the run has gone on to its tool calls, so that its text is not the final one."""
+        return any(call.acted or call.declined for call in self.calls)
+
+    def withdraw(self) -> None:
+        """Remove its structured output, and its text unless that `was_accepted`. Tool calls stay."""
+        if not self.was_accepted:
+            self.text = ""
+            self.reasoning = ""
+        for call in self.calls:
+            if call.is_output:
+                call.arguments = "{}"
+                call.result = WITHHELD
+                call.shown = None
+
 
 class _Shown(Struct, eq=False):
     pieces: list[str] = []
@@ -101,6 +136,11 @@ def _short(text: str, limit: int = _RESULT_CHARS_MIN) -> str:
     if len(text) <= limit:
         return text
     return f"{text[:limit]}\n[The other {len(text) - limit} characters are left out, because the turn ended here.]"
+
+
+def _is_own_call(answer: Answer) -> bool:
+    """Whether the entry only holds a call that the program's code has made, and no model has requested."""
+    return bool(answer.calls) and answer.calls[0].id.startswith("~")
 
 
 def _beyond_text(call: Call) -> ToolResult | None:
@@ -206,6 +246,61 @@ class Transcript(Struct):
     def _answers(self) -> list[Answer]:
         return [entry for entry in self.entries if isinstance(entry, Answer)]
 
+    def final_answer(self) -> Answer | None:
+        """The last response since the user's message. Calls that a hook makes itself, as to a classifier, are none."""
+        for entry in reversed(self.entries):
+            if isinstance(entry, Line):
+                if entry.role == "user":
+                    return None
+            elif not _is_own_call(entry):
+                return entry
+        return None
+
+    def withdraw(self, answer: Answer | None = None) -> None:
+        """Remove the text of an answer, by default the final one, and all streamed text. Listeners get `Restarted`."""
+        texts = {"".join(stream.pieces) for stream in self.shown}
+        self.shown.clear()
+        if (answer := answer or self.final_answer()) is not None:
+            if not answer.was_accepted:
+                texts.add(answer.text)
+            self._blank(answer)
+        for shown in tuple(_recent_streams()):
+            if "".join(shown.noted.pieces) in texts - {""}:
+                shown.take_back()
+        wake_followers()
+
+    def unchecked_removed(self) -> Transcript:
+        """Return a copy without the final answer, for readers that must wait for the guardrails."""
+        entries = [
+            replace(entry, calls=[*map(replace, entry.calls)]) if isinstance(entry, Answer) else entry
+            for entry in self.entries
+        ]
+        copy = replace(self, entries=entries, shown=[])
+        if (final := copy.final_answer()) is not None:
+            copy._blank(final)  # noqa: SLF001 - same class
+            final.calls = [*takewhile(lambda call: not call.is_output, final.calls)]  # calls keep their numbers
+        return copy
+
+    def _blank(self, answer: Answer) -> None:
+        """Withdraw an answer, also from the calls in which a guardrail has passed it to a tool of its own."""
+        if answer.text and not answer.was_accepted:
+            quoted = json.encode(answer.text).decode()[1:-1]
+            for entry in filter(_is_own_call, self._answers()):
+                if quoted in entry.calls[0].arguments:
+                    entry.calls[0].arguments = "{}"
+        answer.withdraw()
+
+    def withhold_result(self, call_id: str) -> None:
+        """A hook around this call has raised, so it may have blocked the result."""
+        call = self.find(call_id)
+        if call is not None and call.acted and call.result is not None:
+            call.result = RESULT_WITHHELD
+            call.shown = None
+
+    def output_tools(self) -> set[str]:
+        """The names of the tools through which the model has given a structured answer."""
+        return {call.tool for answer in self._answers() for call in answer.calls if call.is_output}
+
     def done(self) -> list[Call]:
         """The calls that may have had an effect."""
         return [call for answer in self._answers() for call in answer.calls if call.acted]
@@ -301,10 +396,13 @@ class Transcript(Struct):
         """Remove and return the lines that closing cannot change: those before the last response and any open call."""
         self.forget_whole_words()
         answers = [(index, entry) for index, entry in enumerate(self.entries) if isinstance(entry, Answer)]
+        # A guardrail may make calls of its own before it blocks the response.
+        responses = [answer for _, answer in answers[-_GUARDRAIL_CALLS_MAX:] if not _is_own_call(answer)]
+        last = responses[-1] if responses else None
         waiting = (
             index
             for index, answer in answers
-            if answer is answers[-1][1] or any(call.result is None for call in answer.calls)
+            if answer is last or answer is answers[-1][1] or any(call.result is None for call in answer.calls)
         )
         if not answers or (end := next(waiting)) == answers[0][0]:
             return []
@@ -339,6 +437,12 @@ def current_transcript() -> Transcript:
 def _is_nested() -> bool:
     transcript = _CURRENT.get()
     return transcript is not None and not transcript.top
+
+
+def _recent_streams() -> MutableSequence[Shown]:
+    ctx = TURN_CONTEXT.get()
+    live = getattr(top_of(ctx), "transcript", None) if isinstance(ctx, Context) else None
+    return live.recent_streams if isinstance(live, RunningExchange) else []
 
 
 def wake_followers() -> None:
@@ -423,6 +527,7 @@ def showing(speaker: str) -> Iterator[Shown]:
     ctx = current()
     shown = Shown(speaker)
     current_transcript().shown.append(shown.noted)
+    _recent_streams().append(shown)
     try:
         yield shown
     except (Exception, asyncio.CancelledError):

@@ -42,22 +42,37 @@ from cleancut.adapters import (
     verdict,
 )
 from cleancut.adapters.browser_tools import browser_tools_of
+from cleancut.adapters.edge import Rejects, check_rejects
 from cleancut.adapters.limits import with_limits
 from cleancut.adapters.pinned import program_of
 from cleancut.adapters.settings import Configure, options_for
-from cleancut.adapters.transcript import Answer
+from cleancut.adapters.stored_lines import StoredLines
+from cleancut.adapters.transcript import WITHHELD, Answer
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes, stay_awake
 from cleancut.langgraph import pinned
 from cleancut.langgraph.folders import redirect_backends
 from cleancut.langgraph.framework import LANGGRAPH
 from cleancut.langgraph.listing import list_graph, node_function, warn_of_rules_for_nodes
-from cleancut.langgraph.memory import ANSWERED, MESSAGES, Part, Writes, closed, list_in, message_of, messages_in, plain
+from cleancut.langgraph.memory import (
+    ANSWERED,
+    MESSAGES,
+    STRUCTURED,
+    Part,
+    Writes,
+    closed,
+    list_in,
+    message_of,
+    messages_in,
+    plain,
+    without_answer,
+)
 from cleancut.langgraph.output import Output
 from cleancut.langgraph.pinned import achannels_from_checkpoint, keys, merge_configs, only_writes
 from cleancut.langgraph.recent import Recent
 from cleancut.langgraph.running import BROWSER_TOOLS, RUNNING, Running
 from cleancut.langgraph.saver import Local
+from cleancut.langgraph.sync_nodes import DECLARED_PLACE, HookPlace
 from cleancut.langgraph.threads import Find, Key, Rows, Saved, Thread, Write
 from cleancut.langgraph.tuples import with_lists
 from cleancut.langgraph.values import Values, ref_of
@@ -122,6 +137,16 @@ def _without_random_ids(value: Any) -> Any:
     if type(value) is dict:
         return {key: _without_random_ids(item) for key, item in value.items()}
     return [*map(_without_random_ids, value)] if type(value) is list else value
+
+
+def _withdrawn_among(answers: list[Answer]) -> Answer | None:
+    """The final answer of a closed transcript, if nothing but its tool calls may stay."""
+    final = Transcript([*answers]).final_answer()
+    if final is None:
+        return None
+    has_lost_text = not (final.text or final.was_accepted)
+    has_lost_output = any(call.result == WITHHELD for call in final.calls)
+    return final if has_lost_text or has_lost_output else None
 
 
 @functools.lru_cache(64)
@@ -237,8 +262,19 @@ class _Commits(Local):
         await self.ctx.commit()
         return saved
 
-    async def close(self, config: RunnableConfig, answers: list[Answer], writes: Writes) -> None:
-        """Apply an unfinished superstep's writes to the newest checkpoint, and give its open tool calls results."""
+    def messages_at(self, checkpoints: list[Key]) -> dict[str, Any]:
+        """The channels of messages as these checkpoints have them."""
+        load = Values(self.serde, self.thread.blobs).load
+        refs = {name: ref for key in checkpoints for name, ref in self.thread.checkpoints[key].values.items()}
+        return {name: load(refs[name]) if name in refs else [] for name in MESSAGES}
+
+    async def close(
+        self, config: RunnableConfig, answers: list[Answer], writes: Writes, reverted: Mapping[str, Any] | None = None
+    ) -> None:
+        """Apply an unfinished superstep's writes to the newest checkpoint, and give its open tool calls results.
+
+        A withdrawn answer is removed. `reverted` replaces the messages, if the user's message is dropped with it.
+        """
         graph = self.agent.graph
         empty = CheckpointTuple(config, empty_checkpoint(), {"source": "update", "step": -1})
         newest = await self.aget_tuple(config) or empty
@@ -252,8 +288,16 @@ class _Commits(Local):
                 with contextlib.suppress(Exception):  # this write may be what caused the failure
                     channels[name].update([update])
                     changed[name] = channels[name].get()
+        withdrawn = _withdrawn_among(answers)
+        if withdrawn is not None:
+            for values in (stored, changed, self.agent.shown):
+                values.pop(STRUCTURED, None)
         for name in channels.keys() & MESSAGES:
             if channels[name].is_available() and isinstance(before := channels[name].get(), list):
+                if reverted is not None:
+                    before = reverted[name]
+                elif withdrawn is not None:
+                    before = without_answer(before, withdrawn)
                 changed[name] = after = closed(before, answers)
                 for added in after[len(before) :]:
                     added.id = str(self.ctx.uuid())
@@ -273,6 +317,8 @@ class GraphAgent(Conversation):
 
     graph: ClassVar[Pregel[Any, Any, Any, Any]]
     cut_off: ClassVar[CutOff | Mapping[str, CutOff] | None] = None
+    _rejects: ClassVar[Rejects] = ()
+    _hook_place: ClassVar[HookPlace | None] = None
     _shared_context: ClassVar[object] = None
     _make_question: ClassVar[Any] = None
     _app: ClassVar[Pregel[Any, Any, Any, Any]]
@@ -360,15 +406,25 @@ class GraphAgent(Conversation):
         if browser_tools and not resuming:
             self._require_browser_middleware(ctx)
 
+        # `remember` may first be called for an abandoned message.
+        has_answered = (StoredLines(self).open_transcript() or Transcript()).led_to_something
+
         async def remember(answers: list[Answer] | None) -> None:
             writes = [*saver.run.part.done()]
-            if (run := self.begun) and all(key in self.checkpoints for key in run.checkpoint):
+            run = self.begun
+            can_revert = run is not None and all(key in self.checkpoints for key in run.checkpoint)
+            reverted = None
+            if answers is None and has_answered:
+                # Its only answer was withdrawn. The rest of the state stays, since it may account for side effects.
+                answers = [Answer("")]
+                reverted = saver.messages_at(run.checkpoint) if run and can_revert else None
+            elif run and can_revert:
                 supersteps = ctx.committed - run.committed if run.message == ctx.message_id.hex() else _PRUNE_EVERY
                 # If a refused input stayed in the state, all that follows it would be refused, too.
                 if not supersteps or (answers is None and (supersteps == 1 or "messages" in self.graph.channels)):
                     saver.thread.keep_only(run.checkpoint)
                     writes = [*input.items()] if isinstance(input, dict) and answers is not None else []
-            await saver.close(self._config(saver), answers or [], writes)
+            await saver.close(self._config(saver), answers or [], writes, reverted)
             self.open_calls = {}
 
         if self.open_calls and said and not resuming:
@@ -393,10 +449,13 @@ class GraphAgent(Conversation):
                 saver.prune_checkpoints(*begun.checkpoint)
             saver.begin_superstep()
             given = saver.resumption() if resuming else _without_random_ids(input)
-            with setting(BROWSER_TOOLS, browser_tools):
-                output = await self._invoke(
-                    saver.run, given, merge_configs(config, self._config(saver, **configurable)), context
-                )
+            try:
+                with setting(BROWSER_TOOLS, browser_tools):
+                    output = await self._invoke(
+                        saver.run, given, merge_configs(config, self._config(saver, **configurable)), context
+                    )
+            finally:
+                has_answered = saver.written.led_to_something
             last = [entry for entry in saver.written.entries if isinstance(entry, Answer)][-1:]
             self.open_calls = {call.id: call.tool for answer in last for call in answer.calls if call.result is None}
         self.begun = None
@@ -430,7 +489,7 @@ class GraphAgent(Conversation):
         # each later run would look like a resumption of the first, and its input would be ignored.
         config["metadata"] = {**((self.graph.config or {}).get("metadata") or {}), **(config.get("metadata") or {})}
         try:
-            with setting(RUNNING, run):
+            with setting(RUNNING, run), setting(DECLARED_PLACE, self._hook_place):
                 output = await self._app.ainvoke(given, config, context=context, durability="sync")
         except Exception as error:
             # LangGraph adds this note when the state fails schema validation.
@@ -440,7 +499,8 @@ class GraphAgent(Conversation):
                 if invalid_state or _PERMANENT_ERRORS & {cls.__name__ for cls in type(error).__mro__}
                 else ()
             )
-            rejection = verdict(error, lasting=(GraphRecursionError, InvalidUpdateError, EmptyInputError, *permanent))
+            lasting = (GraphRecursionError, InvalidUpdateError, EmptyInputError, *permanent)
+            rejection = verdict(error, lasting=lasting, rejects=self._rejects)
             if rejection is None or rejection is error:
                 raise
             raise rejection from error
@@ -498,6 +558,8 @@ def kind(
     configure: Configure | None = None,
     stream: bool = True,
     question: Callable[[Interrupt], Any] | None = None,
+    rejects: Rejects = (),
+    hooks: HookPlace | None = None,
 ) -> type[GraphAgent]:
     """Turn a compiled graph into an agent class for ``Participant(hosts=[...])``, with one agent per thread.
 
@@ -518,15 +580,21 @@ def kind(
         undo: How many of its latest messages a conversation can undo, to edit one or to regenerate its reply.
         limits: The `cleancut.Limit` of its model requests, under ``"model"``, and those of its tools, by name.
         priority: When work has to wait, kinds with a higher number go first. Lower ones still get a share.
+        rejects: The errors with which guardrails say "no". They reject the message, which is never retried.
         configure: Takes the turn's ``ctx`` and the settings of a `SayWith`, and returns options for that message:
             ``context`` replaces the kind's, and ``config`` is merged into the kind's.
         stream: Whether to request streams from models, and send their text and tool calls to listeners.
         question: Makes the question from an ``Interrupt``, for example to include its ``response_schema``.
             Default: its ``value``.
+        hooks: Where middleware hooks that are not ``async`` run: ``"loop"`` as with ``ainvoke``, which a SQLite
+            connection needs, or ``"thread"``, which ``asyncio.run`` and ``model.invoke`` need.
 
     Raises:
         ValueError: The graph uses an unsupported feature, which the message names.
     """
+    check_rejects(rejects)
+    if hooks not in (None, "loop", "thread"):
+        raise ValueError(f'hooks= says where plain hooks run, and takes "loop" or "thread", not {hooks!r}')
     given = graph
     rules = cut_off
 
@@ -545,6 +613,8 @@ def kind(
         graph = given
         cut_off = rules
         _streams = stream
+        _rejects = rejects
+        _hook_place = hooks
         _shared_context = context
         _make_question = staticmethod(question) if question else None
 

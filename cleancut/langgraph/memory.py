@@ -1,6 +1,6 @@
 """Converts between a graph's messages (the model's memory) and the conversation's transcript.
 
-The transcript is built from *notes* about what nodes write, so summaries and removals do not affect it. A note is a
+The transcript is built from *notes* about what nodes write, so summaries and trimming do not affect it. A note is a
 list: ``[type, id, text, ...]``. It is plain data because a node records the notes of its subgraphs, which are not
 executed when the node is replayed.
 """
@@ -17,12 +17,13 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import msgspec
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage, convert_to_messages
+from langgraph.graph.message import REMOVE_ALL_MESSAGES
 from langgraph.types import Overwrite
 from msgspec.structs import replace
 
 from cleancut.adapters import UNKNOWN, Attachment, Say, current_transcript
 from cleancut.adapters.results import ToolResult, events_in, finish_of
-from cleancut.adapters.transcript import Answer, Call, Transcript, wake_followers
+from cleancut.adapters.transcript import WITHHELD, Answer, Call, Transcript, wake_followers
 from cleancut.langgraph.recent import Recent
 from cleancut.langgraph.tuples import with_lists
 
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 Writes: TypeAlias = list[tuple[str, Any]]
 Notes: TypeAlias = list[list[Any]]
 MESSAGES: Final = ("messages", "__root__")
+STRUCTURED: Final = "structured_response"
 ANSWERED: Final = ["answered", "", ""]
 """The note that a person has answered an ``interrupt()``."""
 _RESULT_CHARS_MAX: Final = 10_000
@@ -170,6 +172,8 @@ def notes_of(
         known = recent.by_id(old)
         # A message that replaces others is a summary, whatever its role.
         adds = not isinstance(value, Overwrite) and all(message.type != "remove" for message in new)
+        if not adds and _removes_last_answer(old, value):
+            notes.append(["withdrawn", old[-1].id or "", ""])
         for message in new:
             if (before := known.get(message.id)) is not None:
                 if message.type == "ai" and before.content != message.content:
@@ -191,8 +195,33 @@ def notes_of(
                     notes.append(["response", key, reasoning, finish])
             elif isinstance(message, HumanMessage) and users and adds and "lc_source" not in message.additional_kwargs:
                 notes.append(["user", "", str(message.text)])
+    if STRUCTURED in channels and speaker.rpartition("/")[2] == "model":
+        notes += _notes_of_output(notes, is_valid=dict(writes).get(STRUCTURED) is not None)
     wake_followers()
     return notes
+
+
+def _removes_last_answer(old: list[Any], update: Any) -> bool:
+    """Whether an update removes the newest answer and keeps the message before it. A summary does the opposite."""
+    match old[-2:]:
+        case [BaseMessage() as previous, AIMessage() as answer]:
+            items = update.value if isinstance(update, Overwrite) else update
+            messages = [*messages_in(items if isinstance(items, list) else [items])]
+            removed = {message.id for message in messages if message.type == "remove"}
+            if isinstance(update, Overwrite) or REMOVE_ALL_MESSAGES in removed:
+                removed = {previous.id, answer.id}
+            removed -= {message.id for message in messages if message.type != "remove"}
+            return answer.id in removed and previous.id not in removed
+        case _:
+            return False
+
+
+def _notes_of_output(notes: Notes, *, is_valid: bool) -> Notes:
+    """The model node of ``create_agent`` itself answers a call that carries the structured response."""
+    outputs = [["output", note[1], ""] for note in notes if note[0] == "result"]
+    if is_valid or not outputs:
+        return outputs
+    return outputs + [["withdrawn", note[1], ""] for note in notes if note[0] == "answer"]
 
 
 def notes_of_edits(edits: list[Edit], lists: Mapping[str, list[Any]], state: str, speaker: str) -> Notes:
@@ -220,6 +249,10 @@ def _notes_of_splice(name: str, edit: Edit, state: str, speaker: str) -> Notes:
             for old, new in zip(removed, added, strict=True)
             if old.type == "ai" and old.content != new.content
         ]
+    if [message.type for message in removed] == ["ai"] and removed[0].id:
+        final = current_transcript().final_answer()
+        if final is not None and final.id == removed[0].id:
+            return [["withdrawn", final.id, ""]]
     # What replaces other messages is a summary or a selection, which the transcript leaves out.
     return notes_of([(name, added)], {}, state, Recent(), speaker=speaker) if edit.only_inserts else []
 
@@ -262,8 +295,15 @@ def add_notes(notes: Notes) -> Notes:
     for note_type, key, text, *more in notes:
         if note_type == "user":
             transcript.said(text)
+        elif note_type == "withdrawn" and key in answers:
+            transcript.withdraw(answers[key])
+        elif note_type == "output" and (call := transcript.find(key)) is not None and not call.acted:
+            call.mark_as_output()
         elif note_type == "result":
-            if (call := transcript.find(key)) is not None and call.shown and call.result not in {None, text}:
+            call = transcript.find(key)
+            if call is not None and call.result == WITHHELD:
+                continue  # a subgraph's parent writes its messages again
+            if call is not None and call.shown and call.result not in {None, text}:
                 call.shown = replace(call.shown, text="")  # middleware may have redacted it
             transcript.ended(key, text, *more)
         elif note_type == "edit" and key in answers:  # for example, a guardrail redacted the text
@@ -291,6 +331,27 @@ def add_notes(notes: Notes) -> Notes:
         elif note_type == "call":
             answered(key, "", [(key, more[0], text)])
     return notes
+
+
+def without_answer(messages: list[Any], withdrawn: Answer) -> list[Any]:
+    """Remove the text and structured output of the run's last response, if that is the withdrawn one."""
+    for index in reversed(range(len(messages))):
+        message = next(messages_in([messages[index]]), None)
+        if isinstance(message, AIMessage):
+            break
+        if message is None or isinstance(message, HumanMessage):
+            return messages
+    else:
+        return messages
+    if message.id and withdrawn.id and message.id != withdrawn.id:
+        return messages  # a subgraph has kept the withdrawn one to itself
+    outputs = {call.id for call in withdrawn.calls if call.is_output}
+    calls = [call for call in message.tool_calls if call["id"] not in outputs]
+    if calls and not (message.text or outputs):
+        return messages
+    rest = [later for later in messages[index + 1 :] if getattr(later, "tool_call_id", None) not in outputs]
+    kept = [AIMessage("", id=message.id, tool_calls=calls)] if calls else []
+    return [*messages[:index], *kept, *rest]
 
 
 def closed(messages: list[Any], answers: list[Answer]) -> list[Any]:

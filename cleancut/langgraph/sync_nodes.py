@@ -2,7 +2,8 @@
 
 LangGraph runs a node that is a plain function in a thread. LangChain's middleware gets no such help: ``ainvoke`` calls
 a plain hook on the event loop, and raises ``NotImplementedError`` for a plain wrapper of model requests or tool calls.
-A hook that was written for ``ainvoke`` may depend on that, as one with a SQLite connection does. It moves back.
+No place suits every hook, so ``kind(hooks=...)`` declares one. Without that, a hook starts in a thread unless it names
+a SQLite connection (`cleancut.langgraph.legacy`), and moves to the loop if it fails for being in a thread.
 """
 
 # ruff: noqa: ANN401 - the nodes of any graph
@@ -11,20 +12,28 @@ from __future__ import annotations
 
 import enum
 import inspect
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import suppress
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext, suppress
 from contextvars import ContextVar
-from typing import Any, Final
+from typing import Any, Final, Literal, TypeAlias
 from weakref import WeakKeyDictionary
 
 from langgraph.prebuilt import ToolNode
 
 from cleancut.adapters.turns import setting
 from cleancut.langgraph import pinned
+from cleancut.langgraph.legacy import closure_of, names_bound_connection
+from cleancut.langgraph.running import context_of
 from participant.state.warn_once import warn_once
 
+HookPlace: TypeAlias = Literal["loop", "thread"]
+DECLARED_PLACE: Final[ContextVar[HookPlace | None]] = ContextVar("cleancut place of plain hooks", default=None)
+"""The ``hooks=`` of the running kind."""
+_HOOK_NODES: Final = (".before_agent", ".before_model", ".after_model", ".after_agent", "_model_hook")
+"""How the names of the nodes end that ``create_agent`` and ``create_react_agent`` make of hooks."""
 _MISSING_WRAPPERS: Final = {"AgentMiddleware.awrap_model_call", "AgentMiddleware.awrap_tool_call"}
 _MISSING_SYNC_WRAPPERS: Final = {"AgentMiddleware.wrap_model_call", "AgentMiddleware.wrap_tool_call"}
+_AGENT_FACTORY: Final = "langchain.agents.factory"
 _PLAIN_PROMPT: Final = "async_wrapped_from_sync"
 """What ``@dynamic_prompt`` makes of a plain function. It calls that on the event loop."""
 _WRONG_THREAD: Final = ("no running event loop", "no current event loop", "in that same thread", "in main thread")
@@ -55,8 +64,12 @@ async def run(task: Any, invoke: Callable[[], Awaitable[Any]], revert: Callable[
     A node that has started in the wrong place starts again, after `revert` has undone its changes to the state.
     """
     node = pinned.callable_of(task)
+    if node is not None and (declared := DECLARED_PLACE.get()) is not None:
+        in_thread = _place_of(node) is not _Place.LOOP if declared == "thread" else _needs_thread(node)
+        with pinned.running_in_thread(task) if in_thread else nullcontext():
+            return await invoke()
     if node is not None and node not in _PLACES:
-        _PLACES[node] = _place_of(node)
+        _PLACES[node] = _first_place(node, context_of(task.config))
     place = _Place.LOOP if node is None else _PLACES[node]
     if place is not _Place.THREAD:
         with suppress(_Blocks), setting(_MAY_MOVE, place is _Place.LOOP_UNTIL_IT_BLOCKS):
@@ -73,7 +86,7 @@ async def run(task: Any, invoke: Callable[[], Awaitable[Any]], revert: Callable[
             raise
     warn_once(
         f"node {task.name} has failed in a thread, so it starts again on the event loop and stays there. Its code "
-        "before the error runs twice. To avoid that, make its hook async"
+        'before the error runs twice. To avoid that, pass hooks="loop" to kind(), or make its hook async'
     )
     _PLACES[node] = _Place.LOOP
     revert()
@@ -86,10 +99,23 @@ def note_tool_call() -> None:
 
 
 def _would_work_on_loop(node: Any, error: Exception) -> bool:
-    if not any(text in str(error) for text in _WRONG_THREAD):
-        return False
+    return any(text in str(error) for text in _WRONG_THREAD) and not _needs_thread(node)
+
+
+def _needs_thread(node: Any) -> bool:
+    """Whether the node has a plain wrapper, which blocks until its model request or tool call has ended."""
     _, async_function = _functions_of(node)
-    return not _middleware_methods(async_function) & _MISSING_WRAPPERS
+    return bool(_middleware_methods(async_function) & _MISSING_WRAPPERS)
+
+
+def runs_hooks(task: Any) -> bool:
+    """Whether a task's node is a hook, or has middleware around its model request or its tool calls."""
+    if task.name.endswith(_HOOK_NODES):
+        return True
+    node = pinned.callable_of(task)
+    if isinstance(node, ToolNode):
+        return any(pinned.tool_wrappers(node))
+    return getattr(getattr(node, "func", None), "__module__", "") == _AGENT_FACTORY
 
 
 def move_to_thread_if_possible() -> None:
@@ -100,6 +126,13 @@ def move_to_thread_if_possible() -> None:
 
 def _functions_of(node: Any) -> tuple[Any, Any]:
     return pinned.tool_wrappers(node) if isinstance(node, ToolNode) else (node.func, node.afunc)
+
+
+def _first_place(node: Any, context: object) -> _Place:
+    sync_function, async_function = _functions_of(node)
+    if async_function is None and names_bound_connection(sync_function, context):
+        return _Place.LOOP
+    return _place_of(node)
 
 
 def _place_of(node: Any) -> _Place:
@@ -131,14 +164,8 @@ def _middleware_methods(function: object) -> set[str]:
             names.add(value.__qualname__)
         elif inspect.isfunction(value) and hasattr(value, "__wrapped__"):
             pending.append(value.__wrapped__)
-        elif inspect.isfunction(value) and value.__module__ == "langchain.agents.factory":
-            pending += _closure_of(value)
+        elif inspect.isfunction(value) and value.__module__ == _AGENT_FACTORY:
+            pending += closure_of(value)
         elif type(value) in {list, tuple}:
             pending += value  # type: ignore[arg-type]
     return names
-
-
-def _closure_of(function: Any) -> Iterator[object]:
-    for cell in function.__closure__ or ():
-        with suppress(ValueError):  # not assigned
-            yield cell.cell_contents

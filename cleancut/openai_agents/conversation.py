@@ -14,6 +14,7 @@ import agents
 
 from cleancut.adapters import NOT_MADE, UNKNOWN, Answer, Conversation, CutOff, Say, ToolRules, in_turn, refusal, verdict
 from cleancut.adapters.browser_tools import browser_tools_of
+from cleancut.adapters.edge import Rejects, check_rejects
 from cleancut.adapters.limits import with_limits
 from cleancut.adapters.models import noted_failure
 from cleancut.adapters.pinned import program_of
@@ -96,6 +97,8 @@ def _closed(answers: list[Answer], durable: Run) -> list[dict[str, Any]]:
             items.append({"role": "assistant", "content": answer.text})
         elif answer.id and (answer.text or answer.calls):
             output = durable.answers[int(answer.id)][0]
+            if not (answer.text or answer.was_accepted):  # its text was withdrawn, or never checked
+                output = [item for item in output if item["type"] != "message"]
             results = {call.id: call.result or "" for call in answer.calls}
             items.extend(item for item in output if item["type"] != "mcp_approval_request")
             for call in (item for item in output if waits(item, output)):
@@ -131,6 +134,7 @@ def kind(
     undo: int = 0,
     limits: Mapping[str, Limit | Sequence[Limit]] | None = None,
     priority: int = 0,
+    rejects: Rejects = (),
     **options: Any,
 ) -> type[Agent]:
     """Return an agent class for ``Participant(hosts=[...])``. Each agent is a conversation with `Say` and `History`.
@@ -151,6 +155,7 @@ def kind(
         undo: How many of its latest messages a conversation can undo, to edit one or to regenerate its reply.
         limits: The `cleancut.Limit` of its model requests, under ``"model"``, and those of its tools, by name.
         priority: When work has to wait, kinds with a higher number go first. Lower ones still get a share.
+        rejects: The errors with which guardrails say "no". They reject the message, which is never retried.
         options: ``max_turns``, ``hooks``, ``run_config`` and ``error_handlers`` of `Runner.run`.
 
     Raises:
@@ -158,6 +163,7 @@ def kind(
         agents.UserError: A tool cannot be made durable, or two agents have the same name.
     """
     FRAMEWORK.check()
+    check_rejects(rejects)
     if not isinstance(agent, agents.Agent):
         raise TypeError(f"kind({name!r}, agent) takes an Agent of the OpenAI Agents SDK, not {agent!r}")
     if context is not None and not callable(context):
@@ -236,7 +242,8 @@ def kind(
                         durable.take_back()
                     # The runner wraps a tool's error in `UserError`, and a retry may fix that.
                     is_permanent = not (isinstance(error, agents.UserError) and error.__cause__)
-                    if (rejection := verdict(error, lasting=(agents.AgentsException,) * is_permanent)) is None:
+                    rejection = verdict(error, lasting=(agents.AgentsException,) * is_permanent, rejects=rejects)
+                    if rejection is None:
                         raise
                     vars(rejection).setdefault("guardrail", guardrail.get_name() if guardrail else "")
                     if guardrail:

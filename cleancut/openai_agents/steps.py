@@ -34,10 +34,12 @@ from cleancut.adapters.inputs import Input, Naming
 from cleancut.adapters.limits import model_limit
 from cleancut.adapters.models import can_stream, in_client
 from cleancut.adapters.nested import nested_runs, own_transcript
+from cleancut.adapters.origins import raised_by
 from cleancut.adapters.pinned import input_options
 from cleancut.adapters.recorded_calls import progress_of
 from cleancut.adapters.recording.shown import asked
 from cleancut.adapters.recording.streams import metered
+from cleancut.adapters.refusals import REFUSED, record_refusal, was_refused
 from cleancut.adapters.results import ToolResult, finish_of, result_of, unchecked
 from cleancut.adapters.resumable_tools import run_has_ended
 from cleancut.adapters.tool_errors import note_exit_codes
@@ -96,6 +98,19 @@ class Run:
     """The arguments that a person has corrected, by call id and proposed arguments."""
     guarded: dict[str, tuple[str, ToolResult]] = field(default_factory=dict)
     """The text and the result of each call whose output a guardrail may still replace."""
+    awaiting_guardrail: set[str] = field(default_factory=set)
+    """The calls of the last response that a tool's input guardrails have not let pass."""
+
+    def subject_of(self, call_id: str) -> str:
+        """Identify a call of the last response. Some models restart their call ids in each response."""
+        return f"{self.name}:{len(self.answers)}:{call_id}"
+
+    async def record_refusals(self) -> None:
+        """Call this before the next request, when all guardrails of the last response's calls have decided."""
+        for call_id in sorted(self.awaiting_guardrail):
+            call = current_transcript().find(call_id)
+            await record_refusal(self.subject_of(call_id), call.outcome() if call else REFUSED)
+        self.awaiting_guardrail.clear()
 
     def record_outputs(self, items: Iterable[Any]) -> None:
         """Add the tool outputs among these items to the transcript."""
@@ -218,7 +233,8 @@ async def _runner(original: Any, runner: Any, starting_agent: Any, input: Any, *
         if run is None:
             await run_has_ended(recorded=False)
         while True:
-            result = await original(runner, agent, run_input, **options)
+            with raised_by("hook"):
+                result = await original(runner, agent, run_input, **options)
             if run is None:
                 return result
             run.record_outputs(dumped(item.raw_item) for item in result.new_items if run.open)
@@ -311,6 +327,7 @@ class _Model:
         given["input"] = with_edits(given["input"], run.edits)
         if run.open and run.answers:
             run.record_outputs(given["input"][-2 * len(run.answers[-1][0]) :])
+        await run.record_refusals()
 
         async def recorded() -> Any:
             """Record only the fields that the runner reads. A full response repeats the instructions and tools."""
@@ -361,7 +378,10 @@ class _Model:
             finish=record.get("finish", ""),
         )
         run.answers.append((items, response.output_text))
+        guarded = {tool.name for tool in given["tools"] if getattr(tool, "tool_input_guardrails", None)}
         for item, (call_id, tool, arguments) in calls:
+            if tool in guarded:
+                run.awaiting_guardrail.add(call_id)
             run.show(transcript.line_for("call", call_id, tool, arguments))
             if waits(item, items):
                 run.open[call_id] = tool
@@ -497,6 +517,10 @@ async def _function(original: Any, *positional: Any, **keywords: Any) -> Any:
     function_tool = keywords["function_tool"]
     context = keywords["context"]
     arguments = keywords["arguments"]
+    run.awaiting_guardrail.discard(context.tool_call_id)
+    if was_refused(run.subject_of(context.tool_call_id)):
+        earlier_reply = await record_refusal(run.subject_of(context.tool_call_id))
+        return pinned.InvocationResult(output=earlier_reply, is_sdk_generated_error=True)
     if isinstance(function_tool, PageTool):
         return await _browser_call(function_tool.name, context.tool_call_id, arguments)
     if corrected := run.edits.get((context.tool_call_id, arguments)):

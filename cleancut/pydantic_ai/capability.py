@@ -50,8 +50,10 @@ from cleancut.adapters import (
 )
 from cleancut.adapters.inputs import Input, Naming
 from cleancut.adapters.nested import own_transcript
+from cleancut.adapters.origins import may_mean_no, note_origin, raised_by
 from cleancut.adapters.pinned import input_options
 from cleancut.adapters.recorded_calls import progress_of
+from cleancut.adapters.refusals import REFUSED, record_refusal, was_refused
 from cleancut.adapters.results import ToolResult, finish_of, unchecked
 from cleancut.adapters.resumable_tools import run_has_ended
 from cleancut.adapters.tools import ask_about
@@ -59,6 +61,7 @@ from cleancut.adapters.turns import setting
 from cleancut.adapters.unrecorded import check_plain_call
 from cleancut.adapters.values import stay_awake
 from cleancut.pydantic_ai import pinned
+from cleancut.pydantic_ai.drafts import refusals_in
 from cleancut.pydantic_ai.pages import result_in, result_of_step
 from cleancut.pydantic_ai.steps import CALL, REQUEST, RUN, SHARED, Run, Steps, count_for_tools, place
 from participant import Rejected, current
@@ -173,7 +176,11 @@ class Cleancut(pinned.InProcessDurability):
             stay_awake()
         run = Run(ctx, self._rules, self._streams, self._as_steps)
         with aside() if RUN.get() else own_transcript(), setting(RUN, run):
-            result = await super().wrap_run(ctx, handler=handler)
+            try:
+                result = await super().wrap_run(ctx, handler=handler)
+            except Exception as error:
+                _withhold_unchecked_results(ctx, error)
+                raise
             for last in result.new_messages()[-1:]:
                 if last.kind == "request":  # it has the result of an output tool
                     self._note(last)
@@ -184,6 +191,10 @@ class Cleancut(pinned.InProcessDurability):
         if (run := RUN.get()) and (message := getattr(node, "model_response", None) or getattr(node, "request", None)):
             run.shown = None
             self._note(message)
+            if message.kind == "response":
+                _mark_outputs(ctx, message)
+            else:
+                await _note_refusals(ctx, message)
         return await super().before_node_run(ctx, node=node)
 
     def _note(self, message: messages.ModelMessage) -> None:
@@ -242,6 +253,21 @@ class Cleancut(pinned.InProcessDurability):
             run.invalid_calls[place(ctx, call)] = str(error)
             return call.args_as_dict()
 
+    async def before_tool_execute(self, ctx: RunContext[Any], *, call: ToolCallPart, **rest: Any) -> Any:
+        """The program's hooks have allowed the call. Refuse it if they did not in an earlier run of the turn."""
+        if run := RUN.get():
+            if was_refused(place(ctx, call)):
+                earlier_reply = await record_refusal(place(ctx, call))
+                raise exceptions.SkipToolExecution(earlier_reply)
+            run.allowed_calls.add(place(ctx, call))
+        return await super().before_tool_execute(ctx, call=call, **rest)
+
+    async def after_output_process(self, ctx: RunContext[Any], **rest: Any) -> Any:
+        """Refuse a draft that was refused in an earlier run of the turn."""
+        if RUN.get() and not ctx.partial_output and was_refused(_draft_of(ctx)):
+            raise exceptions.ModelRetry(REFUSED)
+        return await super().after_output_process(ctx, **rest)
+
     async def wrap_tool_execute(self, ctx: RunContext[Any], *, call: ToolCallPart, **rest: Any) -> Any:
         """Make the call available to its step, and add its result to the transcript."""
 
@@ -260,6 +286,10 @@ class Cleancut(pinned.InProcessDurability):
             except exceptions.ApprovalRequired:
                 entry.begun = False
                 raise
+            finally:
+                run = RUN.get()
+                if run is not None and place(ctx, call) not in run.allowed_calls:
+                    entry.begun = progress_of(call.tool_name, place(ctx, call)).has_started
         if self.in_durable_context:
             returned = result.return_value if isinstance(result, messages.ToolReturn) else result
             entry.result = ToolReturnPart(call.tool_name, returned).model_response_str()
@@ -300,6 +330,45 @@ class Cleancut(pinned.InProcessDurability):
 
         await asyncio.gather(*map(approve, requests.approvals), *map(fetch, requests.calls))
         return results
+
+
+def _mark_outputs(ctx: RunContext[Any], response: messages.ModelResponse) -> None:
+    for part in response.tool_calls:
+        definition = ctx.tool_manager.get_tool_def(part.tool_name) if ctx.tool_manager else None
+        call = current_transcript().find(part.tool_call_id)
+        if call is not None and definition is not None and definition.kind == "output":
+            call.mark_as_output()
+
+
+def _draft_of(ctx: RunContext[Any]) -> str:
+    return f"{ctx.run_id}:{ctx.run_step}"
+
+
+async def _note_refusals(ctx: RunContext[Any], request: messages.ModelRequest) -> None:
+    """Withdraw a refused draft, and record each "no" that this request is about to tell the model."""
+    transcript = current_transcript()
+    final = transcript.final_answer()
+    calls = final.calls if final else []
+    if refusals_in(request, {call.tool for call in calls if call.is_output}):
+        transcript.withdraw()
+        await record_refusal(_draft_of(ctx))
+    if not (ctx.root_capability and any(map(_has_hooks, pinned.capabilities_in(ctx.root_capability)))):
+        return
+    for call in calls:
+        if not (call.begun or call.declined or call.is_output):
+            await record_refusal(place(ctx, ToolCallPart(call.tool, tool_call_id=call.id)), call.outcome())
+
+
+def _withhold_unchecked_results(ctx: RunContext[Any], error: Exception) -> None:
+    """A hook around the tools may have ended the run because of a result that the model has not got yet."""
+    note_origin(error, "hook")
+    if not (isinstance(error, Rejected) or may_mean_no(error)):
+        return
+    if ctx.root_capability and any(map(_may_redact, pinned.capabilities_in(ctx.root_capability))):
+        transcript = current_transcript()
+        for call in transcript.done():
+            if not call.reported:
+                transcript.withhold_result(call.id)
 
 
 def _has_hooks(capability: AbstractCapability[Any]) -> bool:
@@ -371,7 +440,8 @@ async def _prepare_inner_run(original: Any, agent: Agent[Any, Any], *prompt: Any
 
 async def _run(original: Any, *given: Any, **named: Any) -> Any:
     """Report the end of a run. A capability cannot, since an outer one may turn an error into a result."""
-    result = await original(*given, **named)
+    with raised_by("hook"):
+        result = await original(*given, **named)
     await run_has_ended()
     return result
 

@@ -15,13 +15,16 @@ from pydantic_ai.agent import AbstractAgent
 
 from cleancut.adapters import NOT_MADE, Answer, Attachment, Conversation, CutOff, Say, ToolRules, verdict
 from cleancut.adapters.browser_tools import browser_tools_of
+from cleancut.adapters.edge import Rejects, check_rejects
 from cleancut.adapters.limits import with_limits
 from cleancut.adapters.pinned import program_of
 from cleancut.adapters.settings import Configure, forget_overridden, options_for
-from cleancut.adapters.transcript import Transcript
+from cleancut.adapters.transcript import WITHHELD, Transcript
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
 from cleancut.pydantic_ai.capability import Cleancut, outputs_of
+from cleancut.pydantic_ai.capability_state import watching_state
+from cleancut.pydantic_ai.drafts import withhold, withhold_drafts
 from cleancut.pydantic_ai.listing import list_toolsets
 from cleancut.pydantic_ai.memory import Memory
 from cleancut.pydantic_ai.pages import ShowResults, browser_toolset
@@ -52,10 +55,26 @@ def _content(part: str | Attachment, model: object) -> Any:
     return _URLS.get(part.media_type.partition("/")[0], ai.DocumentUrl)(part.url, media_type=media or None, **more)
 
 
+def _withhold_blocked(messages: list[ai.ModelMessage], past: list[ai.ModelMessage], answers: list[Answer]) -> None:
+    """Remove from an unfinished run's messages what its transcript has withdrawn."""
+    earlier_runs = {message.run_id for message in past}
+    new = [message for message in messages if message.run_id not in earlier_runs]
+    output_tools = Transcript([*answers]).output_tools()
+    withhold_drafts(new, output_tools)
+    responses = [message for message in new if message.kind == "response"]
+    if responses and answers:
+        final = answers[-1]
+        if not final.text or any(call.result == WITHHELD for call in final.calls):
+            withhold(responses[-1], output_tools)
+            final.text = ""
+
+
 def _closed(so_far: list[ai.ModelMessage], past: list[ai.ModelMessage], answers: list[Answer]) -> list[ai.ModelMessage]:
     """Return the messages of an unfinished run, completed from its closed transcript so that each call has a result."""
     kept = [*(so_far or past)]
     responses = [answer for answer in answers if not answer.shown_only]
+    _withhold_blocked(kept, past, responses)
+    responses = [answer for answer in responses if answer.text or answer.calls]
     accepted = [(answer.text, [call.id for call in answer.calls]) for answer in responses[-1:]]
     if kept and (last := kept[-1]).kind == "response" and kept[-1:] != past[-1:]:
         ids = [part.tool_call_id for part in last.parts if isinstance(part, ai.messages.BaseToolCallPart)]
@@ -95,6 +114,7 @@ def kind(
     undo: int = 0,
     limits: Mapping[str, Limit | Sequence[Limit]] | None = None,
     priority: int = 0,
+    rejects: Rejects = (),
     **run: Any,
 ) -> type[Agent]:
     """Return an agent class for ``Participant(hosts=[...])``. Each agent is a conversation with `Say` and `History`.
@@ -115,12 +135,14 @@ def kind(
         undo: How many of its latest messages a conversation can undo, to edit one or to regenerate its reply.
         limits: The `cleancut.Limit` of its model requests, under ``"model"``, and those of its tools, by name.
         priority: When work has to wait, kinds with a higher number go first. Lower ones still get a share.
+        rejects: The errors with which guardrails say "no". They reject the message, which is never retried.
         run: Further arguments of ``agent.run``, such as ``usage_limits``.
 
     Raises:
         TypeError: `agent` is not a pydantic-ai agent, or an argument is not supported.
     """
     FRAMEWORK.check()
+    check_rejects(rejects)
     if not isinstance(agent, AbstractAgent):
         raise TypeError(f"kind {name}: give it an Agent of pydantic_ai, not {type(agent).__name__}")
     allowed = inspect.signature(agent.run).parameters.keys() - _OURS
@@ -196,12 +218,15 @@ def kind(
                 async with self.exchange(ctx, say, remember) as transcript:
                     try:
                         prompt = [_content(part, model) for part in say.content] if say.parts else say.text
-                        result = await agent.run(prompt, message_history=past, deps=run_deps, **options)
+                        with watching_state([agent.root_capability, *options["capabilities"]]):
+                            result = await agent.run(prompt, message_history=past, deps=run_deps, **options)
                     except Exception as error:
-                        if (rejection := verdict(error, lasting=_PERMANENT_ERRORS)) is None or rejection is error:
+                        rejection = verdict(error, lasting=_PERMANENT_ERRORS, rejects=rejects)
+                        if rejection is None or rejection is error:
                             raise
                         raise rejection from error
                     _show_output(transcript, result.output)
+            withhold_drafts(result.new_messages(), transcript.output_tools())
             keep(result.all_messages())
             return result.output
 

@@ -46,6 +46,7 @@ from cleancut.adapters.inputs import Input, identify_request, stay_awake_in_step
 from cleancut.adapters.limits import model_limit
 from cleancut.adapters.models import in_client
 from cleancut.adapters.nested import nested_runs
+from cleancut.adapters.origins import raised_by
 from cleancut.adapters.patches import patch
 from cleancut.adapters.pinned import input_options
 from cleancut.adapters.recorded_calls import progress_of, records_ahead
@@ -54,6 +55,7 @@ from cleancut.adapters.tools import RUN_NAME, is_plain, runs_in_steps
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
 from cleancut.pydantic_ai import offered_tools, pinned
+from cleancut.pydantic_ai.capability_state import watching_state
 from participant import current
 from participant.agents.hosting.running import is_enabled
 from participant.effects.entries import Kind
@@ -75,6 +77,8 @@ class Run:
     """By `place`: why today's tool refuses the arguments of a call that an earlier run has started."""
     refused_calls: set[str] = field(default_factory=set)
     """The `place` of each call that an earlier run passed without starting it, and whose tool has changed since."""
+    allowed_calls: set[str] = field(default_factory=set)
+    """The `place` of each call that the program's hooks have let start."""
     inner_runs: Iterator[int] = field(default_factory=count)
     shown: Shown | None = None
     """The streamed text of a response that the run has not accepted yet."""
@@ -272,7 +276,7 @@ async def _step(operation: Any, params: Any, *, config: object = None) -> Any:
 
     async def of_the_program() -> Any:
         """Run user code. A crash repeats it, so the agents that it runs must be recorded as steps."""
-        with runs_in_steps(run.rules if run else rules_around() or ToolRules()), aside():
+        with runs_in_steps(run.rules if run else rules_around() or ToolRules()), aside(), raised_by("hook"):
             return await body()
 
     if isinstance(operation_id, durable_exec.ToolsetCallToolId):
@@ -355,7 +359,11 @@ async def _tool(run: Run | None, params: Any, body: Callable[[], Awaitable[Any]]
         inherit(ctx.deps, None if own is None else watch)
         added = RunUsage()
         try:
-            with setting(USED, (*USED.get(), (ctx.usage, added))), _thread_for(function):
+            with (
+                setting(USED, (*USED.get(), (ctx.usage, added))),
+                _thread_for(function),
+                watching_state([ctx.root_capability]),
+            ):
                 result = await body()
         except Exception as error:
             vars(error)["cleancut_changes"] = {} if own is None else watch.found()  # a hook may recover from it

@@ -120,11 +120,13 @@ class TokenCounter(Protocol):
 class StepSource:
     """One call of a step's function. It is the `STEP_SOURCE` inside the ``with`` block and the tasks started there."""
 
-    __slots__ = ("_before", "number", "outer", "over", "permit", "unheard", "usage")
+    __slots__ = ("_before", "number", "outer", "over", "permit", "turn", "unheard", "usage")
 
     def __init__(self, usage: dict[str, Any] | None = None) -> None:
         self.number = 0
         """Assigned when it streams its first item."""
+        self.turn: TurnSource | None = None
+        """The turn in which it has streamed."""
         self.usage = {} if usage is None else usage
         """The reported usage (`participant.agents.steps.usage`), including earlier attempts."""
         self.permit: TokenCounter | None = None
@@ -160,6 +162,7 @@ class TurnSource(msgspec.Struct):
         while step is not None:
             if not step.number:
                 step.number = self.steps = self.steps + 1
+            step.turn = self
             steps = (step.number, *steps)
             step = step.outer
         self.records += 1

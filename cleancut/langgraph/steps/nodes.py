@@ -20,9 +20,10 @@ from langgraph.constants import START
 from langgraph.errors import ParentCommand
 from langgraph.types import Command
 
-from cleancut.adapters import Approval
+from cleancut.adapters import Approval, current_transcript
 from cleancut.adapters.identity.scope import inherit, restore_changes
 from cleancut.adapters.nested import nested_runs, own_transcript
+from cleancut.adapters.origins import may_mean_no, note_origin
 from cleancut.adapters.turns import Work, raise_swallowed_mistake, setting
 from cleancut.adapters.values import Changes, stay_awake
 from cleancut.langgraph import pinned, sync_nodes
@@ -192,6 +193,16 @@ class _Node:
             self._run.part.notes += add_notes(notes)
             raise
 
+    def _note_failure(self, error: Exception) -> None:
+        """Note the error's origin. If middleware has raised it after a tool call, withhold that call's result."""
+        runs_hooks = sync_nodes.runs_hooks(self._task)
+        note_origin(error, "hook" if runs_hooks else "node")
+        wraps_tools = runs_hooks and pinned.is_tool_node(self._task)
+        if wraps_tools and (isinstance(error, Rejected) or may_mean_no(error)):
+            for note_type, call_id, *_ in self._part.notes:
+                if note_type == "made":
+                    current_transcript().withhold_result(call_id)
+
     def _notes_of_failure(self) -> list[Any]:
         """The calls and writes that a replay of this node's error does not reach."""
         notes: list[Any] = [*calls_so_far()]
@@ -223,6 +234,7 @@ class _Node:
                 if status in QUESTIONS and self._must_wait_inside():
                     status, payload = await self._wait_inside(status, payload)
         except Exception as error:
+            self._note_failure(error)
             attach(error, self._notes_of_failure())
             raise
         self._replayed = False

@@ -141,7 +141,9 @@ class Streams(Part):
         if turn is None or turn.context is not context or not turn.envelope.is_call:
             return
         source = context.streamed
-        if source is None or source.turn != context.turn_id:
+        if restart_reason and step is not None and step.turn is not None:
+            source = step.turn  # a commit since the step has started another turn
+        elif source is None or source.turn != context.turn_id:
             source = context.streamed = TurnSource(context.turn_id, self._new_name())
             self.turns[context.turn_id] = None
             if len(self.turns) > STREAMS_MAX:

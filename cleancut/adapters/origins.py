@@ -1,0 +1,53 @@
+"""Notes on an error which part of a run has raised it, so that a hook's "no" differs from a tool's bug. No I/O.
+
+The innermost part that an error leaves is its origin. The note is recorded with the error, so a replay sees it too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final, Literal, TypeAlias
+
+from cleancut.adapters.failures import failure_of
+from participant import Rejected
+from participant.agents.failures.retry_after import errors_in
+from protocol.errors import SnapshotError
+
+Origin: TypeAlias = Literal["model", "tool", "node", "hook"]
+"""``hook`` is any other code that a framework calls: guardrails, validators, middleware and instructions."""
+_NOTE: Final = "cleancut_origin"
+
+
+def note_origin(error: BaseException, origin: Origin) -> None:
+    """Set an error's origin, unless it or one of its causes has one."""
+    if isinstance(error, Rejected):
+        return  # its attributes go to the caller
+    if not _origins_of(error):
+        vars(error)[_NOTE] = origin
+
+
+@contextmanager
+def raised_by(origin: Origin) -> Iterator[None]:
+    """Apply `note_origin` to an error that leaves the block."""
+    try:
+        yield
+    except Exception as error:
+        note_origin(error, origin)
+        raise
+
+
+def _origins_of(error: BaseException) -> set[Origin]:
+    return {vars(cause)[_NOTE] for cause in errors_in(error) if _NOTE in vars(cause)}
+
+
+def may_mean_no(error: BaseException) -> bool:
+    """Whether a hook has raised this error, and nothing shows that the hook has merely failed to decide."""
+    if "hook" not in _origins_of(error):
+        return False
+    if any(isinstance(cause, SnapshotError) for cause in errors_in(error)):
+        return False
+    # Other `OSError`s count as outages. Without an errno, this one comes from the program and not from the system.
+    if any(isinstance(cause, PermissionError) and cause.errno is None for cause in errors_in(error)):
+        return True
+    return failure_of(error, of_model=False).sort != "outage"

@@ -1,0 +1,39 @@
+"""Records a guardrail's "no" after which the run continues, such as a refused tool call or a refused draft.
+
+Hooks are not steps, so a replay calls them again. If one then says yes, the recorded "no" still holds. An adapter calls
+`record_refusal` before the model learns of it, and asks `was_refused` before it acts on a "yes".
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from cleancut.adapters.recorded_calls import records_ahead
+from cleancut.adapters.turns import Work, awaited
+from participant import current
+from participant.effects.entries import Kind
+
+REFUSED: Final = "A guardrail has refused this."
+"""What the model gets in place of the reason, if the guardrail gives none in the replay."""
+_STEP: Final = "refusal"
+
+
+async def record_refusal(subject: str, reply: str = REFUSED) -> str:
+    """Record that a call or a draft was refused. Return the `reply` of the first run that has recorded it.
+
+    Args:
+        subject: Identifies it within the turn, also on replay.
+        reply: What the model gets instead. A hook may also skip a call because it has the result in a cache.
+    """
+
+    async def recorded() -> str:
+        return reply
+
+    ctx = current()
+    with ctx.lane(f"{_STEP} {subject}"):
+        return str(await awaited(ctx.step, Work(recorded).awaiting, subject, name=_STEP, repeatable=True))
+
+
+def was_refused(subject: str) -> bool:
+    """Whether an earlier run of this turn has recorded that refusal."""
+    return bool(records_ahead(Kind.STEP, _STEP, f"{_STEP} {subject}"))
