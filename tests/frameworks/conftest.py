@@ -1,5 +1,6 @@
 import pytest
 
+from participant.agents.library_patches import LIBRARY_PATCHES
 from tests.frameworks.rig import Rig
 
 
@@ -10,3 +11,10 @@ def rig(tmp_path, monkeypatch):
         for name, value in made.environment.items():
             monkeypatch.setenv(name, value)
         yield made
+
+
+@pytest.fixture
+def replaced_functions():
+    """Keep the libraries' functions replaced, as a running participant does."""
+    with LIBRARY_PATCHES:
+        yield

@@ -87,6 +87,24 @@ async def connect_many_clients(url, token):
         writer.close()
 
 
+def framework_kinds():
+    """A kind of each adapter. Some functions are replaced only at the first model request."""
+    import agents
+    import pydantic_ai
+    from langchain.agents import create_agent
+
+    import cleancut.langgraph
+    import cleancut.openai_agents
+    import cleancut.pydantic_ai
+
+    agents.set_tracing_disabled(True)
+    return {
+        "graph": cleancut.langgraph.kind("graph", create_agent("openai:any")),
+        "typed": cleancut.pydantic_ai.kind("typed", pydantic_ai.Agent("openai-chat:any")),
+        "runner": cleancut.openai_agents.kind("runner", agents.Agent("Runner")),
+    }
+
+
 async def main(folder):
     for library in ("agents", "pydantic_ai", "langgraph.graph", "deepagents.backends"):
         import_module(library)
@@ -113,10 +131,13 @@ async def main(folder):
     class Coder(Desk, kind="coder", undo=1):
         files = workspace(f"{folder}/files/{{name}}")
 
+    kinds = framework_kinds()
     seen = {}
     async with shop(Path(folder)) as world:
-        participant = await world.join("p1", hosts=[Coder], strict=True)
+        participant = await world.join("p1", hosts=[Coder, *kinds.values()], strict=True)
         await participant.call("coder/ann", Say("go"))
+        for name in kinds:
+            assert await participant.call(f"{name}/ann", Say("Hi"), timeout=120) == "Hello."
         await connect_many_clients(await url_of(world.made, "coder/ann"), world.made.keys.token("operator"))
         seen["participant"] = changes(before)
     seen["after participant"] = changes(before)

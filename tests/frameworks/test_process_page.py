@@ -1,6 +1,7 @@
 """`docs/reference/process.md` lists what a running process has, and nothing else stays after its participants."""
 
 import json
+import os
 import re
 import subprocess
 import sys
@@ -9,12 +10,14 @@ from pathlib import Path
 
 import pytest
 
+from cleancut.testing import StandInModel
+
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs/reference/process.md").read_text("utf-8")
 FRAMEWORKS = ("langgraph", "langchain-core", "pydantic-ai-slim", "openai-agents")
 INTERNALS = re.compile(
     r"\.(getrefcount|get_refer\w+|_getframe|_current_frames|currentframe|walk_stack|f_back|f_locals|f_globals|cr_frame"
-    r"|co_code|get_instructions|pythonapi|__dictoffset__|_max_workers|_fut_waiter)\b"
+    r"|co_code|co_names|get_instructions|pythonapi|__dictoffset__|_max_workers|_fut_waiter)\b"
     r"|\bgc\.(freeze|disable)\(|\binspect\.stack\(|^import _thread",
     re.MULTILINE,
 )
@@ -32,8 +35,13 @@ def listed(*headings):
 
 def test_the_page_lists_what_a_process_has_while_participants_run_and_afterwards(tmp_path):
     command = [sys.executable, "-m", "tests.frameworks.process_program", tmp_path]
-    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300, check=False)
+    with StandInModel(lambda _: "Hello.") as model:
+        environment = os.environ | model.environment
+        ended = subprocess.run(
+            command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=300, check=False
+        )
     assert ended.returncode == 0, ended.stderr
+    assert len(model.calls) == 3
     seen = {moment: set(names) for moment, names in json.loads(ended.stdout).items()}
 
     staying = listed("What stays")

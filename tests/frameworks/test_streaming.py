@@ -86,6 +86,7 @@ async def test_a_stream_that_fails_permanently_is_rejected(rig, build):
         await reply_of(rig, build(client_that_gets(body), responses=True))
 
 
+@pytest.mark.usefixtures("replaced_functions")
 @pytest.mark.parametrize("library", [httpx, httpx2])
 @pytest.mark.parametrize(
     "body",
@@ -106,6 +107,7 @@ def test_truncation_is_an_error_only_in_a_model_request(library, body):
     assert read() == body
 
 
+@pytest.mark.usefixtures("replaced_functions")
 def test_an_error_that_the_client_ignores_is_raised():
     body = httpx.ByteStream(chat_stream("1", "error"))
     with pytest.raises(streams.ResponseError), streams.complete_streams(raise_ignored_errors=True):

@@ -24,6 +24,7 @@ async def read(url, body, how):
         return b"".join([chunk async for chunk in chunks])
 
 
+@pytest.mark.usefixtures("replaced_functions")
 @pytest.mark.parametrize("how", ["urllib3", "readline", "lines", "iter_any", "iter_chunked"])
 async def test_a_stream_without_its_last_event_fails_only_in_a_model_request(how):
     async def echo(request):

@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from importlib.util import find_spec
 from typing import Any, Final
 
+from cleancut.adapters.patches import replace
 from cleancut.adapters.recording import answers
 from cleancut.adapters.turns import setting
 from participant import report_usage
@@ -153,7 +154,6 @@ def _patch(httpx: Any) -> None:
         check_end(watched)
 
     def wrap(original: Any, check: Any) -> Any:
-        @functools.wraps(original)
         def read(response: Any, *arguments: Any, **keywords: Any) -> Any:
             chunks = original(response, *arguments, **keywords)
             watched = _watch(response)
@@ -162,8 +162,8 @@ def _patch(httpx: Any) -> None:
         return read
 
     # Reading a response as text or as lines also goes through these two methods.
-    httpx.Response.iter_bytes = wrap(httpx.Response.iter_bytes, checked)
-    httpx.Response.aiter_bytes = wrap(httpx.Response.aiter_bytes, checked_async)
+    replace(httpx.Response, "iter_bytes", functools.partial(wrap, check=checked))
+    replace(httpx.Response, "aiter_bytes", functools.partial(wrap, check=checked_async))
 
 
 def _unchecked_stream(response: Any) -> _Response | None:
@@ -217,24 +217,21 @@ class _CheckedContent:
 @functools.cache
 def _patch_aiohttp() -> None:
     aiohttp = importlib.import_module("aiohttp")
-    original = aiohttp.ClientResponse.start
 
-    @functools.wraps(original)
-    async def start(response: Any, *arguments: Any, **keywords: Any) -> Any:
+    async def start(original: Any, response: Any, *arguments: Any, **keywords: Any) -> Any:
         started = await original(response, *arguments, **keywords)
         watched = _unchecked_stream(response)
         if watched is not None:
             response.content = _CheckedContent(response.content, watched, aiohttp.ClientPayloadError)
         return started
 
-    aiohttp.ClientResponse.start = start
+    replace(aiohttp.ClientResponse, "start", lambda original: functools.partial(start, original))
 
 
 @functools.cache
 def _patch_urllib3() -> None:
     """Both botocore and requests read their streams through urllib3."""
     urllib3 = importlib.import_module("urllib3")
-    original = urllib3.HTTPResponse.stream
 
     def checked(chunks: Iterator[bytes], watched: _Response) -> Iterator[bytes]:
         for chunk in chunks:
@@ -243,10 +240,9 @@ def _patch_urllib3() -> None:
         if answers.is_truncated(watched.content_type, bytes(watched.body)):
             raise urllib3.exceptions.ProtocolError(_TRUNCATED)
 
-    @functools.wraps(original)
-    def stream(response: Any, *arguments: Any, **keywords: Any) -> Any:
+    def stream(original: Any, response: Any, *arguments: Any, **keywords: Any) -> Any:
         chunks = original(response, *arguments, **keywords)
         watched = _unchecked_stream(response)
         return chunks if watched is None else checked(chunks, watched)
 
-    urllib3.HTTPResponse.stream = stream
+    replace(urllib3.HTTPResponse, "stream", lambda original: functools.partial(stream, original))
