@@ -317,6 +317,7 @@ EXPECTED_INVARIANTS: Final = {
     "plan-by-first-record": "I121",
     "shifted-ids-trusted": "I29",
     "outage-blames-record": "I120",
+    "bad-record-blocks": "I122",
     "acknowledged-on-own-disk": "I122",
     "stop-skips-acknowledging": "I122",
     "old-filter-stays": "I123",

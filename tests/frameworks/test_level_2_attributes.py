@@ -1,0 +1,31 @@
+"""The adapters' own agents pass the checks that ``strict=2`` makes of attributes and of steps without ``await``."""
+
+import pytest
+
+import cleancut
+from cleancut import Say
+from cleancut.testing import Cluster
+
+
+def stock() -> int:
+    return 7
+
+
+def pydantic_ai_kind():
+    pydantic_ai = pytest.importorskip("pydantic_ai")
+    return cleancut.pydantic_ai.kind("desk", pydantic_ai.Agent("test", tools=[stock]))
+
+
+def langgraph_kind():
+    graphs = pytest.importorskip("langgraph.graph")
+    graph = graphs.StateGraph(graphs.MessagesState)
+    graph.add_node("answer", lambda _: {"messages": [("ai", str(stock()))]})
+    graph.set_entry_point("answer")
+    return cleancut.langgraph.kind("desk", graph.compile())
+
+
+@pytest.mark.parametrize("make_kind", [pydantic_ai_kind, langgraph_kind])
+async def test_a_conversation_runs_at_level_2(make_kind):
+    async with Cluster(hosts=[make_kind()], strict=2) as cluster:
+        for _ in range(2):
+            assert "7" in await cluster.call("desk/ann", Say("How many are left?"))
