@@ -1,8 +1,9 @@
 """The adapters' own agents pass the checks that ``strict=2`` makes of attributes and of steps without ``await``."""
 
+from importlib import import_module
+
 import pytest
 
-import cleancut
 from cleancut import Say
 from cleancut.testing import Cluster
 
@@ -13,7 +14,7 @@ def stock() -> int:
 
 def pydantic_ai_kind():
     pydantic_ai = pytest.importorskip("pydantic_ai")
-    return cleancut.pydantic_ai.kind("desk", pydantic_ai.Agent("test", tools=[stock]))
+    return import_module("cleancut.pydantic_ai").kind("desk", pydantic_ai.Agent("test", tools=[stock]))
 
 
 def langgraph_kind():
@@ -21,7 +22,7 @@ def langgraph_kind():
     graph = graphs.StateGraph(graphs.MessagesState)
     graph.add_node("answer", lambda _: {"messages": [("ai", str(stock()))]})
     graph.set_entry_point("answer")
-    return cleancut.langgraph.kind("desk", graph.compile())
+    return import_module("cleancut.langgraph").kind("desk", graph.compile())
 
 
 @pytest.mark.parametrize("make_kind", [pydantic_ai_kind, langgraph_kind])
