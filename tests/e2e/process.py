@@ -54,7 +54,7 @@ class OddSpec(Spec, frozen=True, kw_only=True):
         """How agents of others are made here."""
         if not self.takes:
             return {}
-        kinds = ("account", "intake", "kitchen", "courier", *(("cashier",) if self.bank else ()))
+        kinds = ("account", "intake", "kitchen", "courier", *(("cashier", "wallet") if self.bank else ()))
         makers = {kind: partial(bank.make, kind, accounts=self.accounts, bank=self.bank) for kind in kinds}
         return {**makers, "notebook": odd_agents.Notebook}
 

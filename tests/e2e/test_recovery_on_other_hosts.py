@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from simulations.processes.demo import bank, charges, summary
+from simulations.processes.demo.agents import BankClient
 from simulations.processes.demo.cluster import LocalCluster
 from simulations.processes.demo.process import EXIT_ENDED
 from simulations.processes.demo.recovery import recovery_of
@@ -186,6 +187,7 @@ async def test_zombie_frozen_in_a_charge_does_not_charge_after_it_is_replaced(tm
     outside = await charges.start_bank(tmp_path)
     try:
         await cluster.start_coordinators()
+        await BankClient(f"{outside.url}/payouts").repair_mail()  # the wallet's failures would log tracebacks
         specs = bank.make_specs(cluster, outside.url, participants=3, transport="websocket")
         await asyncio.gather(*(cluster.start_participant(spec) for spec in specs))
         await cluster.call("PUT", "/v1/policy", bank.POLICY)
