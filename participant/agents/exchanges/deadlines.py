@@ -36,7 +36,7 @@ class Deadlines:
     def remaining(self, timer: Position, duration: int, now: int) -> int | None:
         """Return how long a timeout has left, or None if an earlier run has left its block in time."""
         self.reached.add(timer)
-        if self._history.reads.get(_LEFT + encode(timer)):
+        if self.was_left(timer):
             return None
         key = _STARTED + encode(timer)
         if not self._history.reads.get(key):
@@ -60,7 +60,7 @@ class Deadlines:
         reads = self._history.reads
         keys = (key.removeprefix(_STARTED) for key in reads if key.startswith(_STARTED))
         timers = (msgspec.msgpack.decode(key, type=Position) for key in keys)
-        return {timer: timer in self._history.ahead or bool(reads.get(_LEFT + encode(timer))) for timer in timers}
+        return {timer: timer in self._history.ahead or self.was_left(timer) for timer in timers}
 
     def of_sleep(self, sleep: Position, length: int, first: int, from_now: int) -> int:
         """Return when a sleep ends. If a deploy has shortened it, the new length counts from its first replay."""
@@ -68,6 +68,10 @@ class Deadlines:
         if from_now < first:
             return self._history.time(shortened, from_now)
         return self._history.recorded_time(shortened) or first
+
+    def was_left(self, timer: Position) -> bool:
+        """Whether a run has left a timeout's block in time."""
+        return bool(self._history.reads.get(_LEFT + encode(timer)))
 
     def set_left(self, timer: Position, *, is_left: bool) -> None:
         """Record whether a block has ended in time. Its replay must then not expire, however late that is."""

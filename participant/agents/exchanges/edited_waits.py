@@ -10,6 +10,7 @@ Rules:
     * From then on it is *unproven*, and may do nothing new, until it has reached all open waits.
     * A wait that has only moved into the number of an open one does not count as that one.
     * Once the open waits are reached, the records describe the new code. The next deploy is compared with that.
+    * A wait behind the open ones is new. It passes over the number of a removed wait, and so over its outcome.
 
 ``tests/integration/in_process/wait_scenarios`` has examples. Times and lengths are in nanoseconds.
 """
@@ -36,6 +37,7 @@ WAIT_KINDS: Final = frozenset({"sleep", Kind.QUESTION.value, LIMIT})
 _BEGUN: Final = b"cleancut wait\0"
 _CLOSED: Final = b"cleancut wait closed\0"
 _SKIPPED: Final = b"cleancut wait skipped"
+_PASSED_OVER: Final = b"cleancut wait passed over\0"
 _RECEIVE: Final = b"receive "
 
 
@@ -90,6 +92,7 @@ class EditedWaits:
         """The open waits that this code seems to have passed under another number."""
         self._skipped: set[Position] = set()
         self._has_added = False
+        self._replayed = set(history.ahead)
         open_waits = [wait for wait in self._records if self._is_open(wait)]
         self._is_guess = not open_waits
         """Whether the missing waits are only candidates, of which one is enough."""
@@ -113,6 +116,10 @@ class EditedWaits:
     def was_asked(self, question: Position) -> bool:
         """Whether an earlier run has shown a question, and has not just been held before it."""
         return question in self._records or self._past.was_started(question)
+
+    def is_revived(self, wait: Position) -> bool:
+        """Whether an earlier run has given this wait up, at an event that this run has skipped."""
+        return bool(self._skipped) and not self._history.ahead and wait not in self._replayed
 
     def lane_of(self, wait: Position) -> str:
         """Return the lane in which a missing wait was open."""
@@ -238,6 +245,25 @@ class EditedWaits:
             # If the deploy came between two waits, the last one has to serve as the proof.
             self.missing.update(filter(self._is_of_other_code, self._last_ended))
             self._last_ended = []
+
+    def passes_over(self, wait: Position, *, was_met: bool = False) -> bool:
+        """Whether a new wait must take the next number. `was_met`: a timeout of this number has ended in time."""
+        history = self._history
+        key = _PASSED_OVER + encode(wait)
+        if cause := history.reads.get(key):
+            # Code that still has the removed wait comes here before that event.
+            return _decode_position(cause) not in history.ahead
+        has_ended = was_met or history.reads.get(_CLOSED + encode(wait))
+        if not has_ended or (wait in self._records and not self._is_of_other_code(wait)):
+            return False
+        self._reach_matched()
+        if self.missing or self._has_added or history.ahead or not history.at:
+            return False
+        latest = history.events[history.at - 1].of
+        if latest in self._replayed:
+            return False
+        history.record_read(key, encode(latest))
+        return True
 
     def forget_removed_questions(self) -> None:
         """Keep the answers that the replay has passed over from a new question behind the open waits."""

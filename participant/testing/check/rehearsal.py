@@ -302,6 +302,8 @@ class Rehearsal:
                 return unseen
         if effect := run.omissions.unreached_after_edit():
             return f"its open turn has not reached the recorded {effect}"
+        if run.workflow is not None and run.workflow.guard.is_unproven:
+            return "its open turn has not reached the wait that was open"
         unmatched = run.records.matcher.unmatched
         is_at_new_step = host.id in self._no_steps.reached
         for (kind, name, *_), record in unmatched.items():

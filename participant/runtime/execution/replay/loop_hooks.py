@@ -207,6 +207,8 @@ class _TimerHook:
         sequencer = run.sequencer
         while (position := (kind, lane.name, lane.count(kind), b"")) in sequencer.timers:
             pass  # a timer from before a commit keeps its number
+        while kind == LIMIT and sequencer.guard is not None and sequencer.guard.passes_over(position):
+            position = kind, lane.name, lane.count(kind), b""
         seconds = when - self._now()
         timer = _Timer(sequencer, Wait(position, seconds), callback, arguments)
         timer.handle = self.original(when, timer.expire, context=context)

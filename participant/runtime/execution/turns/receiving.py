@@ -107,8 +107,11 @@ class Receiver:
                 "them all, so continue in a new workflow, or use an agent"
             )
         lane = self._context.current_lane()
-        number = lane.count(f"receive {types.name}")
-        operation = self._run.matching.begin_other(("sleep", lane.name, number, f"receive {types.name}".encode()))
+        series = f"receive {types.name}"
+        number = lane.count(series)
+        while self._guard.passes_over(("sleep", lane.name, number, series.encode())):
+            number = lane.count(series)
+        operation = self._run.matching.begin_other(("sleep", lane.name, number, series.encode()))
         slot = f"{lane.name} {types.name} {number}"
         if where is not None:
             self._filters[slot] = where

@@ -42,6 +42,11 @@ class WaitGuard:
 
     # --- waits --------------------------------------------------------------------------------------------------------
 
+    def passes_over(self, wait: Position) -> bool:
+        """Whether this position belongs to a wait or a timeout that a deploy has removed."""
+        was_met = wait[0] == LIMIT and self._follows_deploy and self._deadlines.was_left(wait)
+        return self._run.records.exist and self.edits.passes_over(wait, was_met=was_met)
+
     async def before_wait(
         self, operation: Operation, length: int, *, has_expired: bool, has_message: bool = False
     ) -> None:
@@ -56,7 +61,8 @@ class WaitGuard:
                 edits.arrive(wait, length, now)
             else:
                 edits.compare_length(wait, length, now, has_expired=has_expired)
-            if wait in edits.missing or is_new:
+            waits_again = not (has_expired or has_message) and edits.is_revived(wait)
+            if wait in edits.missing or is_new or waits_again:
                 await self.before_new("begin another wait", operation)
         edits.begin(wait, length=length)
 

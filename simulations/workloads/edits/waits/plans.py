@@ -54,7 +54,7 @@ def generate_plan(random: Prng, *, checks_fields: bool) -> Plan:
     first = stage("first", _SHORT_SECONDS)
     between = [stage("second", _SHORT_SECONDS)] if random.chance(1, 3) else []
     long = stage(LONG, _LONG_SECONDS)
-    last = [stage("last", _SHORT_SECONDS)] if random.chance(1, 2) else []
+    last = [stage("last", 0.6)] if random.chance(1, 2) else []
     rest = [*between, long, *last]
     may_be_held = edit in {"add", "swap", "rename"}
     match edit:
