@@ -35,5 +35,8 @@ async def record_refusal(subject: str, reply: str = REFUSED) -> str:
 
 
 def was_refused(subject: str) -> bool:
-    """Whether an earlier run of this turn has recorded that refusal."""
+    """Whether an earlier run of this turn has recorded that refusal.
+
+    Ask after the model request that has proposed the subject. A turn loads its records at its first step.
+    """
     return bool(records_ahead(Kind.STEP, _STEP, f"{_STEP} {subject}"))

@@ -72,6 +72,7 @@ world = World()
 
 
 async def run_framework(order, transcript):
+    await model_step(lambda: asyncio.sleep(0.1), about=order, retry=None)  # the model asks for the call
     is_allowed = world.allows(order) and not refusals.was_refused(order)
     if is_allowed:
         with calling(order, "pay", "{}") as call:
