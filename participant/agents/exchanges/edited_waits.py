@@ -183,13 +183,13 @@ class EditedWaits:
         """Note a departure. `how` completes the words "this code"."""
         self.departure = self.departure or how
 
-    def skip(self, event: Position) -> None:
-        """Note that the replay has dropped a recorded event."""
+    def skip(self, event: Position, *, is_overtaken: bool) -> None:
+        """Note that the replay has dropped a recorded event. `is_overtaken`: the code has come to a later one."""
         if event[0] not in WAIT_KINDS:
             return
         self._set_flag(_CLOSED + encode(event), is_set=True)
-        # The result of an added call makes the replay drop the events behind it, although the code still has them.
-        if self.missing and not self._has_added:
+        # A step that is added, or has a new key, drops all events behind it, although the code still has their waits.
+        if self.missing and is_overtaken:
             self._skipped.add(event)
             self.depart("skips an earlier wait")
             self._set_flag(_SKIPPED, is_set=True)  # after a crash, the event may be gone
@@ -204,7 +204,8 @@ class EditedWaits:
             if wait in self._skipped or (is_changed and self._has_length(later, length)):
                 self._displaced.add(later)
                 self.depart("has moved the open wait to the place of an earlier one")
-        if has_expired and self._may_be_longer(wait, length, now):
+        is_ended_sleep = not wait[3] and wait in self._replayed  # its event may have been dropped
+        if (has_expired or is_ended_sleep) and self._may_be_longer(wait, length, now):
             self.depart("takes the expiry of a shorter wait")
 
     def _has_length(self, wait: Position, length: int) -> bool:

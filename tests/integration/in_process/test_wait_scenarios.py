@@ -78,7 +78,7 @@ def vocabulary(ctx):
         "receive": ctx.receive,
         "ask": ctx.ask,
         "signed_by": lambda name: ctx.receive(Signed, where=lambda signed: signed.by == name),
-        "do": lambda what: ctx.step(act, what, name=what, idempotent=True),
+        "do": lambda what, **options: ctx.step(act, what, name=what, idempotent=True, **options),
         "read": lambda: ctx.step(str, 1, repeatable=True),
         "call": lambda what: ctx.call("desk/1", Say(what)),
         "call_for_a_day": lambda: ctx.call("desk/2", Paid(), timeout=None),

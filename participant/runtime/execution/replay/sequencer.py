@@ -512,8 +512,9 @@ class Sequencer:
         self._diverged = self._diverged or not missing or any(event.of[0] != PAUSE for event in missing)
         history.skip(missing)
         if self.guard is not None:
+            is_overtaken = any(position in history.ahead for position in self._ready)
             for event in missing:
-                self.guard.edits.skip(event.of)
+                self.guard.edits.skip(event.of, is_overtaken=is_overtaken)
         return True
 
     def _same_timer(self, event: ReplayEvent) -> Wait | None:

@@ -867,7 +867,10 @@ def _placeholder(host: AgentHost, name: str) -> StepCall:
 
 
 def _is_new_action(run: HandlerRun, call: Call) -> bool:
-    return isinstance(call, StepCall) and not (call.repeatable or run.records.was_started(call.position))
+    if not isinstance(call, StepCall) or call.repeatable:
+        return False
+    former = None if call.traits is None else call.traits.former_position
+    return not any(map(run.records.was_started, (call.position, former or call.position)))
 
 
 def _is_new_side_effect(run: HandlerRun, call: Call) -> bool:
