@@ -417,9 +417,9 @@ class Wiring(ABC):
 
     async def _before_ledger_opens(self) -> None:
         await self._check_folder()
-        if self.turn_log is not None:
-            # Otherwise a second crash could keep a step's claim, and lose the order of the turns that led to it.
-            await self.turn_log.wait_continued()
+        if self.turn_log is not None and self.turn_log.is_beginning:
+            # Otherwise a crash could keep a step's claim, and lose the order of the turns that led to it.
+            await self.turn_log.wait_begun()
 
     async def _check_folder(self) -> None:
         """Check for a stale folder before an operator's request opens the effect ledger and erases the evidence."""

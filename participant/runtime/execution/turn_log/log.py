@@ -546,10 +546,10 @@ class TurnLog(Part):
         if self._beginning is not None:
             await asyncio.wait({self._beginning})
 
-    async def wait_continued(self) -> None:
-        """After a restart from the log, wait until it takes records again."""
-        if self._base is not None and self._base.session != self._base.line:
-            await self.wait_begun()
+    @property
+    def is_beginning(self) -> bool:
+        """Whether records are held back until the start of the log is written."""
+        return self._beginning is not None and not self._beginning.done()
 
     async def wait_idle(self) -> None:
         """Wait until nothing is being written."""
