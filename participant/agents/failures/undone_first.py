@@ -22,7 +22,7 @@ from participant.agents.failures.side_effects import has_acted
 from participant.agents.replay.history import decode_page
 from participant.agents.scheduling import timers
 from participant.agents.steps.rules import PLAIN, Parking
-from participant.effects.entries import Kind, step_around, took_effect
+from participant.effects.entries import Kind, step_around
 from protocol import checks
 
 if TYPE_CHECKING:
@@ -105,8 +105,9 @@ class UndoneWork:
             host.set_timer(now, timer[2], timer[3])
 
     def unreached(self, host: AgentHost | None) -> list[Entry]:
-        """The finished side effects that no turn has reached again, or is about to. `host` is None while it sleeps."""
-        left = [entry for entry in self._steps.values() if took_effect(entry) and self.undone.is_unassigned(entry)]
+        """The side effects that no turn has reached again, or is about to. `host` is None while it sleeps."""
+        # An unfinished step counts too: it may have paid, and no turn is left to find out.
+        left = [entry for entry in self._steps.values() if self.undone.is_unassigned(entry)]
         pending = _pending_turns(host) if left and host is not None else set()
         return [entry for entry in left if _owner(entry) not in pending]
 

@@ -101,7 +101,8 @@ class UndoneWatch:
             if now < work.since + WAIT_NS or not (steps := work.unreached(hosts.get(agent))):
                 continue
             more = f", and {len(steps) - 1} more" if len(steps) > 1 else ""
-            detail = f"step {steps[0].token}: {shown_call(steps[0].name, steps[0].shown):.200}{more}"
+            doubt = "" if steps[0].ended else " (outcome unknown)"
+            detail = f"step {steps[0].token}{doubt}: {shown_call(steps[0].name, steps[0].shown):.200}{more}"
             self._alerts[agent] = Alert(kind=UNDONE_EFFECTS, agent=agent, count=len(steps), detail=detail)
             if agent not in logged:
                 names = ", ".join(dict.fromkeys(step.name for step in steps))
