@@ -27,6 +27,17 @@ def test_edited_waits_continue_or_are_held_as_check_predicts():
     run_until_reached("edits", {*held, *continued, "waits.check_problem"}, seeds=range(3, 240, 4))
 
 
+@pytest.mark.parametrize(
+    ("workload", "seed"),
+    [
+        pytest.param("payrolls", 73, id="a new key renumbers no receive"),
+        pytest.param("waits", 1298, id="a skipped sleep does not look open after a crash"),
+    ],
+)
+def test_dropped_events_give_no_wait_another_outcome(workload, seed):
+    run_until_reached(workload, (), seeds=[seed])
+
+
 def test_the_command_runs_a_seed_with_a_single_host(capsys):
     assert cleancut(["simulate", "run", "--seed", "30", "--workload", "edits"]) == 0
     assert " nodes=1 " in capsys.readouterr().out

@@ -98,9 +98,13 @@ class EditedWaits:
         """Whether the missing waits are only candidates, of which one is enough."""
         self.missing = set(filter(self._is_of_other_code, open_waits) if open_waits else self._guess_open())
         """The open waits of other code that this run has not reached."""
-        self._last_ended = [] if open_waits or self.missing else [*self._records][-1:]
+        self._last = [*self._records][-1:]
+        self._last_ended = [] if open_waits or self.missing else self._last
+        self._has_come_to_last = False
         self.departure = "skips an earlier wait" if history.reads.get(_SKIPPED) else ""
         """How this run has first departed from the records."""
+        if self.departure:
+            self._displaced |= self.missing  # the events that have shown which ones may be gone
         self._settle_if_reached()
 
     # --- what was open ------------------------------------------------------------------------------------------------
@@ -164,6 +168,7 @@ class EditedWaits:
         return (wait[0] == CALL or _is_for_child(wait)) and wait in self._past.waits_reached
 
     def _reach(self, wait: Position) -> None:
+        self._has_come_to_last = True
         self.missing.discard(wait)
         if self._is_guess:
             self.missing.clear()
@@ -247,6 +252,11 @@ class EditedWaits:
             self.missing.update(filter(self._is_of_other_code, self._last_ended))
             self._last_ended = []
 
+    def _is_past_records(self) -> bool:
+        """Whether the waits that this run has not begun are removed ones. Dropped events alone do not show that."""
+        self._reach_matched()
+        return self._has_come_to_last and not (self.missing or self._has_added or self._history.ahead)
+
     def passes_over(self, wait: Position, *, was_met: bool = False) -> bool:
         """Whether a new wait must take the next number. `was_met`: a timeout of this number has ended in time."""
         history = self._history
@@ -257,8 +267,7 @@ class EditedWaits:
         has_ended = was_met or history.reads.get(_CLOSED + encode(wait))
         if not has_ended or (wait in self._records and not self._is_of_other_code(wait)):
             return False
-        self._reach_matched()
-        if self.missing or self._has_added or history.ahead or not history.at:
+        if not (self._is_past_records() and history.at):
             return False
         latest = history.events[history.at - 1].of
         if latest in self._replayed:
@@ -268,11 +277,11 @@ class EditedWaits:
 
     def forget_removed_questions(self) -> None:
         """Keep the answers that the replay has passed over from a new question behind the open waits."""
-        if self.missing or self._has_added:
+        if not self._is_past_records():
             return
         unmatched = self._past.matcher.unmatched
         for position in [position for position in unmatched if position[0] == Kind.QUESTION]:
-            is_passed = self._history.reads.get(_CLOSED + encode(position)) and not self._history.ahead
+            is_passed = self._history.reads.get(_CLOSED + encode(position))
             if is_passed and not self._past.is_current(unmatched[position].traits):
                 del unmatched[position]
 
@@ -282,9 +291,10 @@ class EditedWaits:
             self._reach_matched()
         record = _Record(self._past.code_version, length, text)
         earlier = self._records.get(wait)
-        if wait in self._last_ended:
+        if wait in self._last:
+            self._has_come_to_last = True
             self._last_ended = []
-        if not self._history.ahead:
+        if not (self._history.ahead or self.missing):
             self._set_flag(_CLOSED + encode(wait), is_set=False)
         if earlier is not None:
             is_edited = self._is_of_other_code(wait) and (earlier.length, earlier.text) != (length, text)
