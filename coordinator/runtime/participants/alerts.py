@@ -239,8 +239,9 @@ _TEXTS: Final = {
     HELD_AGENT: AlertText(
         "agent is held by a half-done turn",
         "agents are held by a half-done turn",
-        "its other messages wait until a retry succeeds, so fix the cause; `cleancut agent cancel {agent}` gives the "
-        "turn up. If its messages are independent of each other, declare `failure = Retry(overtake=True)`",
+        "its other messages wait until a retry succeeds, by default within a minute of the fix. `cleancut agent "
+        "cancel {agent}` gives the turn up, and the state then lacks its side effects. "
+        "If its messages are independent of each other, declare `failure = Retry(overtake=True)`",
     ),
     STEP_IN_DOUBT: AlertText(
         "step in doubt that no turn waits for",

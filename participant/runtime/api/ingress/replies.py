@@ -255,6 +255,9 @@ class Replies(Part):
             return f"the agent has stopped after {host.stop_cause.reason}"
         if hold := describe_hold(host):
             return hold
+        if (turn := host.turn) is not None and (calls := turn.context.calls) is not None and calls.next_attempts:
+            reason, _ = next(iter(calls.next_attempts.values()))
+            return f"its turn for {turn.envelope.type} retries step {reason}"
         ahead = (retry for retry in host.retrying() if host.wait_until or retry.message.source == OUTSIDE)
         return next((f"an earlier {retry.message.type} has failed with {retry.reason}" for retry in ahead), "")
 

@@ -576,7 +576,7 @@ class StepRunner(Part):
         return is_here and entry.token not in self.running and not self.needs_no_end(entry)
 
     def alerts(self) -> list[Alert]:
-        return [*self.gate.step_slots.alerts(), *self.undone.alerts(), *self.doubts.alerts()]
+        return [*self.gate.step_slots.alerts(), *self._running.alerts(), *self.undone.alerts(), *self.doubts.alerts()]
 
     async def in_doubt(self, agents: Collection[str]) -> tuple[DoubtfulStep, ...]:
         return tuple(

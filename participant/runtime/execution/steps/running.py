@@ -11,10 +11,11 @@ the attempt fails, for example on a timeout, because the next attempt will need 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from participant.effects.entries import State
 from protocol import checks
+from protocol.control.alerts import RETRYING, Alert
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Coroutine, Iterator
@@ -29,6 +30,9 @@ if TYPE_CHECKING:
     from participant.runtime.execution.steps.thread_slots import Slot
 
     Work = Callable[["RunningStep"], Coroutine[Any, Any, Known]]
+
+_FAILING_ALERT_NS: Final = 10_000_000_000
+"""A few quick retries are normal for a step with ``retry=``."""
 
 
 class Runner(Protocol):
@@ -59,7 +63,9 @@ class RunningStep:
         "call",
         "calling",
         "elsewhere",
+        "failing_since",
         "has_started",
+        "last_failure",
         "late",
         "may_have_acted",
         "next_attempt",
@@ -91,6 +97,9 @@ class RunningStep:
         """Whether its function is running."""
         self.pausing = False
         """Whether it is waiting between two attempts."""
+        self.failing_since: int | None = None
+        self.last_failure = ""
+        """Unlike `next_attempt`, it stays while the next attempt runs."""
         self.next_attempt: tuple[str, int] | None = None
         """Why it waits, and until when."""
         self.backoff: asyncio.Future[None] | None = None
@@ -188,6 +197,9 @@ class RunningSteps:
             await asyncio.sleep(0)
             return
         step.next_attempt = reason, self._ledger.now() + ns
+        step.last_failure = reason
+        if step.failing_since is None:
+            step.failing_since = self._ledger.now()
         self._set_pausing(step, pausing=True)
         step.backoff = asyncio.get_running_loop().create_future()
         try:
@@ -222,6 +234,13 @@ class RunningSteps:
             step.attempt_ended = step.attempt_ended or asyncio.Event()
             step.attempt_ended.clear()
             await step.attempt_ended.wait()
+
+    def alerts(self) -> list[Alert]:
+        """Return an alert for each agent whose turn waits for a step that keeps failing."""
+        long_ago = self._ledger.now() - _FAILING_ALERT_NS
+        failing = (step for step in self if step.failing_since is not None and step.failing_since <= long_ago)
+        reasons = {step.agent: step.last_failure for step in failing if step.is_awaited}
+        return [Alert(kind=RETRYING, agent=agent, detail=f"step {reason}") for agent, reason in reasons.items()]
 
     def cancel(self, step: RunningStep) -> None:
         """Cancel a step's task. A function in a thread keeps running, and its result is dropped."""
