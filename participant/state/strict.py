@@ -1,4 +1,4 @@
-"""How ``strict=True`` reports a program's mistakes: with an error in a turn, and with an alert outside of one."""
+"""How ``strict`` reports a program's mistakes: with an error in a turn, and with an alert outside of one."""
 
 from __future__ import annotations
 

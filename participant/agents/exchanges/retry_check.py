@@ -38,6 +38,7 @@ class Action(msgspec.Struct, array_like=True, frozen=True):
     arguments: Fingerprint | None = None
 
     def is_like(self, other: Action) -> bool:
+        """Whether a replay would take the two for the same action."""
         if self.name != other.name:
             return False
         if self.arguments is None or other.arguments is None:

@@ -81,7 +81,11 @@ class StepMethod(Protocol):
 
     @overload
     def __call__(
-        self, function: Callable[[], Awaitable[T]] | _WithToken0[Awaitable[T]], /, **options: Unpack[_Options]
+        self, function: Callable[[], Awaitable[T]], /, **options: Unpack[_Options]
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def __call__(
+        self, function: _WithToken0[Awaitable[T]], /, **options: Unpack[_Options]
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(

@@ -87,7 +87,7 @@ class Edits(WorkloadWithoutTotal):
         self._orders: dict[str, Order] = {}
         self._deployments: dict[ParticipantProcess, Deployment] = {}
         self._release = self._random.below(2)
-        self.strict: bool = bool(self._random.chance(1, 2))
+        self.strict = bool(self._random.chance(1, 2))
         self.idle_after = self._random.pick((None, None, 0.3))
 
     def connect(self, process: ParticipantProcess, sinks: list[Sink]) -> None:
@@ -97,7 +97,7 @@ class Edits(WorkloadWithoutTotal):
             self._release = 1 - self._release
         if self._random.chance(1, 4):
             process.cluster.jump_wall(process.name, _DAY_NS)
-        self._deployments[process] = Deployment(process, self._release, strict=self.strict)
+        self._deployments[process] = Deployment(process, self._release, strict=bool(self.strict))
 
     def agents(self, participant: str) -> list[Agent]:
         return []
@@ -120,7 +120,7 @@ class Edits(WorkloadWithoutTotal):
     def _order(self, name: str) -> Order:
         if name not in self._orders:
             random = stream(self.options.seed, f"edits plan {name}")
-            self._orders[name] = Order(name, generate_plan(random, name, strict=self.strict))
+            self._orders[name] = Order(name, generate_plan(random, name, strict=bool(self.strict)))
         return self._orders[name]
 
     def begin(self, process: ParticipantProcess) -> None:

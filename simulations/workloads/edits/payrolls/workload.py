@@ -51,14 +51,14 @@ class Payrolls(WorkloadWithoutTotal):
         self._releases: dict[ParticipantProcess, int] = {}
         self._incarnation = 0
         self.forms = RecordForms()
-        self.strict: bool = bool(self._random.chance(1, 2))
+        self.strict = bool(self._random.chance(1, 2))
         self.idle_after = self._random.pick((None, None, 0.3))
         self._payrolls = {str(number): self._generate(str(number)) for number in range(_PAYROLLS)}
 
     def _generate(self, name: str) -> Payroll:
         cluster = self._cluster
         random = stream(self.options.seed, f"payroll {name}")
-        plan = generate_plan(random, strict=self.strict)
+        plan = generate_plan(random, strict=bool(self.strict))
         agent = f"{plan.kind}/{name}"
         cluster.trace.note(0, agent, "Plan", repr(plan))
         return Payroll(

@@ -76,6 +76,7 @@ class Case:
         self.has_ended = False
 
     def wait_begins(self, stage: Stage) -> None:
+        """Note that the workflow has reached a wait."""
         self.began.setdefault(stage.name, self.now())
         if stage.name == LONG:
             self.waits_since = self.now()
@@ -83,6 +84,7 @@ class Case:
             self.awaited.add(stage.name)
 
     def wait_ends(self, stage: Stage, outcome: str) -> None:
+        """Check that a wait ends with its own outcome."""
         self.trace(f"passes the {stage.name} {stage.kind}")
         if stage.kind in TIMED_KINDS:
             # The margin is for the clocks of two hosts.
