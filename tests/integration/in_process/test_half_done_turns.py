@@ -77,6 +77,19 @@ async def test_a_second_withdrawal_waits_even_if_the_retry_fails_before_the_paym
         await assert_books_agree_after_the_outage(cluster)
 
 
+async def test_a_payment_that_is_settled_after_a_restart_still_holds_the_agent(cluster_of):
+    WORLD.errors["bank"] = TimeoutError()
+    async with cluster_of(PlainAccount) as cluster:
+        await withdraw(cluster, "first")
+        await withdraw(cluster, "second")
+        await restart(cluster)
+        WORLD.errors["start"] = DOWN
+        (token,) = WORLD.payments
+        await cluster.settle(token, Happened())
+        await cluster.advance("1s")
+        await assert_books_agree_after_the_outage(cluster)
+
+
 async def test_a_refused_connection_does_not_disprove_an_earlier_attempt(cluster_of):
     WORLD.errors["bank"] = TimeoutError()
     async with cluster_of(Account) as cluster:
@@ -234,6 +247,19 @@ async def test_a_ring_of_transfers_lets_only_its_own_calls_pass(cluster_of, size
     assert handled == [True] * size
 
 
+async def test_a_turn_that_fails_in_a_wait_for_a_task_lets_that_task_finish(cluster_of):
+    class Waiting(Account, kind="account"):
+        async def pay(self, ctx, order):
+            await super().pay(ctx, order)
+            if order.payee == "first":
+                await ctx.wait_task("other", timeout=5)
+
+    async with cluster_of(Waiting, strict=2) as cluster:
+        await cluster.send("shop/second", Later(Withdraw("second", 30), 2), token="other")
+        await withdraw(cluster, "first", 70)
+        await assert_books_agree_after_the_outage(cluster)
+
+
 # Rules 3 and 4: giving up.
 
 
@@ -283,6 +309,25 @@ async def test_level_two_stops_the_agent_if_only_a_person_can_help(cluster_of):
         await withdraw(cluster, "second")
         assert "It had finished pay" in cluster.stopped[ANN]
         await restart(cluster)
+        WORLD.errors.clear()
+        await cluster.resume_agent(ANN)
+        await assert_books_agree_after_the_outage(cluster)
+
+
+@dataclass
+class Validated(Withdraw):
+    def __post_init__(self):
+        WORLD.reach("decode", self.payee)
+
+
+async def test_level_two_keeps_a_half_done_message_that_can_no_longer_be_decoded(cluster_of):
+    WORLD.errors["mail"] = DOWN
+    async with cluster_of(Account, strict=2) as cluster:
+        await cluster.send(ANN, Validated("first"))
+        await withdraw(cluster, "second")
+        WORLD.errors["decode"] = ValueError("a stricter rule")
+        await restart(cluster)
+        assert "cannot be decoded" in cluster.stopped[ANN]
         WORLD.errors.clear()
         await cluster.resume_agent(ANN)
         await assert_books_agree_after_the_outage(cluster)

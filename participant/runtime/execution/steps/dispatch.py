@@ -420,6 +420,8 @@ class Dispatcher:
                 state.operation.error = error
                 raise decode_error(error)
             case Park(parking):
+                if parking.token == state.token and isinstance(call, StepCall):
+                    state.run.top.calls.started[call.position] = call.traits  # an earlier run has claimed it
                 self._caller.counts["steps_in_doubt" if parking.cause == "in-doubt" else "steps_diverged"] += 1
                 await self._enter_for_decision(state, parking.token, facts.journal.get(call.position))
                 raise parking
