@@ -9,7 +9,7 @@ from cleancut import Agent, Context, Rejected, handler, value
 class World:
     payments: dict[str, int] = field(default_factory=dict)
     errors: dict[str, Exception] = field(default_factory=dict)
-    """What the first withdrawal raises, by place: `decode`, `start`, `connect`, `bank`, `mail` or `end`."""
+    """What the first withdrawal raises, by place: `start`, `connect`, `bank`, `mail` or `end`."""
 
     @property
     def paid(self):

@@ -78,8 +78,6 @@ class FailureOracle:
         """Violations to raise later. Raising them inside a handler would only fail that turn."""
         self._attempts: dict[tuple[int, int, bytes], int] = {}
         """Session, incarnation and message -> when its last attempt began."""
-        self._resumed_at: dict[tuple[int, int, bytes], int] = {}
-        """The number of the first attempt after a restart or rollback, until the handler runs again."""
         self._tokens: dict[str, str] = {}
         self._dropped: set[tuple[str, int]] = set()
         self._promised: set[tuple[int, Letter]] = set()
@@ -100,10 +98,6 @@ class FailureOracle:
         shortest = backoff.first * (1 - backoff.jitter) * backoff.factor ** (ctx.attempt - 2)
         if before is None:
             process.cluster.probes.hit("retry.after_restart")
-            self._resumed_at[key] = ctx.attempt
-        elif self._resumed_at.pop(key, None) == ctx.attempt:
-            # This is no retry. An attempt that fails while the ledger is loading is not counted, and runs once more.
-            process.cluster.probes.hit("retry.postponed")
         elif process.now - before + 1 < min(shortest, backoff.maximum) * SECOND:
             self._deferred.append(
                 Violation("I41", f"{ctx.self_id}: attempt {ctx.attempt} after {process.now - before} ns")

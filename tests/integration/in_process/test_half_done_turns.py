@@ -314,21 +314,16 @@ async def test_level_two_stops_the_agent_if_only_a_person_can_help(cluster_of):
         await assert_books_agree_after_the_outage(cluster)
 
 
-@dataclass
-class Validated(Withdraw):
-    def __post_init__(self):
-        WORLD.reach("decode", self.payee)
-
-
-async def test_level_two_keeps_a_half_done_message_that_can_no_longer_be_decoded(cluster_of):
+async def test_level_two_keeps_a_half_done_message_whose_handler_is_gone(cluster_of, monkeypatch):
     WORLD.errors["mail"] = DOWN
-    async with cluster_of(Account, strict=2) as cluster:
-        await cluster.send(ANN, Validated("first"))
+    async with cluster_of(NestingAccount, strict=2) as cluster:
+        await withdraw(cluster, "first")
         await withdraw(cluster, "second")
-        WORLD.errors["decode"] = ValueError("a stricter rule")
+        with monkeypatch.context() as deploy:
+            deploy.delitem(NestingAccount.__cleancut_handlers__, Withdraw)
+            await restart(cluster)
+            assert "Withdraw" in cluster.stopped[ANN]
         await restart(cluster)
-        assert "cannot be decoded" in cluster.stopped[ANN]
-        WORLD.errors.clear()
         await cluster.resume_agent(ANN)
         await assert_books_agree_after_the_outage(cluster)
 
