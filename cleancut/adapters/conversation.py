@@ -40,6 +40,7 @@ from typing import ClassVar, TypeAlias
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cleancut.adapters.blocked import record_marks
 from cleancut.adapters.earlier_calls import (
     EARLIER_CALLS,
     EarlierCall,
@@ -151,7 +152,14 @@ class Conversation(Agent, sleeps_while_waiting=True):
                 setting(TOOL_RUNS, exchange.tool_runs),
                 setting(EARLIER_CALLS, exchange.earlier_calls()),
             ):
-                yield exchange.transcript
+                try:
+                    yield exchange.transcript
+                except (Parking, FencedError, NoHost, StrictError):
+                    raise  # the turn can take no further step
+                except Exception:
+                    await record_marks()
+                    raise
+                await record_marks()
             raise_swallowed_mistake()
         except asyncio.CancelledError:
             # A drain, a rollback and sleep also cancel the handler. After those, the turn continues.
@@ -389,9 +397,10 @@ class _LineWriter:
         lines = transcript.describe(described, closed=closed)
         stored = self._agent.line_details
         # An answer's reasoning is stored with the line before it, and must follow if the answer is withdrawn.
+        # So must the typed form of a withheld result.
         for line in lines:
             if line.id not in described and line.id in stored:
-                described[line.id] = replace(stored[line.id], reasoning="")
+                described[line.id] = replace(stored[line.id], reasoning="", result=None)
         first = transcript.entries[0] if transcript.entries else None
         if transcript.earlier and isinstance(first, Answer) and (line_id := StoredLines(self._agent).last_id()):
             before = stored.get(line_id, LineDetails())

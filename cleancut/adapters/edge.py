@@ -29,8 +29,9 @@ from cleancut.adapters.keys import hide_keys
 from cleancut.adapters.models import noted_failure, rejection_for
 from cleancut.adapters.origins import may_mean_no
 from cleancut.adapters.tools import tool_failure
+from cleancut.adapters.transcript import current_transcript
 from participant import Rejected, current
-from participant.agents.calls.errors import repairable
+from participant.agents.calls.errors import is_repairable, repairable
 from participant.agents.failures.retry_after import errors_in
 from participant.agents.hosting.running import is_enabled, report
 from participant.agents.steps.rules import Parking
@@ -78,11 +79,14 @@ def verdict(
     if rejection is None or rejection.__cause__ or rejection.__context__:
         hide_keys(error)
     if rejection is not None:
+        if not (is_repairable(rejection) or "tool" in vars(rejection)):
+            current_transcript().mark_blocked()
         return rejection
     for cause in errors:
         if (noted := noted_failure(cause)) and not may_mean_no(cause) and noted.sort != "unknown":
             break  # a model's failure is no decision, even if a class as broad as `RuntimeError` covers it
         if isinstance(cause, rejects):
+            current_transcript().mark_blocked()
             return Rejected(describe(cause), error=type(cause).__name__)
     if (rejection := tool_failure(error)) is not None:
         return rejection
@@ -94,6 +98,11 @@ def verdict(
     while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     is_permanent = not model_failures and isinstance(error, lasting)
+    final = current_transcript().final_answer()
+    has_unaccepted_answer = final is not None and not final.was_accepted
+    # A framework's own error may be a guardrail's, too. A limit that ends a loop of tool calls has blocked nothing.
+    if is_from_hook and (has_unaccepted_answer or not is_permanent):
+        current_transcript().mark_blocked()
     if is_from_hook and not is_permanent:
         is_permanent = _is_hook_error_final(error)
     has_recurred = ctx.attempt > 1 and ctx.is_call and failure_of(error, of_model=False).sort != "outage"

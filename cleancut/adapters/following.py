@@ -100,6 +100,8 @@ class RunningExchange:
         self.details: dict[str, LineDetails] = {}
         self.recent_streams: deque[Shown] = deque(maxlen=_RECENT_STREAMS_MAX)
         """The requests whose text can still be retracted."""
+        self.pending_marks: set[str] = set()
+        """See `cleancut.adapters.blocked`."""
         self._streams = streams
 
     def items(self, *, details: bool = False) -> list[TranscriptItem]:

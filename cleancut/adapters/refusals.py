@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from cleancut.adapters.blocked import note_blocked
 from cleancut.adapters.recorded_calls import records_ahead
 from cleancut.adapters.turns import Work, awaited
 from participant import current
@@ -40,3 +41,23 @@ def was_refused(subject: str) -> bool:
     Ask after the model request that has proposed the subject. A turn loads its records at its first step.
     """
     return bool(records_ahead(Kind.STEP, _STEP, f"{_STEP} {subject}"))
+
+
+def was_replaced(subject: str) -> bool:
+    """Whether `final_result` has recorded a replacement for this call in an earlier run of the turn."""
+    return was_refused(f"result of {subject}")
+
+
+async def final_result(subject: str, tool: str, *, returned: str, checked: str) -> str:
+    """Return the text that the model gets for a call. A guardrail's first replacement holds in every replay.
+
+    Args:
+        subject: Identifies the call, as for `record_refusal`.
+        tool: The tool's name.
+        returned: What the tool has returned.
+        checked: What the guardrails have made of it in this run.
+    """
+    if checked == returned and not was_replaced(subject):
+        return checked
+    note_blocked(tool)
+    return await record_refusal(f"result of {subject}", checked)

@@ -23,14 +23,14 @@ from typing import Final, Literal, cast
 from msgspec import Struct, json
 from msgspec.structs import replace
 
-from cleancut.adapters.following import LineDetails, RunningExchange
+from cleancut.adapters.blocked import note_blocked, running_exchange
+from cleancut.adapters.following import LineDetails
 from cleancut.adapters.late_results import OPEN_CALL, ReadResult
 from cleancut.adapters.messages import Attachment, Line, Say
 from cleancut.adapters.results import ToolResult, result_of
 from cleancut.adapters.tools import UNKNOWN
 from cleancut.adapters.turns import setting
 from participant import Context, NotDone, Restarted, Words, current
-from participant.agents.steps.nested import top_of
 from participant.state.fields import TURN_CONTEXT
 from protocol.following import item_id
 
@@ -283,18 +283,35 @@ class Transcript(Struct):
 
     def _blank(self, answer: Answer) -> None:
         """Withdraw an answer, also from the calls in which a guardrail has passed it to a tool of its own."""
-        if answer.text and not answer.was_accepted:
-            quoted = json.encode(answer.text).decode()[1:-1]
-            for entry in filter(_is_own_call, self._answers()):
-                if quoted in entry.calls[0].arguments:
-                    entry.calls[0].arguments = "{}"
+        for call in self._calls_quoting(answer):
+            call.arguments = "{}"
         answer.withdraw()
 
-    def withhold_result(self, call_id: str) -> None:
-        """A hook around this call has raised, so it may have blocked the result."""
+    def _calls_quoting(self, answer: Answer) -> list[Call]:
+        if not answer.text or answer.was_accepted:
+            return []
+        quoted = json.encode(answer.text).decode()[1:-1]
+        own_calls = (entry.calls[0] for entry in self._answers() if _is_own_call(entry))
+        return [call for call in own_calls if quoted in call.arguments]
+
+    def mark_blocked(self, answer: Answer | None = None) -> None:
+        """Hide an answer, by default the final one, from operators too. Call this before `withdraw`."""
+        note_blocked()
+        if (answer := answer or self.final_answer()) is not None:
+            for call in self._calls_quoting(answer):
+                note_blocked(call.tool)
+
+    def unread_calls(self) -> list[Call]:
+        """The calls to whose results the model has not responded yet."""
+        final = self.final_answer()
+        return [] if final is None else final.calls
+
+    def withhold_result(self, call_id: str, replacement: str = RESULT_WITHHELD) -> None:
+        """A hook has replaced this call's result, or has raised and so may have blocked it."""
         call = self.find(call_id)
         if call is not None and call.acted and call.result is not None:
-            call.result = RESULT_WITHHELD
+            note_blocked(call.tool)
+            call.result = replacement
             call.shown = None
 
     def output_tools(self) -> set[str]:
@@ -440,9 +457,8 @@ def _is_nested() -> bool:
 
 
 def _recent_streams() -> MutableSequence[Shown]:
-    ctx = TURN_CONTEXT.get()
-    live = getattr(top_of(ctx), "transcript", None) if isinstance(ctx, Context) else None
-    return live.recent_streams if isinstance(live, RunningExchange) else []
+    live = running_exchange()
+    return [] if live is None else live.recent_streams
 
 
 def wake_followers() -> None:

@@ -41,6 +41,7 @@ from cleancut.adapters import (
     in_turn,
     verdict,
 )
+from cleancut.adapters.blocked import record_marks
 from cleancut.adapters.browser_tools import browser_tools_of
 from cleancut.adapters.edge import Rejects, check_rejects
 from cleancut.adapters.limits import with_limits
@@ -225,6 +226,7 @@ class _Commits(Local):
         if metadata["source"] == "input":  # no commit follows it, so nobody would read it
             self._input = config, new_versions
             return config
+        await record_marks()
         graph = self.agent.graph
         channels = self.run.channels
         values = Values(self.serde, {})

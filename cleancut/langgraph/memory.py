@@ -22,8 +22,9 @@ from langgraph.types import Overwrite
 from msgspec.structs import replace
 
 from cleancut.adapters import UNKNOWN, Attachment, Say, current_transcript
+from cleancut.adapters.blocked import note_blocked
 from cleancut.adapters.results import ToolResult, events_in, finish_of
-from cleancut.adapters.transcript import WITHHELD, Answer, Call, Transcript, wake_followers
+from cleancut.adapters.transcript import RESULT_WITHHELD, WITHHELD, Answer, Call, Transcript, wake_followers
 from cleancut.langgraph.recent import Recent
 from cleancut.langgraph.tuples import with_lists
 
@@ -178,6 +179,8 @@ def notes_of(
             if (before := known.get(message.id)) is not None:
                 if message.type == "ai" and before.content != message.content:
                     notes.append(["edit", message.id, str(message.text)])
+                elif isinstance(message, ToolMessage):
+                    notes += _notes_of_replaced_result(message, str(before.text))
             elif isinstance(message, ToolMessage):
                 if asked and message.status == "error":  # how HumanInTheLoopMiddleware reports a rejection
                     notes.append(["declined", message.tool_call_id, ""])
@@ -199,6 +202,16 @@ def notes_of(
         notes += _notes_of_output(notes, is_valid=dict(writes).get(STRUCTURED) is not None)
     wake_followers()
     return notes
+
+
+def _notes_of_replaced_result(message: BaseMessage, old_text: str) -> Notes:
+    """A result that changes before the model has read it is blocked. A later change only trims the model's memory."""
+    if not isinstance(message, ToolMessage) or message.text == old_text:
+        return []
+    unread = {call.id: call.result for call in current_transcript().unread_calls()}
+    if unread.get(message.tool_call_id) != old_text:
+        return []
+    return [["replaced", message.tool_call_id, str(message.text)]]
 
 
 def _removes_last_answer(old: list[Any], update: Any) -> bool:
@@ -235,8 +248,10 @@ def notes_of_edits(edits: list[Edit], lists: Mapping[str, list[Any]], state: str
             notes += _notes_of_splice(name, edit, state, speaker)
         elif inside[1:2] == ["content"]:
             old_text = edit.replaced if isinstance(edit.replaced, str) else ""
-            edited = (message for message in messages_in([lists[name][inside[0]]]) if message.type == "ai")
-            notes += [["edit", message.id or "", str(message.text), old_text] for message in edited]
+            for message in messages_in([lists[name][inside[0]]]):
+                if message.type == "ai":
+                    notes.append(["edit", message.id or "", str(message.text), old_text])
+                notes += _notes_of_replaced_result(message, old_text)
     return notes
 
 
@@ -244,11 +259,12 @@ def _notes_of_splice(name: str, edit: Edit, state: str, speaker: str) -> Notes:
     removed = [*messages_in(edit.replaced)]
     added = [*messages_in(edit.value)]
     if [message.type for message in removed] == [message.type for message in added]:  # each replaces one
-        return [
-            ["edit", old.id or "", str(new.text), str(old.text)]
-            for old, new in zip(removed, added, strict=True)
-            if old.type == "ai" and old.content != new.content
-        ]
+        notes: Notes = []
+        for old, new in zip(removed, added, strict=True):
+            if old.type == "ai" and old.content != new.content:
+                notes.append(["edit", old.id or "", str(new.text), str(old.text)])
+            notes += _notes_of_replaced_result(new, str(old.text))
+        return notes
     if [message.type for message in removed] == ["ai"] and removed[0].id:
         final = current_transcript().final_answer()
         if final is not None and final.id == removed[0].id:
@@ -296,20 +312,29 @@ def add_notes(notes: Notes) -> Notes:
         if note_type == "user":
             transcript.said(text)
         elif note_type == "withdrawn" and key in answers:
+            transcript.mark_blocked(answers[key])
             transcript.withdraw(answers[key])
+        elif note_type == "replaced":
+            transcript.withhold_result(key, text)
         elif note_type == "output" and (call := transcript.find(key)) is not None and not call.acted:
             call.mark_as_output()
         elif note_type == "result":
             call = transcript.find(key)
             if call is not None and call.result == WITHHELD:
                 continue  # a subgraph's parent writes its messages again
-            if call is not None and call.shown and call.result not in {None, text}:
-                call.shown = replace(call.shown, text="")  # middleware may have redacted it
+            if call is not None and call.result not in {None, text}:  # middleware may have redacted it
+                if call.result:
+                    note_blocked(call.tool)
+                call.shown = call.shown and replace(call.shown, text="")
             transcript.ended(key, text, *more)
         elif note_type == "edit" and key in answers:  # for example, a guardrail redacted the text
+            if answers[key].text not in text:
+                transcript.mark_blocked(answers[key])
             answers[key].text = text
         elif note_type == "edit" and not key:  # a message without an id is known by its earlier text
             for answer in [answer for answer in answers.values() if answer.text == more[0]][-1:]:
+                if answer.text not in text:
+                    transcript.mark_blocked(answer)
                 answer.text = text
         elif note_type == "answer":  # skip calls that the node has already executed and noted itself
             answered(key, text, [fields for fields in more[0] if fields[0] not in answers], *more[1:])
@@ -369,6 +394,8 @@ def closed(messages: list[Any], answers: list[Answer]) -> list[Any]:
             given = results.get(key)
             if given is None:
                 results[key] = ToolMessage(call.outcome() if call else UNKNOWN, tool_call_id=key, name=asked["name"])
+            elif call and call.result == RESULT_WITHHELD:
+                results[key] = given.model_copy(update={"content": RESULT_WITHHELD, "artifact": None})
             elif call and (call.reworded or not isinstance(given.content, str)):  # a picture may be too large, too
                 results[key] = given.model_copy(update={"content": call.result or "(left out)"})
     memory = [*messages[:end], *results.values()]

@@ -13,6 +13,7 @@ from typing import Any, Final, Union, cast
 import agents
 
 from cleancut.adapters import NOT_MADE, UNKNOWN, Answer, Conversation, CutOff, Say, ToolRules, in_turn, refusal, verdict
+from cleancut.adapters.blocked import note_blocked
 from cleancut.adapters.browser_tools import browser_tools_of
 from cleancut.adapters.edge import Rejects, check_rejects
 from cleancut.adapters.limits import with_limits
@@ -240,6 +241,9 @@ def kind(
                         # Drop both the message and any text that was streamed before the guardrail finished.
                         user_item = {"role": "user", "content": "[A guardrail has refused this message.]"}
                         durable.take_back()
+                    # These results have not got past their guardrails.
+                    for call_id in durable.guarded.keys() & durable.open.keys():
+                        note_blocked(durable.open[call_id])
                     # The runner wraps a tool's error in `UserError`, and a retry may fix that.
                     is_permanent = not (isinstance(error, agents.UserError) and error.__cause__)
                     rejection = verdict(error, lasting=(agents.AgentsException,) * is_permanent, rejects=rejects)

@@ -39,7 +39,7 @@ from cleancut.adapters.pinned import input_options
 from cleancut.adapters.recorded_calls import progress_of
 from cleancut.adapters.recording.shown import asked
 from cleancut.adapters.recording.streams import metered
-from cleancut.adapters.refusals import REFUSED, record_refusal, was_refused
+from cleancut.adapters.refusals import REFUSED, final_result, record_refusal, was_refused
 from cleancut.adapters.results import ToolResult, finish_of, result_of, unchecked
 from cleancut.adapters.resumable_tools import run_has_ended
 from cleancut.adapters.tool_errors import note_exit_codes
@@ -98,6 +98,8 @@ class Run:
     """The arguments that a person has corrected, by call id and proposed arguments."""
     guarded: dict[str, tuple[str, ToolResult]] = field(default_factory=dict)
     """The text and the result of each call whose output a guardrail may still replace."""
+    replacements: dict[tuple[str, str], str] = field(default_factory=dict)
+    """What a guardrail of an earlier run has put in place of an output, by call id and this run's text."""
     awaiting_guardrail: set[str] = field(default_factory=set)
     """The calls of the last response that a tool's input guardrails have not let pass."""
 
@@ -112,15 +114,35 @@ class Run:
             await record_refusal(self.subject_of(call_id), call.outcome() if call else REFUSED)
         self.awaiting_guardrail.clear()
 
-    def record_outputs(self, items: Iterable[Any]) -> None:
+    def with_replacement(self, item: Any) -> Any:
+        """Return an item as the model gets it. See `replacements`."""
+        if not (isinstance(item, dict) and item.get("type") == "function_call_output"):
+            return item
+        replacement = self.replacements.get((item["call_id"], text_of(item)))
+        return item if replacement is None else item | {"output": replacement}
+
+    async def _final_text(self, tool: str, item: dict[str, Any]) -> str:
+        call_id = item["call_id"]
+        checked = text_of(item)
+        if call_id not in self.guarded:
+            return checked
+        returned, result = self.guarded.pop(call_id)
+        # A guardrail's replacement is always a text, so a list of parts is the tool's own.
+        own_text = returned if isinstance(item.get("output"), str) else checked
+        final = await final_result(self.subject_of(call_id), tool, returned=own_text, checked=checked)
+        if final != checked:
+            self.replacements[call_id, checked] = final
+        if final == returned:
+            current_transcript().show_result(call_id, result)
+        return final
+
+    async def record_outputs(self, items: Iterable[Any]) -> None:
         """Add the tool outputs among these items to the transcript."""
         for item in items:
             if isinstance(item, dict) and item.get("type", "").endswith("_output") and item.get("call_id") in self.open:
                 tool = self.open.pop(item["call_id"])
-                line = current_transcript().line_for("result", item["call_id"], tool, text_of(item))
-                unchanged, result = self.guarded.pop(item["call_id"], ("", None))
-                if result is not None and unchanged == line.text:
-                    current_transcript().show_result(item["call_id"], result)
+                text = await self._final_text(tool, item)
+                line = current_transcript().line_for("result", item["call_id"], tool, text)
                 current_transcript().ended(item["call_id"], line.text)
                 self.show(line)
 
@@ -237,7 +259,10 @@ async def _runner(original: Any, runner: Any, starting_agent: Any, input: Any, *
                 result = await original(runner, agent, run_input, **options)
             if run is None:
                 return result
-            run.record_outputs(dumped(item.raw_item) for item in result.new_items if run.open)
+            await run.record_outputs(dumped(item.raw_item) for item in result.new_items if run.open)
+            if run.replacements:
+                for item in result.new_items:
+                    item.raw_item = run.with_replacement(item.raw_item)
             if not result.interruptions or (outer and outer.around == "agent") or caller_handles_approvals(declared):
                 await run_has_ended()
                 return result
@@ -326,7 +351,9 @@ class _Model:
         check([self._agent], run.rules, given)
         given["input"] = with_edits(given["input"], run.edits)
         if run.open and run.answers:
-            run.record_outputs(given["input"][-2 * len(run.answers[-1][0]) :])
+            await run.record_outputs(given["input"][-2 * len(run.answers[-1][0]) :])
+        if run.replacements:
+            given["input"] = [*map(run.with_replacement, given["input"])]
         await run.record_refusals()
 
         async def recorded() -> Any:
@@ -555,7 +582,11 @@ async def _function(original: Any, *positional: Any, **keywords: Any) -> Any:
     with adapters.calling(call_id, function_tool.name, arguments) as call, current().lane(call_id), inside:
         result = await invoke()
         call.begun = False
-    if result.output is not None and not function_tool.tool_output_guardrails:
+    if result.output is None:
+        return result
+    if function_tool.tool_output_guardrails:
+        run.guarded[call_id] = str(result.output), result_of(result.output)
+    else:
         call.result = str(result.output)
     return result
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 import asyncio
 import functools
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from types import UnionType
 from typing import Any, Union, cast, get_args, get_origin
 
@@ -53,10 +54,11 @@ from cleancut.adapters.nested import own_transcript
 from cleancut.adapters.origins import may_mean_no, note_origin, raised_by
 from cleancut.adapters.pinned import input_options
 from cleancut.adapters.recorded_calls import progress_of
-from cleancut.adapters.refusals import REFUSED, record_refusal, was_refused
+from cleancut.adapters.refusals import REFUSED, final_result, record_refusal, was_refused
 from cleancut.adapters.results import ToolResult, finish_of, unchecked
 from cleancut.adapters.resumable_tools import run_has_ended
 from cleancut.adapters.tools import ask_about
+from cleancut.adapters.transcript import RESULT_WITHHELD
 from cleancut.adapters.turns import setting
 from cleancut.adapters.unrecorded import check_plain_call
 from cleancut.adapters.values import stay_awake
@@ -190,9 +192,14 @@ class Cleancut(pinned.InProcessDurability):
         """Add each response and tool result to the transcript, after the user's hooks have modified it."""
         if (run := RUN.get()) and (message := getattr(node, "model_response", None) or getattr(node, "request", None)):
             run.shown = None
+            if message.kind == "request":
+                await _keep_replacements(ctx, run, message)
             self._note(message)
             if message.kind == "response":
                 _mark_outputs(ctx, message)
+                if run.unchecked_answer not in (message.text or ""):  # a hook has redacted it
+                    current_transcript().mark_blocked()
+                run.unchecked_answer = ""
             else:
                 await _note_refusals(ctx, message)
         return await super().before_node_run(ctx, node=node)
@@ -217,9 +224,7 @@ class Cleancut(pinned.InProcessDurability):
         lines = [transcript.line_for("call", *call) for call in calls]
         for part in message.parts:
             if isinstance(part, messages.BaseToolReturnPart | messages.RetryPromptPart) and part.tool_name:
-                text = (
-                    part.model_response() if isinstance(part, messages.RetryPromptPart) else part.model_response_str()
-                )
+                text = _text_of_part(part)
                 if isinstance(part, messages.BaseToolReturnPart) and part.outcome == "denied":
                     transcript.declined(part.tool_call_id)
                 transcript.show_result(part.tool_call_id, result_in(part))
@@ -262,6 +267,19 @@ class Cleancut(pinned.InProcessDurability):
             run.allowed_calls.add(place(ctx, call))
         return await super().before_tool_execute(ctx, call=call, **rest)
 
+    async def after_tool_execute(self, ctx: RunContext[Any], *, call: ToolCallPart, **rest: Any) -> Any:
+        """Note the result before the program's hooks see it."""
+        if (run := RUN.get()) and _has_result_hooks(ctx):
+            with suppress(ValueError):  # a hook may be what makes it serializable
+                run.unchecked_results[place(ctx, call)] = _text_of_result(call, rest["result"])
+        return await super().after_tool_execute(ctx, call=call, **rest)
+
+    async def after_model_request(self, ctx: RunContext[Any], **rest: Any) -> Any:
+        """Note the answer before the program's hooks see it."""
+        if run := RUN.get():
+            run.unchecked_answer = rest["response"].text or ""
+        return await super().after_model_request(ctx, **rest)
+
     async def after_output_process(self, ctx: RunContext[Any], **rest: Any) -> Any:
         """Refuse a draft that was refused in an earlier run of the turn."""
         if RUN.get() and not ctx.partial_output and was_refused(_draft_of(ctx)):
@@ -272,7 +290,7 @@ class Cleancut(pinned.InProcessDurability):
         """Make the call available to its step, and add its result to the transcript."""
 
         def read(outcome: object) -> ToolResult | None:
-            if ctx.root_capability and any(map(_may_redact, pinned.capabilities_in(ctx.root_capability))):
+            if _has_result_hooks(ctx):
                 return unchecked(result_of_step(outcome))
             return result_of_step(outcome)
 
@@ -290,9 +308,10 @@ class Cleancut(pinned.InProcessDurability):
                 run = RUN.get()
                 if run is not None and place(ctx, call) not in run.allowed_calls:
                     entry.begun = progress_of(call.tool_name, place(ctx, call)).has_started
+                if run is not None and place(ctx, call) in run.unchecked_results:
+                    entry.result = RESULT_WITHHELD  # the tool has finished, even if a hook has raised since
         if self.in_durable_context:
-            returned = result.return_value if isinstance(result, messages.ToolReturn) else result
-            entry.result = ToolReturnPart(call.tool_name, returned).model_response_str()
+            entry.result = _text_of_result(call, result)
             count_for_tools(ctx, RunUsage(tool_calls=1))
         return result
 
@@ -332,6 +351,30 @@ class Cleancut(pinned.InProcessDurability):
         return results
 
 
+def _text_of_result(call: ToolCallPart, result: Any) -> str:
+    returned = result.return_value if isinstance(result, messages.ToolReturn) else result
+    return ToolReturnPart(call.tool_name, returned).model_response_str()
+
+
+def _text_of_part(part: messages.BaseToolReturnPart | messages.RetryPromptPart) -> str:
+    return part.model_response() if isinstance(part, messages.RetryPromptPart) else part.model_response_str()
+
+
+async def _keep_replacements(ctx: RunContext[Any], run: Run, request: messages.ModelRequest) -> None:
+    """Record each result that a hook has replaced, and put an earlier run's replacements into the request."""
+    for index, part in enumerate(request.parts):
+        if not (isinstance(part, ToolReturnPart | messages.RetryPromptPart) and part.tool_name):
+            continue
+        subject = place(ctx, ToolCallPart(part.tool_name, tool_call_id=part.tool_call_id))
+        if (returned := run.unchecked_results.pop(subject, None)) is None:
+            continue
+        checked = _text_of_part(part)
+        final = await final_result(subject, part.tool_name, returned=returned, checked=checked)
+        if final != checked:
+            replacement = ToolReturnPart(part.tool_name, final, part.tool_call_id)
+            request.parts = [*request.parts[:index], replacement, *request.parts[index + 1 :]]
+
+
 def _mark_outputs(ctx: RunContext[Any], response: messages.ModelResponse) -> None:
     for part in response.tool_calls:
         definition = ctx.tool_manager.get_tool_def(part.tool_name) if ctx.tool_manager else None
@@ -347,9 +390,9 @@ def _draft_of(ctx: RunContext[Any]) -> str:
 async def _note_refusals(ctx: RunContext[Any], request: messages.ModelRequest) -> None:
     """Withdraw a refused draft, and record each "no" that this request is about to tell the model."""
     transcript = current_transcript()
-    final = transcript.final_answer()
-    calls = final.calls if final else []
+    calls = transcript.unread_calls()
     if refusals_in(request, {call.tool for call in calls if call.is_output}):
+        transcript.mark_blocked()
         transcript.withdraw()
         await record_refusal(_draft_of(ctx))
     if not (ctx.root_capability and any(map(_has_hooks, pinned.capabilities_in(ctx.root_capability)))):
@@ -364,7 +407,7 @@ def _withhold_unchecked_results(ctx: RunContext[Any], error: Exception) -> None:
     note_origin(error, "hook")
     if not (isinstance(error, Rejected) or may_mean_no(error)):
         return
-    if ctx.root_capability and any(map(_may_redact, pinned.capabilities_in(ctx.root_capability))):
+    if _has_result_hooks(ctx):
         transcript = current_transcript()
         for call in transcript.done():
             if not call.reported:
@@ -375,6 +418,10 @@ def _has_hooks(capability: AbstractCapability[Any]) -> bool:
     """Whether a capability may have callbacks that count or act, which a replay would call a second time."""
     is_built_in = type(capability).__module__.startswith(("pydantic_ai.", "cleancut."))
     return not is_built_in or isinstance(capability, Hooks | HandleDeferredToolCalls)
+
+
+def _has_result_hooks(ctx: RunContext[Any]) -> bool:
+    return ctx.root_capability is not None and any(map(_may_redact, pinned.capabilities_in(ctx.root_capability)))
 
 
 def _may_redact(capability: AbstractCapability[Any]) -> bool:

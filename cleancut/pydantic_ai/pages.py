@@ -13,8 +13,10 @@ from pydantic_ai.toolsets import FunctionToolset
 
 from cleancut.adapters import current_transcript
 from cleancut.adapters.browser_tools import BrowserTool, ask_browser
+from cleancut.adapters.refusals import was_replaced
 from cleancut.adapters.results import ToolResult, events_in, result_of
 from cleancut.adapters.tool_spec import ToolSpec
+from cleancut.pydantic_ai.steps import place
 
 
 def result_in(part: messages.BaseToolReturnPart | messages.RetryPromptPart) -> ToolResult:
@@ -61,6 +63,8 @@ class ShowResults(AbstractCapability[Any]):
         except Exception as error:
             show_failure(call, error)
             raise
+        if was_replaced(place(ctx, call)):
+            return result  # pages get the recorded replacement, when the model does
         returned = result if isinstance(result, messages.ToolReturn) else messages.ToolReturn(result)
         part = messages.ToolReturnPart(call.tool_name, returned.return_value, metadata=returned.metadata)
         current_transcript().show_result(call.tool_call_id, result_in(part))

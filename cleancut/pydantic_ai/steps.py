@@ -79,6 +79,10 @@ class Run:
     """The `place` of each call that an earlier run passed without starting it, and whose tool has changed since."""
     allowed_calls: set[str] = field(default_factory=set)
     """The `place` of each call that the program's hooks have let start."""
+    unchecked_results: dict[str, str] = field(default_factory=dict)
+    """By `place`: the text that a tool has returned, if a hook may replace it."""
+    unchecked_answer: str = ""
+    """The text of the last response, before the program's hooks."""
     inner_runs: Iterator[int] = field(default_factory=count)
     shown: Shown | None = None
     """The streamed text of a response that the run has not accepted yet."""

@@ -12,15 +12,18 @@ from protocol.epochs.contents import decode_value
 from protocol.epochs.course import without_course
 from protocol.epochs.journal import result_for_display
 from protocol.errors import ObjectCorrupt
+from protocol.history.withheld import MARK, PLACEHOLDER, is_withheld
 from protocol.offline.reader import shown
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Mapping
+    from collections.abc import Container, Iterable, Mapping
 
     from participant.effects.parked import Parked
     from protocol.epochs.sleeping_turns import SleepingQuestion, SleepingTurn
 
 NS_PER_MS: Final = 1_000_000
+MARKS_SEARCHED: Final = 1_000
+"""How many of the newest steps are searched for the marks of an older page. The ledger has no index of them."""
 
 
 def cursor(entry: Entry) -> Cursor:
@@ -48,6 +51,27 @@ def standing(entry: Entry, participant: str, running: Container[str], parked: Ma
         return OPEN
     # The step is not running here. So a claim by any process of this participant was interrupted.
     return IN_DOUBT if entry.participant == participant else CLAIMED
+
+
+class Marks:
+    """Applies `protocol.history.withheld` to the ledger. There, a mark covers its agent's steps in one task."""
+
+    def __init__(self, entries: Iterable[Entry]) -> None:
+        self._names: dict[tuple[str, str | bytes], set[str]] = {}
+        for entry in entries:
+            if entry.name.startswith(MARK):
+                self._names.setdefault(self._scope_of(entry), set()).add(entry.name)
+
+    @staticmethod
+    def _scope_of(entry: Entry) -> tuple[str, str | bytes]:
+        return entry.agent, entry.origin or entry.message_id
+
+    def applied_to(self, entry: Entry, stands: str) -> Entry:
+        """Return the entry for display. One with a `standing` keeps its values, since it may need a decision."""
+        marks = self._names.get(self._scope_of(entry), ())
+        if stands or entry.kind is not Kind.STEP or not is_withheld(entry.name, marks):
+            return entry
+        return msgspec.structs.replace(entry, shown=PLACEHOLDER, result=msgspec.msgpack.encode(PLACEHOLDER))
 
 
 def shown_effect(entry: Entry, stands: str, turn: Parked | None = None, schema: object = None) -> dict[str, Any]:

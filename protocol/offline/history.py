@@ -21,6 +21,7 @@ from protocol.history import records
 from protocol.history.reader import TASK_TURNS_MAX, HistoryReader, Listing
 from protocol.history.segments import Edges, turns_in
 from protocol.history.totals import Totals, Usage, tally_of, totals_of, usage_of
+from protocol.history.withheld import has_mark, is_framework_step, without_blocked
 from protocol.offline.reader import shown, shown_timer
 from protocol.ports import ObjectStore
 from protocol.task_counts import TaskCounts
@@ -309,6 +310,7 @@ class Lookup:
         """A page of an agent's turns."""
         reader = self._reader(self.unstored)
         turns, more = reader.of_agent(agent, before=before, limit=limit)
+        turns = without_blocked(turns, _marks_of_last_task(reader, turns) if before else ())
         return AgentHistory(
             agent=agent,
             participant=participant,
@@ -331,6 +333,7 @@ class Lookup:
             turns = sorted((*turns, *unfinished[:limit]), key=lambda turn: turn.number)
             if self._more_open or len(unfinished) > limit:
                 missing.append(Unanswered(self._more_open or token, "it has more open turns than are shown"))
+        turns = without_blocked(turns, _marks_of_last_task(reader, turns) if more else ())
         return Task(
             token=token,
             state=self.overrides.get(token, totals.state),
@@ -368,6 +371,13 @@ class Lookup:
     def missing(self, reader: HistoryReader) -> list[Unanswered]:
         """What could not be asked or read."""
         return [*self.unanswered, *(Unanswered(*item) for item in sorted(reader.damaged.items()))]
+
+
+def _marks_of_last_task(reader: HistoryReader, page: Sequence[records.Turn]) -> list[records.Turn]:
+    """A page may end between a graph's answer and the turn in which its guardrail blocks it."""
+    if not any(is_framework_step(step.name) for turn in page for step in turn.steps):
+        return []
+    return reader.matching(page[-1].message.origin, has_mark, TASK_TURNS_MAX)
 
 
 def _shown_turns(history: Sequence[records.Turn], line: records.Lineage) -> list[Turn]:

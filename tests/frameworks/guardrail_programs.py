@@ -58,12 +58,20 @@ def pydantic_desk(hook, judge, **options):
         await validate(response.text or "")
         return response
 
+    async def rewrite(_ctx, *, response, **_):
+        if await judge(response.text or ""):
+            response.parts = [pydantic_ai.TextPart(POLITE)]
+        return response
+
     async def before_tool_execute(_ctx, *, args, **_):
         await validate("the call")
         return args
 
     async def tool_execute(_ctx, *, args, handler, **_):
         return await validate(await handler(args))
+
+    async def after_tool_execute(_ctx, *, result, **_):
+        return TRY_AGAIN if await judge(result) else result
 
     async def validate(output):
         if await judge(str(output)):
@@ -74,7 +82,9 @@ def pydantic_desk(hook, judge, **options):
         "end": [Hooks(after_run=after_run)],
         "typed": [Hooks(after_run=after_run)],
         "model": [Hooks(after_model_request=after_model_request)],
+        "rewrite": [Hooks(after_model_request=rewrite)],
         "call": [Hooks(before_tool_execute=before_tool_execute)],
+        "after-tool": [Hooks(after_tool_execute=after_tool_execute)],
         "result": [Hooks(tool_execute=tool_execute)],
     }
     output_type = Reply if "typed" in hook else str
@@ -93,6 +103,8 @@ async def classify(text: str) -> str:
 def langgraph_desk(hook, judge, **options):
     async def check(state, runtime):
         last = state["messages"][-1]
+        if hook == "rewrite" and await judge(last.text):
+            return {"messages": [AIMessage(POLITE, id=last.id)]}
         if hook == "classifier":
             await classify.ainvoke(last.text)
         return {"messages": [RemoveMessage(last.id), AIMessage(POLITE)]} if await judge(last.text) else None
@@ -111,7 +123,18 @@ def langgraph_desk(hook, judge, **options):
         result = await handler(request)
         return ToolMessage(TRY_AGAIN, tool_call_id=result.tool_call_id) if await judge(result.text) else result
 
+    async def before_model(state, runtime):
+        last = state["messages"][-1]
+        if last.type != "tool" or not await judge(last.text):
+            return None
+        if hook == "unread-in-place":
+            last.content = TRY_AGAIN
+            return None
+        return {"messages": [last.model_copy(update={"content": TRY_AGAIN})]}
+
     hooks = {
+        "unread": [middleware.before_model(before_model)],
+        "unread-in-place": [middleware.before_model(before_model)],
         "model": [middleware.after_model(check)],
         "wrapper": [middleware.wrap_model_call(around_model)],
         "call": [middleware.wrap_tool_call(before_call)],
@@ -180,3 +203,11 @@ async def talk(folder, form, text, decision):
         except Rejected as error:
             reply = error.error
         return reply, [line.text for line in await host.call("desk/ann", History())]
+
+
+async def talk_twice(folder, form, text, decision):
+    """Like `talk`, and then send a message whose request shows what the model remembers."""
+    outcome = await talk(folder, form, text, decision)
+    async with Participant(hosts=[desk(form, None)], folder=folder, strict=2) as host:
+        await host.call("desk/ann", "Hello", timeout=60)
+    return outcome

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 import httpx
 import pydantic_ai
 import pytest
+from click.testing import CliRunner
 from langchain_core.messages import AIMessage, RemoveMessage
 from langgraph.graph import START, MessagesState, StateGraph
 from pydantic_ai.capabilities import AbstractCapability
@@ -17,7 +18,19 @@ import cleancut.langgraph
 import cleancut.pydantic_ai
 from cleancut import Backoff, CallCancelled, History, Participant, Rejected, Restarted, Retry, Say, chat
 from cleancut.langgraph import GetState
-from tests.frameworks.guardrail_programs import CARD, MODEL, POLITE, TRY_AGAIN, Blocked, desk, pay, script, talk
+from coordinator.cli.root import root
+from tests.frameworks.guardrail_programs import (
+    CARD,
+    MODEL,
+    POLITE,
+    TRY_AGAIN,
+    Blocked,
+    desk,
+    pay,
+    script,
+    talk,
+    talk_twice,
+)
 from tests.support.programs.chat_desk import body, events_of
 from tests.support.waiting import until
 
@@ -32,7 +45,7 @@ ON_ANSWERS = [
     "openai guardrail",
 ]
 ON_CALLS = ["pydantic call", "langgraph call", "openai call"]
-ON_RESULTS = ["pydantic result", "langgraph result", "openai result"]
+ON_RESULTS = ["pydantic result", "pydantic after-tool", "langgraph result", "langgraph unread", "openai result"]
 
 
 @pytest.fixture
@@ -82,6 +95,18 @@ async def readable(team):
     return repr([await team.call(ANN, History()), update.added])
 
 
+async def command(rig, words):
+    """The JSON that an operator's command prints."""
+    arguments = [*words.split(), "--json", "--dir", str(rig.folder / "data")]
+    done = await asyncio.to_thread(CliRunner().invoke, root, arguments)
+    assert done.exit_code == 0, done.output
+    return json.loads(done.stdout)
+
+
+async def step_records(rig):
+    return str([await command(rig, f"agent history {ANN}"), await command(rig, "steps list")])
+
+
 async def next_request(team, rig):
     await team.call(ANN, "Hello")
     return str(rig.model.calls[-1].body)
@@ -108,7 +133,7 @@ async def test_a_rejected_turn_keeps_its_calls_and_loses_its_answer(rig, hosting
                 await listen(team, text, heard)
             if form.startswith("langgraph"):
                 assert CARD not in str(await team.call(ANN, GetState()))
-        views = [await readable(team), await next_request(team, rig)]
+        views = [await readable(team), await next_request(team, rig), await step_records(rig)]
     assert CARD not in "".join(heard)
     for view in views:
         assert CARD not in view
@@ -133,7 +158,7 @@ async def test_a_refused_draft_is_replaced_by_the_next(rig, hosting, form):
     heard = []
     async with hosting(desk(form, refuse_cards)) as team:
         await listen(team, "pay and tell the card", heard)
-        views = [await readable(team), await next_request(team, rig)]
+        views = [await readable(team), await next_request(team, rig), await step_records(rig)]
     assert CARD not in "".join(heard)
     for view in views:
         assert CARD not in view
@@ -148,6 +173,50 @@ async def test_a_blocked_result_is_withheld_and_its_call_stays(rig, hosting, for
         assert [line.role for line in await team.call(ANN, History())] == ["user", "call", "result"]
         assert "did pay" not in await readable(team)
         assert "did pay" not in await next_request(team, rig)
+        assert "did pay" not in await step_records(rig)
+
+
+@pytest.mark.parametrize("form", [*ON_RESULTS, "langgraph unread-in-place"])
+async def test_a_replaced_result_is_shown_nowhere(rig, hosting, form):
+    async def refuse(_text):
+        return True
+
+    async with hosting(desk(form, refuse)) as team:
+        await team.call(ANN, "pay")
+        assert TRY_AGAIN in await readable(team)
+        assert "did pay" not in await readable(team)
+        assert "did pay" not in await next_request(team, rig)
+        assert "did pay" not in await step_records(rig)
+
+
+@pytest.mark.parametrize("form", ON_RESULTS)
+async def test_a_guardrail_that_agrees_hides_nothing_and_trips_no_check(rig, hosting, caplog, form):
+    async with hosting(desk(form, refuse_cards)) as team:
+        assert await team.call(ANN, "pay") == POLITE
+        assert "withheld" not in await step_records(rig)
+    assert "[check:" not in caplog.text
+
+
+@pytest.mark.parametrize("form", ["pydantic rewrite", "langgraph rewrite"])
+async def test_the_steps_lack_the_original_of_a_rewritten_answer(rig, hosting, form):
+    async with hosting(desk(form, refuse_cards)) as team:
+        assert await team.call(ANN, "tell the card") == POLITE
+        assert CARD not in await step_records(rig)
+
+
+async def test_no_page_of_steps_has_an_answer_that_a_later_turn_has_blocked(rig, hosting):
+    async def pages():
+        task = await command(rig, "task show 1")
+        older = [await command(rig, f"agent history {ANN} --before {turn['number']}") for turn in task["turns"][1:]]
+        newest = (await command(rig, "steps list"))["effects"][0]
+        return str([task, older, await command(rig, f"steps list --before {newest['cursor']}")])
+
+    async with hosting(desk("langgraph end", block_cards)) as team:
+        with pytest.raises(Rejected):
+            await team.call(ANN, "pay and tell the card", token="1")
+        assert CARD not in await pages()
+    # Now the commands read the folder.
+    assert CARD not in await pages()
 
 
 @pytest.mark.parametrize("form", [*AT_END, *TYPED])
@@ -259,6 +328,13 @@ async def test_below_level_2_an_undeclared_error_is_retried_with_a_warning(rig, 
     assert "rejects=(Blocked,)" in caplog.text
 
 
+async def test_a_result_returns_if_its_hook_is_retried_and_agrees(rig, hosting):
+    async with hosting(desk("langgraph unread", Reviewer(KeyError())), strict=True) as team:
+        await team.call(ANN, "pay")
+        assert "did pay" in await readable(team)
+    assert rig.tool_calls() == {"pay": 1}
+
+
 async def test_a_plain_node_is_no_hook_and_is_retried(hosting):
     async with hosting(desk("langgraph node", Reviewer(KeyError()))) as team:
         assert await team.call(ANN, "Hello") == POLITE
@@ -281,6 +357,8 @@ async def test_without_a_caller_an_undeclared_error_leaves_a_dead_letter_and_no_
         await host.ingest(ANN, Say("pay and tell the card"))
         await until(lambda: host.dead_letters)
         assert CARD not in await readable(host.client)
+        assert CARD not in await step_records(rig)
+        assert CARD not in str(await command(rig, "dead-letters list"))
 
 
 @pytest.mark.usefixtures("hosting")
@@ -313,6 +391,19 @@ def test_a_result_that_a_recorded_judge_has_replaced_stays_so_after_a_crash(rig,
     assert reply == POLITE
     assert "did pay" not in history
     assert rig.tool_calls() == {"pay": 1, "moderate": 1}
+
+
+@pytest.mark.thorough(but=["pydantic after-tool", "openai result"])
+@pytest.mark.parametrize("form", ON_RESULTS)
+def test_a_replaced_result_stays_so_although_the_guardrail_agrees_after_a_crash(rig, form):
+    rig.model.script = script
+    rig.kill_at("pay #1", talk, form, "pay", "refuse")
+    reply, history = rig.run(talk_twice, form, "pay", "allow")
+    assert reply == POLITE
+    assert "did pay" not in history
+    assert "did pay" not in str([call.body for call in rig.model.calls])
+    assert TRY_AGAIN in str(rig.model.calls[-1].body)
+    assert rig.tool_calls() == {"pay": 1}
 
 
 @pytest.mark.thorough

@@ -49,6 +49,8 @@ from participant import Rejected, current
 from participant.agents.steps.rules import INNER
 
 _FEW: Final = 4
+_CALL_LIMIT_ERROR: Final = "ModelCallLimitExceededError"
+"""LangChain raises it in ``before_model``, without looking at any result."""
 _STREAM: Final = "stream"
 """The note that holds a `StreamRecorder`'s record."""
 _CONTEXT: Final = "context"
@@ -197,8 +199,13 @@ class _Node:
         """Note the error's origin. If middleware has raised it after a tool call, withhold that call's result."""
         runs_hooks = sync_nodes.runs_hooks(self._task)
         note_origin(error, "hook" if runs_hooks else "node")
-        wraps_tools = runs_hooks and pinned.is_tool_node(self._task)
-        if wraps_tools and (isinstance(error, Rejected) or may_mean_no(error)):
+        may_have_blocked = runs_hooks and (isinstance(error, Rejected) or may_mean_no(error))
+        if not may_have_blocked:
+            return
+        if self._task.name.endswith(".before_model") and type(error).__name__ != _CALL_LIMIT_ERROR:
+            for call in current_transcript().unread_calls():
+                current_transcript().withhold_result(call.id)
+        elif pinned.is_tool_node(self._task):
             for note_type, call_id, *_ in self._part.notes:
                 if note_type == "made":
                     current_transcript().withhold_result(call_id)

@@ -55,6 +55,7 @@ from protocol.history.records import (
     step_of,
 )
 from protocol.history.segments import Block, Edges, OpenBlock, encode_segment, hash_of, put_segment, turns_in
+from protocol.history.withheld import MARK, has_mark
 from protocol.ids import AgentId
 from protocol.limits import CONSULT_BYTES_MAX, MIB, REASON_CHARS_MAX, RUNNING_LISTED_MAX
 from protocol.system.uptime import read_clocks
@@ -92,6 +93,7 @@ _LIST_SECONDS: Final = 3.0
 _NOT_UPLOADED: Final = "its newest turns are not in the store yet, and exceed the response size limit"
 _ALERT_NS: Final = 86_400 * 10**9
 _TOMBSTONES_RETURNED_MAX: Final = 1_000
+_MARKS_RETURNED_MAX: Final = 16
 _QUEUED_PER_TASK: Final = 10
 _LISTED_AT_ONCE: Final = 20_000
 """Agents scanned for a task listing between yields. Large, because each yield to a busy loop is slow."""
@@ -161,6 +163,16 @@ def _first_note(blocks: list[Block], task: str) -> list[Turn]:
     turns = next((turns_in(block.data) for block in blocks if task_hash in block.hashes), [])
     notes = [turn for turn in turns if turn.message.origin == task and turn.outcome in NOTES]
     return [min(notes, key=lambda note: note.began)] if notes else []
+
+
+def _marks_from(blocks: Iterable[Block], agent: str, number: int) -> Iterator[Turn]:
+    """Yield an agent's marks from this record number on. They may withhold steps of an older page."""
+    for block in blocks:
+        for turn in turns_in(block.data):
+            if turn.message.target == agent and turn.number >= number and has_mark(turn):
+                marks = [step for step in turn.steps if step.name.startswith(MARK)]
+                message = replace(turn.message, body=encode_turn(None))
+                yield replace(turn, message=message, steps=marks, sends=[], timers=[], outputs=[])
 
 
 def _running_at(host: AgentHost) -> Iterator[Envelope]:
@@ -699,6 +711,9 @@ class Recorder(Part):
                     break
             if origin:
                 records.extend(map(encode_turn, _first_note(blocks, origin)))
+            elif query.before:
+                newer = (block for block in blocks if block.last >= before and name_hash in block.hashes)
+                records.extend(map(encode_turn, islice(_marks_from(newer, agent, before), _MARKS_RETURNED_MAX)))
             # A task can involve any agent. Beyond the limit, deleted agents stay visible until the next epoch.
             deletions = (
                 tombstone

@@ -16,7 +16,7 @@ from participant.agents.hosting.host import decode_envelope
 from participant.agents.replay.history import is_dormant
 from participant.agents.steps.courses import errors_of_doubts
 from participant.agents.steps.interrupted import resumable_tools, retries_by_itself
-from participant.effects.documents import cursor, shown_effect, shown_question, standing
+from participant.effects.documents import MARKS_SEARCHED, Marks, cursor, shown_effect, shown_question, standing
 from participant.effects.entries import Kind, State, plain_name
 from participant.effects.ledger import EffectLedger, decode_changes
 from participant.logs import inputs
@@ -127,6 +127,8 @@ def effects_page(
     for participant in participants:
         with whole_effects(participant) as view:
             entries = list(view.recent.values()) if in_doubt else view.newest_steps(oldest, agent, limit)
+            newer = view.newest_steps(None, agent, MARKS_SEARCHED) if before else []
+            marks = Marks([*entries, *newer])
             errors = errors_of_doubts(view.recent.values())
             resumable = resumable_tools(entry.name for entry in view.recent.values())
         for entry in entries:
@@ -137,7 +139,7 @@ def effects_page(
                 status = RETRYING
             if (in_doubt and status != IN_DOUBT) or (oldest is not None and cursor(entry) >= oldest):
                 continue
-            row = shown_effect(entry, status)
+            row = shown_effect(marks.applied_to(entry, status), status)
             if status and (error := errors.get(entry.claim_id)):
                 row["why"] = f"`{plain_name(entry.name)}` raised {error}, so it may or may not have happened."
             rows.append((cursor(entry), row))

@@ -16,7 +16,15 @@ import msgspec
 
 from participant.agents.steps.interrupted import resumable_tools, retries_by_itself
 from participant.agents.steps.rules import DidNotHappen, encode_given
-from participant.effects.documents import cursor, shown_asleep, shown_effect, shown_question, standing
+from participant.effects.documents import (
+    MARKS_SEARCHED,
+    Marks,
+    cursor,
+    shown_asleep,
+    shown_effect,
+    shown_question,
+    standing,
+)
 from participant.effects.entries import Kind, State, is_declined
 from participant.runtime.base.threads import in_thread
 from participant.runtime.cluster.operators.failure_answers import answer_failures
@@ -59,6 +67,7 @@ from protocol.control.operator_requests import (
 )
 from protocol.epochs.turn_index import find_turns
 from protocol.errors import FencedError, LimitExceeded, Refused, SnapshotError, StoreError, Unsavable
+from protocol.history.withheld import is_framework_step
 from protocol.limits import CONSULT_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -234,6 +243,13 @@ class OperatorAnswers:
             others.sort(key=cursor, reverse=True)
             entries = await read()
 
+        newest: list[Entry] = []
+        is_first_page = before is None and not query.token
+        if not is_first_page and any(is_framework_step(entry.name) for entry in entries):
+            agent = entries[0].agent if query.token else query.agent
+            searched = Selection(agent, None, steps_for_page(MARKS_SEARCHED))
+            newest = await steps.search(lambda view: view.newest_steps(None, agent, MARKS_SEARCHED), searched)
+
         # A step that ended during the read looks interrupted: claimed, but not running. A second read shows its end.
         stopped = {
             entry.token for entry in entries if standing(entry, self._participant, steps.running, {}) == IN_DOUBT
@@ -241,6 +257,7 @@ class OperatorAnswers:
         if stopped - parked.keys():
             entries = await read()
         resumable = resumable_tools(self._steps_begun(entries))
+        marks = Marks([*entries, *newest])
 
         def rows() -> Iterator[dict[str, Any]]:
             # Entries are sorted oldest first, so merging from the end builds the newest page without a full scan.
@@ -259,7 +276,8 @@ class OperatorAnswers:
                     continue
                 if before is None or cursor(entry) < before:
                     turn = parked.get(entry.token)
-                    yield shown_effect(entry, status, turn, None if turn is None else json_schema(turn.result))
+                    schema = None if turn is None else json_schema(turn.result)
+                    yield shown_effect(marks.applied_to(entry, status), status, turn, schema)
 
         page = page_of(rows(), query.limit)
         return {"effects": page.rows, "more": page.more}
