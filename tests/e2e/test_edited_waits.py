@@ -7,6 +7,8 @@ import pytest
 
 from tests.support.clusters.cli_cluster import ENVIRONMENT, ROOT
 
+pytestmark = pytest.mark.timeout(400)  # each test starts up to five processes
+
 PROGRAM = """
 import asyncio, contextlib, sys
 from dataclasses import dataclass

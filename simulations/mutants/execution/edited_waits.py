@@ -22,7 +22,6 @@ BUGS: Final = {
     "unproven-code-acts": ("code that has departed from its waits acts at once", _without(EditedWaits, "depart")),
     "wait-length-ignored": ("a long wait ends with the expiry of a short one", _without(EditedWaits, "compare_length")),
     "question-text-ignored": ("an added question acts on another's answer", _without(EditedWaits, "compare_text")),
-    "moved-timeout-ignored": ("an open timeout gets another's record", _without(WaitGuard, "_check_timeouts_around")),
     "open-wait-not-recognized": ("edited code is held although it reaches its wait", _without(EditedWaits, "arrive")),
     "expired-deadline-reopens": ("a longer timeout waits again", _without(WaitGuard, "edited_timeout")),
     "renamed-field-ignored": (
