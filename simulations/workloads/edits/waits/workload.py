@@ -122,6 +122,8 @@ class Waits(WorkloadWithoutTotal):
         for case in self._cases.values():
             if case.waits_since is not None and process.machine.router.is_here(case.agent):
                 case.is_deployable |= case.now() - case.waits_since > _DURABLE_NS
+        for turn in process.participant.parked:  # it stays parked here when the other worker restarts
+            self.parked(process, turn)
         for host in process.scheduler.needing_attention():
             if host.hold_reason:
                 case, release = cast("Any", host.agent).assignment()
