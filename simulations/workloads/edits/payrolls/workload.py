@@ -34,7 +34,7 @@ _PAYROLLS: Final = 8
 _POLL_SECONDS: Final = 0.25
 _FINISH_NS: Final = 30 * SECOND
 _UNSYNCED_NS: Final = 60 * MS
-"""With a local turn log, a result's sync begins up to 20 ms after it has returned, and takes time too."""
+"""With a turn log, a result's sync begins up to 20 ms after it has returned, and takes time too."""
 
 
 class Payrolls(WorkloadWithoutTotal):
@@ -85,7 +85,7 @@ class Payrolls(WorkloadWithoutTotal):
             return
         if previous.ended != "left":
             self._interrupt()
-            if self.options.turns and not self.options.database:
+            if self.options.turns:
                 for payroll in self._payrolls.values():
                     payroll.may_lose_results(since=previous.now - _UNSYNCED_NS)
         elif self.options.nodes == 1:
