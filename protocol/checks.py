@@ -79,7 +79,7 @@ UNDONE_FIRST: Final = Check(
     finds="After a rollback, new input wants a side effect before [the undone ones](failures.md#after-a-rollback) "
     "are replayed, or any turn does before an undone call is.",
     remedy="None is needed: it waits for them, for 10 s at most.",
-    otherwise="It continues. A side effect that is not reached again raises an alert.",
+    otherwise="The log warns. A side effect that is not reached again raises an alert.",
     level=2,
 )
 RENAMED_FIELD: Final = Check(

@@ -10,6 +10,7 @@ Rules:
     * The other turn may never come, as after a restore that drops input. So an agent waits once, for `WAIT_NS`. After
       `WINDOW_NS` it waits only for a message or a timer that it already has.
     * Below level 2 of ``strict``, input from after the rollback never waits, and nothing waits for an undone call.
+    * The first turn that acts ahead of an undone side effect all the same is reported.
 """
 
 from __future__ import annotations
@@ -59,8 +60,9 @@ class UndoneWork:
         self._covers_all = checks.UNDONE_FIRST in enabled
         self._deadline: int | None = None
         self._steps: dict[str, Entry] = {}
-        self._callers: set[bytes] = set()
-        """The turns that have called another agent, which may have acted for them."""
+        self._is_reported = False
+        self._callers: dict[bytes, str] = {}
+        """For each turn that has made calls, an agent that may have acted for it."""
         by_id = {entry.token: entry for entry in entries}
         for entry in by_id.values():
             if has_acted(entry, enabled):
@@ -69,13 +71,29 @@ class UndoneWork:
                 while (outer := by_id.get(step_around(outermost.name))) is not None:
                     outermost = outer
                 self._steps[outermost.token] = outermost
-            elif self._covers_all and entry.kind is Kind.REPLAY_HISTORY and _has_requests(entry):
-                self._callers.add(entry.message_id)
+            elif entry.kind is Kind.REPLAY_HISTORY and entry.result:
+                for _, request in decode_page(entry.result).requests:
+                    self._callers.setdefault(entry.message_id, request.target)
+
+    def _open_effects(self, *, with_calls: bool) -> dict[bytes, str]:
+        """Name a side effect of each turn that has acted, and has neither reached that again nor ended."""
+        names = {turn: f"a call of {target}" for turn, target in self._callers.items()} if with_calls else {}
+        for step in filter(self.undone.is_unassigned, self._steps.values()):
+            names.setdefault(_owner(step), step.name)
+        return {turn: name for turn, name in names.items() if self.undone.may_run_again(turn)}
 
     def _awaited_turns(self) -> set[bytes]:
-        """The turns that have acted, and have neither reached that again nor ended."""
-        owners = {_owner(entry) for entry in self._steps.values() if self.undone.is_unassigned(entry)}
-        return {turn for turn in owners | self._callers if self.undone.may_run_again(turn)}
+        return set(self._open_effects(with_calls=self._covers_all))
+
+    def overtaken_by(self, turn: Turn) -> list[str]:
+        """Name the undone side effects ahead of which a turn is about to act. They are returned only once."""
+        if self._is_reported or not _may_be_set_aside(turn):
+            return []
+        effects = self._open_effects(with_calls=True)
+        if turn.envelope.turn_id in effects or half_done.effects_of(turn.context.host, turn.envelope):
+            return []
+        self._is_reported = True
+        return sorted(set(effects.values()))
 
     def deadline_for(self, turn: Turn, now: int, *, repeats_work: bool) -> int | None:
         """Return until when a turn that wants a new side effect is set aside. None: it continues."""
@@ -124,10 +142,6 @@ def _followers(host: AgentHost, message: Message) -> set[bytes]:
     if not holds_sender(message):
         return set()
     return {other.turn_id for other, _ in host.unhandled() if other.source == message[0].source}
-
-
-def _has_requests(page: Entry) -> bool:
-    return bool(page.result and decode_page(page.result).requests)
 
 
 def _owner(entry: Entry) -> bytes:

@@ -61,6 +61,7 @@ def _never_set_aside(patcher: Patcher) -> None:
 
 def _unreached_not_reported(patcher: Patcher) -> None:
     patcher.method(UndoneWork, "unreached", lambda _: lambda self, host: [])
+    patcher.method(UndoneWork, "overtaken_by", lambda _: lambda self, turn: [])
 
 
 BUGS: Final = {

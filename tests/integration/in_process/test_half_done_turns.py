@@ -384,7 +384,9 @@ async def test_an_undone_timer_goes_first_however_much_time_it_has_again(cluster
 
 
 @pytest.mark.parametrize(("strict", "pause", "waits"), [(2, 0, True), (2, 61, False), (True, 0, False)])
-async def test_a_payment_that_never_returns_delays_briefly_and_raises_an_alert(cluster_of, strict, pause, waits):
+async def test_a_payment_that_never_returns_delays_briefly_and_raises_an_alert(
+    cluster_of, caplog, strict, pause, waits
+):
     async with cluster_of(Account, strict=strict, durability="epoch") as cluster:
         epoch = await cluster.epoch()
         await cluster.send("shop/first", Later(Withdraw("first", 70), 3600))
@@ -397,6 +399,7 @@ async def test_a_payment_that_never_returns_delays_briefly_and_raises_an_alert(c
         assert cluster[ANN].balance == 70
         (detail,) = alerts_of(cluster, "undone-effects")
         assert "pay('first', 70)" in detail
+    assert "before a rollback: pay [check: undone-first]" in caplog.text
 
 
 async def test_a_join_whose_halves_swap_is_not_delayed(cluster_of):

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from participant.agents.failures.undone_first import WAIT_NS, SetAside, UndoneWork
 from participant.effects.entries import shown_call
+from protocol import checks
 from protocol.control.alerts import UNDONE_EFFECTS, Alert
 from protocol.limits import UNDONE_CALLS_ALERT_NS
 
@@ -19,7 +20,6 @@ if TYPE_CHECKING:
     from participant.effects.recovery_history import RecoveryHistory
     from participant.effects.undone import UndoneEffects
     from participant.runtime.execution.steps.ledger_client import LedgerClient
-    from protocol import checks
 
 log = logging.getLogger("cleancut.participant.steps")
 
@@ -74,6 +74,10 @@ class UndoneWatch:
         repeats_work = context.taken_in < self._ledger.fence().incarnation
         if (deadline := work.deadline_for(host.turn, now, repeats_work=repeats_work)) is not None:
             raise SetAside(host.id, deadline)
+        if overtaken := work.overtaken_by(host.turn):
+            names = ", ".join(overtaken)
+            finding = f"agent {host.id} acts on a state that lacks what it did before a rollback: {names:.200}"
+            log.warning("%s", checks.UNDONE_FIRST.describe(finding))
 
     def turn_ended(self, host: AgentHost) -> None:
         """End the wait of the turns that were set aside, if nothing is left to wait for."""
