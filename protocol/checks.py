@@ -91,6 +91,15 @@ RENAMED_FIELD: Final = Check(
     otherwise="It continues with the new field's default, and the log warns.",
     level=2,
 )
+INHERITED_DEADLINE: Final = Check(
+    "inherited-deadline",
+    Action.SAVES,
+    finds="A deploy may have removed [a workflow's open wait](workflows.md#edited-waits), so that the next one would "
+    "get its deadline.",
+    remedy="The wait lasts its whole length. To keep the old deadline, put the edit under `ctx.patched`.",
+    otherwise="It ends at the old deadline, and the log warns.",
+    level=2,
+)
 REFUSED_OUTPUT: Final = Check(
     "refused-output",
     Action.SAVES,

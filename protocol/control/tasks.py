@@ -190,9 +190,10 @@ class TaskWait(JsonStruct):
     agent: str
     """The agent that waits."""
     kind: str
-    """``message``, ``sleep``, ``call``, ``retry`` between attempts of a turn, or ``step`` between those of a step."""
+    """``message``, ``sleep``, ``call``, ``retry`` between attempts of a turn, ``step`` between those of a step, or
+    ``code`` while it is held for another version of the code."""
     what: str
-    """The message types, the called agent, or the last attempt's error."""
+    """The message types, the called agent, the last attempt's error, or the reason for the hold."""
     until_ms: int | None = None
     """When the turn continues at the latest, in milliseconds since 1970; null if that is not known."""
 

@@ -9,6 +9,7 @@ Rules:
       filter refuses, or takes the expiry of a shorter wait.
     * From then on it is *unproven*, and may do nothing new, until it has reached all open waits.
     * A wait that has only moved into the number of an open one does not count as that one.
+    * A question was not reworded if the code still asks its old text. Then another question has taken its answer.
     * Once the open waits are reached, the records describe the new code. The next deploy is compared with that.
     * A wait behind the open ones is new. It passes over the number of a removed wait, and so over its outcome.
 
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
 FOREVER: Final = (1 << 63) - 1
 """The length of a ``receive`` without a timeout."""
 WAIT_KINDS: Final = frozenset({"sleep", Kind.QUESTION.value, LIMIT})
-"""A receive is recorded as a sleep."""
+"""A receive and a wait for a child are recorded as sleeps."""
 _BEGUN: Final = b"cleancut wait\0"
 _CLOSED: Final = b"cleancut wait closed\0"
 _SKIPPED: Final = b"cleancut wait skipped"
@@ -92,6 +93,11 @@ class EditedWaits:
         """The open waits that this code seems to have passed under another number."""
         self._skipped: set[Position] = set()
         self._has_added = False
+        self._lent_texts: set[bytes] = set()
+        """The texts whose answers this run has given to other texts."""
+        self._latest_question: Position | None = None
+        self._child_waits = {event_of(wait): wait for wait in history.sleeps() if _is_for_child(wait)}
+        """By the positions of their events."""
         self._replayed = set(history.ahead)
         open_waits = [wait for wait in self._records if self._is_open(wait)]
         self._is_guess = not open_waits
@@ -123,7 +129,15 @@ class EditedWaits:
 
     def is_revived(self, wait: Position) -> bool:
         """Whether an earlier run has given this wait up, at an event that this run has skipped."""
-        return bool(self._skipped) and not self._history.ahead and wait not in self._replayed
+        return bool(self._skipped) and not self._history.ahead and event_of(wait) not in self._replayed
+
+    def length_before_deploy(self, wait: Position, length: int) -> int | None:
+        """Return the length with which other code has begun a wait. None if it has ended, or belongs to this code."""
+        if event_of(wait) in self._replayed:
+            return None
+        if wait not in self._records:
+            return length  # earlier releases recorded none
+        return self._records[wait].length if self._is_of_other_code(wait) else None
 
     def lane_of(self, wait: Position) -> str:
         """Return the lane in which a missing wait was open."""
@@ -132,11 +146,10 @@ class EditedWaits:
         return self._past.matcher.earlier[wait].traits.lane if wait[0] == Kind.QUESTION else wait[1]
 
     def _is_open(self, wait: Position) -> bool:
-        event = (CALL, "", 0, intent_digest(encode(wait))) if _is_for_child(wait) else wait
-        return event not in self._history.ahead and not self._history.reads.get(_CLOSED + encode(wait))
+        return event_of(wait) not in self._history.ahead and not self._history.reads.get(_CLOSED + encode(wait))
 
     def _guess_open(self) -> list[Position]:
-        """Return what may be open without a record: a call, a wait for a child, or a wait of an earlier release."""
+        """Return what may be open without a record: a call, or a wait of an earlier release."""
         past = self._past
         calls = past.matcher.earlier
         started = [call for position, call in calls.items() if past.was_started(position)]
@@ -147,6 +160,9 @@ class EditedWaits:
         if requests and next(reversed(requests.values())).code_version == past.code_version:
             return []
         questions = [position for position in calls if position[0] == Kind.QUESTION]
+        if not self._history.events:
+            # After a crash only the effect ledger may be left, which lists the open question first.
+            questions.sort(key=lambda question: not self._is_answered(question))
         sends = f"{SEND} ", f"{OUTPUT} "
         replies = [(CALL, "", 0, key) for key, request in requests.items() if not request.name.startswith(sends)]
         return list(filter(self._is_open, self._history.sleeps()[-1:] + questions[-1:] + replies[-1:]))
@@ -165,11 +181,13 @@ class EditedWaits:
         """Whether the run has reached a wait that is known by more than its number."""
         if wait[0] == Kind.QUESTION:
             return wait not in self._past.matcher.unmatched
-        return (wait[0] == CALL or _is_for_child(wait)) and wait in self._past.waits_reached
+        return wait[0] == CALL and wait in self._past.waits_reached
 
     def _reach(self, wait: Position) -> None:
         self._has_come_to_last = True
         self.missing.discard(wait)
+        if wait[0] == CALL:
+            self._lent_texts.clear()  # as `begin` does for other waits
         if self._is_guess:
             self.missing.clear()
         self._settle_if_reached()
@@ -190,6 +208,7 @@ class EditedWaits:
 
     def skip(self, event: Position, *, is_overtaken: bool) -> None:
         """Note that the replay has dropped a recorded event. `is_overtaken`: the code has come to a later one."""
+        event = self._child_waits.get(event, event)
         if event[0] not in WAIT_KINDS:
             return
         self._set_flag(_CLOSED + encode(event), is_set=True)
@@ -219,8 +238,8 @@ class EditedWaits:
     def _may_be_longer(self, wait: Position, length: int, now: int) -> bool:
         if wait in self._records:
             return length > self._records[wait].length
-        # Earlier releases recorded only the start of a receive, and the end of a sleep.
-        if _types_of(wait):
+        # Earlier releases recorded only the end of a sleep, and the start of any other wait.
+        if wait[3]:
             return self._time_until(wait, now) + length > 0
         return any(0 < self._time_until(later, now) <= length for later in self.missing if _is_same_series(later, wait))
 
@@ -238,7 +257,8 @@ class EditedWaits:
             # A wait gets a new position if a deploy adds a type to its union, or starts another task first.
             for other in sorted(self.missing):
                 is_same_sleep = not (wait[3] or other[3]) and self._has_length(other, length)
-                if is_same_sleep or _types_of(wait) & _types_of(other):
+                is_same_child = _is_for_child(wait) and wait[3] == other[3]
+                if is_same_sleep or is_same_child or _types_of(wait) & _types_of(other):
                     self._set_flag(_CLOSED + encode(other), is_set=True)
                     self._reach(other)
                     break
@@ -246,11 +266,20 @@ class EditedWaits:
     def compare_text(self, question: Position, text: bytes, first_text: bytes) -> None:
         """Compare a question with the one whose answer it takes."""
         recorded = self._records.get(question)
+        if text != first_text:
+            self._lent_texts.add(first_text)
         if text != (first_text if recorded is None else recorded.text):
             self.depart("takes the answer to another question")
             # If the deploy came between two waits, the last one has to serve as the proof.
             self.missing.update(filter(self._is_of_other_code, self._last_ended))
             self._last_ended = []
+
+    def has_lost_answer(self, question: Position, text: bytes, first_text: bytes) -> bool:
+        """Whether an earlier question of this run has taken the answer to this one."""
+        recorded = self._records.get(question)
+        own_text = first_text if recorded is None else recorded.text
+        has_own_record = self.was_asked(question) and text == own_text
+        return text in self._lent_texts and not has_own_record
 
     def _is_past_records(self) -> bool:
         """Whether the waits that this run has not begun are removed ones. Dropped events alone do not show that."""
@@ -277,24 +306,40 @@ class EditedWaits:
 
     def forget_removed_questions(self) -> None:
         """Keep the answers that the replay has passed over from a new question behind the open waits."""
-        if not self._is_past_records():
-            return
         unmatched = self._past.matcher.unmatched
-        for position in [position for position in unmatched if position[0] == Kind.QUESTION]:
-            is_passed = self._history.reads.get(_CLOSED + encode(position))
-            if is_passed and not self._past.is_current(unmatched[position].traits):
-                del unmatched[position]
+        for position in list(filter(self.is_removed_question, unmatched)):
+            del unmatched[position]
+
+    def is_removed_question(self, position: Position) -> bool:
+        """Whether an unmatched record is a question of other code, which this code has left behind."""
+        if position[0] != Kind.QUESTION or not self._history.reads.get(_CLOSED + encode(position)):
+            return False
+        calls = self._past.matcher.earlier
+        traits = calls[position].traits
+        # The traits name the code that first asked at this position. A rolled-back deploy may have asked again.
+        was_asked_by_other_code = position in self._records and self._is_of_other_code(position)
+        if self._past.is_current(traits) and not was_asked_by_other_code:
+            return False
+        latest = self._latest_question
+        is_behind = latest is not None and calls[latest].traits.lane == traits.lane and latest[2] > position[2]
+        return self._is_past_records() or (is_behind and not self.missing)
 
     def begin(self, wait: Position, *, length: int = 0, text: bytes = b"") -> None:
         """Record a wait that may proceed."""
         if wait[0] == Kind.QUESTION:
             self._reach_matched()
+            if wait in self._past.matcher.earlier:
+                self._latest_question = wait
+        elif _is_for_child(wait):
+            self._child_waits[event_of(wait)] = wait
         record = _Record(self._past.code_version, length, text)
         earlier = self._records.get(wait)
         if wait in self._last:
             self._has_come_to_last = True
             self._last_ended = []
-        if not (self._history.ahead or self.missing):
+        if not (self.missing or self._history.ahead):
+            if not self._is_answered(wait):
+                self._lent_texts.clear()  # behind the open waits, an old text is a new question
             self._set_flag(_CLOSED + encode(wait), is_set=False)
         if earlier is not None:
             is_edited = self._is_of_other_code(wait) and (earlier.length, earlier.text) != (length, text)
@@ -305,8 +350,13 @@ class EditedWaits:
         else:
             self._write(wait, record)
 
-    def give_up(self, wait: Position) -> None:
+    def _is_answered(self, wait: Position) -> bool:
+        matcher = self._past.matcher
+        return wait in matcher.earlier and matcher.has_ended(matcher.earlier[wait])
+
+    def give_up(self, event: Position) -> None:
         """Note that the function has stopped waiting, as for the loser of a race."""
+        wait = self._child_waits.get(event, event)
         if wait not in self.missing:
             self._set_flag(_CLOSED + encode(wait), is_set=True)
 
@@ -336,6 +386,11 @@ class EditedWaits:
     def _set_flag(self, key: bytes, *, is_set: bool) -> None:
         if bool(self._history.reads.get(key)) != is_set:
             self._history.replace_read(key, b"1" if is_set else b"")
+
+
+def event_of(wait: Position) -> Position:
+    """Return the position of the event with which a wait ends."""
+    return (CALL, "", 0, intent_digest(encode(wait))) if _is_for_child(wait) else wait
 
 
 def _types_of(wait: Position) -> set[bytes]:

@@ -334,10 +334,14 @@ class ReplayHistory:
     def time(self, position: Position, first: int) -> int:
         """The time recorded at this position. If there is none, record and return `first`."""
         if position not in self._times:
-            self._times[position] = first
-            self._timed.append((position, first))
-            self.due = True
+            self.replace_time(position, first)
         return self._times[position]
+
+    def replace_time(self, position: Position, time: int) -> None:
+        """Record a time, also in place of an earlier one."""
+        self._times[position] = time
+        self._timed.append((position, time))
+        self.due = True
 
     def recorded_time(self, position: Position) -> int | None:
         """The time recorded at this position, if any."""

@@ -220,7 +220,8 @@ class MessageVersions:
 
     def decode_consumed(self, message: Envelope, read_as: MessageType) -> object:
         """Decode a message that a workflow has taken, perhaps under other code."""
-        value = self.decode(message, read_as)
+        # The check comes before the warning of dropped values, since a held workflow drops none.
+        value = self.decode(message, read_as, self.check_consumed)
         text = json_in(message.body)
         if text is None:
             self.check_consumed(read_as.schema.unknown_fields(message.body, value))

@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from participant.runtime.shared.program import Program
     from participant.testing.check.report import Report
     from protocol.envelope import Envelope
+    from protocol.epochs.journal import Position
     from protocol.epochs.manifest import Manifest
     from protocol.restore.ancestry import Ancestry
 
@@ -310,12 +311,20 @@ class Rehearsal:
             has_begun = run.records.was_started(record.position) or record.position in run.history.errors
             if run.workflow is not None and kind == Kind.STEP and not has_begun:
                 continue  # a held run may have wanted it
+            if run.workflow is not None and run.workflow.guard.edits.is_removed_question(record.position):
+                continue
             # A deploy may remove a harmless step. A framework's steps depend on each other, so there they count.
             is_optional = kind == Kind.STEP and run.records.is_harmless(record)
             if not is_optional or (is_at_new_step and context.is_conversation):
-                return f"its open turn has not reached the recorded {kind} {plain_name(name)}".rstrip()
+                shown = self._question_at(context, record.position) if kind == Kind.QUESTION else plain_name(name)
+                return f"its open turn has not reached the recorded {kind} {shown}".rstrip()
         has_started = bool(run.sequencer.calls_started)
         return "the rest of its open turn's records" if not has_started and run.records.is_behind(0) else ""
+
+    def _question_at(self, context: Context, position: Position) -> str:
+        answered = context.host.journals.get(context.turn_id, {}).get(position)
+        record = answered or self._entries.get(run_of(context).records.earlier.tokens.get(position, ""))
+        return "" if record is None else record.shown
 
     def _report_blocked(self, host: AgentHost, unseen: str, seconds: float) -> None:
         host.stopped = True

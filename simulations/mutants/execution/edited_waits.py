@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from participant.agents.exchanges.edited_waits import EditedWaits
+from participant.agents.exchanges.open_deadlines import OpenDeadlines
 from participant.agents.versions.policy import MessageVersions
 from participant.runtime.execution.turns.wait_guard import WaitGuard
 
@@ -24,6 +25,9 @@ BUGS: Final = {
     "question-text-ignored": ("an added question acts on another's answer", _without(EditedWaits, "compare_text")),
     "open-wait-not-recognized": ("edited code is held although it reaches its wait", _without(EditedWaits, "arrive")),
     "expired-deadline-reopens": ("a longer timeout waits again", _without(WaitGuard, "edited_timeout")),
+    "removed-deadline-inherited": ("a wait ends when the removed open one would", _without(OpenDeadlines, "overtake")),
+    "moved-question-ignored": ("a moved question counts as the open one", _without(EditedWaits, "has_lost_answer")),
+    "removed-answer-reused": ("a question gets a removed one's answer", _without(EditedWaits, "is_removed_question")),
     "renamed-field-ignored": (
         "a consumed message loses a field at level 2",
         _without(MessageVersions, "check_consumed"),

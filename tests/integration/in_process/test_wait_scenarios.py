@@ -5,6 +5,7 @@ of its actions, ``held``, ``parked`` or ``ends``. Without an arrow, it must do n
 
     start CODE     CODE is a list of expressions of `vocabulary`, with semicolons between them
     legacy CODE    the same, but without a description of each wait, as in the data of release 0.6.0
+    strict CODE    like start, under strict=2
     deploy CODE    a crash, and new code
     restart        a crash
     revert         a crash, and the first code
@@ -52,7 +53,25 @@ class Desk(Agent, kind="desk"):
         await ctx.sleep("1d")
 
 
+@workflow(kind="signing")
+async def signing(ctx: WorkflowContext) -> None:
+    try:
+        await ctx.sleep("90d")
+    finally:
+        if ctx.cancelled:
+            await ctx.step(act, "child-cancelled", idempotent=True)
+
+
 def vocabulary(ctx):
+    async def chase_child(*timeouts):
+        child = await ctx.start(signing, "1")
+        for timeout in timeouts:
+            with contextlib.suppress(TimeoutError):
+                await child.result(timeout)
+                return
+            await ctx.step(act, "remind", idempotent=True)
+        await child.cancel()
+
     async def within(hours, *waits):
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(hours * 3600):
@@ -74,6 +93,7 @@ def vocabulary(ctx):
 
     return {
         **{part.__name__: part for part in (Signed, Paid, within, send, reject, if_patched, unless_patched)},
+        "chase_child": chase_child,
         "sleep": ctx.sleep,
         "receive": ctx.receive,
         "ask": ctx.ask,
@@ -128,7 +148,8 @@ async def test_each_edit_continues_or_is_held(tmp_path, monkeypatch, lines, sour
     write_record = EditedWaits._write
     codes = []
     durability = "turn" if source == "log" else "epoch"
-    async with Cluster(hosts=[job, Desk], local=str(tmp_path), durability=durability) as cluster:
+    options = {"strict": 2} if lines[0].startswith("strict") else {}
+    async with Cluster(hosts=[job, signing, Desk], local=str(tmp_path), durability=durability, **options) as cluster:
 
         def load(code):
             codes.append(code)
@@ -151,7 +172,7 @@ async def test_each_edit_continues_or_is_held(tmp_path, monkeypatch, lines, sour
             verb, _, argument = command.strip().partition(" ")
             world.done = []
             match verb:
-                case "start" | "legacy":
+                case "start" | "strict" | "legacy":
                     if verb == "legacy":
                         monkeypatch.setattr(EditedWaits, "_write", lambda *_: None)
                     load(argument)

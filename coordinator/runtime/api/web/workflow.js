@@ -14,6 +14,9 @@ function Awaited({ wait: { kind, what }, childIds }) {
   if (kind === "retry" || kind === "step") {
     return html`Its next attempt<div class="small brief">${what}</div>`;
   }
+  if (kind === "code") {
+    return html`Another version of the code<div class="small brief">${what}</div>`;
+  }
   return kind === "message" ? html`The message <strong>${what}</strong>` : "The end of a sleep";
 }
 

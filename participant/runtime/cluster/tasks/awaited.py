@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from participant.runtime.execution.turns.suspension import awaited_messages, durable_timeouts
 from protocol.control.tasks import TaskWait
+from protocol.limits import REASON_CHARS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -47,6 +48,10 @@ class Awaited:
     def retry(self, retrying: Retrying, reason: str) -> TaskWait:
         """The wait between two attempts."""
         return TaskWait(retrying.agent, "retry", reason, self._wall_ms(retrying.at))
+
+    def hold(self, host: AgentHost) -> TaskWait:
+        """The wait for another version of the code."""
+        return TaskWait(host.id, "code", host.hold_reason[:REASON_CHARS_MAX])
 
     def _timed(self, agent: str, messages: Sequence[str], deadline: int | None) -> Iterator[TaskWait]:
         until_ms = None if deadline is None else self._wall_ms(deadline)

@@ -68,6 +68,8 @@ class Tally:
             for question in host.questions.values():
                 if question.message_id == current.turn_id and not question.unconfirmed:
                     _add_question(work, host.id, question.token, question.question)
+        if host.hold_reason and (work := self._work_for(held := host.mailbox[0][0])) is not None:
+            _add_waits(work, held, status_of(host, held.turn_id), [self._awaited.hold(host)])
         for retry in host.retrying():
             if (work := self._work_for(retry.message)) is not None:
                 work.retrying += 1

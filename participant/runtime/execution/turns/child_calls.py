@@ -24,9 +24,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from participant.agents.calls.answers import failure_message
 from participant.agents.calls.errors import CallCancelled, CallFailed, CallTimeout
+from participant.agents.exchanges.edited_waits import FOREVER, event_of
 from participant.agents.steps.errors import decode_error
-from participant.effects.entries import intent_digest
-from protocol.calls import CALL, CANCEL_TYPE, CANCELLED, decode_note, encode
+from protocol.calls import CALL, CANCEL_TYPE, CANCELLED, decode_note
 from protocol.epochs.journal import SEND
 
 if TYPE_CHECKING:
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.turns.calls import CallRunner
     from participant.runtime.execution.turns.sending import Sender
+    from participant.runtime.execution.turns.wait_guard import WaitGuard
     from protocol.calls import Answer
     from protocol.envelope import Envelope
     from protocol.epochs.journal import FinishedStep, Position
@@ -74,6 +75,11 @@ class ChildCalls:
         self._abandoned_at = 0
         """How many events the function had seen when it cancelled the first of them."""
 
+    @property
+    def _guard(self) -> WaitGuard:
+        assert self._run.workflow is not None, "only a workflow has children"
+        return self._run.workflow.guard
+
     def _entry(self, kind: str, name: str, request_id: bytes) -> FinishedStep | None:
         return self._context.host.journals.get(self._context.turn_id, {}).get((kind, name, 0, request_id))
 
@@ -92,7 +98,7 @@ class ChildCalls:
         # For `Context.patched`, a wait that has begun is like a sleep.
         wait = ("sleep", lane.name, lane.count(f"child {start.id.hex()}"), start.id)
         self._run.records.waits_reached.add(wait)
-        operation = self._run.matching.begin_other((CALL, "", 0, intent_digest(encode(wait))))
+        operation = self._run.matching.begin_other(event_of(wait))
         work = partial(self._recorded_answer, operation, wait, start, timeout_ns)
         answer: Answer = await self._run.executor.execute(operation, work)
         self._run.records.record_reply(answer.value)
@@ -102,7 +108,12 @@ class ChildCalls:
         self, operation: Operation, wait: Position, start: Send, timeout_ns: int | None
     ) -> Answer:
         run = self._run
-        if (error := run.records.error_of(operation)) is not None:
+        error = run.records.error_of(operation)
+        has_expired = error is not None and isinstance(decode_error(error), CallTimeout)
+        has_answer = not has_expired and (error is not None or run.records.was_answered(operation))
+        length = FOREVER if timeout_ns is None else timeout_ns
+        await self._guard.before_wait(operation, wait, length, has_expired=has_expired, has_message=has_answer)
+        if error is not None:
             operation.error = error
             raise decode_error(error)
         now = self._calls.time_of_day()
@@ -171,6 +182,9 @@ class ChildCalls:
             self._note_if_ended(request_id, answer)
         is_cancelled = answer is not None and answer.reason == CANCELLED
         if not is_cancelled and _TOO_LATE + request_id not in history.reads:
+            is_new = _CANCEL_SENT + request_id not in history.reads
+            if is_new and not self._guard.admits_cancellation(target):
+                return
             history.record_read(_CANCEL_SENT + request_id, b"")
             self._sender.in_order(partial(self._send_cancellation, target, request_id))
 

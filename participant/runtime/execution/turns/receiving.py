@@ -196,7 +196,9 @@ class Receiver:
         has_expired = self._receipts.has_timed_out(slot)
         replayed = None if has_expired else self._receipts.replayed(slot, partial(self._is_wanted, slot, types))
         length = FOREVER if timeout_ns is None else timeout_ns
-        await self._guard.before_wait(operation, length, has_expired=has_expired, has_message=replayed is not None)
+        await self._guard.before_wait(
+            operation, operation.position, length, has_expired=has_expired, has_message=replayed is not None
+        )
         # The start is recorded, not the deadline, so that a deploy can change the timeout.
         began = run.history.time(operation.position, exchanges.wall())
         if has_expired or replayed is not None:

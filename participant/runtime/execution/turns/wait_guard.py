@@ -1,6 +1,8 @@
 """Holds a workflow whose edited waits are unproven. `participant.agents.exchanges.edited_waits` has the rules.
 
-Something *new* is a side effect, a question, a call, a send or a wait without a record, and the end of the function.
+Something *new* is a side effect, a question, a call, a send or a wait without a record, the cancellation of a child,
+and the end of the function.
+
 A new wait counts so that the hold comes at once, where ``cleancut check`` sees it, and not when that wait ends.
 """
 
@@ -9,10 +11,13 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from participant.agents.exchanges.edited_waits import EditedWaits
+from participant.agents.exchanges.edited_waits import FOREVER, EditedWaits
+from participant.agents.exchanges.open_deadlines import OpenDeadlines
 from participant.agents.replay.history import LIMIT
 from participant.effects.entries import intent_digest
 from participant.runtime.execution.replay.sequencer import has_duration
+from participant.state.warn_once import warn_once
+from protocol import checks
 
 if TYPE_CHECKING:
     from participant.agents.exchanges.deadlines import Deadlines
@@ -39,6 +44,7 @@ class WaitGuard:
         self._follows_deploy = bool(self.edits.missing) or self.edits.has_other_code or run.records.has_other_code
         self._timeouts = deadlines.recorded() if self.edits.missing else {}
         """Whether each timeout of the earlier runs has ended."""
+        self._open_deadlines = OpenDeadlines(run.history, self._may_extend)
 
     # --- waits --------------------------------------------------------------------------------------------------------
 
@@ -48,11 +54,10 @@ class WaitGuard:
         return self._run.records.exist and self.edits.passes_over(wait, was_met=was_met)
 
     async def before_wait(
-        self, operation: Operation, length: int, *, has_expired: bool, has_message: bool = False
+        self, operation: Operation, wait: Position, length: int, *, has_expired: bool, has_message: bool = False
     ) -> None:
-        """Check and record a sleep or a receive. The flags give its recorded outcome."""
+        """Check and record a sleep, a receive or a wait for a child. The flags give its recorded outcome."""
         edits = self.edits
-        wait = operation.position
         if edits.missing:
             now = self._exchanges.wall()
             is_new = self._run.history.recorded_time(wait) is None and not has_message
@@ -64,7 +69,26 @@ class WaitGuard:
             waits_again = not (has_expired or has_message) and edits.is_revived(wait)
             if wait in edits.missing or is_new or waits_again:
                 await self.before_new("begin another wait", operation)
+        has_deadline = length != FOREVER and not (has_expired or has_message)
+        if has_deadline and (old_length := edits.length_before_deploy(wait, length)) is not None:
+            self._open_deadlines.adjust(wait, length, old_length, self._exchanges.wall())
         edits.begin(wait, length=length)
+
+    def before_timeout(self, timer: Position, duration: int) -> None:
+        """Keep a timeout from getting the deadline of an open one that a deploy has removed."""
+        if self._open_deadlines.starts_again(timer, is_resized=self._deadlines.is_resized(timer, duration)):
+            self._deadlines.restart(timer)
+
+    def _may_extend(self, edit: str) -> bool:
+        context = self._run.context
+        if checks.INHERITED_DEADLINE in context.enabled_checks:
+            return True
+        warning = (
+            f"workflow {context.self_id.partition('/')[0]}: this code {edit}, and the old deadline applies. "
+            "If you have removed a wait, the next one ends too early. Put the edit under ctx.patched, or set strict=2"
+        )
+        warn_once(checks.INHERITED_DEADLINE.describe(warning))
+        return False
 
     def refused_message(self, wait: Position) -> None:
         """Check a receive whose recorded message does not pass its filter."""
@@ -82,8 +106,15 @@ class WaitGuard:
         text = call.arguments_digest or intent_digest(call.encoded_intent)
         record = matcher.moved.get(call.position) or matcher.earlier.get(call.position)
         self._check_timeouts_around(call.position, call.lane)
+        first_text = b"" if record is None else record.traits.bound_values_digest or record.intent
+        may_have_moved = self._follows_deploy and not (call.key or self._run.context.cancelled)
+        if may_have_moved and self.edits.has_lost_answer(call.position, text, first_text):
+            if record is not None:
+                self._run.history.calls.append(record)  # matching has described this question in its place
+            self.edits.depart("takes the answer to another question")
+            self.hold("ask the answered question again")
         if record is not None and matcher.has_ended(record):
-            self.edits.compare_text(record.position, text, record.traits.bound_values_digest or record.intent)
+            self.edits.compare_text(record.position, text, first_text)
         elif not self.edits.was_asked(call.position):
             await self.before_new("ask a question", operation)
         self.edits.begin(call.position, text=text)
@@ -132,11 +163,28 @@ class WaitGuard:
             self._run.cancel_if_over()
         if self.is_unproven:
             self.hold(wanted)
+        self._overtake_open_waits()
         self.edits.add_call()
+
+    def _overtake_open_waits(self) -> None:
+        # With events ahead, the new thing lies before something that has preceded the open waits. So it was added.
+        if self._run.history.ahead or not self.edits.missing:
+            return
+        timers = {timer for timer, has_ended in self._timeouts.items() if not has_ended} - self._deadlines.reached
+        for wait in sorted(self.edits.missing | timers):
+            self._open_deadlines.overtake(wait)
+
+    def admits_cancellation(self, child: str) -> bool:
+        """Whether a child may be cancelled. If not, the workflow is now held."""
+        if self.is_unproven:
+            self._stop(f"cancel {child}")
+            return False
+        return True
 
     def before_send(self) -> None:
         """Hold the workflow if a new send cannot be left in the queue, where it waits for `before_new`."""
         if not self.is_unproven:
+            self._overtake_open_waits()
             return
         lane = self._run.context.current_lane().name
         precedes_own_wait = any(self.edits.lane_of(wait) == lane for wait in self.edits.missing)
@@ -145,10 +193,13 @@ class WaitGuard:
 
     def hold(self, wanted: str) -> NoReturn:
         """End the run, which has departed from the records. `wanted` says what it would do."""
+        self._stop(wanted)
+        raise asyncio.CancelledError
+
+    def _stop(self, wanted: str) -> None:
         problem = (
             f"this code {self.edits.departure}, and would {wanted} {WAITS_EDITED}. "
             "Put the edit under ctx.patched, or deploy the earlier code again"
         )
         self.edits.forget_held_calls()
         self._exchanges.holds.stop_replay(self._run.context, problem)
-        raise asyncio.CancelledError

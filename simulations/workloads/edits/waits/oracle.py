@@ -10,8 +10,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from simulations.workloads.edits.waits.plans import LONG, TIMED_KINDS
-from simulations.world.event_queue import SECOND
+from simulations.workloads.edits.waits.plans import CHILD, LONG, TIMED_KINDS
+from simulations.world.event_queue import MS, SECOND
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 INVARIANT: Final = "I100"
 _CHECK_INVARIANT: Final = "I102"
+_DURABLE_NS: Final = 300 * MS
+"""After this time on one worker, a wait is on its disk."""
 
 
 @dataclass
@@ -59,11 +61,16 @@ class Case:
     def _report(self, text: str, invariant: str = INVARIANT) -> None:
         self.violations.append(Violation(invariant, f"{self.agent} ({self.plan.edit}) {text}"))
 
+    def is_durably_waiting(self) -> bool:
+        """Whether the latest run has saved that it is at the long wait."""
+        return self.waits_since is not None and self.now() - self.waits_since > _DURABLE_NS
+
     def deploy(self) -> None:
-        """Switch to the other release. Only an edit that is held or symmetric is rolled back."""
+        """Switch to the other release. Only an edit that is held, symmetric or on trial is rolled back."""
         self.prediction = ""
+        is_tried = self.plan.edit == "try_approver" and self.is_durably_waiting()
         self.waits_since = None
-        may_switch = self.release == 0 or self.is_held or self.plan.edit == "change"
+        may_switch = self.release == 0 or self.is_held or self.plan.edit == "change" or is_tried
         if self.is_deployable and may_switch and LONG not in self.completed:
             self.release = 1 - self.release
             self.is_held = False
@@ -77,7 +84,9 @@ class Case:
 
     def wait_begins(self, stage: Stage) -> None:
         """Note that the workflow has reached a wait."""
-        self.began.setdefault(stage.name, self.now())
+        # With nothing between them, a wait that replaces the open one is that wait with another length.
+        replaces_open = self.plan.edit == "remove_open" and self.running_release and not self.plan.releases[0][0].acts
+        self.began.setdefault(stage.name, self.began.get(LONG, self.now()) if replaces_open else self.now())
         if stage.name == LONG:
             self.waits_since = self.now()
         if stage.kind == "receive":
@@ -86,7 +95,7 @@ class Case:
     def wait_ends(self, stage: Stage, outcome: str) -> None:
         """Check that a wait ends with its own outcome."""
         self.trace(f"passes the {stage.name} {stage.kind}")
-        if stage.kind in TIMED_KINDS:
+        if stage.kind in {*TIMED_KINDS, CHILD}:
             # The margin is for the clocks of two hosts.
             has_lasted = self.now() - self.began[stage.name] >= (stage.seconds - 0.3) * SECOND
             is_own = has_lasted or stage.name in self.completed

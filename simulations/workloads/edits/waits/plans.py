@@ -1,4 +1,4 @@
-"""Generates a workflow as data: short waits, one long wait, and an edit of what precedes that. No I/O."""
+"""Generates a workflow as data: short waits, one long wait, and an edit of that or of what precedes it. No I/O."""
 
 from __future__ import annotations
 
@@ -15,6 +15,8 @@ TIMED_KINDS: Final = ("sleep", "silence", "timeout")
 KINDS: Final = (*TIMED_KINDS, "question", "receive")
 EDITS: Final = ("remove", "add", "swap", "change", "patch", "rename")
 """``change`` resizes or rewords, ``patch`` removes under ``ctx.patched``, and ``rename`` concerns a message's field."""
+CHILD: Final = "child"
+"""The kind of a wait for a child that times out."""
 LONG: Final = "long"
 """The name of the wait that is open at the deploy."""
 _SHORT_SECONDS: Final = 0.1
@@ -31,6 +33,7 @@ class Stage(msgspec.Struct, frozen=True):
     acts: bool
     is_reworded: bool = False
     is_patched_out: bool = False
+    shares_intent: bool = False
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -73,3 +76,26 @@ def generate_plan(random: Prng, *, checks_fields: bool) -> Plan:
         case _:
             edited = [first, *rest]
     return Plan(([first, *rest], edited), edit, may_be_held)
+
+
+def generate_plan_at_open_wait(random: Prng, *, extends_deadlines: bool) -> Plan:
+    """Generate a workflow whose edit gives another wait the place of the open one, or the reverse."""
+    edit = random.pick(("remove_open", "remove_reminder", "add_approver", "try_approver"))
+    if edit == "remove_open":
+        kind = random.pick((*TIMED_KINDS, CHILD))
+        # Below level 2, only a side effect and another length show that it is another wait.
+        acts = not extends_deadlines or bool(random.chance(1, 2))
+        is_equal = extends_deadlines and acts
+        long = Stage(LONG, kind, _LONG_SECONDS, acts=acts)
+        last = Stage("last", kind, _LONG_SECONDS if is_equal else 2 * _LONG_SECONDS, acts=False)
+        return Plan(([long, last], [replace(long, kind=""), last]), edit, may_be_held=False)
+    if edit == "remove_reminder":
+        first = Stage("first", CHILD, _SHORT_SECONDS, acts=bool(random.chance(1, 2)))
+        long = Stage(LONG, CHILD, _LONG_SECONDS, acts=False)
+        return Plan(([first, long], [replace(first, kind=""), long]), edit, may_be_held=True)
+    added, first, long, last = (
+        Stage(name, "question", 0, acts=False, shares_intent=True) for name in ("added", "first", LONG, "last")
+    )
+    if edit == "add_approver":
+        return Plan(([first, long], [added, first, long]), edit, may_be_held=True)
+    return Plan(([long, last], [added, long, last]), edit, may_be_held=False)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import msgspec
 
 from participant import Agent, WorkflowContext, workflow
+from simulations.workloads.edits.waits.plans import CHILD
 
 if TYPE_CHECKING:
     from simulations.workloads.edits.waits.oracle import Case
@@ -41,17 +42,32 @@ _RENAMED: Final[dict[str, Any]] = {
 
 
 @workflow
+async def inquiry(ctx: WorkflowContext) -> None:
+    """Outlast each wait of the parent."""
+    await ctx.receive(Appeal)
+
+
+@workflow
 async def procedure(ctx: WorkflowContext, _open_case: OpenCase) -> None:
     """Pass the stages of the agent's release, and tell the oracle what happens."""
     case, release = cast("Any", ctx.host.agent).assignment()
     case.run_begins(release)
     consent_type = _RENAMED["Consent"] if release and case.plan.edit == "rename" else Consent
-    for stage in case.plan.releases[release]:
-        if stage.kind and not (stage.is_patched_out and ctx.patched("removal")):
+    stages = case.plan.releases[release]
+    child = await ctx.start(inquiry, ctx.name) if stages[-1].kind == CHILD else None
+    for stage in stages:
+        if child is not None and stage.kind == CHILD:
+            case.wait_begins(stage)
+            with suppress(TimeoutError):
+                await child.result(stage.seconds)
+            case.wait_ends(stage, "")
+        elif stage.kind and not (stage.is_patched_out and ctx.patched("removal")):
             case.wait_begins(stage)
             case.wait_ends(stage, await _wait(ctx, stage, consent_type))
         if stage.acts:
             await ctx.step(case.act, stage.name, name=stage.name, idempotent=True)
+    if child is not None:
+        child.cancel()
     await ctx.step(case.act, "all", idempotent=True)
     case.run_ends()
 
@@ -67,6 +83,8 @@ async def _wait(ctx: WorkflowContext, stage: Stage, consent_type: type[Consent])
             with suppress(TimeoutError):
                 async with asyncio.timeout(stage.seconds):
                     await ctx.receive(Appeal)
+        case "question" if stage.shares_intent:
+            return await ctx.ask(f"{stage.name} ok?", answer=str, intent="the amount")
         case "question":
             return await ctx.ask(f"{stage.name} {'fine' if stage.is_reworded else 'ok'}?", answer=str)
         case _:
@@ -83,3 +101,8 @@ def make_agent(case: Case) -> Agent:
     # As an attribute, the case would be state that changes without being saved, which `strict` refuses.
     agent.assignment = lambda: (case, release)
     return cast("Agent", agent)
+
+
+def make_child(name: str) -> Agent:
+    """Create the child of the workflow with this name."""
+    return cast("Agent", cast("Any", inquiry)(f"inquiry/{name}"))

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 from protocol.errors import SnapshotError
 from simulations.workloads.awaited import WorkloadWithoutTotal
 from simulations.workloads.edits.waits.oracle import INVARIANT, Case
-from simulations.workloads.edits.waits.plans import LONG, generate_plan
-from simulations.workloads.edits.waits.programs import Consent, OpenCase, make_agent, procedure
+from simulations.workloads.edits.waits.plans import LONG, generate_plan, generate_plan_at_open_wait
+from simulations.workloads.edits.waits.programs import Consent, OpenCase, inquiry, make_agent, make_child, procedure
 from simulations.workloads.workflows import RecordForms
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import stream
@@ -25,8 +25,6 @@ if TYPE_CHECKING:
 
 _CASES: Final = 6
 _POLL_SECONDS: Final = 0.2
-_DURABLE_NS: Final = 300 * MS
-"""After this time on one worker, a wait is on its disk."""
 _FINISH_NS: Final = 30 * SECOND
 
 
@@ -34,21 +32,25 @@ class Waits(WorkloadWithoutTotal):
     """The workload."""
 
     has_external_effects: ClassVar[bool] = True
-    hosted: ClassVar[tuple[type[Agent], ...]] = (procedure,)
+    hosted: ClassVar[tuple[type[Agent], ...]] = (procedure, inquiry)
     brief = True
 
     def connected(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
         random = stream(self.options.seed, "waits")
         self.forms = RecordForms()
-        self.strict, checks_fields = random.pick(((False, False), (True, False), (2, True)))
+        self.strict, is_level_2 = random.pick(((False, False), (True, False), (2, True)))
         self.idle_after = random.pick((None, None, 0.3))
         agents = [f"procedure/{number}" for number in range(_CASES)]
-        self._cases = {agent: self._generate(agent, checks_fields=checks_fields) for agent in agents}
+        self._cases = {agent: self._generate(agent, is_level_2=is_level_2) for agent in agents}
 
-    def _generate(self, agent: str, *, checks_fields: bool) -> Case:
+    def _generate(self, agent: str, *, is_level_2: bool) -> Case:
         cluster = self._cluster
-        plan = generate_plan(stream(self.options.seed, agent), checks_fields=checks_fields)
+        random = stream(self.options.seed, agent)
+        if self.options.seed % 5 == 4:
+            plan = generate_plan_at_open_wait(random, extends_deadlines=is_level_2)
+        else:
+            plan = generate_plan(random, checks_fields=is_level_2)
         cluster.trace.note(0, agent, "Plan", repr(plan))
         return Case(
             agent,
@@ -75,7 +77,7 @@ class Waits(WorkloadWithoutTotal):
             case = self._cases[f"procedure/{name}"]
             return make_agent(Case(case.agent, case.plan, case.now, lambda _: None, case.release))
 
-        findings = run_check(stopped, {procedure: make_copy})
+        findings = run_check(stopped, {procedure: make_copy, inquiry: make_child})
         if findings is None:
             return
         for agent, case in self._cases.items():
@@ -86,7 +88,7 @@ class Waits(WorkloadWithoutTotal):
         return []
 
     def take(self, agent: str) -> Agent:
-        return make_agent(self._cases[agent])
+        return make_agent(self._cases[agent]) if agent in self._cases else make_child(agent.partition("/")[2])
 
     def begin(self, process: ParticipantProcess) -> None:
         if not process.users_started and process.host is None:
@@ -120,8 +122,8 @@ class Waits(WorkloadWithoutTotal):
 
     def _observe(self, process: ParticipantProcess) -> None:
         for case in self._cases.values():
-            if case.waits_since is not None and process.machine.router.is_here(case.agent):
-                case.is_deployable |= case.now() - case.waits_since > _DURABLE_NS
+            if process.machine.router.is_here(case.agent):
+                case.is_deployable |= case.is_durably_waiting()
         for turn in process.participant.parked:  # it stays parked here when the other worker restarts
             self.parked(process, turn)
         for host in process.scheduler.needing_attention():
