@@ -141,10 +141,23 @@ def test_the_log_of_a_process_that_was_overtaken_must_take_nothing(monkeypatch):
     monkeypatch.setattr(Turns, "check_resumed", and_is_not_fenced)
     # The oracle needs a process that is overtaken while it lives, which a hasty leader brings about.
     monkeypatch.setattr("coordinator.leader.leases.Leases._ends_with_connection", lambda *_: True)
-    # Whether a run with these faults comes to that depends on its timing. The search starts at a seed that does.
-    outcomes = (replay("twin-that-goes-on-after-its-successor", other_seed=more) for more in range(30, 90))
-    outcome = next(outcome for outcome in outcomes if outcome.probes.get("turns.overtaken"))
-    assert (outcome.invariant, "was overtaken" in outcome.text) == ("I22", True), outcome.text
+    with running(recovery=True, turns=True) as cluster:
+        world = cluster.world
+
+        def session():
+            return cluster.processes["p1"].truth.session
+
+        # Freeze a restarted process after it has registered, and before it learns that it may continue.
+        require_commits(cluster, 1)
+        crashed = session()
+        assert cluster.crash_participant("p1", 20 * MS)
+        assert world.run(world.now + 5 * SECOND, lambda: session() > crashed)
+        frozen = cluster.freeze_with_twin("p1")
+        world.run(world.now + 5 * SECOND)
+        frozen.resume()
+        with pytest.raises(Violation, match="was overtaken") as violation:
+            world.run(world.now + SECOND)
+    assert violation.value.invariant == "I22"
 
 
 # --- the history ------------------------------------------------------------------------------------------------------
