@@ -7,7 +7,19 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from participant import Agent, Backoff, CallFailed, Context, NotDone, Rejected, Retry, handler, keyed, value
+from participant import (
+    Agent,
+    Backoff,
+    CallFailed,
+    Context,
+    DidNotHappen,
+    NotDone,
+    Rejected,
+    Retry,
+    handler,
+    keyed,
+    value,
+)
 from simulations.workloads.books.plans import ATTEMPTS, OPENING_BALANCE, Order
 
 if TYPE_CHECKING:
@@ -265,7 +277,7 @@ class Worker(OrderTaker, kind="worker"):
         if plan.shape == "lookup":
             await ctx.step(self._look_up, repeatable=True)
         elif plan.shape == "declined":
-            await ctx.step(self._decline, idempotent=True)
+            await ctx.step(self._decline, resolve=self._never_happened)
         elif plan.shape != "no-step":
             await ctx.step(self.debit_card, order, idempotent=True)
         if plan.shape == "awaits-task":
@@ -274,6 +286,10 @@ class Worker(OrderTaker, kind="worker"):
 
     async def _look_up(self) -> None:
         pass
+
+    async def _never_happened(self, token: str) -> DidNotHappen:
+        """Without this answer, an attempt that a crash has interrupted would rightly hold the agent."""
+        return DidNotHappen()
 
     async def _decline(self, *, token: str) -> None:
         self._services.fail_until_overtaken(NotDone)

@@ -461,7 +461,8 @@ class StepCaller:
                     permit.release()
                 if self._lease is not None:
                     self._lease.calls -= 1
-            step.may_have_acted |= doubtful
+            # Only an idempotent step is repeated while an earlier attempt is still in doubt.
+            step.may_have_acted = doubtful or (call.idempotent and step.may_have_acted)
             is_last = attempt >= call.retry.attempts or step.elsewhere or is_repairable(failure)
             # After `NotDone` the next attempt has the same claim.
             how = IN_DOUBT if doubtful and not call.repeatable else RAN
