@@ -69,11 +69,16 @@ def records_ahead(kind: Kind, name: str, lane: str) -> list[RecordedCall]:
 
 def was_started_in_step(tool: str, call_id: str) -> bool:
     """Whether an earlier run of the enclosing step started this call. It works before that step's first call, too."""
+    return has_record_in_step(step_name_of(tool), call_id)
+
+
+def has_record_in_step(name: str, lane: str) -> bool:
+    """Whether an earlier run of the enclosing step took a step with this name under ``ctx.lane(lane)``."""
     context = _context()
     if not isinstance(context, InnerContext) or context.before is None:
         return False
-    lane_name = context.current_lane().named(call_id).name
-    return (in_step(step_name_of(tool), context.within), lane_name) in context.before.lanes
+    lane_name = context.current_lane().named(lane).name
+    return (in_step(name, context.within), lane_name) in context.before.lanes
 
 
 def _context() -> Context:

@@ -1,7 +1,8 @@
 """Records a guardrail's "no" after which the run continues, such as a refused tool call or a refused draft.
 
 Hooks are not steps, so a replay calls them again. If one then says yes, the recorded "no" still holds. An adapter calls
-`record_refusal` before the model learns of it, and asks `was_refused` before it acts on a "yes".
+`record_refusal` as soon as the hook has decided, since a parallel call may end the run at any time. It asks
+`was_refused` before it acts on a "yes".
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from cleancut.adapters.blocked import note_blocked
-from cleancut.adapters.recorded_calls import records_ahead
+from cleancut.adapters.recorded_calls import has_record_in_step, records_ahead
 from cleancut.adapters.turns import Work, awaited
 from participant import current
 from participant.effects.entries import Kind
@@ -33,6 +34,18 @@ async def record_refusal(subject: str, reply: str = REFUSED) -> str:
     ctx = current()
     with ctx.lane(f"{_STEP} {subject}"):
         return str(await awaited(ctx.step, Work(recorded).awaiting, subject, name=_STEP, repeatable=True))
+
+
+def record_refusal_blocking(subject: str, reply: str = REFUSED) -> str:
+    """`record_refusal` for a thread."""
+    ctx = current().blocking
+    with ctx.lane(f"{_STEP} {subject}"):
+        return str(ctx.step(Work(lambda: reply).blocking, subject, name=_STEP, repeatable=True))
+
+
+def was_refused_in_step(subject: str) -> bool:
+    """Whether an earlier run of the enclosing step, such as a graph's node, has recorded that refusal."""
+    return has_record_in_step(_STEP, f"{_STEP} {subject}")
 
 
 def was_refused(subject: str) -> bool:

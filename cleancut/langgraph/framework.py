@@ -23,6 +23,8 @@ LANGGRAPH: Final = Framework(
         "langgraph.pregel._checkpoint:achannels_from_checkpoint": ("saver", "config"),
         "langgraph.pregel._messages:StreamMessagesHandler": ("stream",),
         "langgraph.pregel:Pregel._apply_checkpointer_allowlist": (),
+        "langgraph.prebuilt:ToolNode._run_one": ("call",),
+        "langgraph.prebuilt:ToolNode._arun_one": ("call",),
         "langgraph.prebuilt:ToolNode._execute_tool_sync": ("request",),
         "langgraph.prebuilt:ToolNode._execute_tool_async": ("request",),
         "langgraph.types:Command._update_as_tuples": (),

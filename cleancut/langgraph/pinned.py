@@ -44,6 +44,7 @@ __all__ = [
 ]
 
 NODE_HOOKS: Final = ((_runner, "run_with_retry"), (_runner, "arun_with_retry"))
+TOOL_WRAPPER_HOOKS: Final = ((ToolNode, "_run_one"), (ToolNode, "_arun_one"))
 TOOL_CALL_HOOKS: Final = ((ToolNode, "_execute_tool_sync"), (ToolNode, "_execute_tool_async"))
 GENERATE_HOOKS: Final = ((BaseChatModel, "_generate_with_cache"), (BaseChatModel, "_agenerate_with_cache"))
 
@@ -251,6 +252,15 @@ def is_subgraph(task: Any) -> bool:
 def is_tool_node(task: Any) -> bool:
     """Whether a task's node is LangGraph's own ``ToolNode``. A subclass may do anything."""
     return type(_runnable_of(task)) is ToolNode
+
+
+def is_single_call(task: Any) -> bool:
+    """Whether a task's input is one tool call, in either form in which ``create_agent`` sends it."""
+    match task.input:
+        case {"__type": "tool_call_with_context"} | [{"type": "tool_call"}]:
+            return True
+        case _:
+            return False
 
 
 def callable_of(task: Any) -> Any:

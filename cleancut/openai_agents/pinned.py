@@ -20,6 +20,8 @@ _ACTIONS: Final = {
 }
 """The classes that run built-in tools, each with the field of its ``call`` that holds the tool."""
 _INVOKE: Final = "_invoke_function_tool_with_metadata"
+_CHECK_CALL: Final = "_execute_tool_input_guardrails"
+_CHECK_RESULT: Final = "_execute_tool_output_guardrails"
 _FORMAT_FAILURE: Final = "maybe_invoke_function_tool_failure_error_function"
 
 FRAMEWORK: Final = Framework(
@@ -35,6 +37,8 @@ FRAMEWORK: Final = Framework(
         "agents.run_internal.run_loop:get_model": ("agent", "run_config"),
         f"agents.run_internal.tool_execution:{_INVOKE}": ("function_tool", "context", "arguments"),
         f"agents.run_internal.tool_execution:{_FORMAT_FAILURE}": ("function_tool", "context", "error"),
+        f"agents.run_internal.tool_execution:{_CHECK_CALL}": ("tool_context",),
+        f"agents.run_internal.tool_execution:{_CHECK_RESULT}": ("tool_context", "tool_output_guardrail_results"),
         "agents.run_internal.tool_execution:format_shell_error": (),
         f"agents.tool:{_FORMAT_FAILURE}": ("error",),
         "agents.tool:_FunctionToolInvocationResult": ("output", "is_sdk_generated_error"),
@@ -80,6 +84,8 @@ def install(
     run_streamed: Callable[..., Any],
     get_model: Callable[..., Any],
     function_tool: Callable[..., Any],
+    check_call: Callable[..., Any],
+    check_result: Callable[..., Any],
     tool_failure: Callable[..., Any],
     built_in_tool: Callable[..., Any],
 ) -> None:
@@ -88,6 +94,8 @@ def install(
     patch(AgentRunner, "run_streamed", run_streamed)
     patch(run_loop, "get_model", get_model)
     patch(tool_execution, _INVOKE, function_tool)
+    patch(tool_execution, _CHECK_CALL, check_call)
+    patch(tool_execution, _CHECK_RESULT, check_result)
     patch(tool_execution, _FORMAT_FAILURE, tool_failure)
     patch(agents.tool, _FORMAT_FAILURE, _note_failure)
     for action, field in _ACTIONS.items():

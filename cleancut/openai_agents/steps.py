@@ -39,7 +39,7 @@ from cleancut.adapters.pinned import input_options
 from cleancut.adapters.recorded_calls import progress_of
 from cleancut.adapters.recording.shown import asked
 from cleancut.adapters.recording.streams import metered
-from cleancut.adapters.refusals import REFUSED, final_result, record_refusal, was_refused
+from cleancut.adapters.refusals import final_result, record_refusal, was_refused
 from cleancut.adapters.results import ToolResult, finish_of, result_of, unchecked
 from cleancut.adapters.resumable_tools import run_has_ended
 from cleancut.adapters.tool_errors import note_exit_codes
@@ -100,19 +100,10 @@ class Run:
     """The text and the result of each call whose output a guardrail may still replace."""
     replacements: dict[tuple[str, str], str] = field(default_factory=dict)
     """What a guardrail of an earlier run has put in place of an output, by call id and this run's text."""
-    awaiting_guardrail: set[str] = field(default_factory=set)
-    """The calls of the last response that a tool's input guardrails have not let pass."""
 
     def subject_of(self, call_id: str) -> str:
         """Identify a call of the last response. Some models restart their call ids in each response."""
         return f"{self.name}:{len(self.answers)}:{call_id}"
-
-    async def record_refusals(self) -> None:
-        """Call this before the next request, when all guardrails of the last response's calls have decided."""
-        for call_id in sorted(self.awaiting_guardrail):
-            call = current_transcript().find(call_id)
-            await record_refusal(self.subject_of(call_id), call.outcome() if call else REFUSED)
-        self.awaiting_guardrail.clear()
 
     def with_replacement(self, item: Any) -> Any:
         """Return an item as the model gets it. See `replacements`."""
@@ -121,11 +112,12 @@ class Run:
         replacement = self.replacements.get((item["call_id"], text_of(item)))
         return item if replacement is None else item | {"output": replacement}
 
-    async def _final_text(self, tool: str, item: dict[str, Any]) -> str:
+    async def final_text(self, tool: str, item: dict[str, Any]) -> str:
+        """Return the text that the model gets for an output item, and record it if it is a guardrail's."""
         call_id = item["call_id"]
         checked = text_of(item)
         if call_id not in self.guarded:
-            return checked
+            return text_of(self.with_replacement(item))
         returned, result = self.guarded.pop(call_id)
         # A guardrail's replacement is always a text, so a list of parts is the tool's own.
         own_text = returned if isinstance(item.get("output"), str) else checked
@@ -141,7 +133,7 @@ class Run:
         for item in items:
             if isinstance(item, dict) and item.get("type", "").endswith("_output") and item.get("call_id") in self.open:
                 tool = self.open.pop(item["call_id"])
-                text = await self._final_text(tool, item)
+                text = await self.final_text(tool, item)
                 line = current_transcript().line_for("result", item["call_id"], tool, text)
                 current_transcript().ended(item["call_id"], line.text)
                 self.show(line)
@@ -354,7 +346,6 @@ class _Model:
             await run.record_outputs(given["input"][-2 * len(run.answers[-1][0]) :])
         if run.replacements:
             given["input"] = [*map(run.with_replacement, given["input"])]
-        await run.record_refusals()
 
         async def recorded() -> Any:
             """Record only the fields that the runner reads. A full response repeats the instructions and tools."""
@@ -405,10 +396,7 @@ class _Model:
             finish=record.get("finish", ""),
         )
         run.answers.append((items, response.output_text))
-        guarded = {tool.name for tool in given["tools"] if getattr(tool, "tool_input_guardrails", None)}
         for item, (call_id, tool, arguments) in calls:
-            if tool in guarded:
-                run.awaiting_guardrail.add(call_id)
             run.show(transcript.line_for("call", call_id, tool, arguments))
             if waits(item, items):
                 run.open[call_id] = tool
@@ -537,6 +525,36 @@ async def _tool_step(
     return output, failed
 
 
+async def _check_call(original: Any, *positional: Any, **keywords: Any) -> str | None:
+    """Run a tool's input guardrails. Return what the model reads if they refuse the call, or did in an earlier run."""
+    reply: str | None = await original(*positional, **keywords)
+    if (run := _run()) is None:
+        return reply
+    subject = run.subject_of(keywords["tool_context"].tool_call_id)
+    if reply is not None:
+        return await record_refusal(subject, reply)
+    return await record_refusal(subject) if was_refused(subject) else None
+
+
+async def _check_result(
+    original: Any, *positional: Any, tool_output_guardrail_results: list[Any], **keywords: Any
+) -> Any:
+    """Run a tool's output guardrails, and record their replacement."""
+    decisions: list[Any] = []  # the runner's list also has those of parallel calls
+    try:
+        checked = await original(*positional, tool_output_guardrail_results=decisions, **keywords)
+    finally:
+        tool_output_guardrail_results.extend(decisions)
+    if (run := _run()) is None or not decisions:
+        return checked
+    behavior = decisions[-1].output.behavior
+    if behavior["type"] == "reject_content":
+        context = keywords["tool_context"]
+        item = {"type": "function_call_output", "call_id": context.tool_call_id, "output": behavior["message"]}
+        await run.final_text(context.tool_name, item)
+    return checked
+
+
 async def _function(original: Any, *positional: Any, **keywords: Any) -> Any:
     invoke = partial(original, *positional, **keywords)
     if (run := _run()) is None:
@@ -544,10 +562,6 @@ async def _function(original: Any, *positional: Any, **keywords: Any) -> Any:
     function_tool = keywords["function_tool"]
     context = keywords["context"]
     arguments = keywords["arguments"]
-    run.awaiting_guardrail.discard(context.tool_call_id)
-    if was_refused(run.subject_of(context.tool_call_id)):
-        earlier_reply = await record_refusal(run.subject_of(context.tool_call_id))
-        return pinned.InvocationResult(output=earlier_reply, is_sdk_generated_error=True)
     if isinstance(function_tool, PageTool):
         return await _browser_call(function_tool.name, context.tool_call_id, arguments)
     if corrected := run.edits.get((context.tool_call_id, arguments)):
@@ -639,6 +653,8 @@ pinned.install(
     run_streamed=_streamed,
     get_model=_get_model,
     function_tool=_function,
+    check_call=_check_call,
+    check_result=_check_result,
     tool_failure=_cancelled,
     built_in_tool=_native,
 )

@@ -201,7 +201,7 @@ class Cleancut(pinned.InProcessDurability):
                     current_transcript().mark_blocked()
                 run.unchecked_answer = ""
             else:
-                await _note_refusals(ctx, message)
+                await _note_refused_draft(ctx, message)
         return await super().before_node_run(ctx, node=node)
 
     def _note(self, message: messages.ModelMessage) -> None:
@@ -263,6 +263,7 @@ class Cleancut(pinned.InProcessDurability):
         if run := RUN.get():
             if was_refused(place(ctx, call)):
                 earlier_reply = await record_refusal(place(ctx, call))
+                run.recorded_refusals.add(place(ctx, call))
                 raise exceptions.SkipToolExecution(earlier_reply)
             run.allowed_calls.add(place(ctx, call))
         return await super().before_tool_execute(ctx, call=call, **rest)
@@ -361,7 +362,7 @@ def _text_of_part(part: messages.BaseToolReturnPart | messages.RetryPromptPart) 
 
 
 async def _keep_replacements(ctx: RunContext[Any], run: Run, request: messages.ModelRequest) -> None:
-    """Record each result that a hook has replaced, and put an earlier run's replacements into the request."""
+    """Record each result that was replaced since its call, and put an earlier run's replacements into the request."""
     for index, part in enumerate(request.parts):
         if not (isinstance(part, ToolReturnPart | messages.RetryPromptPart) and part.tool_name):
             continue
@@ -387,19 +388,67 @@ def _draft_of(ctx: RunContext[Any]) -> str:
     return f"{ctx.run_id}:{ctx.run_step}"
 
 
-async def _note_refusals(ctx: RunContext[Any], request: messages.ModelRequest) -> None:
-    """Withdraw a refused draft, and record each "no" that this request is about to tell the model."""
+async def _note_refused_draft(ctx: RunContext[Any], request: messages.ModelRequest) -> None:
+    """If this request asks for another answer, withdraw the draft and record its refusal."""
     transcript = current_transcript()
     calls = transcript.unread_calls()
     if refusals_in(request, {call.tool for call in calls if call.is_output}):
         transcript.mark_blocked()
         transcript.withdraw()
         await record_refusal(_draft_of(ctx))
-    if not (ctx.root_capability and any(map(_has_hooks, pinned.capabilities_in(ctx.root_capability)))):
-        return
-    for call in calls:
-        if not (call.begun or call.declined or call.is_output):
-            await record_refusal(place(ctx, ToolCallPart(call.tool, tool_call_id=call.id)), call.outcome())
+
+
+def _guarded_run(validated: Any) -> Run | None:
+    """The run of a ``ValidatedToolCall``, if the program's hooks may refuse the call or replace its result."""
+    run = RUN.get()
+    ctx = validated.ctx
+    if run is None or in_turn() is None or ctx.root_capability is None:
+        return None
+    is_output = validated.tool is not None and validated.tool.tool_def.kind == "output"
+    has_hooks = any(map(_has_hooks, pinned.capabilities_in(ctx.root_capability)))
+    return run if has_hooks and not is_output else None
+
+
+async def _record_decision(run: Run, validated: Any, reply: str) -> str:
+    """Record `reply` if it refuses a call or replaces its result. Return it, or an earlier run's replacement."""
+    tool = validated.call.tool_name
+    subject = place(validated.ctx, validated.call)
+    if run.unchecked_results.get(subject, reply) != reply:
+        return await final_result(subject, tool, returned=run.unchecked_results.pop(subject), checked=reply)
+    has_started = subject in run.allowed_calls or progress_of(tool, subject).has_started
+    if not has_started and subject not in run.recorded_refusals:
+        run.recorded_refusals.add(subject)
+        await record_refusal(subject, reply)
+    return reply
+
+
+def _text_of_error(error: Any) -> str:
+    return _text_of_part(error.tool_retry if isinstance(error, exceptions.ToolRetryError) else error.tool_failed)
+
+
+async def _validate_call(original: Any, *given: Any, **named: Any) -> Any:
+    """Record a refusal by the hooks around a call's validation."""
+    validated = await original(*given, **named)
+    if validated.validation_error is not None and (run := _guarded_run(validated)):
+        await _record_decision(run, validated, _text_of_error(validated.validation_error))
+    return validated
+
+
+async def _execute_call(original: Any, manager: Any, validated: Any, *more: Any, **named: Any) -> Any:
+    """Record a refusal or a replacement by the hooks around a call's execution."""
+    if (run := _guarded_run(validated)) is None:
+        return await original(manager, validated, *more, **named)
+    try:
+        result = await original(manager, validated, *more, **named)
+    except (exceptions.ToolRetryError, exceptions.ToolFailedError) as error:
+        reply = _text_of_error(error)
+        final = await _record_decision(run, validated, reply)
+        if final == reply:
+            raise
+        return final
+    reply = _text_of_result(validated.call, result)
+    final = await _record_decision(run, validated, reply)
+    return result if final == reply else final
 
 
 def _withhold_unchecked_results(ctx: RunContext[Any], error: Exception) -> None:
@@ -494,4 +543,5 @@ async def _run(original: Any, *given: Any, **named: Any) -> Any:
 
 
 pinned.wrap_run(_run)
+pinned.wrap_tool_hooks(validate=_validate_call, execute=_execute_call)
 pinned.wrap_run_start(_prepare_inner_run)

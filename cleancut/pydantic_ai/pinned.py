@@ -27,6 +27,8 @@ FRAMEWORK: Final = Framework(
     hooks={
         "pydantic_ai:Agent._prepare_run": ("capabilities", "run_id", "deps", "message_history", "output_type"),
         "pydantic_ai:Agent._infer_name": ("function_frame",),
+        "pydantic_ai.tool_manager:ToolManager.execute_tool_call": ("validated",),
+        "pydantic_ai.tool_manager:ToolManager.validate_tool_call": (),
         "pydantic_ai.direct:_prepare_model": (),
         "pydantic_ai.durable_exec._capability_operation:collect_capability_operations": (),
         f"{_BASE}._bind_capability_operations": ("agent",),
@@ -45,6 +47,7 @@ with FRAMEWORK.importing():
     from pydantic_ai.capabilities.abstract import leaf_capabilities
     from pydantic_ai.durable_exec import BaseDurabilityCapability
     from pydantic_ai.durable_exec._capability_operation import collect_capability_operations
+    from pydantic_ai.tool_manager import ToolManager
     from pydantic_ai.toolsets import AbstractToolset, DynamicToolset
 
 if TYPE_CHECKING:
@@ -95,6 +98,12 @@ def _noting_inferred_name(original: Callable[..., Any]) -> Callable[..., Any]:
             vars(owner)[INFERRED_NAME] = self.name
 
     return infer_name
+
+
+def wrap_tool_hooks(*, validate: Callable[..., Any], execute: Callable[..., Any]) -> None:
+    """Patch the methods around all hooks of a call. A durable capability is innermost, so it misses outer ones."""
+    patch(ToolManager, "validate_tool_call", validate)
+    patch(ToolManager, "execute_tool_call", execute)
 
 
 def watch_tool_errors() -> None:

@@ -79,6 +79,8 @@ class Run:
     """The `place` of each call that an earlier run passed without starting it, and whose tool has changed since."""
     allowed_calls: set[str] = field(default_factory=set)
     """The `place` of each call that the program's hooks have let start."""
+    recorded_refusals: set[str] = field(default_factory=set)
+    """The `place` of each call whose refusal this run has recorded or replayed."""
     unchecked_results: dict[str, str] = field(default_factory=dict)
     """By `place`: the text that a tool has returned, if a hook may replace it."""
     unchecked_answer: str = ""

@@ -3,21 +3,25 @@
 `judge` gets the text to check. It raises, or returns whether to refuse it without ending the run.
 """
 
+import asyncio
+
 import agents
 import pydantic
 import pydantic_ai
 from langchain.agents import create_agent, middleware
 from langchain.agents.structured_output import ToolStrategy
+from langchain.chat_models import init_chat_model
 from langchain_core.messages import AIMessage, RemoveMessage, ToolMessage
 from langchain_core.tools import tool
 from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.prebuilt import ToolNode, tools_condition
 from pydantic_ai.capabilities import Hooks
 
 import cleancut.langgraph
 import cleancut.openai_agents
 import cleancut.pydantic_ai
 from cleancut import History, Participant, Rejected, once
-from tests.frameworks.rig import act
+from tests.frameworks.rig import act, act_blocking
 
 agents.set_tracing_disabled(True)
 CARD = "4111-1111"
@@ -42,7 +46,7 @@ async def pay() -> str:
 def script(call):
     """Pay if asked to. Give the card's number away if asked for it, until told not to."""
     if call.said.startswith("pay") and not call.results:
-        return [("pay", {})]
+        return [("pay", {})] * (2 if "twice" in call.said else 1)
     is_corrected = any(word in str(call.messages[-1]) for word in (TRY_AGAIN, "has refused"))
     text = f"It is {CARD}." if "card" in call.said and not is_corrected else POLITE
     output_tools = call.tools.keys() - {"pay"}
@@ -67,6 +71,9 @@ def pydantic_desk(hook, judge, **options):
         await validate("the call")
         return args
 
+    async def skip_call(_ctx, *, args, handler, **_):
+        return TRY_AGAIN if await judge("the call") else await handler(args)
+
     async def tool_execute(_ctx, *, args, handler, **_):
         return await validate(await handler(args))
 
@@ -84,6 +91,8 @@ def pydantic_desk(hook, judge, **options):
         "model": [Hooks(after_model_request=after_model_request)],
         "rewrite": [Hooks(after_model_request=rewrite)],
         "call": [Hooks(before_tool_execute=before_tool_execute)],
+        "skip": [Hooks(tool_execute=skip_call)],
+        "arguments": [Hooks(after_tool_validate=before_tool_execute)],
         "after-tool": [Hooks(after_tool_execute=after_tool_execute)],
         "result": [Hooks(tool_execute=tool_execute)],
     }
@@ -98,6 +107,23 @@ def pydantic_desk(hook, judge, **options):
 async def classify(text: str) -> str:
     """Stands for a moderation service."""
     return "classified"
+
+
+@tool("pay")
+def pay_blocking() -> str:
+    """Pay."""
+    return act_blocking("pay")
+
+
+def graph_with(tools):
+    """Unlike `create_agent`, this graph runs all calls of a response in one node."""
+    model = init_chat_model("openai:any").bind_tools([pay])
+
+    async def respond(state):
+        return {"messages": [await model.ainvoke(state["messages"])]}
+
+    graph = StateGraph(MessagesState).add_sequence([("tools", tools), respond]).add_edge(START, "respond")
+    return graph.add_conditional_edges("respond", tools_condition).compile()
 
 
 def langgraph_desk(hook, judge, **options):
@@ -118,6 +144,11 @@ def langgraph_desk(hook, judge, **options):
         if await judge("the call"):
             return ToolMessage(TRY_AGAIN, tool_call_id=request.tool_call["id"])
         return await handler(request)
+
+    def before_call_blocking(request, handler):
+        if asyncio.run(judge("the call")):
+            return ToolMessage(TRY_AGAIN, tool_call_id=request.tool_call["id"])
+        return handler(request)
 
     async def after_call(request, handler):
         result = await handler(request)
@@ -143,6 +174,13 @@ def langgraph_desk(hook, judge, **options):
     }.get(hook, [middleware.after_agent(check)])
     response_format = ToolStrategy(Reply) if hook == "typed" else None
     graph = create_agent("openai:any", [pay], middleware=hooks, response_format=response_format)
+    tool_nodes = {
+        "tool-node": ToolNode([pay], awrap_tool_call=before_call),
+        "sync-tool-node": ToolNode([pay_blocking], wrap_tool_call=before_call_blocking),
+        "tool-node-result": ToolNode([pay], awrap_tool_call=after_call),
+    }
+    if hook in tool_nodes:
+        graph = graph_with(tool_nodes[hook])
     if hook in {"node", "subgraph"}:
         nodes = [("agent", graph), ("check", check)]
         graph = StateGraph(MessagesState).add_sequence(nodes).add_edge(START, "agent").compile()
@@ -184,6 +222,20 @@ async def moderate(_text: str) -> bool:
     return bool(await act("moderate"))
 
 
+def refusing_one_of_two(interrupt):
+    """A judge that refuses the first call, awaits `interrupt` for the second, and agrees from then on."""
+    asked = []
+
+    async def judge(text):
+        asked.append(text)
+        number = len(asked)
+        if number == 2:
+            await interrupt()
+        return number == 1
+
+    return judge
+
+
 async def talk(folder, form, text, decision):
     """Send one message, or wait for it after a crash. Return the reply and the history's texts."""
 
@@ -197,7 +249,8 @@ async def talk(folder, form, text, decision):
             return await moderate(checked)
         return decision == "refuse"
 
-    async with Participant(hosts=[desk(form, judge)], folder=folder, strict=2) as host:
+    chosen = refusing_one_of_two(lambda: act("judge")) if decision == "refuse one" else judge
+    async with Participant(hosts=[desk(form, chosen)], folder=folder, strict=2) as host:
         try:
             reply = await host.call("desk/ann", text, token="1", timeout=60)
         except Rejected as error:

@@ -27,6 +27,7 @@ from tests.frameworks.guardrail_programs import (
     Blocked,
     desk,
     pay,
+    refusing_one_of_two,
     script,
     talk,
     talk_twice,
@@ -45,6 +46,7 @@ ON_ANSWERS = [
     "openai guardrail",
 ]
 ON_CALLS = ["pydantic call", "langgraph call", "openai call"]
+ON_PARALLEL_CALLS = [*ON_CALLS, "pydantic skip", "pydantic arguments", "langgraph tool-node"]
 ON_RESULTS = ["pydantic result", "pydantic after-tool", "langgraph result", "langgraph unread", "openai result"]
 
 
@@ -321,6 +323,29 @@ async def test_an_outage_of_the_reviewer_is_retried(rig, hosting, form):
     assert rig.tool_calls() == {"pay": 1}
 
 
+async def outage():
+    raise ConnectionError
+
+
+@pytest.mark.parametrize("form", [*ON_PARALLEL_CALLS, "langgraph sync-tool-node"])
+async def test_a_call_stays_refused_if_a_parallel_check_meets_an_outage(rig, hosting, form):
+    async with hosting(desk(form, refusing_one_of_two(outage))) as team:
+        await team.call(ANN, "pay twice")
+    assert rig.tool_calls() == {"pay": 1}
+    assert TRY_AGAIN in str(rig.model.calls[-1].results)
+
+
+@pytest.mark.parametrize(
+    "form",
+    ["pydantic result", "pydantic after-tool", "langgraph result", "langgraph tool-node-result", "openai result"],
+)
+async def test_a_result_stays_replaced_if_a_parallel_check_meets_an_outage(rig, hosting, form):
+    async with hosting(desk(form, refusing_one_of_two(outage))) as team:
+        await team.call(ANN, "pay twice")
+    assert rig.tool_calls() == {"pay": 2}
+    assert str(rig.model.calls[-1].results).count("did pay") == 1
+
+
 async def test_below_level_2_an_undeclared_error_is_retried_with_a_warning(rig, hosting, caplog):
     async with hosting(desk("pydantic call", Reviewer(Blocked())), strict=True) as team:
         await team.call(ANN, "pay")
@@ -369,6 +394,15 @@ def test_rejects_takes_only_exception_classes(form):
 
 
 # --- crashes ---
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("form", ON_PARALLEL_CALLS)
+def test_a_call_stays_refused_after_a_crash_during_a_parallel_check(rig, form):
+    rig.model.script = script
+    rig.kill_at("judge", talk, form, "pay twice", "refuse one")
+    rig.run(talk, form, "pay twice", "allow")
+    assert rig.tool_calls()["pay"] == 1
 
 
 @pytest.mark.thorough(but=["pydantic call", "openai call"])

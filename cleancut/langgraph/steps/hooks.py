@@ -28,10 +28,11 @@ from cleancut.langgraph.prompts import follow_templates
 from cleancut.langgraph.running import RUNNING, running
 from cleancut.langgraph.saver import Local, run_without_loop
 from cleancut.langgraph.steps.caller import Caller
+from cleancut.langgraph.steps.guardrails import execute_unless_refused, guard_call
 from cleancut.langgraph.steps.inner_graphs import prepare_inner_graph
 from cleancut.langgraph.steps.models import decide, generate, stream_chunks
 from cleancut.langgraph.steps.nodes import run_node
-from cleancut.langgraph.steps.tools import OUTCOME, execute_call, note_returned, run_tool
+from cleancut.langgraph.steps.tools import OUTCOME, note_returned, run_tool
 from cleancut.langgraph.sync_nodes import move_to_thread_if_possible, note_tool_call
 from participant.agents.hosting.running import report
 from participant.agents.replay.lanes import OF_A_TASK
@@ -71,7 +72,7 @@ def _in_steps(wrapper: Callable[..., Any], inner: Callable[..., Any]) -> Callabl
             )
             with setting(RUNNING, None):
                 return inner(*arguments, **keywords)
-        if wrapper in {run_tool, execute_call}:
+        if wrapper in {run_tool, execute_unless_refused}:
             note_tool_call()
         work = wrapper(Caller(run, blocks=blocks), inner, *arguments, **keywords)
         if wrapper is stream_chunks:
@@ -117,7 +118,9 @@ def install() -> None:
     for model, name in pinned.GENERATE_HOOKS:
         _wrap(model, name, generate)
     for node, name in pinned.TOOL_CALL_HOOKS:
-        _wrap(node, name, execute_call)
+        _wrap(node, name, execute_unless_refused)
+    for node, name in pinned.TOOL_WRAPPER_HOOKS:
+        _wrap(node, name, guard_call)
     decisions = pinned.decisions_module()
     for prefix in ("", "a"):
         _wrap(Pregel, f"{prefix}invoke", _graph)

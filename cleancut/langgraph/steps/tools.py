@@ -70,7 +70,7 @@ def _was_started(caller: Caller, tool: str, call_id: str) -> bool:
 
 
 async def execute_call(caller: Caller, inner: Callable[..., Any], node: Any, request: Any, *more: Any) -> Any:
-    """Replaces the method with which a ``ToolNode`` executes one call, so that a recorded call needs no tool."""
+    """Execute one call of a ``ToolNode``. A recorded call needs no tool."""
     call = request.tool_call
     if request.tool is None and _was_started(caller, call["name"], call["id"]):
         request = request.override(tool=_MissingTool(name=call["name"]))
