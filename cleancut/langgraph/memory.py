@@ -103,6 +103,8 @@ class Part:
     """The messages, timers and outputs that it has buffered."""
     settled: list[Any] = dataclasses.field(default_factory=list)
     """The buffered items that came from finished children."""
+    responses: list[str] = dataclasses.field(default_factory=list)
+    """The texts that its own model requests have returned."""
     answers: int = 0
     """How often it has started again after an ``interrupt()``."""
     just_answered: bool = False
@@ -237,6 +239,14 @@ def _notes_of_output(notes: Notes, *, is_valid: bool) -> Notes:
     return outputs + [["withdrawn", note[1], ""] for note in notes if note[0] == "answer"]
 
 
+def notes_of_replaced_response(responses: list[str], writes: Writes) -> Notes:
+    """Note that ``wrap_model_call`` has kept no response's text. It may drop some, such as a classifier's."""
+    updates = [value for name, value in writes if name in MESSAGES and isinstance(value, list)]
+    written = "".join(message.text for update in updates for message in messages_in(update))
+    is_kept = any(text in written for text in responses)
+    return [["blocked", "", ""]] if responses and not is_kept else []
+
+
 def notes_of_edits(edits: list[Edit], lists: Mapping[str, list[Any]], state: str, speaker: str) -> Notes:
     """Return notes for messages that were changed or added in place. `lists` has the channels' earlier items."""
     notes: Notes = []
@@ -314,6 +324,8 @@ def add_notes(notes: Notes) -> Notes:
         elif note_type == "withdrawn" and key in answers:
             transcript.mark_blocked(answers[key])
             transcript.withdraw(answers[key])
+        elif note_type == "blocked":
+            note_blocked()
         elif note_type == "replaced":
             transcript.withhold_result(key, text)
         elif note_type == "output" and (call := transcript.find(key)) is not None and not call.acted:

@@ -194,6 +194,8 @@ class Cleancut(pinned.InProcessDurability):
             run.shown = None
             if message.kind == "request":
                 await _keep_replacements(ctx, run, message)
+            else:
+                await _keep_rewritten_text(ctx, run, message)
             self._note(message)
             if message.kind == "response":
                 _mark_outputs(ctx, message)
@@ -374,6 +376,24 @@ async def _keep_replacements(ctx: RunContext[Any], run: Run, request: messages.M
         if final != checked:
             replacement = ToolReturnPart(part.tool_name, final, part.tool_call_id)
             request.parts = [*request.parts[:index], replacement, *request.parts[index + 1 :]]
+
+
+async def _keep_rewritten_text(ctx: RunContext[Any], run: Run, response: messages.ModelResponse) -> None:
+    """Record the text that a hook has put in place of the model's, or restore an earlier run's."""
+    if not run.unchecked_answer:
+        return
+    subject = f"text of {_draft_of(ctx)}"
+    checked = response.text or ""
+    if run.unchecked_answer in checked and not was_refused(subject):
+        return
+    final = await record_refusal(subject, checked)
+    if final == checked:
+        return
+    # Providers need the reasoning first, and the calls last.
+    reasoning = [part for part in response.parts if isinstance(part, messages.ThinkingPart)]
+    others = [part for part in response.parts if not isinstance(part, messages.ThinkingPart | messages.TextPart)]
+    text = [messages.TextPart(final)] if final else []
+    response.parts = [*reasoning, *text, *others]
 
 
 def _mark_outputs(ctx: RunContext[Any], response: messages.ModelResponse) -> None:

@@ -90,6 +90,7 @@ def pydantic_desk(hook, judge, **options):
         "typed": [Hooks(after_run=after_run)],
         "model": [Hooks(after_model_request=after_model_request)],
         "rewrite": [Hooks(after_model_request=rewrite)],
+        "rewrite-and-end": [Hooks(after_model_request=rewrite, after_run=after_run)],
         "call": [Hooks(before_tool_execute=before_tool_execute)],
         "skip": [Hooks(tool_execute=skip_call)],
         "arguments": [Hooks(after_tool_validate=before_tool_execute)],
@@ -137,8 +138,7 @@ def langgraph_desk(hook, judge, **options):
 
     async def around_model(request, handler):
         response = await handler(request)
-        await judge(response.result[-1].text)
-        return response
+        return AIMessage(POLITE) if await judge(response.result[-1].text) else response
 
     async def before_call(request, handler):
         if await judge("the call"):
@@ -223,7 +223,7 @@ async def moderate(_text: str) -> bool:
 
 
 def refusing_one_of_two(interrupt):
-    """A judge that refuses the first call, awaits `interrupt` for the second, and agrees from then on."""
+    """A judge that refuses the first text, awaits `interrupt` for the second, and agrees from then on."""
     asked = []
 
     async def judge(text):

@@ -191,7 +191,7 @@ async def test_a_replaced_result_is_shown_nowhere(rig, hosting, form):
         assert "did pay" not in await step_records(rig)
 
 
-@pytest.mark.parametrize("form", ON_RESULTS)
+@pytest.mark.parametrize("form", [*ON_RESULTS, "langgraph wrapper", "langgraph tool-node-result"])
 async def test_a_guardrail_that_agrees_hides_nothing_and_trips_no_check(rig, hosting, caplog, form):
     async with hosting(desk(form, refuse_cards)) as team:
         assert await team.call(ANN, "pay") == POLITE
@@ -199,7 +199,7 @@ async def test_a_guardrail_that_agrees_hides_nothing_and_trips_no_check(rig, hos
     assert "[check:" not in caplog.text
 
 
-@pytest.mark.parametrize("form", ["pydantic rewrite", "langgraph rewrite"])
+@pytest.mark.parametrize("form", ["pydantic rewrite", "langgraph rewrite", "langgraph wrapper"])
 async def test_the_steps_lack_the_original_of_a_rewritten_answer(rig, hosting, form):
     async with hosting(desk(form, refuse_cards)) as team:
         assert await team.call(ANN, "tell the card") == POLITE
@@ -344,6 +344,14 @@ async def test_a_result_stays_replaced_if_a_parallel_check_meets_an_outage(rig, 
         await team.call(ANN, "pay twice")
     assert rig.tool_calls() == {"pay": 2}
     assert str(rig.model.calls[-1].results).count("did pay") == 1
+
+
+async def test_an_answer_stays_rewritten_if_a_later_check_meets_an_outage(rig, hosting):
+    async with hosting(desk("pydantic rewrite-and-end", refusing_one_of_two(outage))) as team:
+        assert await team.call(ANN, "tell the card") == POLITE
+        assert CARD not in await readable(team)
+        assert CARD not in await next_request(team, rig)
+        assert CARD not in await step_records(rig)
 
 
 async def test_below_level_2_an_undeclared_error_is_retried_with_a_warning(rig, hosting, caplog):

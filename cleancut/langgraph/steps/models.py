@@ -172,6 +172,7 @@ async def generate(
         chunk = ChatGenerationChunk(message=AIMessageChunk(**answers[0][0].model_dump(exclude={"type"})))
         await caller.wait(manager.on_llm_new_token(chunk.text, chunk=chunk))
     generations = [ChatGeneration(message=message, generation_info=info) for message, info in answers]
+    caller.run.part.responses += [generation.text for generation in generations]
     return await caller.ended(ChatResult(generations=generations, llm_output=output))
 
 

@@ -35,6 +35,7 @@ from cleancut.langgraph.memory import (
     calls_so_far,
     notes_of,
     notes_of_nested_runs,
+    notes_of_replaced_response,
     plain,
 )
 from cleancut.langgraph.message_ids import assign_ids
@@ -258,6 +259,8 @@ class _Node:
         if edits:
             notes.append([_EDITS, "", edits])
         notes += add_notes(edited_messages)
+        if self._task.name == "model" and sync_nodes.runs_hooks(self._task):
+            notes += add_notes(notes_of_replaced_response(part.responses, writes))
         # A subgraph writes the whole conversation. The result need not repeat what the state has.
         long = any(isinstance(value, list | dict) and len(value) > _FEW for _, value in writes)
         values = Values(run.serde, reach(run.refs.values(), run.blobs)[0] if long else {})
