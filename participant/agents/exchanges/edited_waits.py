@@ -350,6 +350,11 @@ class EditedWaits:
         else:
             self._write(wait, record)
 
+    def is_unneeded_answer(self, position: Position) -> bool:
+        """Whether an unmatched record is an answer without which this run has reached its open waits."""
+        is_answer = position[0] == Kind.QUESTION and self._is_answered(position)
+        return is_answer and self._has_come_to_last and not self.missing
+
     def _is_answered(self, wait: Position) -> bool:
         matcher = self._past.matcher
         return wait in matcher.earlier and matcher.has_ended(matcher.earlier[wait])

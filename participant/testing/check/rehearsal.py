@@ -311,7 +311,7 @@ class Rehearsal:
             has_begun = run.records.was_started(record.position) or record.position in run.history.errors
             if run.workflow is not None and kind == Kind.STEP and not has_begun:
                 continue  # a held run may have wanted it
-            if run.workflow is not None and run.workflow.guard.edits.is_removed_question(record.position):
+            if run.workflow is not None and run.workflow.guard.edits.is_unneeded_answer(record.position):
                 continue
             # A deploy may remove a harmless step. A framework's steps depend on each other, so there they count.
             is_optional = kind == Kind.STEP and run.records.is_harmless(record)

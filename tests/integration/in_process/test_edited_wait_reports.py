@@ -60,19 +60,32 @@ async def run_until_sleep(app, folder, strict):
         await until(lambda: app.reached)
 
 
-@pytest.mark.parametrize(("strict", "edit", "expected"), EDITS.values(), ids=EDITS)
-async def test_check_reports_each_edit_once(tmp_path, monkeypatch, strict, edit, expected):
-    await run_until_sleep(load(monkeypatch, PROGRAM), tmp_path / "data", strict)
-    app = load(monkeypatch, PROGRAM.replace(*edit))
+async def findings_for(app, tmp_path):
     copy = shutil.copytree(tmp_path / "data", tmp_path / "copy")
     warn_once.cache_clear()
 
     options = {"allow_unclaimed": False, "allow_cloudpickle": False, "seconds": 30, "run_nodes": False}
     check = Check([app.expense], effects=None, **options)
     report = await asyncio.to_thread(check.of_copy, copy, read_last_program(copy))
+    return report.findings
 
-    assert len(report.findings) == len(expected), report.findings
-    for finding, (level, words) in zip(report.findings, expected, strict=True):
+
+async def test_check_passes_the_removal_of_the_last_answered_question(tmp_path, monkeypatch):
+    # No later event makes the replay drop that answer.
+    await run_until_sleep(load(monkeypatch, PROGRAM), tmp_path / "data", strict=2)
+    app = load(monkeypatch, PROGRAM.replace('await ctx.ask("Finance?", intent=5)', "pass"))
+
+    assert await findings_for(app, tmp_path) == []
+
+
+@pytest.mark.parametrize(("strict", "edit", "expected"), EDITS.values(), ids=EDITS)
+async def test_check_reports_each_edit_once(tmp_path, monkeypatch, strict, edit, expected):
+    await run_until_sleep(load(monkeypatch, PROGRAM), tmp_path / "data", strict)
+
+    findings = await findings_for(load(monkeypatch, PROGRAM.replace(*edit)), tmp_path)
+
+    assert len(findings) == len(expected), findings
+    for finding, (level, words) in zip(findings, expected, strict=True):
         assert finding.level == level
         assert words in finding.text
 
