@@ -359,8 +359,9 @@ def _text_of_result(call: ToolCallPart, result: Any) -> str:
     return ToolReturnPart(call.tool_name, returned).model_response_str()
 
 
-def _text_of_part(part: messages.BaseToolReturnPart | messages.RetryPromptPart) -> str:
-    return part.model_response() if isinstance(part, messages.RetryPromptPart) else part.model_response_str()
+def _text_of_part(part: Any) -> str:
+    """The text of a tool's result, or of a request to retry, whose class depends on the framework's version."""
+    return str(part.model_response_str() if isinstance(part, messages.BaseToolReturnPart) else part.model_response())
 
 
 async def _keep_replacements(ctx: RunContext[Any], run: Run, request: messages.ModelRequest) -> None:
