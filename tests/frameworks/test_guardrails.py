@@ -125,7 +125,7 @@ async def listen(team, text, heard):
 # --- what is blocked ---
 
 
-@pytest.mark.parametrize("stream", [True, pytest.param(False, marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("stream", [True, False])
 @pytest.mark.parametrize("form", ON_ANSWERS)
 async def test_a_rejected_turn_keeps_its_calls_and_loses_its_answer(rig, hosting, form, stream):
     heard = []

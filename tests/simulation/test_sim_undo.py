@@ -12,12 +12,15 @@ pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 def test_each_undo_command_runs_with_both_durabilities():
     reached = Counter()
-    for seed in (2, 6, 8, 12, 14):
+    wanted = {"undo.undo", "undo.redo", "undo.move", "undo.copy", False, True}
+    for seed in range(0, 60, 2):
         what = generate_run(seed, workload="undo")
         outcome = run(what)
         assert outcome.ok, f"seed {seed}: {outcome.text}"
         reached.update([*outcome.probes, what.options.turns])
-    assert reached.keys() >= {"undo.undo", "undo.redo", "undo.move", "undo.copy", False, True}
+        if reached.keys() >= wanted:
+            break
+    assert reached.keys() >= wanted
 
 
 @pytest.mark.parametrize("seed", [21, 10096])

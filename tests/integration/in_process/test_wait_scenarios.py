@@ -138,11 +138,19 @@ async def state_of(cluster):
     return [] if outcome.state == RUNNING else ["ends"]
 
 
-@pytest.mark.parametrize(
-    "source", ["log", *(pytest.param(source, marks=pytest.mark.thorough) for source in ("epoch", "ledger"))]
-)
 @pytest.mark.parametrize("lines", list(read_scenarios()))
-async def test_each_edit_continues_or_is_held(tmp_path, monkeypatch, lines, source):
+async def test_each_edit_continues_or_is_held(tmp_path, monkeypatch, lines):
+    await play_scenario(tmp_path, monkeypatch, lines, "log")
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("source", ["epoch", "ledger"])
+@pytest.mark.parametrize("lines", list(read_scenarios()))
+async def test_each_edit_has_the_same_outcome_after_a_rollback(tmp_path, monkeypatch, lines, source):
+    await play_scenario(tmp_path, monkeypatch, lines, source)
+
+
+async def play_scenario(tmp_path, monkeypatch, lines, source):
     # A real deploy starts a new process, which computes its code version again.
     monkeypatch.setattr(records, "code_version", lambda *_: world.version)
     write_record = EditedWaits._write
