@@ -13,7 +13,6 @@ from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from protocol.checks import LEVEL_MAX
 from protocol.errors import ABOUT_PROGRAM, ConfigError
 from protocol.postgres_url import names_table
 from protocol.system.reading import read_small
@@ -93,6 +92,8 @@ def read_bool(name: str, value: object) -> bool:
 
 def read_strict(name: str, value: object) -> bool | int:
     """A level of ``strict``. Levels 0 and 1 are spelled and returned as booleans."""
+    from protocol.checks import LEVEL_MAX  # it loads msgspec, which the quick commands avoid
+
     word = bare(str(value)).lower()
     if word in _TRUE + _FALSE:
         return word in _TRUE
