@@ -32,7 +32,7 @@ import msgspec
 from participant.agents.restoration import RESTORED_TYPE
 from protocol.channels.items import KIND_MESSAGE, item_kind, message_payload
 from protocol.channels.resumption import lineage_of
-from protocol.envelope import Envelope
+from protocol.envelope import OUTSIDE, Envelope
 from protocol.epochs.digests import manifest_key
 from protocol.ids import Epoch
 from simulations.faults.operators.operator import REASON
@@ -107,13 +107,16 @@ class CapturedAgent(NamedTuple):
 
 
 def _ordering_key(message: Envelope) -> tuple[str, bytes]:
-    return message.source, message.id if message.source == message.target and message.attempts else b""
+    may_be_timer = message.source == message.target
+    is_external_call = message.source == OUTSIDE and message.is_call
+    is_unordered = message.attempts and (may_be_timer or is_external_call)
+    return message.source, message.id if is_unordered else b""
 
 
 def agent_now(host: AgentHost, state: bytes) -> CapturedAgent:
     """Capture an agent, omitting the restore notifications in its mailbox."""
     waiting = [message for message in host.unhandled() if message[0].type != RESTORED_TYPE]
-    # While a message awaits a retry, only per-sender order is guaranteed. A failed timer blocks no other timer.
+    # While a message awaits a retry, only per-sender order is guaranteed. A failed timer or outside call has none.
     mailbox = [data for _, data in sorted(waiting, key=lambda message: _ordering_key(message[0]))]
     return CapturedAgent(state, mailbox, timers_of(host), FailureState.of(host))
 
