@@ -11,6 +11,7 @@ from typing import Final
 
 from cleancut.adapters.blocked import note_blocked
 from cleancut.adapters.recorded_calls import has_record_in_step, records_ahead
+from cleancut.adapters.transcript import RESULT_WITHHELD
 from cleancut.adapters.turns import Work, awaited
 from participant import current
 from participant.effects.entries import Kind
@@ -73,4 +74,5 @@ async def final_result(subject: str, tool: str, *, returned: str, checked: str) 
     if checked == returned and not was_replaced(subject):
         return checked
     note_blocked(tool)
-    return await record_refusal(f"result of {subject}", checked)
+    # An interrupted record has no text, and must not get the one that was blocked.
+    return await record_refusal(f"result of {subject}", RESULT_WITHHELD if checked == returned else checked)

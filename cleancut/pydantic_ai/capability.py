@@ -58,7 +58,7 @@ from cleancut.adapters.refusals import REFUSED, final_result, record_refusal, wa
 from cleancut.adapters.results import ToolResult, finish_of, unchecked
 from cleancut.adapters.resumable_tools import run_has_ended
 from cleancut.adapters.tools import ask_about
-from cleancut.adapters.transcript import RESULT_WITHHELD
+from cleancut.adapters.transcript import RESULT_WITHHELD, WITHHELD
 from cleancut.adapters.turns import setting
 from cleancut.adapters.unrecorded import check_plain_call
 from cleancut.adapters.values import stay_awake
@@ -385,9 +385,10 @@ async def _keep_rewritten_text(ctx: RunContext[Any], run: Run, response: message
         return
     subject = f"text of {_draft_of(ctx)}"
     checked = response.text or ""
-    if run.unchecked_answer in checked and not was_refused(subject):
+    is_allowed_now = run.unchecked_answer in checked
+    if is_allowed_now and not was_refused(subject):
         return
-    final = await record_refusal(subject, checked)
+    final = await record_refusal(subject, WITHHELD if is_allowed_now else checked)
     if final == checked:
         return
     # Providers need the reasoning first, and the calls last.

@@ -332,7 +332,8 @@ async def test_a_call_stays_refused_if_a_parallel_check_meets_an_outage(rig, hos
     async with hosting(desk(form, refusing_one_of_two(outage))) as team:
         await team.call(ANN, "pay twice")
     assert rig.tool_calls() == {"pay": 1}
-    assert TRY_AGAIN in str(rig.model.calls[-1].results)
+    # The outage may cancel the record before it has the guardrail's own words.
+    assert any(reason in str(rig.model.calls[-1].results) for reason in (TRY_AGAIN, "has refused"))
 
 
 @pytest.mark.parametrize(

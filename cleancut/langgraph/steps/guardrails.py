@@ -15,6 +15,7 @@ from typing import Any, Final
 from langchain_core.messages import ToolMessage
 
 from cleancut.adapters.refusals import REFUSED, record_refusal, record_refusal_blocking, was_refused_in_step
+from cleancut.adapters.transcript import RESULT_WITHHELD
 from cleancut.adapters.turns import setting
 from cleancut.langgraph import pinned
 from cleancut.langgraph.memory import as_json, plain
@@ -48,12 +49,12 @@ async def guard_call(caller: Caller, inner: Callable[..., Any], node: Any, call:
     with setting(_CALL, guarded):
         message = await caller.wait(inner(node, call, *more, **named))
     if guarded.was_refused or not guarded.is_allowed:
-        return await _final(caller, subject, message, is_overruled=guarded.is_allowed)
+        return await _final(caller, subject, message, REFUSED, is_overruled=guarded.is_allowed)
     if guarded.returned is None or not isinstance(message, ToolMessage):
         return message
     is_replaced = message.text != guarded.returned
     if is_replaced or was_refused_in_step(f"result of {subject}"):
-        return await _final(caller, f"result of {subject}", message, is_overruled=not is_replaced)
+        return await _final(caller, f"result of {subject}", message, RESULT_WITHHELD, is_overruled=not is_replaced)
     return message
 
 
@@ -70,13 +71,13 @@ async def execute_unless_refused(caller: Caller, inner: Callable[..., Any], node
     return message
 
 
-async def _final(caller: Caller, subject: str, message: Any, *, is_overruled: bool) -> Any:
+async def _final(caller: Caller, subject: str, message: Any, fallback: str, *, is_overruled: bool) -> Any:
     """Record or replay a "no". If it overrules this run's "yes", the message gets the recorded text."""
     is_message = isinstance(message, ToolMessage)
     # The record does not pass through the graph's serializer, so it would not be encrypted.
     keeps_text = is_message and not is_overruled and not caller.run.may_encrypt
     record = record_refusal_blocking if caller.blocks else record_refusal
-    reply = await caller.wait(record(subject, str(message.text) if keeps_text else REFUSED))
+    reply = await caller.wait(record(subject, str(message.text) if keeps_text else fallback))
     if is_message and is_overruled:
         return message.model_copy(update={"content": reply, "artifact": None})
     return message
