@@ -19,6 +19,7 @@ from protocol.errors import SnapshotError
 from protocol.shards import NO_SHARDS
 
 if TYPE_CHECKING:
+    import asyncio
     import contextvars
     from collections.abc import Sequence
 
@@ -49,6 +50,8 @@ class Blocker:
         self._steps = steps
         self._tasks = tasks
         self._context = context
+        self.loads: set[asyncio.Task[None]] = set()
+        """The waits of `block_until_loaded`. A turn follows each, so the participant is not idle."""
         self.running = False
         """See `TurnScheduler.running`."""
         self.held = NO_SHARDS
@@ -85,8 +88,13 @@ class Blocker:
                 # A rollback or a handover may have begun during the wait.
                 if self._queue.agents.get(host.id) is scheduled and host.id not in self.held:
                     self.unblock(scheduled)
+                else:
+                    self._listener.wake()
+            self.loads.discard(load)  # before the driver's next check, which may precede the callback below
 
-        self._tasks.spawn(resume(), name=f"postponed turn of {host.id}", context=self._context.copy())
+        load = self._tasks.spawn(resume(), name=f"postponed turn of {host.id}", context=self._context.copy())
+        self.loads.add(load)
+        load.add_done_callback(self.loads.discard)
 
     def thread_ended(self, host: AgentHost) -> None:
         """Unblock an agent because the thread of its abandoned turn has ended."""

@@ -588,14 +588,15 @@ class TurnScheduler(Part):
     def busy(self) -> bool:
         """Whether a turn is running or can begin."""
         queued = self.admission.queue.flows or self.admission.breaker.withheld or self._flows.throttle.shortened
-        return bool(self.queue.ready or queued or self._handlers.running or self._threads.abandoned)
+        can_start = self.queue.ready or self.blocker.loads
+        return bool(can_start or queued or self._handlers.running or self._threads.abandoned)
 
     @property
     def active(self) -> bool:
         """Like `busy`, but ignoring turns that only wait for a reply, an answer or a timer."""
         waiting = self.calls.turns_waiting + (0 if self._steps is None else self._steps.turns_waiting)
         waiting += len({*self._commits.blocked.values()})
-        can_start = self.queue.ready or self.admission.is_ready
+        can_start = self.queue.ready or self.admission.is_ready or self.blocker.loads
         return bool((can_start and not self.paused) or self._threads.abandoned) or len(self._handlers.running) > waiting
 
     @property
