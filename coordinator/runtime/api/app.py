@@ -14,14 +14,12 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import shutil
 import time
 from importlib import resources
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 
 from aiohttp import web
 
-from coordinator.certificate_expiry import RENEW, Validity, of_coordinator, summarize
 from coordinator.leader.blame import why
 from coordinator.runtime.api import views
 from coordinator.runtime.api.agent_messages import add_ingest_routes
@@ -33,11 +31,9 @@ from coordinator.runtime.api.gaps import GapRequests
 from coordinator.runtime.api.group import add_group_routes
 from coordinator.runtime.api.health import (
     add_health_metrics,
-    check,
     cluster_checks,
     elections,
     failed_checks,
-    group_checks,
     has_quorum,
 )
 from coordinator.runtime.api.history import add_history_routes
@@ -47,6 +43,7 @@ from coordinator.runtime.api.limits import add_limit_metrics, add_limit_routes
 from coordinator.runtime.api.metrics import RAFT_HELP, Exposition
 from coordinator.runtime.api.operations import add_write_routes
 from coordinator.runtime.api.operator_requests import add_consult_routes
+from coordinator.runtime.api.own_checks import OwnChecks
 from coordinator.runtime.api.page import add_page
 from coordinator.runtime.api.participant_metrics import participant_metrics
 from coordinator.runtime.api.restore_check import add_check_routes
@@ -75,26 +72,21 @@ from protocol.version import __version__
 
 if TYPE_CHECKING:
     from coordinator.runtime.api.running import RunningCoordinator
-    from coordinator.runtime.raft import RaftGroup
 
 log = logging.getLogger("cleancut.api")
 
 _OPENAPI: Final = resources.files("coordinator.runtime.api") / "openapi.json"
 """``make docs`` writes it from the routes."""
 EPOCHS_LISTED_MAX: Final = 1_000
-FREE_BYTES_MIN: Final = 100 << 20
-"""Less free space than this on the disk of the journal or the store is worth a warning."""
 
 
 class Api:
     """Read-only handlers."""
 
-    def __init__(self, service: RunningCoordinator, reader: LedgerReader, keys: KeyRequests) -> None:
+    def __init__(self, service: RunningCoordinator, reader: LedgerReader, own: OwnChecks) -> None:
         self._service = service
-        self._keys = keys
+        self._own = own
         self._reader = reader
-        self._certificates = of_coordinator(service.config)
-        """The certificates loaded at startup. Renewed files take effect only after a restart."""
         self._alerts = ClusterAlerts(service)
 
     async def status(self, request: web.Request) -> web.Response:
@@ -110,7 +102,11 @@ class Api:
             `coordinator.runtime.api.health.elections`, null with one coordinator. ``quorum``: whether most coordinators
             are reached, and one leads. ``problems``: a list of `coordinator.runtime.api.health.check`, empty if all is
             well. ``sources``: `coordinator.runtime.api.sources.SourceList`, null if no leader answers.
+            ``expiries``: a list of `coordinator.runtime.api.expiry.expiry`, the 100 most urgent of each kind.
+            ``coordinator_checks``: a list of `coordinator.runtime.api.health.check`, of the store, the journal's disk
+            and the audit log. ``caught_up``: whether this coordinator has caught up since its start.
         """
+        await self._own.probe_store_if_due()
         answer = await self._reader.of_leader(request)
         if answer is None:
             await self._reader.fresh(request)
@@ -131,6 +127,11 @@ class Api:
             "ending": service.driver.hub.ending,
             "retention": retention_status(service),
             "elections": self._elections(),
+        }
+        document |= {
+            "caught_up": service.caught_up,
+            "coordinator_checks": self._own.checks(of_leader.get("coordinator_checks", [])),
+            "expiries": self._own.expiries(of_leader.get("expiries", [])),
         }
         quorum = has_quorum(document) and document["leader"] is not None
         return {**document, "quorum": quorum, "problems": failed_checks(document)}
@@ -282,8 +283,8 @@ class Api:
         Returns:
             ``ok``, and ``checks``: a list of ``name``, ``ok``, ``detail`` and ``hint``.
         """
-        checks = [*await self._cluster_checks(request), *await self._disk_checks(), *self._certificate_checks()]
-        checks += self._keys.checks()
+        await self._own.probe_store()
+        checks = cluster_checks(self._status(await self._alerts.status_of_leader(request)))
         return json_answer({"checks": checks, "ok": all(result["ok"] for result in checks)})
 
     async def metrics(self, request: web.Request) -> web.Response:
@@ -292,6 +293,7 @@ class Api:
         Returns:
             Text. Each metric has a line that explains it.
         """
+        await self._own.probe_store_if_due()
         out = self._exposition(self._status(await self._alerts.status_of_leader(request)))
         add_limit_metrics(out, self._service)
         add_source_metrics(out, self._service)
@@ -306,48 +308,6 @@ class Api:
             The document.
         """
         return web.Response(body=await asyncio.to_thread(_OPENAPI.read_bytes), content_type="application/json")
-
-    # --- checks ---
-
-    async def _cluster_checks(self, request: web.Request) -> list[dict[str, Any]]:
-        status = self._status(await self._alerts.status_of_leader(request))
-        if self._service.caught_up:
-            return cluster_checks(status)
-        detail = "has not caught up since this coordinator's start"
-        hint = "check that a quorum of coordinators is running"
-        return [*group_checks(status), check("replica", ok=False, detail=detail, hint=hint)]
-
-    def _certificate_checks(self) -> list[dict[str, Any]]:
-        if not self._certificates:
-            return []
-        # Only coordinators with a Raft group have certificates.
-        peers = cast("RaftGroup", self._service.group).status().get("certificates", {})
-        shown = (Validity(f"the certificate of {peer}", *times) for peer, times in peers.items())
-        return [check("certificates", *summarize((*self._certificates, *shown), time.time()), RENEW)]
-
-    async def _disk_checks(self) -> list[dict[str, Any]]:
-        service = self._service
-        checks = []
-        try:
-            await service.driver.in_thread(service.probe_store, 10.0)
-            checks.append(check("store", ok=True, detail=f"{service.store.url} can be written", hint=""))
-            if (check_size := getattr(service.store, "check_size", None)) is not None:
-                checks.append(check("store size", *await service.driver.in_thread(check_size, 10.0)))
-        except Exception as error:  # noqa: BLE001 - any store error is reported as a failed check
-            hint = "epochs abort until it can be written again; nothing needs a restart"
-            checks.append(check("store", ok=False, detail=str(error) or type(error).__name__, hint=hint))
-        if hasattr(service, "secret"):
-            return checks  # its secret and its ledger are in a database
-        usage = shutil.disk_usage(service.config.data_dir)
-        checks.append(
-            check(
-                "journal disk",
-                usage.free >= FREE_BYTES_MIN,
-                f"{usage.free >> 20} MiB free at {service.config.data_dir}",
-                "free disk space; a coordinator blocks while its journal cannot grow",
-            )
-        )
-        return checks
 
     def _exposition(self, status: dict[str, Any]) -> Exposition:
         service = self._service
@@ -442,7 +402,9 @@ def build_app(service: RunningCoordinator) -> web.Application:
     )
     app.on_response_prepare.append(add_cluster_headers)
     app.on_cleanup.append(lambda _: keys.close())
-    api = Api(service, reader, keys)
+    own = OwnChecks(service, keys)
+    app.on_cleanup.append(lambda _: own.close())
+    api = Api(service, reader, own)
     app.router.add_get("/healthz", api.health)
     app.router.add_get("/metrics", api.metrics)
     app.router.add_get("/v1/openapi.json", api.openapi)

@@ -9,6 +9,7 @@ import time
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
+from coordinator.certificate_expiry import RENEW
 from coordinator.restart_estimate import describe_restart
 from coordinator.runtime.api.alerts import alert_checks
 from protocol.control.alerts import NOT_JOINED
@@ -32,6 +33,14 @@ TOO_MANY_IN_A_MINUTE: Final = 5
 TOO_MANY_IN_TEN_MINUTES: Final = 10
 _MINUTE_MS: Final = 60_000
 
+_RENEWAL_HINTS: Final = {
+    "key": "run `cleancut keys participant NAME --into DIR`, and restart its workers one at a time with the new key; "
+    "if it is not needed: `cleancut keys revoke NAME`",
+    "token": "run `cleancut keys renew NAME`, and deploy the new token; "
+    "if it is not needed: `cleancut keys revoke NAME`",
+    "certificate": RENEW,
+}
+
 
 def check(name: str, ok: bool, detail: str, hint: str) -> dict[str, Any]:  # noqa: FBT001 (four plain facts)
     """The result of one health check."""
@@ -44,7 +53,20 @@ def check(name: str, ok: bool, detail: str, hint: str) -> dict[str, Any]:  # noq
 
 
 def cluster_checks(status: dict[str, Any]) -> list[dict[str, Any]]:
-    """All checks of the cluster as a whole, causes before their effects."""
+    """All checks. Every view takes its problems from this list, so add a new check here and nowhere else."""
+    return [
+        *group_checks(status),
+        *_ledger_checks(status),
+        *status.get("coordinator_checks", ()),
+        *_expiry_checks(status.get("expiries", [])),
+    ]
+
+
+def _ledger_checks(status: dict[str, Any]) -> list[dict[str, Any]]:
+    """The checks that need a current ledger, causes before their effects."""
+    if not status.get("caught_up", True):
+        detail = "has not caught up since this coordinator's start"
+        return [check("replica", ok=False, detail=detail, hint="check that a quorum of coordinators is running")]
     alone = _is_folder_mode(status)
     recovery = _recovery(status["recovery"], alone=alone)
     epochs = _epochs(status["epochs"])
@@ -54,7 +76,6 @@ def cluster_checks(status: dict[str, Any]) -> list[dict[str, Any]]:
     if status["participants"]["up"] is None:  # without a leader, passing checks may be stale
         checks = [result for result in checks if not result["ok"]]
     return [
-        *group_checks(status),
         *_elections(status.get("elections")),
         *checks,
         *_retention(status.get("retention")),
@@ -252,12 +273,30 @@ def _waiting(status: dict[str, Any]) -> list[dict[str, Any]]:
     return checks
 
 
+def _expiry_checks(expiries: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """One check per kind. It names those that need renewal, or else the next to expire."""
+    checks = []
+    for kind, hint in _RENEWAL_HINTS.items():
+        rows = [row for row in expiries if row["kind"] == kind]
+        due = [row["detail"] for row in rows if row["due"]]
+        if due:
+            checks.append(check(f"{kind}s", ok=False, detail=_names(due, separator="; "), hint=hint))
+        elif rows:
+            checks.append(check(f"{kind}s", ok=True, detail=rows[0]["detail"], hint=""))
+    return checks
+
+
 def add_health_metrics(out: Exposition, status: dict[str, Any]) -> None:
     """Add the health metrics. Unknown values are omitted rather than reported as 0."""
     counts = status["participants"]
     recovery = status["recovery"]
     waiting = status.get("waiting")
-    out.gauge("problems", "Problems that `cleancut status` names.", len(failed_checks(status)))
+    out.gauge("problems", "Problems that `cleancut status` names.", len(status["problems"]))
+    failing = {problem["name"]: 1 for problem in status["problems"]}
+    out.gauges("problem", "1 for each problem that `cleancut status` names.", "name", failing)
+    for kind in _RENEWAL_HINTS:
+        ends = {row["name"]: row["ends_at_ms"] / 1000 for row in status["expiries"] if row["kind"] == kind}
+        out.gauges(f"{kind}_expiry_timestamp_seconds", f"When each {kind} expires.", "name", ends)
     out.gauge("quorum", "1 if more than half of the coordinators are reached, and one leads.", int(status["quorum"]))
     out.gauge(
         "coordinators_up",
@@ -286,10 +325,10 @@ def add_health_metrics(out: Exposition, status: dict[str, Any]) -> None:
         out.gauge("questions_open", "Questions that nobody has answered.", waiting["questions"])
 
 
-def _names(names: list[str], count: int = 0) -> str:
+def _names(names: list[str], count: int = 0, *, separator: str = ", ") -> str:
     shown = names[:NAMED_MAX]
     more = max(count, len(names)) - len(shown)
-    return ", ".join(shown) + (f" and {more} more" if more else "")
+    return separator.join(shown) + (f" and {more} more" if more else "")
 
 
 def _format_time(ms: int) -> str:

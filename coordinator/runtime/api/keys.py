@@ -24,7 +24,7 @@ from coordinator.runtime.http.leader_client import was_forwarded
 from coordinator.runtime.http.named_tokens import NamedTokens
 from protocol.audit import KINDS
 from protocol.control.messages import AskRevoked, Revoked
-from protocol.tokens import DAY_MS, KEYS_MAX, LIFETIME_MS, Grant, KeyName, new_grant, token_of
+from protocol.tokens import KEYS_MAX, LIFETIME_MS, Grant, KeyName, new_grant, token_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -36,7 +36,6 @@ if TYPE_CHECKING:
     from coordinator.runtime.api.running import RunningCoordinator
     from coordinator.runtime.http.audit import Audit
 
-WARN_MS: Final = 30 * DAY_MS
 AUDIT_ROWS_MAX: Final = 1_000
 _STATUS_OF: Final = {"no-key": 404, "busy": 429, "not-leader": 503, "stale-term": 503, "unknown-outcome": 503}
 _HINT_OF: Final = {
@@ -94,24 +93,9 @@ class KeyRequests:
                 return  # keep it in `_listing`, so that a grant that the ledger rejects is not retried on every use
         del self._listing[grant]
 
-    def checks(self) -> list[dict[str, Any]]:
-        """Return the doctor's checks for expiring participant keys and audit failures.
-
-        A participant stops when its key expires. Other tokens are often short-lived by design, so they are ignored.
-        """
-        now = now_ms()
-        ending = [
-            name
-            for name, record in sorted(self._service.ledger.state.keys.items())
-            if record.grant is not None and record.grant.role == "participant" and record.is_good(now)
-            if record.grant.ends - now < min(WARN_MS, (record.grant.ends - record.grant.issued) // 4)
-        ]
+    def audit_checks(self) -> list[dict[str, Any]]:
+        """Return a failed check for each problem of the audit log."""
         checks = []
-        if ending:
-            hint = "issue and deploy new keys, or revoke unused ones: `cleancut keys list`"
-            checks.append(
-                check("keys", ok=False, detail=f"participant keys expire soon: {', '.join(ending[:10])}", hint=hint)
-            )
         if self._audit.last_error:
             detail = f"entries wait in memory: {self._audit.last_error}"
             hint = "they are written when the store works again"

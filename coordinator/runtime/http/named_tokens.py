@@ -27,7 +27,7 @@ AUDITED_KEY: Final = web.RequestKey("audited", str)
 RECHECK_SECONDS: Final = 1.0
 """How often the tokens of open requests are re-checked."""
 _REMEMBERED_MAX: Final = 4_096
-"""Tokens whose signature need not be checked again."""
+"""Tokens whose signature need not be checked again, and tokens whose last use is known."""
 
 
 class NamedTokens:
@@ -53,6 +53,7 @@ class NamedTokens:
         self._used = used
         self._open: dict[asyncio.Timeout, Grant] = {}
         self._ended: dict[asyncio.Timeout, ApiError] = {}
+        self._last_used: dict[Grant, int] = {}
         self._watcher: asyncio.Task[None] | None = None
 
         @lru_cache(_REMEMBERED_MAX)
@@ -68,9 +69,22 @@ class NamedTokens:
 
     async def require_valid(self, grant: Grant) -> None:
         """Raise `ApiError` if the token has expired or is revoked."""
-        if why := grant.why_void(await self._revoked(), time.time_ns() // 1_000_000):
+        revoked = await self._revoked()
+        now = time.time_ns() // 1_000_000
+        self._note_use(grant, now)
+        if why := grant.why_void(revoked, now):
             raise _void(grant, why)
         self._used(grant)
+
+    def last_used(self) -> dict[Grant, int]:
+        """Return when each token was last presented, even if it was refused. An open request presents it now."""
+        return self._last_used | dict.fromkeys(self._open.values(), time.time_ns() // 1_000_000)
+
+    def _note_use(self, grant: Grant, now_ms: int) -> None:
+        self._last_used.pop(grant, None)  # reinsert at the end, to keep LRU order
+        self._last_used[grant] = now_ms
+        if len(self._last_used) > _REMEMBERED_MAX:
+            del self._last_used[next(iter(self._last_used))]
 
     async def watched(
         self, request: web.Request, grant: Grant, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]

@@ -62,7 +62,7 @@ _USERS_OF: Final = {
         "aiohttp.web_protocol",
         "coordinator.runtime.http.plain_posts",
     ),
-    "shutil": ("coordinator.runtime.api.app",),
+    "shutil": ("coordinator.runtime.api.own_checks",),
     "is_loopback": ("protocol.control.hosts",),
     "TCPConnector": ("aiohttp",),
     "NetworkConnector": ("participant.runtime.api.calling.connectors",),

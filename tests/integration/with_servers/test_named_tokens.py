@@ -180,7 +180,9 @@ async def test_each_role_has_its_routes_and_tokens_are_valid_only_in_their_clust
             checks = (await made.get("/v1/doctor"))["checks"]
             return [check["detail"] for check in checks if check["name"] == "keys" and not check["ok"]]
 
-        assert await until(doctor_warns) == ["participant keys expire soon: worker-*"]
+        (warning,) = await until(doctor_warns)
+        assert warning.startswith("the key of worker-* expires on ")
+        assert "fresh" not in warning
 
         first = await issue(made, "web", "client", kinds=["talker"], life_ms=DAY_MS)
         assert (await world.refused("POST", "/v1/keys", {"name": "web", "role": "operator"}))[:2] == (409, "key-taken")
