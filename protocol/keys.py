@@ -10,7 +10,7 @@ Rules:
     * Roles are separate, not hierarchical: the API says which role may do what. A participant's token opens only the
       control connection.
 
-Secrets are not rotated. With a new one all participants and coordinators have to start again.
+With a new secret all processes have to start again. `protocol.epochs.genuine` says which stored data stays valid.
 
 That secret is shared by all processes, unless the cluster has separate keys (`protocol.separate_keys`).
 

@@ -181,12 +181,15 @@ class Service:
         """Compare with coordinators that start later, and with the secret that has signed the newest epoch."""
         from protocol.epochs.digests import manifest_key
         from protocol.epochs.documents import decode_manifest, verify_signature
+        from protocol.epochs.endorsements import Endorsements
         from protocol.limits import MANIFEST_BYTES_MAX
 
         def is_signed(record: EpochRecord) -> bool:
             key = manifest_key(record.epoch)
             data = self.store.get(key, size_max=MANIFEST_BYTES_MAX)
-            return verify_signature(data, decode_manifest(data, expected=record.manifest, name=key), self.keys)
+            if verify_signature(data, decode_manifest(data, expected=record.manifest, name=key), self.keys):
+                return True
+            return record.manifest in Endorsements(self.store, self.keys).digests
 
         try:
             await self._secrets.until_confirmed()

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from protocol.epochs.digests import LEDGER_KEY
+from protocol.epochs.endorsements import Endorsements
 from protocol.errors import ObjectCorrupt, ObjectMissing, UnsupportedVersion
 from protocol.limits import RAFT_SNAPSHOT_BYTES_MAX
 
@@ -59,7 +60,7 @@ def read_copy(store: ObjectStore, keys: ClusterKeys | None) -> LedgerCopy | None
         copy = msgspec.json.decode(store.get(LEDGER_KEY, size_max=RAFT_SNAPSHOT_BYTES_MAX), type=LedgerCopy)
     except (ObjectMissing, ObjectCorrupt, msgspec.MsgspecError, ValueError, RecursionError):
         return None
-    if keys is not None and not keys.verify_manifest(signed_bytes(copy), copy.signature):
+    if keys is not None and not Endorsements(store, keys).accepts(signed_bytes(copy), copy.signature):
         return None
     if copy.format != COPY_FORMAT:
         raise UnsupportedVersion(f"{LEDGER_KEY} has format {copy.format}; this build reads {COPY_FORMAT}")
@@ -70,7 +71,12 @@ class _Key(msgspec.Struct):
     void_through: int = 0
 
 
+class _Epoch(msgspec.Struct):
+    manifest: str = ""
+
+
 class _State(msgspec.Struct):
+    epochs: dict[int, _Epoch] = {}
     keys: dict[str, _Key] = {}
 
 
@@ -87,6 +93,14 @@ def read_revoked(store: ObjectStore, keys: ClusterKeys) -> dict[str, int]:
         raise ObjectMissing("get", LEDGER_KEY, "the store has no intact copy of the ledger, which lists revoked tokens")
     listed = msgspec.json.decode(copy.ledger, type=_Dump).state.keys
     return {name: key.void_through for name, key in listed.items() if key.void_through}
+
+
+def read_committed(store: ObjectStore, keys: ClusterKeys) -> set[str]:
+    """Return the digests of the manifests in the copy, which lists only committed epochs. Raises like `read_copy`."""
+    copy = read_copy(store, keys)
+    if copy is None:
+        return set()
+    return {epoch.manifest for epoch in msgspec.json.decode(copy.ledger, type=_Dump).state.epochs.values()}
 
 
 def signed_bytes(copy: LedgerCopy) -> bytes:

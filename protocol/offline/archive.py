@@ -14,9 +14,10 @@ import msgspec
 
 from protocol.data_format import DATA_FORMAT, UNIFIED_FORMAT_MIN, too_new
 from protocol.epochs.digests import FORMAT_KEY, epoch_of_key, manifest_key
-from protocol.epochs.documents import canonical_json, verify_signature
+from protocol.epochs.documents import canonical_json
+from protocol.epochs.genuine import GenuineManifests
 from protocol.epochs.packs import repack
-from protocol.epochs.signatures import countersigned, is_genuine, split_signature
+from protocol.epochs.signatures import countersigned, is_countersigned, is_genuine, split_signature
 from protocol.epochs.stored import read_outline
 from protocol.epochs.walk import walk_epoch
 from protocol.errors import ObjectCorrupt, ObjectMissing, StoreError, printable
@@ -47,7 +48,7 @@ def write_archive(
     Args:
         store: Where it is.
         epoch: The epoch number.
-        keys: Sign a manifest that has only its MAC or is from before the move to separate keys, if it is genuine.
+        keys: Sign a manifest that has only its MAC or is of a former secret, if it is genuine.
         file: Takes the archive.
         more: Extra objects to include. `Archive.verify` rejects an archive that has them.
 
@@ -56,14 +57,18 @@ def write_archive(
     """
     more = dict(more or {})
     data = store.get(manifest_key(epoch), size_max=MANIFEST_BYTES_MAX)
-    if keys is not None and (
-        keys.vouches_for(data)
-        or (not split_signature(data)[1] and verify_signature(data, read_outline(store, epoch), keys))
-    ):
+    if keys is not None and _needs_signature(store, epoch, data, keys):
         more[SIGNATURE_KEY] = countersigned(data, keys).encode()
     for key, data in _contents(store, epoch, more):
         file.writelines((_header(key, len(data)), data, bytes(-len(data) % _BLOCK)))
     file.write(_END)
+
+
+def _needs_signature(store: ObjectStore, epoch: int, data: bytes, keys: ClusterKeys) -> bool:
+    """Whether the manifest is genuine, but the current public key cannot prove that."""
+    if is_countersigned(*split_signature(data), keys):
+        return False
+    return GenuineManifests(store, keys).accepts(data, read_outline(store, epoch))
 
 
 def _format_of(store: ObjectStore) -> int:

@@ -64,16 +64,26 @@ class Copier:
         keys: To check signatures; None: they are not checked.
         repair: Also read the epochs that the target has already, and rewrite what is damaged or missing.
         mirror: Delete the segments of the history that the source has merged, purged or expired since the last copy.
+        source_keys: Check the source in place of `keys`, if it is from before a change of the secret.
     """
 
     def __init__(
-        self, source: ObjectStore, target: ObjectStore, keys: ClusterKeys | None, *, repair: bool, mirror: bool = False
+        self,
+        source: ObjectStore,
+        target: ObjectStore,
+        keys: ClusterKeys | None,
+        *,
+        repair: bool,
+        mirror: bool = False,
+        source_keys: ClusterKeys | None = None,
     ) -> None:
         self._plain = source
         self._mirror = mirror
         self._source = CachingReader(source, pack_sizes=True)
         self._target = target
         self._keys = keys
+        self._source_keys = source_keys or keys
+        self._source_verifier = _verifier(self._source, self._source_keys)
         self._repair = repair
         self._target_keys = set(target.list(""))
         self._verified: dict[str, set[str]] = {}
@@ -132,7 +142,7 @@ class Copier:
 
     def _copy_ledger(self) -> None:
         """Keep the newer ledger copy. On a tie the source wins, unless repairing, since it may have new savepoints."""
-        new = read_copy(self._source, self._keys)
+        new = read_copy(self._source, self._source_keys)
         old = read_copy(self._target, self._keys)
         if new is None or new == old:
             return
@@ -156,7 +166,7 @@ class Copier:
         same = key in self._target_keys and _read(self._target, key) == manifest
         before = result.objects
         if self._repair or not same:
-            if damage := self._damage(self._source, epoch):
+            if damage := self._damage(self._source_verifier, epoch):
                 raise damage
             if key in self._target_keys and not same:
                 self._check_replaceable(epoch)
@@ -176,9 +186,8 @@ class Copier:
                 self._count(self._write(key, manifest))
         (result.epochs if result.objects > before else result.already_there).append(epoch)
 
-    def _damage(self, store: ObjectStore, epoch: int) -> ObjectCorrupt | None:
-        report = Verifier(store, self._keys, deep=False, stop_at_first=True, chain=False).verify(epoch)
-        for finding in report.findings:
+    def _damage(self, verifier: Verifier, epoch: int) -> ObjectCorrupt | None:
+        for finding in verifier.verify(epoch).findings:
             if finding.kind == "unreadable":
                 raise StoreError("get", finding.key, finding.detail)
             return ObjectCorrupt("get", finding.key or manifest_key(epoch), finding.detail)
@@ -187,7 +196,7 @@ class Copier:
     def _check_replaceable(self, epoch: int) -> None:
         key = manifest_key(epoch)
         url = self._target.url
-        damage = self._damage(self._target, epoch)
+        damage = self._damage(_verifier(self._target, self._keys), epoch)
         if damage is None or is_abandoned(self._target, epoch):
             raise ObjectConflict("put", key, f"{url} already has a different epoch {epoch}; copy to an empty store")
         if not self._repair:
@@ -220,6 +229,10 @@ class Copier:
     def _count(self, written: int) -> None:
         self._result.objects += bool(written)
         self._result.bytes += written
+
+
+def _verifier(store: ObjectStore, keys: ClusterKeys | None) -> Verifier:
+    return Verifier(store, keys, deep=False, stop_at_first=True, chain=False)
 
 
 def _read(store: ObjectStore, key: str) -> bytes:

@@ -42,8 +42,9 @@ from protocol.epochs.documents import (
     decode_manifest,
     merkle_root,
     packs_of,
-    verify_signature,
 )
+from protocol.epochs.endorsements import ENDORSE_HINT
+from protocol.epochs.genuine import GenuineManifests
 from protocol.epochs.manifest import LAYERED
 from protocol.epochs.stored import filled_in, read_snapshot, with_members
 from protocol.epochs.tombstones import is_abandoned
@@ -144,7 +145,7 @@ class Verifier:
     ) -> None:
         self._chain = chain
         self._store = store
-        self._keys = keys
+        self._genuine = None if keys is None else GenuineManifests(store, keys)
         self._deep = deep
         self._stop_at_first = stop_at_first
         self._contents = ContentVerifier(store)
@@ -153,7 +154,7 @@ class Verifier:
         """Verify one epoch; see `verify_epoch`."""
         into = Findings(stop_at_first=self._stop_at_first)
         run = _EpochVerification(
-            self._store, self._keys, self._contents if self._deep else None, epoch, into, chain=self._chain
+            self._store, self._genuine, self._contents if self._deep else None, epoch, into, chain=self._chain
         )
         with suppress(StopVerification):
             run.check()
@@ -175,7 +176,7 @@ class _EpochVerification:
     def __init__(
         self,
         store: ObjectStore,
-        keys: ClusterKeys | None,
+        genuine: GenuineManifests | None,
         contents: ContentVerifier | None,
         epoch: int,
         into: Findings,
@@ -184,7 +185,7 @@ class _EpochVerification:
     ) -> None:
         self._chain = chain
         self._store = store
-        self._keys = keys
+        self._genuine = genuine
         self._contents = contents
         self._epoch = epoch
         self._key = ""
@@ -230,20 +231,19 @@ class _EpochVerification:
     # --- the manifest -----------------------------------------------------------------------------------------------
 
     def _check_signature(self, data: bytes, manifest: Manifest) -> None:
-        if self._keys is None:
+        if self._genuine is None:
             self._findings.notes.append("the signature was not checked: no secret was given")
         elif not manifest.signature:
             self.signature = "missing"
             self._findings.add("signature", "the manifest is not signed", key=self._key)
-        elif not verify_signature(data, manifest, self._keys):
-            self.signature = "wrong"
-            self._findings.add(
-                "signature",
-                "the signature does not verify: the manifest was changed, or signed with another secret",
-                key=self._key,
-            )
         else:
-            self.signature = "verified"
+            is_genuine = self._findings.attempt(partial(self._genuine.accepts, data, manifest), key=self._key)
+            if is_genuine is None:
+                return  # the store has failed, which says nothing about the signature
+            self.signature = "verified" if is_genuine else "wrong"
+            if not is_genuine:
+                problem = "the signature does not verify: the manifest was changed, or signed with another secret"
+                self._findings.add("signature", f"{problem}; {ENDORSE_HINT}", key=self._key)
 
     def _check_manifest(self, manifest: Manifest) -> None:
         self._findings.count("members", len(manifest.members))

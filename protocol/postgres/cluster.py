@@ -147,6 +147,12 @@ def read_unchecked(pool: Pool) -> Cluster | None:
     return Cluster(cluster_name(name), secret, store, leader, tuple(dict.fromkeys(filter(None, (leader, *seats)))))
 
 
+def replace_secret(pool: Pool, old: bytes, new: bytes) -> bool:
+    """Give the cluster a new secret. Returns False, and changes nothing, if it has neither of the two."""
+    statement = "UPDATE cleancut_cluster SET secret = %(new)b WHERE secret IN (%(old)b, %(new)b) RETURNING one"
+    return bool(pool.run(statement, old=old, new=new))
+
+
 def create_own_schema(pool: Pool) -> None:
     """Give a new cluster a schema of its own, unless one is chosen or has tables. Call this before creating any."""
     survey = pool.survey()

@@ -26,8 +26,9 @@ from protocol.epochs.documents import (
     encode_local_snapshot,
     packs_of,
     sign_manifest,
-    verify_signature,
 )
+from protocol.epochs.endorsements import ENDORSE_HINT, Endorsements
+from protocol.epochs.genuine import GenuineManifests
 from protocol.epochs.layers import encode_standalone, holds_keys, whole_records
 from protocol.epochs.manifest import LAYERED, Count, DigestText, LocalSnapshot, Name, Number, Text
 from protocol.epochs.outlines import member_table, sign_outline
@@ -112,9 +113,11 @@ def read_fork(store: ObjectStore, keys: ClusterKeys) -> Fork | None:
         raise ObjectCorrupt("get", FORK_KEY, f"invalid content: {printable(error)}") from None
     if fork.format != FORK_FORMAT:
         raise ObjectCorrupt("get", FORK_KEY, f"has format {fork.format}; this build reads {FORK_FORMAT}")
-    if not keys.verify_manifest(signed_bytes(fork), fork.signature):
+    if not Endorsements(store, keys).accepts(signed_bytes(fork), fork.signature):
         raise ObjectCorrupt(
-            "get", FORK_KEY, "its signature is wrong: it was changed, or was signed with another secret"
+            "get",
+            FORK_KEY,
+            f"its signature is wrong: it was changed, or was signed with another secret; {ENDORSE_HINT}",
         )
     return fork
 
@@ -161,7 +164,7 @@ def make_fork(
     manifest = decode_manifest(data, name=key)
     if manifest.epoch != epoch:
         raise ObjectCorrupt("get", key, f"it is the manifest of epoch {manifest.epoch}")
-    if source_keys is not None and not verify_signature(data, manifest, source_keys):
+    if source_keys is not None and not GenuineManifests(source, source_keys).accepts(data, manifest):
         raise ObjectCorrupt("get", key, "its signature is wrong: it was changed, or was signed with another secret")
     if manifest.cluster == cluster and not imported:
         raise ConfigError("--cluster", f"{cluster} is the original's own name; a fork needs another one")

@@ -13,7 +13,8 @@ from coordinator.cli.arguments.parameter_types import is_savepoint_name, not_in_
 from coordinator.cli.display.output import note
 from coordinator.cli.exits import Exit, Failure
 from protocol.epochs.digests import manifest_key
-from protocol.epochs.documents import decode_manifest, verify_signature
+from protocol.epochs.documents import decode_manifest
+from protocol.epochs.genuine import GenuineManifests
 from protocol.epochs.tombstones import is_abandoned
 from protocol.errors import ObjectMissing
 from protocol.limits import MANIFEST_BYTES_MAX
@@ -128,7 +129,7 @@ def reader(store: ObjectStore, number: int | str, keys: ClusterKeys | None, *, s
     else:
         key = manifest_key(epoch)
         data = store.get(key, size_max=MANIFEST_BYTES_MAX)
-        if not verify_signature(data, decode_manifest(data, name=key), keys):
+        if not GenuineManifests(store, keys).accepts(data, decode_manifest(data, name=key)):
             raise Failure(
                 Exit.INCONSISTENT,
                 f"the signature of epoch {epoch} does not verify: it was changed, or signed with another secret",

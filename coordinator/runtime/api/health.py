@@ -274,14 +274,14 @@ def _waiting(status: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def _expiry_checks(expiries: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """One check per kind. It names those that need renewal, or else the next to expire."""
+    """One failure per kind that needs renewal. Certificates are also shown before that: no other command lists them."""
     checks = []
     for kind, hint in _RENEWAL_HINTS.items():
         rows = [row for row in expiries if row["kind"] == kind]
         due = [row["detail"] for row in rows if row["due"]]
         if due:
             checks.append(check(f"{kind}s", ok=False, detail=_names(due, separator="; "), hint=hint))
-        elif rows:
+        elif rows and kind == "certificate":
             checks.append(check(f"{kind}s", ok=True, detail=rows[0]["detail"], hint=""))
     return checks
 

@@ -14,7 +14,8 @@ from coordinator.ledger.recovery import candidates, numbers_of, recover, stored_
 from coordinator.retention import KEEP_ALL
 from coordinator.runtime.disasters.traces import read_traces
 from protocol.epochs.digests import EPOCHS_PREFIX, digest, manifest_key
-from protocol.epochs.documents import decode_manifest, verify_signature
+from protocol.epochs.documents import decode_manifest
+from protocol.epochs.genuine import GenuineManifests
 from protocol.epochs.stored import StoredEpoch, read_outline, with_members
 from protocol.epochs.tombstones import is_abandoned
 from protocol.errors import ObjectCorrupt, ObjectMissing, StoreError
@@ -70,10 +71,15 @@ def read_record(store: ObjectStore, keys: ClusterKeys | None, epoch: int) -> Epo
         ObjectMissing: The store has no such epoch.
         ObjectCorrupt: It is damaged, or this cluster has not signed it.
     """
+    return _read_record(store, None if keys is None else GenuineManifests(store, keys), epoch)
+
+
+def _read_record(store: ObjectStore, genuine: GenuineManifests | None, epoch: int) -> EpochRecord:
     key = manifest_key(epoch)
     data = store.get(key, size_max=MANIFEST_BYTES_MAX)
     manifest = decode_manifest(data, name=key)
-    if manifest.epoch != epoch or (keys is not None and not verify_signature(data, manifest, keys)):
+    is_trusted = genuine is None or genuine.accepts(data, manifest)
+    if manifest.epoch != epoch or not is_trusted:
         raise ObjectCorrupt("get", key, "it was changed, or signed with another secret")
     members = sum(not row.left for row in with_members(store, manifest).members)
     record = stored_record(epoch, digest(data), manifest.incarnation, manifest.started_at, members=members)
@@ -136,11 +142,12 @@ def rebuild_ledger(
     state = ledger.state
     knows_savepoints = bool(state.session) and (traces.copy is not None or not traces.unknown_to(state))
 
+    genuine = GenuineManifests(store, keys)
     stored: dict[int, EpochRecord] = {}
     damaged: dict[int, str] = {}
     for number in each_epoch(dict.fromkeys(store.list(EPOCHS_PREFIX), 0), progress):
         try:
-            stored[number] = read_record(store, keys, number)
+            stored[number] = _read_record(store, genuine, number)
         except (ObjectMissing, ObjectCorrupt) as error:
             if not is_abandoned(store, number):
                 damaged[number] = f"{error.key}: {error.reason}"

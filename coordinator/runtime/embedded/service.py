@@ -6,6 +6,7 @@ The running program has one that leads. While the program is stopped, a CLI comm
 from __future__ import annotations
 
 import secrets
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -16,7 +17,7 @@ from coordinator.leader.collector import Pace
 from coordinator.leader.fences import StoreFence
 from coordinator.policy import HISTORY_NS, MILLISECOND_NS, PolicySettings
 from coordinator.runtime.ages_file import AgesFile
-from coordinator.runtime.disasters.copies import LedgerCopies
+from coordinator.runtime.disasters.copies import LedgerCopies, copy_of
 from coordinator.runtime.disasters.traces import read_traces
 from coordinator.runtime.embedded import reserve
 from coordinator.runtime.embedded.coordinator import EmbeddedCoordinator
@@ -26,7 +27,8 @@ from coordinator.runtime.http.event_stream import EventLog
 from coordinator.runtime.http.leader_client import LeaderClient, NoLeader
 from coordinator.runtime.ledger_events import LedgerEvents
 from protocol.control.embedded import COORDINATOR_ID
-from protocol.errors import ConfigError, RecoveryError
+from protocol.epochs.ledger_copy import write_copy
+from protocol.errors import ConfigError, RecoveryError, StoreError
 from protocol.ids import CoordinatorId
 from protocol.keys import ClusterKeys, read_secret
 from protocol.restore.forks import read_fork
@@ -97,9 +99,15 @@ class FolderService:
         )
         self.ledger = self._journal.ledger
         fork = read_fork(self.store, self.keys)
-        if writable and (unknown := read_traces(self.store, self.keys, fork).unknown_to(self.ledger.state)):
+        traces = read_traces(self.store, self.keys, fork) if writable else None
+        if traces is not None and (unknown := traces.unknown_to(self.ledger.state)):
             self._journal.close()
             raise RecoveryError(f"{config.data_dir} was lost, or is an older copy: {unknown}; {recovery_hint(folder)}")
+        lacks_copy = traces is not None and traces.copy is None
+        if lacks_copy and self.ledger.state.committed and not cleaning:
+            # If the secret was replaced, only a new copy proves the epoch that the program is about to load.
+            with suppress(StoreError):  # `LedgerCopies` tries again, and logs a failure
+                write_copy(self.store, self.keys, copy_of(self.ledger.state))
         self.events = EventLog(secrets.token_hex(8))
         self._ledger_events = LedgerEvents(self.ledger, self.events)
         ages = AgesFile(config.data_dir)

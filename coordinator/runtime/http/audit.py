@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from protocol.audit import AuditEntry, Kind, Tally
+from protocol.epochs.endorsements import Endorsements
 from protocol.errors import ObjectCorrupt, ObjectMissing, SnapshotError
 from protocol.limits import MIB
 from protocol.ports import map_parallel
@@ -217,7 +218,7 @@ class AuditReader:
 
     def __init__(self, store: ObjectStore, keys: ClusterKeys, unwritten: dict[str, tuple[AuditEntry, ...]]) -> None:
         self._store = store
-        self._keys = keys
+        self._endorsements = Endorsements(store, keys)
         self._unwritten = unwritten
 
     def read(self, kinds: tuple[Kind, ...], *, since: int, before: int, who: str, limit: int) -> Found:
@@ -262,7 +263,7 @@ class AuditReader:
             return self._unwritten[key]
         try:
             signature, _, data = self._store.get(key, size_max=_OBJECT_BYTES_MAX).partition(b"\n")
-            if self._keys.verify_manifest(_signed(key, data), signature.decode()):
+            if self._endorsements.accepts(_signed(key, data), signature.decode()):
                 return msgspec.json.decode(data, type=tuple[AuditEntry, ...])
         except ObjectMissing:
             return ()
@@ -272,11 +273,12 @@ class AuditReader:
 
 
 def genuine_documents(store: ObjectStore, keys: ClusterKeys) -> Iterator[bytes]:
-    """Yield the audit documents that these keys have signed, for the migration to separate keys. Blocks."""
+    """Yield the audit documents that these keys have signed or endorsed. Blocks."""
+    endorsements = Endorsements(store, keys)
     for key in filter(_KEY.fullmatch, (*store.list(_ORDERS), *store.list(_REFUSALS))):
         with suppress(ObjectMissing, ObjectCorrupt, ValueError):
             signature, _, data = store.get(key, size_max=_OBJECT_BYTES_MAX).partition(b"\n")
-            if keys.verify_manifest(signed := _signed(key, data), signature.decode()):
+            if endorsements.accepts(signed := _signed(key, data), signature.decode()):
                 yield signed
 
 

@@ -14,6 +14,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final, Literal, cast
 
 from protocol.epochs.documents import decode_manifest, verify_signature
+from protocol.epochs.endorsements import ENDORSE_HINT
+from protocol.epochs.genuine import GenuineManifests
 from protocol.errors import ConfigError, ObjectCorrupt, RecoveryError
 from protocol.values.pickles import THIS_PYTHON, pickle_problem
 
@@ -23,6 +25,7 @@ if TYPE_CHECKING:
     from protocol.epochs.manifest import AgentSnapshot
     from protocol.ids import Epoch
     from protocol.keys import ClusterKeys
+    from protocol.ports import ObjectStore
 
 Serializer = Literal["msgpack", "json", "cloudpickle"]
 SERIALIZERS: Final = ("msgpack", "json", "cloudpickle")
@@ -46,13 +49,16 @@ class PickleAllowed:
         self.epoch = epoch
 
 
-def allow_pickle(manifest: bytes, keys: ClusterKeys, *, allow_cloudpickle: bool) -> PickleAllowed:
+def allow_pickle(
+    manifest: bytes, keys: ClusterKeys, *, allow_cloudpickle: bool, store: ObjectStore | None = None
+) -> PickleAllowed:
     """Verify a manifest and return permission to unpickle its epoch's objects.
 
     Args:
         manifest: The manifest's stored bytes.
         keys: The cluster's keys.
         allow_cloudpickle: The participant's setting.
+        store: Has the proof for a manifest of a former secret. Reading it blocks.
 
     Raises:
         ConfigError: The setting is off.
@@ -64,8 +70,14 @@ def allow_pickle(manifest: bytes, keys: ClusterKeys, *, allow_cloudpickle: bool)
             "some state was saved with cloudpickle, and loading it runs code; set this to True to allow that",
         )
     decoded = decode_manifest(manifest)
-    if not verify_signature(manifest, decoded, keys):
-        raise ObjectCorrupt("get", "manifest", "its signature does not verify, so nothing was unpickled")
+    if store is None:
+        is_genuine = verify_signature(manifest, decoded, keys)
+    else:
+        is_genuine = GenuineManifests(store, keys).accepts(manifest, decoded)
+    if not is_genuine:
+        raise ObjectCorrupt(
+            "get", "manifest", f"its signature does not verify, so nothing was unpickled; {ENDORSE_HINT}"
+        )
     return PickleAllowed(cast("Epoch", decoded.epoch), _SEAL)
 
 

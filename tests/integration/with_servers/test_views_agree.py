@@ -150,5 +150,9 @@ async def test_large_state_is_paged_and_a_changed_secret_is_distinguished_from_d
         made.keys = ClusterKeys.from_secret(read_secret(made.secret_file))
         await at.start()
         await until(lambda: "was signed with another secret" in at.text(), "the log says it")
-        code, text = await cleancut(made, at, "epoch", "verify", "1")
-        assert (code, "is the one that was sealed, and was signed with another secret" in text) == (4, True)
+
+        async def verifies():
+            code, _ = await cleancut(made, at, "epoch", "verify", "1")
+            return code == 0
+
+        await until(verifies, "the ledger's copy vouches for the epoch")

@@ -44,7 +44,8 @@ def backup(session: Session, *, dest: str) -> None:
     A running cluster takes an epoch first. Later backups to DEST are incremental, and an interrupted one leaves the
     previous backup intact. Restore with `cleancut recover --from DEST`. Exit code 4: damaged epochs were skipped.
     """
-    from coordinator.runtime.disasters.backup_files import FileBackup, read_index
+    from coordinator.cli.commands.recovery.backup_secret import endorse_backup, endorse_copied, former_keys
+    from coordinator.runtime.disasters.backup_files import FileBackup, files_of, read_index
     from coordinator.runtime.disasters.copies import copy_of
     from coordinator.runtime.disasters.recovery import newest_ledger
     from protocol.epochs.ledger_copy import read_copy, write_copy
@@ -65,6 +66,9 @@ def backup(session: Session, *, dest: str) -> None:
     if last is not None and last.cluster != cluster:
         raise Failure(Exit.REFUSED, f"{path} is a backup of cluster {last.cluster}", "specify another folder")
     into = open_target(session, store, str(path.absolute() / STORE_NAME), cluster, repair=False)
+    former = None if last is None else former_keys(files_of(path, last.number), keys)
+    if former is not None:
+        endorse_backup(into, former, into, keys)
     pin_name = ""
     warnings: list[str] = []
     is_incomplete = False
@@ -75,6 +79,7 @@ def backup(session: Session, *, dest: str) -> None:
             pin_name = click.get_current_context().with_resource(holding(session, store, fresh, "backup"))
     taken_at = time.time_ns() // 1_000_000
     copied = copy_epochs(store, into, keys, repair=False)
+    endorse_copied(into, keys, copied.epochs)
     epoch = max([0, *copied.epochs, *copied.already_there])
 
     configs = coordinators_in(folder, cluster)
@@ -85,6 +90,9 @@ def backup(session: Session, *, dest: str) -> None:
             raise Failure(Exit.INCONSISTENT, problem, "`cleancut store check` says what is wrong")
         ledger.state.savepoints.pop(pin_name, None)
         write_copy(into, keys, copy_of(ledger.state))
+    if former is not None:
+        # If this backup is interrupted, it is restored with the former secret, which must accept the new ledger.
+        endorse_backup(into, keys, into, former)
     without = [folder / LOCK_NAME, folder / COORDINATOR_NAME, *(config.data_dir for config in configs)]
     files = FileBackup(folder, path, last, [*without, *stored])
     files.copy()
@@ -135,13 +143,15 @@ def backup(session: Session, *, dest: str) -> None:
         raise unsaved_edits(epoch)
 
 
-def copy_epochs(source: ObjectStore, target: ObjectStore, keys: ClusterKeys, *, repair: bool) -> CopyResult:
+def copy_epochs(
+    source: ObjectStore, target: ObjectStore, keys: ClusterKeys, *, repair: bool, source_keys: ClusterKeys | None = None
+) -> CopyResult:
     """Copy all epochs that the source has now."""
     from protocol.offline.copy import Copier
     from protocol.storage.listing import list_sizes
 
     # A backup mirrors the history's compactions and purges. Restoring from one never deletes anything.
-    copier = Copier(source, target, keys, repair=repair, mirror=not repair)
+    copier = Copier(source, target, keys, repair=repair, mirror=not repair, source_keys=source_keys)
     try:
         with epoch_progress("copying") as progress:
             return copier.run(dict(list_sizes(source, "")), progress)

@@ -197,6 +197,7 @@ def _recover_database(
 
 
 def _recover_files(session: Session, backup: Path | None, config: Path | None) -> None:
+    from coordinator.cli.commands.recovery.backup_secret import former_keys, is_backup_of
     from coordinator.config import load_config
     from coordinator.ledger.recovery import mark_gap
     from coordinator.runtime.disasters.backup_files import files_of, restore_files
@@ -219,7 +220,7 @@ def _recover_files(session: Session, backup: Path | None, config: Path | None) -
     else:
         folder = folder_of_session(session)
         files = folder if backup is None or index is None else files_of(backup, index.number)
-        described = _claim_folder(folder, files)
+        described = _claim_folder(folder, files, backup)
         if backup is not None and index is not None:
             brought = restore_files(backup, index, folder)
         cluster = cluster_name(session.description.get("cluster", ""))
@@ -228,7 +229,12 @@ def _recover_files(session: Session, backup: Path | None, config: Path | None) -
         configs = coordinators_in(folder, cluster)
     if (keys := session.keys) is None or not url:
         raise ConfigError("--dir", f"its {DESCRIPTION_NAME} must name the store and the secret")
-    put_back = backup is not None and (_fill_store(session, backup, url, cluster, keys) or bool(_logs_among(brought)))
+    put_back = False
+    if backup is not None and index is not None:
+        files = files_of(backup, index.number)
+        former = former_keys(files, keys)
+        backup_keys = former if former is not None and is_backup_of(folder, backup, files) else keys
+        put_back = _fill_store(session, backup, url, cluster, keys, backup_keys) or bool(_logs_among(brought))
 
     store = session.open_store(url, cluster)
     with epoch_progress("reading") as progress:
@@ -277,16 +283,19 @@ def _index_of(backup: Path) -> Index:
     return index
 
 
-def _claim_folder(folder: Path, files: Path) -> dict[str, Any]:
+def _claim_folder(folder: Path, files: Path, backup: Path | None) -> dict[str, Any]:
     """Check that `folder` is not in use and belongs to the same cluster as `files`. Returns its description."""
+    from coordinator.cli.commands.recovery.backup_secret import is_backup_of
+
     is_there = (folder / DESCRIPTION_NAME).exists()
     described = read_description("--dir", folder if is_there else files)
     if "grown_into" in described:
         raise Failure(
             Exit.REFUSED, f"{folder} was converted to the cluster in {described['grown_into']}", "use that instead"
         )
-    if len({path.read_bytes().strip() for path in (folder / SECRET_NAME, files / SECRET_NAME) if path.exists()}) > 1:
-        problem = f"{folder} has a different secret from the backup, so it belongs to another cluster"
+    secrets = {path.read_bytes().strip() for path in (folder / SECRET_NAME, files / SECRET_NAME) if path.exists()}
+    if backup is not None and len(secrets) > 1 and not is_backup_of(folder, backup, files):
+        problem = f"{folder} has a different secret from the backup, and nothing shows that it is the same cluster"
         raise Failure(Exit.REFUSED, problem, "move it away, or name a new folder", code="exists")
     if not described.get("embedded"):
         places = (
@@ -311,8 +320,11 @@ def _require_stopped(addresses: Iterable[tuple[str, int]]) -> None:
         )
 
 
-def _fill_store(session: Session, backup: Path, url: str, cluster: ClusterName, keys: ClusterKeys) -> bool:
+def _fill_store(
+    session: Session, backup: Path, url: str, cluster: ClusterName, keys: ClusterKeys, backup_keys: ClusterKeys
+) -> bool:
     """Copy the backup's epochs into the store, repairing damage. Returns whether its newest epoch was missing."""
+    from coordinator.cli.commands.recovery.backup_secret import endorse_backup
     from protocol.epochs.digests import EPOCHS_PREFIX, FORMAT_KEY
     from protocol.offline.verify import newest_epoch
     from protocol.storage import connect
@@ -326,7 +338,9 @@ def _fill_store(session: Session, backup: Path, url: str, cluster: ClusterName, 
         target.delete(FORMAT_KEY)  # a process that has started on the empty store has given it a new identity
     target = open_target(session, source, url, cluster, repair=True)
     newest = newest_epoch(target)
-    copied = copy_epochs(source, target, keys, repair=True)
+    if backup_keys is not keys:
+        endorse_backup(source, backup_keys, target, keys)
+    copied = copy_epochs(source, target, keys, repair=True, source_keys=backup_keys)
     for number, why in copied.damaged.items():
         note(f"epoch {number} is damaged in the backup: {why}")
     return newest is None or newest != newest_epoch(target)

@@ -22,6 +22,7 @@ from coordinator.cli.commands.security.certificates import add_coordinator
 from coordinator.cli.commands.security.encryption import encrypt, rotate
 from coordinator.cli.commands.security.named_tokens import ca, list_keys, renew, revoke, token
 from coordinator.cli.commands.security.participant_keys import participant, separate
+from coordinator.cli.commands.security.secret import change_secret, endorse
 from coordinator.cli.display.output import note, print_json, say
 from coordinator.cli.exits import Exit, Failure
 from protocol.errors import ConfigError
@@ -41,6 +42,8 @@ def keys() -> None:
     """Create and manage a cluster's secret, certificates and access tokens."""
 
 
+keys.add_command(change_secret)
+keys.add_command(endorse)
 keys.add_command(encrypt)
 keys.add_command(participant)
 keys.add_command(separate)

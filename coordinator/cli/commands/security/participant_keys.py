@@ -5,19 +5,19 @@ from __future__ import annotations
 import json
 import os
 import time
-from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from coordinator.cli.arguments.settings import pass_session
 from coordinator.cli.commands.security.encryption import require_stopped
 from coordinator.cli.commands.security.named_tokens import issue
+from coordinator.cli.commands.security.secret import documents_to_keep, initialized_store, replace_secret_file
 from coordinator.cli.display.output import note, plural, print_json, say
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.sources.coordinator_data import first_listening
-from protocol.errors import ConfigError, IllegalName, ObjectCorrupt, ObjectMissing
+from protocol.errors import ConfigError, IllegalName
 from protocol.ids import participant_id
 from protocol.system.files import write_durably
 from protocol.system.folder import DESCRIPTION_NAME, LOCAL_NAME, how_to_grow, read_description
@@ -25,9 +25,6 @@ from protocol.system.folder import DESCRIPTION_NAME, LOCAL_NAME, how_to_grow, re
 if TYPE_CHECKING:
     from coordinator.cli.arguments.settings import Session
     from protocol.keys import ClusterKeys
-    from protocol.ports import ObjectStore
-
-FORMER_SUFFIX: Final = ".former"
 
 
 @click.command()
@@ -154,88 +151,24 @@ def _description(session: Session, name: str, into: Path) -> dict[str, Any]:
     return description
 
 
-def _store(session: Session) -> ObjectStore | None:
-    """Open the store, or return None if it was never initialized."""
-    from protocol.epochs.digests import FORMAT_KEY
-    from protocol.ids import cluster_name
-    from protocol.storage import connect
-    from protocol.storage.listing import exists
-    from protocol.storage.urls import folder_of
-
-    url = session.description["store"]
-    cluster = cluster_name(session.description["cluster"])
-    if (root := folder_of(url)) and os.path.isdir(root) and cluster not in os.listdir(root):
-        return None
-    bare = connect(url, cluster, writable=False)
-    return session.open_store(None, None) if exists(bare, FORMAT_KEY) else None
-
-
 def _has_run(session: Session) -> bool:
     from protocol.epochs.digests import EPOCHS_PREFIX, LEDGER_KEY
     from protocol.storage.listing import exists
 
-    store = _store(session)
+    store = initialized_store(session)
     return store is not None and (any(store.list(EPOCHS_PREFIX)) or exists(store, LEDGER_KEY))
 
 
 def _separate(session: Session, keys: ClusterKeys, path: Path) -> tuple[int, list[int]]:
     """Replace the secret. Returns how many epochs stay genuine, and those that the old secret has not signed."""
+    from protocol.epochs.digests import DIGEST_PREFIX
     from protocol.separate_keys import secret_file
 
     if _listens(session):
         require_stopped(session, "give participants keys of their own")
-    store = _store(session)
-    epochs, doubted = ([], []) if store is None else _signed_epochs(store, keys)
-    records = [] if store is None else _signed_records(store, keys)
-    path = path.resolve()
-    # Save the old secret durably before it is overwritten.
-    write_durably(path.with_name(path.name + FORMER_SUFFIX), path.read_bytes())
-    write_durably(path, secret_file(os.urandom(32), [*epochs, *records]))
-    if doubted:
-        note(f"{plural(len(doubted), 'epoch')} had no valid signature and still have none, such as {doubted[-1]}")
-    note(f"{path} has a new secret: copy it to each coordinator's machine, and never to a participant")
-    return len(epochs), doubted
-
-
-def _signed_epochs(store: ObjectStore, keys: ClusterKeys) -> tuple[list[bytes], list[int]]:
-    from protocol.epochs.digests import EPOCHS_PREFIX, epoch_of_key
-    from protocol.epochs.documents import decode_manifest, verify_signature
-    from protocol.limits import MANIFEST_BYTES_MAX
-    from protocol.separate_keys import former_digest
-
-    signed: list[bytes] = []
-    doubted: list[int] = []
-    for key in sorted(store.list(EPOCHS_PREFIX)):
-        if (epoch := epoch_of_key(key)) is None:
-            continue
-        try:
-            data = store.get(key, size_max=MANIFEST_BYTES_MAX)
-            if verify_signature(data, decode_manifest(data, name=key), keys):
-                signed.append(former_digest(data))
-                continue
-        except ObjectMissing:
-            continue  # a tombstone
-        except ObjectCorrupt:
-            pass
-        doubted.append(epoch)
-    if doubted and not signed:
-        raise Failure(
-            Exit.INCONSISTENT,
-            f"this secret has signed no epoch in {store.url}",
-            "check that the secret file belongs to this cluster",
-        )
-    return signed, doubted
-
-
-def _signed_records(store: ObjectStore, keys: ClusterKeys) -> list[bytes]:
-    from coordinator.runtime.http.audit import genuine_documents
-    from protocol.epochs import ledger_copy
-    from protocol.restore import forks
-    from protocol.separate_keys import former_digest
-
-    signed = []
-    if (copy := ledger_copy.read_copy(store, keys)) is not None:
-        signed.append(ledger_copy.signed_bytes(copy))
-    if (fork := forks.read_fork(store, keys)) is not None:
-        signed.append(forks.signed_bytes(fork))
-    return [former_digest(record) for record in chain(signed, genuine_documents(store, keys))]
+    signed = documents_to_keep(initialized_store(session), keys)
+    # The digests go into the key files, because earlier releases read no endorsements.
+    former = (bytes.fromhex(named.removeprefix(DIGEST_PREFIX)) for named in signed.digests)
+    replace_secret_file(path, secret_file(os.urandom(32), former))
+    note(f"{path.resolve()} has a new secret: copy it to each coordinator's machine, and never to a participant")
+    return signed.epochs, signed.not_signed

@@ -82,7 +82,7 @@ async def try_samples(
     allowed = None
     if allow_cloudpickle:
         manifest = await in_thread(partial(store.get, manifest_key(Epoch(epoch)), size_max=MANIFEST_BYTES_MAX))
-        allowed = allow_pickle(manifest, keys, allow_cloudpickle=True)
+        allowed = await in_thread(partial(allow_pickle, manifest, keys, allow_cloudpickle=True, store=store))
     read = partial(ChunkReader(store).join, size_max=CONTENT_BYTES_MAX)
 
     async def attempt(record: AgentSnapshot) -> LoadResult:

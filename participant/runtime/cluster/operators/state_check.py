@@ -75,9 +75,8 @@ def check_states(
         wanted = {*agents, *(agent for agent in (reader.agents() if shards else ()) if agent in shards)}
         allowed = None
         if allow_cloudpickle:
-            allowed = allow_pickle(
-                store.get(manifest_key(Epoch(epoch)), size_max=MANIFEST_BYTES_MAX), keys, allow_cloudpickle=True
-            )
+            manifest = store.get(manifest_key(Epoch(epoch)), size_max=MANIFEST_BYTES_MAX)
+            allowed = allow_pickle(manifest, keys, allow_cloudpickle=True, store=store)
         sources = (row.participant for row in reader.manifest.members if row.shards and shards.overlaps(row.shards))
         backlog = [message for name in sources for message in reader.backlog(name) if message.target in shards]
         messages = _undecodable(reader, wanted, backlog, registry) if wanted or backlog else []

@@ -234,7 +234,7 @@ class SourceReader:
             )
             manifest = _placement_for(self._participant, stored, command)
             if self._allow_cloudpickle:
-                allowed = allow_pickle(data, self._keys, allow_cloudpickle=True)
+                allowed = allow_pickle(data, self._keys, allow_cloudpickle=True, store=self._store)
         renames = dict(command.renames)
         wanted = plan(self._participant, command.members, manifest, renames)
         rows = {} if manifest is None else {member.participant: member for member in manifest.members}
@@ -326,7 +326,7 @@ class SourceReader:
         if self._allow_cloudpickle:
             key = manifest_key(Epoch(part.epoch))
             data = self._store.get(key, size_max=MANIFEST_BYTES_MAX)
-            allowed = allow_pickle(data, self._keys, allow_cloudpickle=True)
+            allowed = allow_pickle(data, self._keys, allow_cloudpickle=True, store=self._store)
             members = with_members(self._store, decode_manifest(data, name=key)).members
             if all(member.snapshot != part.snapshot for member in members):
                 raise ObjectCorrupt("get", key, f"it does not name the last local snapshot of {part.participant}")
