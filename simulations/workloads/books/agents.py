@@ -99,6 +99,7 @@ class OrderTaker(CaseAgent):
     def on_schedule(self, ctx: Context, schedule: Schedule) -> None:
         """Set the order's timer."""
         ctx.after(_TIMER_SECONDS, schedule.order, key=self.timer_key(schedule.order))
+        self.finished[schedule.order.name] = False
 
     def timer_key(self, order: Order) -> str | None:
         """The key of an order's timer, if it has one."""
@@ -126,7 +127,8 @@ class Seller(OrderTaker):
         self._services.reach(order, "start")
         if order.cancels:
             ctx.cancel_timer(order.cancels)
-            self.finished[order.cancels] = True
+            if order.cancels in self.finished:  # otherwise its timer is not set yet, and will still fire
+                self.finished[order.cancels] = True
         elif self.can_serve(order):
             await self._serve(ctx, order)
         self.finished[order.name] = True

@@ -248,7 +248,8 @@ def _has_finished(case: Services, order: Order, idle_agents: Mapping[str, Agent]
         return False
     if order.route == "read":
         return case.was_overtaken
-    return order.name in case.audit.given_up or order.name in cast("OrderTaker", idle_agents[order.agent]).finished
+    agent = cast("OrderTaker", idle_agents[order.agent])
+    return order.name in case.audit.given_up or agent.finished.get(order.name, False)
 
 
 def _disagreement(case: Services, agents: Mapping[str, Agent]) -> str:
