@@ -109,7 +109,8 @@ class HistoryPages:
             wanted = writing.durable
             writing.timer = None
             writing.durable = False
-            if history.due:
+            # A wait may have written the page meanwhile, and no claim follows that would sync it.
+            if history.due or (wanted and writing.unsynced):
                 self._spawn(self.keep(context, history, durable=wanted))
 
         if writing.timer is None:

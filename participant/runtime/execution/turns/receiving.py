@@ -234,6 +234,8 @@ class Receiver:
                 return None
             elif run.history.due and run.store.ledger is not None:
                 await run.store.persist(durable=not self._host.state.logged)
+                # On a quiet worker nothing else syncs the log, and a crash would forget which wait is open.
+                run.store.persist_soon(durable=True)
             else:
                 await self._wait_for_arrival(types, deadline)
 
