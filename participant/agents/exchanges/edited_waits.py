@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
 
+from participant.agents.exchanges.removed_waits import RemovedWaits
 from participant.agents.replay.history import LIMIT
 from participant.effects.entries import Kind, intent_digest
 from protocol.calls import CALL, encode
@@ -87,6 +88,7 @@ class EditedWaits:
             for key, data in history.reads.items()
             if key.startswith(_BEGUN)
         }
+        self.removed = RemovedWaits(past)
         self._changes: dict[Position, _Record] = {}
         """Kept back while a wait is missing, so that a held run leaves the records as they were."""
         self._displaced: set[Position] = set()
@@ -218,6 +220,14 @@ class EditedWaits:
             self.depart("skips an earlier wait")
             self._set_flag(_SKIPPED, is_set=True)  # after a crash, the event may be gone
 
+    def remove(self, waits: list[Position], step: Position) -> None:
+        """Note that the code has come to a step without these waits. A crash may have left one of them looking open."""
+        self.removed.add(waits, step)
+        for wait in waits:
+            self._set_flag(_CLOSED + encode(wait), is_set=True)
+            if wait in self.missing:
+                self._reach(wait)
+
     def compare_length(self, wait: Position, length: int, now: int, *, has_expired: bool) -> None:
         """Compare a sleep or a receive with the record that it takes, which is not that of an open wait."""
         recorded = self._records.get(wait)
@@ -288,6 +298,8 @@ class EditedWaits:
 
     def passes_over(self, wait: Position, *, was_met: bool = False) -> bool:
         """Whether a new wait must take the next number. `was_met`: a timeout of this number has ended in time."""
+        if wait in self.removed:
+            return True
         history = self._history
         key = _PASSED_OVER + encode(wait)
         if cause := history.reads.get(key):
@@ -314,6 +326,8 @@ class EditedWaits:
         """Whether an unmatched record is a question of other code, which this code has left behind."""
         if position[0] != Kind.QUESTION or not self._history.reads.get(_CLOSED + encode(position)):
             return False
+        if position in self.removed:
+            return True
         calls = self._past.matcher.earlier
         traits = calls[position].traits
         # The traits name the code that first asked at this position. A rolled-back deploy may have asked again.
@@ -353,7 +367,8 @@ class EditedWaits:
     def is_unneeded_answer(self, position: Position) -> bool:
         """Whether an unmatched record is an answer without which this run has reached its open waits."""
         is_answer = position[0] == Kind.QUESTION and self._is_answered(position)
-        return is_answer and self._has_come_to_last and not self.missing
+        has_reached_open_waits = self._has_come_to_last and not self.missing
+        return is_answer and (has_reached_open_waits or position in self.removed)
 
     def _is_answered(self, wait: Position) -> bool:
         matcher = self._past.matcher

@@ -28,6 +28,7 @@ BUGS: Final = {
     "removed-deadline-inherited": ("a wait ends when the removed open one would", _without(OpenDeadlines, "overtake")),
     "moved-question-ignored": ("a moved question counts as the open one", _without(EditedWaits, "has_lost_answer")),
     "removed-answer-reused": ("a question gets a removed one's answer", _without(EditedWaits, "is_removed_question")),
+    "wait-before-step-reused": ("a wait gets the outcome of one before a step", _without(WaitGuard, "after_match")),
     "renamed-field-ignored": (
         "a consumed message loses a field at level 2",
         _without(MessageVersions, "check_consumed"),

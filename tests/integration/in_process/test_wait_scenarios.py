@@ -20,13 +20,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from cleancut import Agent, Context, DeadLetter, Rejected, Say, WorkflowContext, handler, workflow
+from cleancut import Agent, Backoff, Context, DeadLetter, Rejected, Retry, Say, WorkflowContext, handler, workflow
 from cleancut.testing import Cluster
 from participant.agents.exchanges.edited_waits import EditedWaits
 from participant.runtime.execution.replay import records
 from participant.workflows.messages import RUNNING, Describe
 
 world = SimpleNamespace(code="", version=1, done=[])
+DAILY = Retry(attempts=99, backoff=Backoff(first=86_400, maximum=86_400))
 
 
 @dataclass
@@ -40,6 +41,12 @@ class Paid:
 
 
 async def act(what: str, token: str) -> None:
+    world.done.append(what)
+
+
+async def act_after_deploy(what: str, token: str) -> None:
+    if world.version == 1:
+        raise ConnectionError("the service is down")
     world.done.append(what)
 
 
@@ -99,6 +106,7 @@ def vocabulary(ctx):
         "ask": ctx.ask,
         "signed_by": lambda name: ctx.receive(Signed, where=lambda signed: signed.by == name),
         "do": lambda what, **options: ctx.step(act, what, name=what, idempotent=True, **options),
+        "failing": lambda what: ctx.step(act_after_deploy, what, name=what, idempotent=True, retry=DAILY),
         "read": lambda: ctx.step(str, 1, repeatable=True),
         "call": lambda what: ctx.call("desk/1", Say(what)),
         "call_for_a_day": lambda: ctx.call("desk/2", Paid(), timeout=None),

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, NoReturn
 from participant.agents.exchanges.edited_waits import FOREVER, EditedWaits
 from participant.agents.exchanges.open_deadlines import OpenDeadlines
 from participant.agents.replay.history import LIMIT
-from participant.effects.entries import intent_digest
+from participant.effects.entries import Kind, intent_digest
 from participant.runtime.execution.replay.sequencer import has_duration
 from participant.state.warn_once import warn_once
 from protocol import checks
@@ -22,6 +22,7 @@ from protocol import checks
 if TYPE_CHECKING:
     from participant.agents.exchanges.deadlines import Deadlines
     from participant.agents.replay.history import ReplayEvent
+    from participant.agents.steps.rules import Call
     from participant.runtime.execution.replay.call_executor import Work
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.run import HandlerRun
@@ -73,6 +74,19 @@ class WaitGuard:
         if has_deadline and (old_length := edits.length_before_deploy(wait, length)) is not None:
             self._open_deadlines.adjust(wait, length, old_length, self._exchanges.wall())
         edits.begin(wait, length=length)
+
+    def after_match(self, call: Call) -> None:
+        """Leave the waits behind that a recorded step has followed, and that this code lacks."""
+        if not self._follows_deploy or call.kind is not Kind.STEP:
+            return
+        records = self._run.records
+        step = records.matcher.moved.get(call.position) or records.matcher.earlier.get(call.position)
+        if step is None or step.traits.lane != call.lane:
+            return
+        if waits := self.edits.removed.reach_step(step, records.waits_begun.get(call.lane, 0)):
+            unreached = self._deadlines.recorded().keys() - self._deadlines.reached
+            timeouts = sorted(timer for timer in unreached if timer[1] == call.lane)
+            self.edits.remove(waits + timeouts, step.position)
 
     def before_timeout(self, timer: Position, duration: int) -> None:
         """Keep a timeout from getting the deadline of an open one that a deploy has removed."""

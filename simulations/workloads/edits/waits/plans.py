@@ -17,6 +17,8 @@ EDITS: Final = ("remove", "add", "swap", "change", "patch", "rename")
 """``change`` resizes or rewords, ``patch`` removes under ``ctx.patched``, and ``rename`` concerns a message's field."""
 CHILD: Final = "child"
 """The kind of a wait for a child that times out."""
+STEP: Final = "step"
+"""The kind of a slow step, during which no wait is open."""
 LONG: Final = "long"
 """The name of the wait that is open at the deploy."""
 _SHORT_SECONDS: Final = 0.1
@@ -99,3 +101,12 @@ def generate_plan_at_open_wait(random: Prng, *, extends_deadlines: bool) -> Plan
     if edit == "add_approver":
         return Plan(([first, long], [added, first, long]), edit, may_be_held=True)
     return Plan(([long, last], [added, long, last]), edit, may_be_held=False)
+
+
+def generate_plan_at_running_step(random: Prng) -> Plan:
+    """Generate a workflow whose edit removes the wait before a running step. Another of its kind follows the step."""
+    kind = random.pick(KINDS)
+    first = Stage("first", kind, _SHORT_SECONDS, acts=bool(random.chance(1, 2)))
+    rest = [Stage(LONG, STEP, _LONG_SECONDS, acts=False), Stage("last", kind, 0.6, acts=False)]
+    # A graceful shutdown lets the step finish, and then the last wait is open at the deploy.
+    return Plan(([first, *rest], [replace(first, kind=""), *rest]), "remove_before_step", may_be_held=True)

@@ -77,6 +77,8 @@ async def _wait(ctx: WorkflowContext, stage: Stage, consent_type: type[Consent])
     match stage.kind:
         case "sleep":
             await ctx.sleep(stage.seconds)
+        case "step":
+            return await ctx.step(_work_slowly, stage.name, stage.seconds, idempotent=True)
         case "silence":
             await ctx.receive(Objection, timeout=stage.seconds)
         case "timeout":
@@ -91,6 +93,12 @@ async def _wait(ctx: WorkflowContext, stage: Stage, consent_type: type[Consent])
             consent = await ctx.receive(consent_type, where=lambda consent: consent.stage == stage.name)
             return str(msgspec.structs.astuple(consent)[1])
     return ""
+
+
+async def _work_slowly(name: str, seconds: float, *, token: str) -> str:
+    del token
+    await asyncio.sleep(seconds)
+    return name
 
 
 def make_agent(case: Case) -> Agent:

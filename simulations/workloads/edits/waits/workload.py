@@ -9,7 +9,12 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 from protocol.errors import SnapshotError
 from simulations.workloads.awaited import WorkloadWithoutTotal
 from simulations.workloads.edits.waits.oracle import INVARIANT, Case
-from simulations.workloads.edits.waits.plans import LONG, generate_plan, generate_plan_at_open_wait
+from simulations.workloads.edits.waits.plans import (
+    LONG,
+    generate_plan,
+    generate_plan_at_open_wait,
+    generate_plan_at_running_step,
+)
 from simulations.workloads.edits.waits.programs import Consent, OpenCase, inquiry, make_agent, make_child, procedure
 from simulations.workloads.workflows import RecordForms
 from simulations.world.event_queue import MS, SECOND
@@ -49,6 +54,8 @@ class Waits(WorkloadWithoutTotal):
         random = stream(self.options.seed, agent)
         if self.options.seed % 5 == 4:
             plan = generate_plan_at_open_wait(random, extends_deadlines=is_level_2)
+        elif self.options.seed % 10 == 6:
+            plan = generate_plan_at_running_step(random)
         else:
             plan = generate_plan(random, checks_fields=is_level_2)
         cluster.trace.note(0, agent, "Plan", repr(plan))
