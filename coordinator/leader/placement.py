@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from coordinator.ledger.records import JOINING
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Collection, Iterable, Mapping
 
     from coordinator.ledger import ParticipantRecord
 
@@ -109,6 +109,19 @@ def place(
         {name: tuple(sorted(adoptions[name])) for name in sorted(adoptions)},
         {name: tuple(missing[name]) for name in sorted(missing)},
     )
+
+
+def could_take_over(hosts: Collection[ParticipantRecord], agents: Iterable[str], shard_kinds: Iterable[str]) -> bool:
+    """Whether these participants alone could run the named agents and the kinds of on-demand agents."""
+    takers = [record for record in hosts if not record.stands_in]
+    if all(record.agentless and not record.kinds for record in takers):
+        return False
+    hosted_kinds = {kind for record in hosts for kind in record.hosts}
+    if not hosted_kinds.issuperset(shard_kinds):
+        return False
+    named = {agent for record in hosts for agent in (*record.agents, *record.declared)}
+    taken_kinds = {kind for record in takers for kind in record.kinds}
+    return all(agent in named or agent.partition("/")[0] in taken_kinds for agent in agents)
 
 
 def newest_versions(participants: Iterable[ParticipantRecord]) -> dict[str, int]:

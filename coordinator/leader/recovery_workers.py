@@ -9,6 +9,7 @@ Rules:
       missing (`incompatibility`).
     * Any host is eligible, whatever its code. Only the recovery worker can find out that a log needs specific code.
     * A recovery worker gets a session only while its host is assigned, so no participant can impersonate another.
+    * The takeover delay runs only while there is a host, so hosts that return together continue their own logs.
     * The takeover delay is cut short while a host is shutting down. That host needs an epoch within its grace period,
       and no epoch completes while a member is lost. An early recovery undoes nothing.
     * Recovery is needed even after a rollback without the participant, since its log may hold acknowledged input.
@@ -187,6 +188,8 @@ class RecoveryWorkers:
                 absent = _Absent(record, now)
             member = members.get(record.id)
             absent.kinds = () if member is None else tuple(sorted({*record.hosts, *member.hosts}))
+            if not any(host.live for host in absent.able):
+                absent.since = now
             absent.able = hosts
             if member is None and absent.incompatibility:
                 # A restore has given up the turns that needed code. The input in the log needs none.

@@ -11,6 +11,9 @@ be declared lost by mistake. It is then a fenced zombie of the old incarnation. 
 3. Propose the rollback. Once it has started, `coordinator.leader.restoring` executes it.
 4. Send the new incarnation's topology, which is the signal to resume (`coordinator.leader.members`).
 
+The wait for a lost participant (`takeover_after`) counts only while the same sessions could take over throughout. So
+after an outage of all hosts, the first one that returns gives the others the whole wait (I163).
+
 An intact turn log is never discarded because the available code is incompatible, unless an operator requests it.
 
 Until every agent has a host, the survivors keep running in the old incarnation, and that work is discarded. In return,
@@ -25,7 +28,7 @@ from msgspec import UNSET
 
 from coordinator.leader import crash_loops
 from coordinator.leader.ages import Spacing, rollback_begun
-from coordinator.leader.placement import describe_missing, place, rename_hint, standby_hint
+from coordinator.leader.placement import could_take_over, describe_missing, place, rename_hint, standby_hint
 from coordinator.leader.restore_points import CAUSE_CHARS, RestorePoints
 from coordinator.leader.restoring import Restoring
 from coordinator.ledger import (
@@ -46,7 +49,7 @@ from protocol.restore.renames import rename_problem
 from protocol.shards import Shards, whole_kind
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Collection, Iterable, Iterator, Mapping
 
     from coordinator.leader.context import LeaderContext
     from coordinator.leader.events import RestoreRequested
@@ -89,6 +92,8 @@ class Rollbacks:
         self._need_since: Instant | None = None
         self._absent_since: dict[str, Instant] = {}
         """Participant whose agents have no host -> when this leader began to wait for it."""
+        self._takers: frozenset[int] = frozenset()
+        """The sessions that could have taken over when these waits began."""
 
     @property
     def _ledger(self) -> Ledger:
@@ -301,6 +306,9 @@ class Rollbacks:
         dropped = self._dropped(epoch, agents)
         agents = {agent: name for agent, name in agents.items() if agent not in dropped}
         live = [record for record in ledger.participants.all() if record.live]
+        shard_kinds = self._shard_kinds(epoch, renames=bool(names))
+        needed_kinds = {kind for _, kind in shard_kinds if not self._is_given_up(kind, epoch)}
+        self._update_takers(agents.keys() - ledger.state.adoptions.keys(), needed_kinds)
         given_up = {name: self._wait_expired(name, since, now) for name, since in self._absent_since.items()}
         adopted = ledger.state.adoptions
         placement = place(
@@ -312,13 +320,13 @@ class Rollbacks:
             new=new - agents.keys(),
             anybody=self._request is not None,
         )
-        for name, kind in self._kinds_without_host(epoch, given_up, renames=bool(names)):
+        for name, kind in self._kinds_without_host(shard_kinds, given_up):
             if self._is_given_up(kind, epoch):
                 dropped = tuple(sorted({*dropped, whole_kind(kind)}))
             else:
                 placement.missing[name] = (*placement.missing.get(name, ()), whole_kind(kind))
         for name in placement.missing:
-            self._absent_since.setdefault(name, now)
+            self._waiting_since(name, now)
         if placement.missing and live and self._request is not None and self._request.allow_unclaimed:
             dropped = tuple(sorted({*dropped, *(agent for names in placement.missing.values() for agent in names)}))
             placement = placement._replace(missing={})
@@ -359,23 +367,47 @@ class Rollbacks:
         self.waiting = ""
         self._propose(epoch, cause, now, renames=renames, dropped=dropped)
 
-    def _kinds_without_host(self, epoch: int, given_up: Mapping[str, bool], *, renames: bool) -> list[tuple[str, str]]:
+    def _update_takers(self, agents: Collection[str], shard_kinds: Collection[str]) -> None:
+        """Restart the waits for lost participants, unless the sessions that have been waiting can still take over."""
+        # A session that this leader has only inherited may have died in the same outage.
+        registered = {lease.session for lease in self._context.leases.all() if lease.has_registered}
+        hosts = [record for record in self._ledger.participants.all() if record.live and record.session in registered]
+        remaining = [record for record in hosts if record.session in self._takers]
+        if self._absent_since and could_take_over(remaining, agents, shard_kinds):
+            return
+        self._absent_since.clear()
+        takers = hosts if could_take_over(hosts, agents, shard_kinds) else []
+        self._takers = frozenset(record.session for record in takers)
+
+    def _waiting_since(self, participant: str, now: Instant) -> Instant:
+        """Return when the wait for a lost participant began. It begins now, if somebody could take over."""
+        return self._absent_since.setdefault(participant, now) if self._takers else now
+
+    def _kinds_without_host(
+        self, shard_kinds: Iterable[tuple[str, str]], given_up: Mapping[str, bool]
+    ) -> list[tuple[str, str]]:
         """Last host and kind of shards that cannot be placed yet. The ledger places all others by itself."""
         ledger = self._ledger
-        request = self._request
         live = {record.id: record for record in ledger.participants.all() if record.live}
         hosted = {kind for record in live.values() for kind in record.hosts}
+        lost = [member.id for member in ledger.state.topology.members if member.shards and member.id not in live]
+        awaited = {name for name in lost if self._request is None and not given_up.get(name)}
+        return [(name, kind) for name, kind in shard_kinds if kind not in hosted or name in awaited]
+
+    def _shard_kinds(self, epoch: int, *, renames: bool) -> list[tuple[str, str]]:
+        """Last host and kind of the shards that need a host after a rollback to this epoch."""
+        ledger = self._ledger
+        request = self._request
         present = [(member.id, member.shards) for member in ledger.state.topology.members if member.shards]
-        awaited = {name for name, _ in present if request is None and name not in live and not given_up.get(name)}
         everybody = renames or (request is not None and request.allow_unclaimed)
         seen = Shards.union(part.shards for part in (() if everybody else ledger.handovers.surviving(epoch)))
         suspended = ((part.participant, part.shards) for part in ledger.state.suspended)
-        unplaced = set()
+        needed = set()
         for name, shards in (*present, *suspended, *self.points.shards.get(epoch, ())):
-            unplaced |= {(name, kind) for kind in (shards - seen).kinds if kind not in hosted or name in awaited}
+            needed |= {(name, kind) for kind in (shards - seen).kinds}
             seen |= shards
         retired = ledger.state.retired_kinds or ()
-        return sorted((name, kind) for name, kind in unplaced if kind not in retired)
+        return sorted((name, kind) for name, kind in needed if kind not in retired)
 
     def _is_given_up(self, kind: str, epoch: int) -> bool:
         """Whether an operator has given up the agents of this kind since the epoch, and nobody has hosted it again."""
@@ -411,7 +443,7 @@ class Rollbacks:
                 return ""  # it is back without its log, or the log is damaged
             absent.append(member.id)
         for name in absent:
-            if not self._wait_expired(name, self._absent_since.setdefault(name, now), now):
+            if not self._wait_expired(name, self._waiting_since(name, now), now):
                 return f"{name}, which may have its log"
         return ""
 
