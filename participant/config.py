@@ -105,7 +105,8 @@ class ParticipantConfig:
     """The secret itself."""
     listen: str = _setting(read.address, default="")
     """``host:port`` where other participants connect, with the transport ``websocket``. Defaults to a free port on the
-    interface that reaches the coordinators. That is loopback if they are on loopback. Port 0 picks a free port."""
+    interface that reaches the coordinators. That is loopback if they are on loopback. Port 0 picks a free port.
+    The port also serves probes and metrics. Behind a broker, it is opened only if you give its number."""
     advertise: str = _setting(read.address, default="")
     """``host:port`` at which others reach `listen`, if that differs. ``0.0.0.0`` is replaced by the address from which
     this machine reaches the coordinators."""
@@ -181,7 +182,14 @@ class ParticipantConfig:
             return ()
         if self.transport == "websocket":
             return tuple(urlsplit(f"//{text}").hostname or "" for text in (self.listen, self.advertise) if text)
-        return (urlsplit(self.transport).hostname or "",)
+        urls = [self.transport, f"//{self.monitoring_address}"] if self.monitoring_address else [self.transport]
+        return tuple(urlsplit(url).hostname or "" for url in urls)
+
+    @property
+    def monitoring_address(self) -> str:
+        """Where a participant behind a broker serves probes and metrics, or "". Nobody would find a free port."""
+        has_port_number = bool(urlsplit(f"//{self.listen}").port)
+        return self.listen if has_port_number and self.transport.startswith("mqtt") else ""
 
     @property
     def participant_id(self) -> ParticipantId:

@@ -162,6 +162,15 @@ class ConnectsOnFirstUse(Protocol):
 
 
 @runtime_checkable
+class UsesBroker(Protocol):
+    """A `Transport` whose peers have no addresses of their own."""
+
+    async def try_peer(self, peer: str) -> str:
+        """Return why this participant does not answer through the broker, or "" if it does."""
+        ...
+
+
+@runtime_checkable
 class DialsPeers(Protocol):
     """A `Transport` that connects to the addresses of its peers."""
 

@@ -162,6 +162,14 @@ class Probed(Plain, frozen=True, kw_only=True):
     """As in the `Probe`."""
 
 
+class MarkChecked(Plain, frozen=True, kw_only=True):
+    """The answer to `CheckMark`."""
+
+    boot_id: str
+    missing_in: str
+    """The URL of the leader's store, if that lacks the mark. Empty if it has the mark, or cannot be read."""
+
+
 class ProcessEnded(Plain, frozen=True, kw_only=True):
     """The driver knows for certain that a session's process has ended, so the leader need not wait for the lease."""
 
@@ -413,6 +421,7 @@ Event: TypeAlias = (
     | ParticipantBusy
     | Disconnected
     | Probed
+    | MarkChecked
     | ProcessEnded
     | CutAssembled
     | CutRefused
@@ -481,6 +490,12 @@ class Probe(Plain, frozen=True, kw_only=True):
     address: str
     request: bool = False
     """Also send a request. Then only a response counts as ``listens``."""
+
+
+class CheckMark(Plain, frozen=True, kw_only=True):
+    """Look in the store for the mark that a joining process has written to its own."""
+
+    boot_id: str
 
 
 class AssembleCut(Plain, frozen=True, kw_only=True):
@@ -568,6 +583,7 @@ Effect: TypeAlias = (
     | Send
     | CloseConnection
     | Probe
+    | CheckMark
     | AssembleCut
     | StoreManifest
     | ForsakeManifest

@@ -55,6 +55,7 @@ from coordinator.leader.events import (
     ManifestForsaken,
     ManifestRefused,
     ManifestStored,
+    MarkChecked,
     MessageArrived,
     ParticipantBusy,
     ParticipantConnected,
@@ -391,6 +392,8 @@ class Leader:
             case Probed():
                 if self._active:
                     self._members.probed(event, now)
+            case MarkChecked():
+                self.reachability.mark_checked(event)
             case ProcessEnded():
                 self._members.process_ended(event, now)
             case LeaderLapsed():

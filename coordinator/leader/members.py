@@ -105,7 +105,7 @@ class Members:
         effect_leases: Provides the lease rule that is sent at registration.
         recovery_workers: Knows which host may register for a lost participant.
         fitness: Knows which workers cannot commit or cannot be reached.
-        reachability: Knows which participants of standalone coordinators their peers cannot reach.
+        reachability: Knows which participants cannot work with the members.
     """
 
     def __init__(
@@ -513,7 +513,7 @@ class Members:
         record = context.ledger.participants.by_session(session)
         self._prober.attached(session, "" if record is None else record.address, now)
         self._fitness.attached(session, message, now)
-        self._reachability.attached(participant)
+        self._reachability.attached(session, message)
         context.send(
             session,
             Registered(

@@ -1,12 +1,18 @@
-"""Keeps participants that their peers cannot reach out of a cluster with standalone coordinators.
+"""Keeps participants out of the cluster that could not exchange messages or epochs with its members.
 
-Such a coordinator is no peer: it may be unable to reach healthy participants, and may reach one that its peers cannot.
-So it asks the participants. In a database the leader is a worker itself, and `coordinator.leader.fitness` applies.
+A standalone coordinator is no peer: it may be unable to reach healthy participants, and may reach one that its peers
+cannot. So it asks the participants. In a database the leader is a worker itself, and `coordinator.leader.fitness`
+checks ports and evicts workers instead.
 
 Rules:
-    * A newcomer gets a session once one of the participants that would dial it has reached its address. Of two peers,
-      the one whose id sorts first dials. If nobody would dial it, as behind a broker, there is nothing to check.
-    * A lost member that returns is not checked, since its agents wait for it anyway.
+    * A participant gets no session if the leader's store lacks the mark that it has written to its own.
+    * It gets none if all peers that run agents have another kind of transport.
+    * Behind a broker, it gets a session once a peer has had an echo from it. Earlier releases know no echoes and no
+      marks, so they neither check nor are checked.
+    * With a port, it gets a session once a peer that would dial it has reached its address. Of two peers, the one
+      whose id sorts first dials. If nobody would dial it, there is nothing to check.
+    * A lost member that returns is refused only on evidence, since a refusal ends in a takeover. Its port is not
+      checked, and peers that do not answer the leader do not count.
     * A drained member that hears none of its peers cannot hand its agents over. It is declared lost after the silence
       timeout, if another member is healthy. It may not return before its agents have moved.
 """
@@ -18,6 +24,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from coordinator.leader.events import CheckMark
 from coordinator.leader.probing import has_port
 from protocol.channels.addresses import without_key
 from protocol.control.alerts import NOT_JOINED, UNREACHABLE_PEER, Alert
@@ -25,9 +32,10 @@ from protocol.control.messages import ReachPeer
 from protocol.limits import HEARTBEAT_NS, NEIGHBOURS, REACH_NS, SUSPECT_NS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Sequence
 
     from coordinator.leader.context import LeaderContext
+    from coordinator.leader.events import MarkChecked
     from coordinator.leader.leases import Lease
     from coordinator.ledger import ParticipantRecord
     from protocol.control.alerts import Alerts
@@ -39,17 +47,29 @@ _ANSWER_NS: Final = REACH_NS + SUSPECT_NS
 _REMEMBERED_NS: Final = 3 * _ANSWER_NS
 """A refused participant tries again sooner than this, unless it has stopped."""
 _FRESH_NS: Final = 6 * HEARTBEAT_NS
+_NO_ANSWER: Final = "no member has answered the request to try it"
+_TRANSPORTS: Final = {"ws": "websocket", "mqtt": "mqtt", "memory": "memory"}
+"""The scheme of an address -> the name of its transport in the settings."""
 
 
 class _Check(msgspec.Struct):
     """The attempts to reach one newcomer."""
 
+    boot_id: str
     address: str
     awaited: set[int]
     """The sessions that have not answered yet."""
     until: int
-    problem: str = "no member has answered the request to try it"
+    problem: str = _NO_ANSWER
     """Empty once a member has reached it."""
+
+
+class _Mark(msgspec.Struct):
+    """The search for one process's mark in the store."""
+
+    asked_at: int
+    missing_in: str | None = None
+    """As in `MarkChecked`, or None until that arrives."""
 
 
 class _Refusal(msgspec.Struct):
@@ -75,6 +95,10 @@ class Reachability:
     def clear(self) -> None:
         """Forget all evidence, at the start of a term."""
         self._checks: dict[str, _Check] = {}
+        self._marks: dict[str, _Mark] = {}
+        """By boot id."""
+        self._echoing: set[int] = set()
+        """The sessions that can request an echo through their broker."""
         self._refusals: dict[str, _Refusal] = {}
         self._reports: dict[int, _Report] = {}
         self._cut_off_since: dict[int, int] = {}
@@ -83,9 +107,11 @@ class Reachability:
 
     # --- joining ------------------------------------------------------------------------------------------------------
 
-    def attached(self, participant: str) -> None:
+    def attached(self, session: int, message: Register) -> None:
         """A participant has registered."""
-        self._refusals.pop(participant, None)
+        self._refusals.pop(message.participant, None)
+        if message.echoes:
+            self._echoing.add(session)
 
     def refusal_reason(self, message: Register, joining: Iterable[Register], now: Instant) -> str | None:
         """Return why a participant may not join, "" if it may, or None while that is not known.
@@ -95,15 +121,20 @@ class Reachability:
             joining: The registrations that the ledger is about to accept.
             now: The current instant.
         """
-        if self._context.in_database or message.session or message.stands_in:
-            return ""
         name = message.participant
-        if any(member.id == name for member in self._context.ledger.participants.lost_members()):
-            return self._why_not_back(name)
         known = self._context.ledger.state.participants.get(name)
-        if not (message.dials and has_port(message.address)) or (known is not None and known.live):
+        if message.session or message.stands_in:
+            return ""
+        if known is not None and known.live:
             return ""  # the ledger decides about an id that is in use
-        reason = self._verdict(message, joining, now)
+        if self._is_lost_member(name) and (drained := self._why_not_back(name)):
+            return drained
+        joining_peers = [other for other in joining if _is_peer(other.participant, other.targets, message)]
+        reason = self._other_store(message, now)
+        if reason == "":
+            reason = self._other_transport(message, joining_peers)
+        if reason == "":
+            reason = self._unreached(message, joining_peers, now)
         if reason:
             self._refusals[name] = _Refusal(reason, now, is_repeated=name in self._refusals)
         return reason
@@ -114,18 +145,74 @@ class Reachability:
             return ""
         return f"{name} {_CUT_OFF}. It joins when they have moved, or after `cleancut participants undrain {name}`"
 
-    def _verdict(self, message: Register, joining: Iterable[Register], now: Instant) -> str | None:
+    def _other_store(self, message: Register, now: Instant) -> str | None:
+        if not message.marks_store:
+            return ""
+        mark = self._marks.get(message.boot_id)
+        if mark is None:
+            mark = self._marks[message.boot_id] = _Mark(asked_at=now)
+            self._context.out.append(CheckMark(boot_id=message.boot_id))
+        if not mark.missing_in:
+            return mark.missing_in
+        del self._marks[message.boot_id]
+        return (
+            f"{message.participant} has another store: what it writes does not appear in {mark.missing_in}. "
+            "Give it the store= of the coordinators. A folder must be shared by all hosts, and not copied"
+        )
+
+    def mark_checked(self, event: MarkChecked) -> None:
+        """The driver has looked for a mark."""
+        if (mark := self._marks.get(event.boot_id)) is not None:
+            mark.missing_in = event.missing_in
+
+    def _other_transport(self, message: Register, joining: Sequence[Register]) -> str | None:
+        own = _transport(message.address)
+        peers = [record for record in self._peers_with_agents(message) if _transport(record.address)]
+        if not own or any(_transport(record.address) == own for record in peers):
+            return ""
+        for record in peers:
+            if self._is_connected(record.session):
+                return (
+                    f"{message.participant} has another transport: it uses {own}, and {record.id} uses "
+                    f"{_transport(record.address)}. Give all participants the same transport="
+                )
+        is_undecided = bool(peers) or any(_transport(other.address) not in {"", own} for other in joining)
+        return None if is_undecided else ""
+
+    def _unreached(self, message: Register, joining: Sequence[Register], now: Instant) -> str | None:
         name = message.participant
         address = without_key(message.address)
         check = self._checks.get(name)
-        if check is None or check.address != address:
-            return self._start_check(message, joining, now)
+        if check is None or (check.boot_id, check.address) != (message.boot_id, address):
+            start = self._start_echo_check if message.echoes else self._start_port_check
+            return start(message, joining, now)
         if check.problem and now < check.until and any(map(self._is_connected, check.awaited)):
             return None
         del self._checks[name]
+        if check.problem == _NO_ANSWER and self._is_lost_member(name):
+            return ""
         return check.problem and _unreachable(name, address, check.problem)
 
-    def _start_check(self, message: Register, joining: Iterable[Register], now: Instant) -> str | None:
+    def _start_echo_check(self, message: Register, joining: Sequence[Register], now: Instant) -> str | None:
+        peers = self._peers_with_agents(message)
+        connected = [record for record in peers if self._is_connected(record.session)]
+        if echoing := [record for record in connected if record.session in self._echoing]:
+            self._ask(echoing, message, now)
+            return None
+        if connected:
+            return ""
+        if self._is_lost_member(message.participant):
+            # Peers that have disconnected probably died with it. Those that have yet to find this leader may be well.
+            leases = [self._context.leases.lease(record.session) for record in peers]
+            expects_peers = any(lease is not None and not lease.has_registered for lease in leases)
+        else:
+            expects_peers = bool(peers)
+        return None if expects_peers or joining else ""
+
+    def _start_port_check(self, message: Register, joining: Sequence[Register], now: Instant) -> str | None:
+        is_dialed = message.dials and has_port(message.address)
+        if not is_dialed or self._context.in_database or self._is_lost_member(message.participant):
+            return ""
         name = message.participant
         address = without_key(message.address)
         records = self._context.ledger.state.participants.values()
@@ -139,14 +226,18 @@ class Reachability:
         for record in others:
             if without_key(record.address) == address and self._is_connected(record.session):
                 return _unreachable(name, address, f"that is the address of {record.id}")
-        asked = nlargest(NEIGHBOURS, connected, key=lambda record: record.id)
-        self._checks[name] = _Check(address, {record.session for record in asked}, until=now + _ANSWER_NS)
-        for record in asked:
-            self._context.send(record.session, ReachPeer(peer=name, address=address))
+        self._ask(connected, message, now)
         return None
 
+    def _ask(self, members: Iterable[ParticipantRecord], newcomer: Register, now: Instant) -> None:
+        address = without_key(newcomer.address)
+        sessions = [record.session for record in nlargest(NEIGHBOURS, members, key=lambda record: record.id)]
+        self._checks[newcomer.participant] = _Check(newcomer.boot_id, address, set(sessions), until=now + _ANSWER_NS)
+        for session in sessions:
+            self._context.send(session, ReachPeer(peer=newcomer.participant, address=address))
+
     def answered(self, lease: Lease, message: PeerReached) -> None:
-        """A member has tried a newcomer's address."""
+        """A member has tried to reach a newcomer."""
         check = self._checks.get(message.peer)
         if check is None or check.address != message.address or lease.session not in check.awaited:
             return
@@ -158,6 +249,15 @@ class Reachability:
         """The participants that were refused more than once, by id."""
         refusals = self._refusals.items()
         return {name: Alert(kind=NOT_JOINED, detail=last.reason) for name, last in refusals if last.is_repeated}
+
+    def _peers_with_agents(self, newcomer: Register) -> list[ParticipantRecord]:
+        """Only these count, so that a misconfigured web server which starts first does not keep all workers out."""
+        records = self._context.ledger.state.participants.values()
+        hosts = (record for record in records if record.live and not record.stands_in and not record.agentless)
+        return [record for record in hosts if _is_peer(record.id, record.targets, newcomer)]
+
+    def _is_lost_member(self, name: str) -> bool:
+        return any(member.id == name for member in self._context.ledger.participants.lost_members())
 
     def _is_connected(self, session: int) -> bool:
         lease = self._context.leases.lease(session)
@@ -173,12 +273,16 @@ class Reachability:
     def check(self, now: Instant) -> Iterator[tuple[Lease, str]]:
         """Drop outdated evidence, and yield the drained members to evict, each with the cause."""
         context = self._context
-        if context.in_database or now < self._checked_at + HEARTBEAT_NS:
+        if now < self._checked_at + HEARTBEAT_NS:
             return
         self._checked_at = now
         self._checks = {name: check for name, check in self._checks.items() if now < check.until + _ANSWER_NS}
         self._refusals = {name: last for name, last in self._refusals.items() if now < last.at + _REMEMBERED_NS}
         self._reports = {session: report for session, report in self._reports.items() if now < report.at + _FRESH_NS}
+        self._marks = {boot_id: mark for boot_id, mark in self._marks.items() if now < mark.asked_at + _REMEMBERED_NS}
+        self._echoing = {session for session in self._echoing if context.leases.lease(session) is not None}
+        if context.in_database:
+            return
         earlier = self._cut_off_since
         drained = list(self._drained_with_silent_peers())
         unaware = {member.id for member in context.ledger.state.topology.members if not member.cordoned}
@@ -222,11 +326,24 @@ class Reachability:
         return any(report is not None and report.silent_peers <= {record.id} for report in reports)
 
 
-def _would_dial(member: str, targets: tuple[str, ...] | None, newcomer: Register) -> bool:
+def _transport(address: str) -> str:
+    return _TRANSPORTS.get(address.partition(":")[0], "")
+
+
+def _is_peer(member: str, targets: tuple[str, ...] | None, newcomer: Register) -> bool:
     sends = targets is None or newcomer.participant in targets
     receives = newcomer.targets is None or member in newcomer.targets
-    return member < newcomer.participant and (sends or receives)
+    return sends or receives
+
+
+def _would_dial(member: str, targets: tuple[str, ...] | None, newcomer: Register) -> bool:
+    return member < newcomer.participant and _is_peer(member, targets, newcomer)
 
 
 def _unreachable(name: str, address: str, problem: str) -> str:
+    if not has_port(address):
+        return (
+            f"no member reaches {name}, which may have another broker ({problem}). "
+            "Give all participants the same transport=, and check the broker's access rules"
+        )
     return f"no member reaches {name} at {address} ({problem}). Check the firewall, listen= and advertise="

@@ -26,6 +26,7 @@ from coordinator.leader.events import (
     Answer,
     AssembleCut,
     BecameLeader,
+    CheckMark,
     CloseConnection,
     CommandAmbiguous,
     CommandApplied,
@@ -47,6 +48,7 @@ from coordinator.leader.events import (
     ManifestForsaken,
     ManifestRefused,
     ManifestStored,
+    MarkChecked,
     MessageArrived,
     ParticipantConnected,
     PinRequested,
@@ -76,10 +78,20 @@ from coordinator.runtime.participants.probes import PROBES_MAX, probe, request_l
 from coordinator.runtime.unused_kinds import abandoned_kinds, retire_if_unused
 from protocol.control.messages import Register
 from protocol.epochs.digests import digest, manifest_key, snapshot_key
-from protocol.errors import ConfigError, LimitExceeded, ObjectConflict, Refused, SnapshotError, Unreachable
+from protocol.errors import (
+    ConfigError,
+    LimitExceeded,
+    ObjectConflict,
+    ObjectMissing,
+    Refused,
+    SnapshotError,
+    Unreachable,
+)
 from protocol.ids import Epoch, Instant
 from protocol.limits import COLLECTOR_JOBS_MAX, CONCURRENT_EPOCHS_MAX
+from protocol.storage.probe import MARK_SECONDS, mark_key
 from protocol.storage.repair import put_content, put_manifest, take_manifest_key
+from protocol.storage.urls import shown
 from protocol.system.failpoints import fp, fp_store
 from protocol.system.uptime import uptime_ns
 
@@ -365,6 +377,8 @@ class Driver:
                 self.hub.close(connection, CLOSE_ORDERED, reason)
             case Probe():
                 self._spawn(self._probe(effect))
+            case CheckMark():
+                self._spawn(self._check_mark(effect))
             case AssembleCut():
                 self._spawn(self._assemble(effect))
             case StoreManifest():
@@ -430,6 +444,24 @@ class Driver:
         async with self._probes:
             found = await ask(effect.address)
         self.feed(Probed(session=effect.session, address=effect.address, found=found, request=effect.request))
+
+    async def _check_mark(self, effect: CheckMark) -> None:
+        is_missing = await self._lacks(mark_key(effect.boot_id))
+        if is_missing:
+            # The collector may just have removed it. Then the participant writes it again.
+            await asyncio.sleep(2 * MARK_SECONDS)
+            is_missing = await self._lacks(mark_key(effect.boot_id))
+        self.feed(MarkChecked(boot_id=effect.boot_id, missing_in=shown(self._store.url) if is_missing else ""))
+
+    async def _lacks(self, key: str) -> bool:
+        """Whether the store says that it has no such object."""
+        try:
+            await self.in_thread(lambda: self._store.size(key), 2 * MARK_SECONDS)
+        except ObjectMissing:
+            return True
+        except (SnapshotError, TimeoutError) as error:
+            log.warning("the store cannot be read, so a participant joins without a check of its store: %r", error)
+        return False
 
     async def _assemble(self, effect: AssembleCut) -> None:
         begun = self._clock.now()

@@ -112,6 +112,10 @@ class Register(Control, frozen=True, kw_only=True, tag="register"):
     """Set under ``strict`` if none of its agent classes has state."""
     dials: bool | msgspec.UnsetType = msgspec.UNSET
     """Its transport connects to the addresses of peers, so its own address is checked (`ReachPeer`)."""
+    echoes: bool | msgspec.UnsetType = msgspec.UNSET
+    """It sends and answers echo requests through its broker, so it can check a peer and be checked (`ReachPeer`)."""
+    marks_store: bool | msgspec.UnsetType = msgspec.UNSET
+    """It has written `protocol.storage.probe.mark_key` to its store, where the leader must find it."""
 
 
 class WaitingAgent(msgspec.Struct, frozen=True, kw_only=True):
@@ -543,7 +547,7 @@ class DialPeer(Control, frozen=True, kw_only=True, tag="dial-peer"):
 
 
 class ReachPeer(Control, frozen=True, kw_only=True, tag="reach-peer"):
-    """Asks a member to try the address of a participant that wants to join."""
+    """Asks a member to reach a participant that wants to join, at its address or through the broker."""
 
     peer: str
     address: str

@@ -7,6 +7,7 @@ works within one kernel. The first host therefore marks such a folder as its own
 from __future__ import annotations
 
 import errno
+import hashlib
 import logging
 import os
 import secrets
@@ -26,7 +27,14 @@ from protocol.system.temp_files import remove_old
 log = logging.getLogger(__name__)
 
 PROBES_PREFIX: Final = "probes/"
+MARK_SECONDS: Final = 1.0
+"""How often a participant without a session renews its `mark_key`, which the collector treats as garbage."""
 _MARK: Final = ".host-"
+
+
+def mark_key(boot_id: str) -> str:
+    """The object by which a joining process shows that it shares the leader's store."""
+    return f"{PROBES_PREFIX}join-{hashlib.sha256(boot_id.encode()).hexdigest()[:32]}"
 
 
 def probe(store: ObjectStore) -> str:

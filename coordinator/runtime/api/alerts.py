@@ -92,12 +92,12 @@ class ClusterAlerts:
             known[participant] = known.get(participant, Alerts()).plus(undone)
         for participant, alert in (*rule_alerts(service.ledger), *limit_alerts(service)):
             known[participant] = known.get(participant, Alerts()).plus([alert])
-        for participant, not_joined in service.driver.leader.reachability.alerts().items():
-            known[participant] = known.get(participant, Alerts()).plus([not_joined])
+        not_joined = service.driver.leader.reachability.alerts()
         unjoined_workers = getattr(service, "unjoined_workers", None)  # only a worker's coordinator has them
         if unjoined_workers is not None:
-            for worker, not_joined in unjoined_workers.alerts.items():
-                known[worker] = known.get(worker, Alerts()).plus([not_joined])
+            not_joined = unjoined_workers.alerts | not_joined  # the leader's refusal has the cause
+        for participant, alert in not_joined.items():
+            known[participant] = known.get(participant, Alerts()).plus([alert])
         return {
             "takeover": takeover(service),
             "sources": msgspec.to_builtins(current_sources(service)),

@@ -91,8 +91,9 @@ _TEXTS: Final = {
     NOT_JOINED: AlertText(
         "worker has not joined",
         "workers have not joined",
-        "the log of {participant} says why. Workers must reach each other's ports: check the firewall, "
-        "`listen=`, `advertise=` and `http=`. On a platform without a private network, run only one worker",
+        "the log of {participant} says why. Workers need the same `transport=` and `store=`. Without a broker they "
+        "must reach each other's ports: check the firewall, `listen=`, `advertise=` and `http=`. "
+        "On a platform without a private network, run only one worker",
     ),
     RULE_BROKEN: AlertText(
         "broken rule",

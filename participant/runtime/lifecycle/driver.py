@@ -183,10 +183,11 @@ class Driver(Wiring):
         if check is not None:
             self.machine.found = check.read()  # Only after replay, which fences any older process.
         await self.wire.start(self.peers)
+        await self.host_api.start()
         if self.observer is None:  # a simulated world has neither threads nor real time
             self._loop_watch.start()
         self.space.given_up = None
-        await self.control.start(self.coordinators)
+        await self.coordinators.connect()
 
     def end(self, error: SnapshotError | None) -> None:
         """End this participant. With an error, nothing has an effect from this moment on."""

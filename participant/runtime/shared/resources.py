@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from participant.runtime.network.connection.client import Control
     from participant.runtime.network.connection.in_database import WorkerControl
     from participant.runtime.network.transports.handshake import ChannelKeys
+    from participant.runtime.network.transports.monitoring_port import MonitoringPort
     from participant.runtime.persistence.postgres.folder import DatabaseFolder
     from participant.sinks.base import Sink
     from participant.sinks.dry_run import KnownEffects
@@ -69,6 +70,10 @@ class Resources:
     control: Control
     wire: Transport
     clock: Clock
+    marks_store: bool
+    """Whether the leader is to check that it has the same store."""
+    monitoring_port: MonitoringPort | None
+    """The port for probes and metrics, if the transport has none."""
 
     @property
     def shared_log(self) -> LocalFolder | None:
@@ -115,6 +120,7 @@ async def open_resources(
         secret = await in_thread(read_secret, config.secret_file)
     keys = ClusterKeys.from_secret(secret) if beside is None else beside.keys.lent_to(config.id)
     store, fork, store_identity = await open_store(config, keys)
+    marks_store = beside is None and _store_may_differ(config, control)
     if config.database and beside is not None:
         control = cast("WorkerControl", beside.control).beside(keys.participant_token(config.participant_id))
     control = control or ControlClient(
@@ -159,7 +165,22 @@ async def open_resources(
         control=control,
         wire=wire,
         clock=clock,
+        marks_store=marks_store,
+        monitoring_port=_monitoring_port(config) if beside is None else None,
     )
+
+
+def _store_may_differ(config: ParticipantConfig, control: Control | None) -> bool:
+    """Whether the leader may have another store. That is impossible in one process, or with epochs in the database."""
+    return config.store != config.database if config.database else control is None
+
+
+def _monitoring_port(config: ParticipantConfig) -> MonitoringPort | None:
+    if not config.monitoring_address:
+        return None
+    from participant.runtime.network.transports.monitoring_port import MonitoringPort
+
+    return MonitoringPort(config.monitoring_address, config.advertise)
 
 
 def _open_log(

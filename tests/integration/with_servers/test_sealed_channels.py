@@ -14,6 +14,7 @@ from coordinator.cli.root import run
 from participant.runtime.api.calling.api_link import ApiLink, Endpoints
 from participant.runtime.network.transports.mqtt import MqttSettings, MqttTransport
 from participant.runtime.network.transports.sealed import _NONCE_BYTES, PairKeys, SealedTransport
+from participant.runtime.network.transports.shared_port import stop_accepting
 from participant.runtime.network.transports.websocket.transport import WebSocketTransport
 from protocol.channels.addresses import with_key
 from protocol.channels.frames import HEADER_BYTES, FrameCodec
@@ -294,7 +295,7 @@ async def test_relayed_callback_requests_reach_the_inner_transport(join):
     ends = [await join(f"p{number}") for number in range(NEIGHBOURS + 2)]
     await meet(*ends)
     first, *_, last = ends
-    await first.inner._stop_accepting()
+    await stop_accepting(first.inner._server)
     assert not last.send(first.name, frame(last.name, first.name, CANARY))
     assert last.awaited_callbacks() == [first.name]
     first.call_back(last.name)

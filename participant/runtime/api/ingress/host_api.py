@@ -87,6 +87,7 @@ class HostApi(Part):
         self._control = resources.control
         self._log = resources.shared_log
         self._wire = resources.wire
+        self._port = resources.monitoring_port
         self._lease = lease
         self._gate = gate
         self._replies = replies
@@ -103,15 +104,24 @@ class HostApi(Part):
         if isinstance(self._wire, SharesPort):
             self._wire.share_port(self._serve)
 
+    async def start(self) -> None:
+        """Open the port for probes and metrics, unless the transport shares its own."""
+        if self._port is not None:
+            await self._port.start(self._serve)
+
     async def _serve(self, connected: socket.socket, *, tls: bool) -> None:
         if await answer_probe(connected, self._reasons_not_ready):
+            return
+        if tls and self.keys.separate and self._port is not None:
+            connected.close()  # it has registered no certificate, and its key cannot sign one
             return
         async with self._loading:
             if self._server is None:
                 routes = await in_thread(import_quickly, _ROUTES)
                 address = self._wire.address
                 own = (process_of(self.id, address), getattr(self._wire, "tls", None)) if self.keys.separate else ()
-                self._server = routes.AtHost(self, urlsplit(address).hostname, *own)
+                name = urlsplit(address).hostname if self._port is None else self._port.host_name
+                self._server = routes.AtHost(self, name, *own)
         await self._server.serve(connected, tls=tls)
 
     async def _reasons_not_ready(self) -> list[str]:
@@ -223,6 +233,8 @@ class HostApi(Part):
     async def close(self) -> None:
         if self._report_timer is not None:
             self._report_timer.cancel()
+        if self._port is not None:
+            await self._port.close()
         if self._server is not None:
             await self._server.close()
 

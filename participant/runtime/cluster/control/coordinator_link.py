@@ -12,6 +12,7 @@ import msgspec
 
 from participant.events import EpochPartFailed, Lost
 from participant.machine.events import ControlArrived
+from participant.runtime.cluster.control.store_mark import StoreMark
 from participant.runtime.shared.program import RENAMED_KIND_REMEDY
 from protocol import checks
 from protocol.control.messages import (
@@ -44,7 +45,7 @@ from protocol.control.messages import (
     TasksChanged,
 )
 from protocol.errors import ConfigError, RecoveryError, Refused
-from protocol.ports import ConnectsOnFirstUse, DialsPeers
+from protocol.ports import ConnectsOnFirstUse, DialsPeers, UsesBroker
 from protocol.system.failpoints import fp
 from protocol.version import __version__
 
@@ -128,6 +129,9 @@ class CoordinatorLink:
         self._events = events
         self._control = resources.control
         self._wire = resources.wire
+        carrier = getattr(resources.wire, "inner", resources.wire)  # without the layer that encrypts
+        self._broker = carrier if isinstance(carrier, UsesBroker) else None
+        self._store_mark = StoreMark(core, resources.store, boot_id) if resources.marks_store else None
         self._dry_run = resources.dry_run
         self._boot_id = boot_id
         self._shared_log = resources.shared_log
@@ -143,6 +147,12 @@ class CoordinatorLink:
         """Hands the named agents over, and joins again."""
 
     # --- outgoing -----------------------------------------------------------------------------------------------------
+
+    async def connect(self) -> None:
+        """Start to connect and register."""
+        if self._store_mark is not None:
+            await self._store_mark.start()
+        await self._control.start(self)
 
     def send(self, effect: SendControl) -> None:
         """Send a message on behalf of the state machine."""
@@ -214,6 +224,8 @@ class CoordinatorLink:
             new_kinds=_new_kinds(program, config) or msgspec.UNSET,
             stateless=(checks.RENAMED_KIND in program.mistakes.enabled and not _has_state(program)) or msgspec.UNSET,
             dials=isinstance(self._wire, DialsPeers) or msgspec.UNSET,
+            echoes=self._broker is not None or msgspec.UNSET,
+            marks_store=(self._store_mark is not None and self._store_mark.is_written) or msgspec.UNSET,
             rules={rule.name: rule.otherwise == "hold" for rule in program.rules},
         )
 
@@ -290,6 +302,8 @@ class CoordinatorLink:
                 self._output_delivery.cleared(message.clearance)
                 if self.permits is not None:
                     self.permits.connected()
+                if self._store_mark is not None:
+                    self._store_mark.registered()
             if not isinstance(message, StartEpoch):
                 self._lease.on_leader_message(message)
             if not isinstance(message, LeaseRenewed):
@@ -297,12 +311,14 @@ class CoordinatorLink:
                 self._history.switch(on=message.history)
 
     async def _reach(self, request: ReachPeer) -> None:
-        if isinstance(self._wire, DialsPeers):
+        if self._broker is not None:
+            problem = await self._broker.try_peer(request.peer)
+        elif isinstance(self._wire, DialsPeers):
             problem = await self._wire.try_address(request.address)
-            session = self._core.machine.session
-            self._control.send(
-                PeerReached(session=session, peer=request.peer, address=request.address, problem=problem)
-            )
+        else:
+            return
+        session = self._core.machine.session
+        self._control.send(PeerReached(session=session, peer=request.peer, address=request.address, problem=problem))
 
     def control_disconnected(self, reason: str) -> None:
         """Handle a lost connection. The client reconnects automatically."""

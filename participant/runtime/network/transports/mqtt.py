@@ -16,6 +16,12 @@ A connection to the broker says nothing about a peer. So an empty payload on a c
 ACL denials do not close the connection. A denied subscription is reported in the SUBACK. A denied publish is reported
 only in a PUBACK, so greetings use QoS 1. A denied delivery is not reported at all, so each participant also sends
 itself a greeting with every ping.
+
+Two brokers may or may not route to each other, whatever their addresses are. So before a participant joins, a member
+sends it an echo request on the topic of their channel (`try_peer`).
+
+RabbitMQ splits topic levels at dots, so ``+`` does not match a source such as ``web1.prod``. There, such a source is
+written ``web1~prod``. Elsewhere it keeps its dots, which access rules and earlier releases expect.
 """
 
 from __future__ import annotations
@@ -29,6 +35,7 @@ import ssl
 from collections import defaultdict, deque
 from typing import TYPE_CHECKING, Final
 from urllib.parse import SplitResult, unquote, urlsplit
+from weakref import WeakValueDictionary
 
 import aiomqtt
 import msgspec
@@ -49,7 +56,7 @@ from participant.runtime.network.transports.packet_size import SMALL_BYTES, Pack
 from protocol.errors import ConfigError
 from protocol.ids import NAME_PATTERN, ClusterName, ParticipantId
 from protocol.keys import trust
-from protocol.limits import CHANNEL_WINDOW_BYTES, FRAME_BYTES_MAX, MIB, SEND_BUFFER_BYTES
+from protocol.limits import CHANNEL_WINDOW_BYTES, FRAME_BYTES_MAX, MIB, REACH_NS, SEND_BUFFER_BYTES
 from protocol.system.descriptors import keep_from_children
 from protocol.system.slow_links import seconds_for
 
@@ -75,6 +82,12 @@ STEADY_SECONDS: Final = 10.0
 GREETING_SECONDS: Final = 0.2
 """Greetings of one peer count only once in this time. Each makes us send items again, and anybody on the broker can
 write one."""
+ECHO_SECONDS: Final = 0.25
+"""The wait for an echo before the next attempt."""
+_ECHO_REQUEST: Final = b"CLC?"
+_ECHO_REPLY: Final = b"CLC!"
+_ESCAPED_DOT: Final = "~"
+"""No id contains this character."""
 
 
 class MqttSettings(msgspec.Struct, frozen=True, kw_only=True):
@@ -153,6 +166,12 @@ class MqttTransport:
         self._me = participant
         self._settings = settings
         self._root = f"cleancut/{cluster}/ch"
+        self._source_level: str = participant
+        """This participant's id as it is written in the topics that it publishes to."""
+        self._hears_plain_id = False
+        """Whether this connection has delivered a message from the id as it is."""
+        self._echoes: WeakValueDictionary[str, asyncio.Event] = WeakValueDictionary()
+        """The replies that calls of `try_peer` are waiting for, by peer."""
         self._sink: FrameSink | None = None
         self._peers: dict[str, str] = {}
         self._outbox: deque[tuple[str, bytes]] = deque()
@@ -265,6 +284,25 @@ class MqttTransport:
         refused = [peer for peer in self._peers if self._topic(peer) in self._client.refused]
         return {peer: f"the MQTT broker's access rules must let us write {self._topic(peer)}" for peer in refused}
 
+    async def try_peer(self, peer: str) -> str:
+        """See `protocol.ports.UsesBroker`."""
+        echo = self._echoes.setdefault(peer, asyncio.Event())
+        for _ in range(round(REACH_NS / 1e9 / ECHO_SECONDS)):
+            self._send_echo(peer, _ECHO_REQUEST)
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(echo.wait(), ECHO_SECONDS)
+                self._echoes.pop(peer, None)
+                return ""
+        where = f"{self._settings.host}:{self._settings.port}"
+        if self._client is None:
+            return f"{self._me} itself has no connection to the MQTT broker at {where}"
+        return self._not_delivered if self._receives_nothing else f"no answer through the MQTT broker at {where}"
+
+    def _send_echo(self, peer: str, payload: bytes) -> None:
+        # Anybody on the broker can request echoes. The limit leaves room for them when frames have filled the outbox.
+        if self._client is not None and len(self._outbox) < 2 * OUTBOX_FRAMES_MAX:
+            self._put(peer, payload)
+
     def statistics(self) -> dict[str, int]:
         """Frames and connections since the start."""
         return dict(self._counts)
@@ -347,6 +385,8 @@ class MqttTransport:
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._write(client), name="mqtt write")
+                if "." in self._me:
+                    group.create_task(self._test_dots(client), name="mqtt dots")
                 pings: Pings = Pings(lambda: group.create_task(self._ping(client, pings)), PING_SECONDS)
                 group.create_task(self._fail_when_silent(client, pings), name="mqtt pings")
                 async for message in client.messages:
@@ -368,6 +408,24 @@ class MqttTransport:
             for peer in self._peers:
                 if self._sink is not None:
                     self._sink.peer_disconnected(peer, "no connection to the broker")
+
+    async def _test_dots(self, client: MqttClient) -> None:
+        """Greet ourselves under both spellings of our id. `_heard_self` chooses the one that arrives."""
+        self._hears_plain_id = False
+        client.greet(f"{self._root}/{self._me}/{self._me}")
+        await self._round_trip(client)
+        await asyncio.sleep(ECHO_SECONDS)
+        if not self._hears_plain_id:  # otherwise, access rules would refuse the other spelling for nothing
+            client.greet(f"{self._root}/{self._me.replace('.', _ESCAPED_DOT)}/{self._me}")
+
+    def _heard_self(self, source_level: str) -> None:
+        """Publish under a spelling that the broker delivers, preferably the plain id."""
+        self._hears_plain_id |= source_level == self._me
+        chosen = self._me if self._hears_plain_id else source_level
+        if chosen != self._source_level:
+            self._source_level = chosen
+            for peer in self._peers:
+                self._greet(peer)
 
     async def _round_trip(self, client: MqttClient) -> None:
         # The client has no call for MQTT's own ping. Every broker answers this request, and it changes nothing.
@@ -393,7 +451,7 @@ class MqttTransport:
             client.greet(topic)
 
     def _topic(self, peer: str) -> str:
-        return f"{self._root}/{self._me}/{peer}"
+        return f"{self._root}/{self._source_level}/{peer}"
 
     async def _fail_when_silent(self, client: MqttClient, pings: Pings) -> None:
         clock = asyncio.get_running_loop().time
@@ -463,13 +521,21 @@ class MqttTransport:
         if len(payload) > FRAME_BYTES_MAX:
             self._counts["refused"] += 1
             return
-        # The source is the last but one level of the topic.
-        source = message.topic.value.split("/")[-2]
+        # Levels cannot be counted: RabbitMQ delivers the dots of the cluster's name and of our id as slashes.
+        source_level = message.topic.value[len(self._root) + 1 :].partition("/")[0]
+        source = source_level.replace(_ESCAPED_DOT, ".")
         if source == self._me:
+            self._heard_self(source_level)
             if self._size.came_back(payload):
                 self._repeats.clear()
                 for peer in self._peers:
                     self._sink.peer_connected(peer)
+        elif payload == _ECHO_REQUEST:
+            if NAME_PATTERN.fullmatch(source) is not None:
+                self._send_echo(source, _ECHO_REPLY)
+        elif payload == _ECHO_REPLY:
+            if (echo := self._echoes.get(source)) is not None:
+                echo.set()
         elif payload[:4] == PIECE:
             if source in self._peers and (frame := self._joiners[source].add(payload)) is not None:
                 self._counts["frames_received"] += 1

@@ -95,6 +95,20 @@ class SharedPort:
             self.unsorted.discard(connected)
 
 
+async def stop_accepting(server: asyncio.Server) -> None:
+    """Accept no more connections, and wait until those just accepted are closed.
+
+    asyncio makes a connection's transport one turn of the event loop after it has accepted the socket. If the
+    server is closed in between, that fails, and nobody closes the socket.
+    """
+    for listening in server.sockets:
+        asyncio.get_running_loop().remove_reader(listening.fileno())
+    await asyncio.sleep(0)
+    server.close()
+    for _ in range(2):  # `connection_made`, then `connection_lost`
+        await asyncio.sleep(0)
+
+
 class _Accepted(asyncio.Protocol):
     def __init__(self, accepted: Callable[[asyncio.Transport], None]) -> None:
         self._accepted = accepted

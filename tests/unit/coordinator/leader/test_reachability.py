@@ -3,6 +3,7 @@
 import pytest
 
 from coordinator.leader.context import LeaderContext
+from coordinator.leader.events import CheckMark, MarkChecked
 from coordinator.leader.reachability import Reachability
 from protocol.control.alerts import UNREACHABLE_PEER, Alert, Alerts
 from protocol.control.messages import PeerReached, Register
@@ -14,7 +15,7 @@ class Cluster:
     """The members `b`, `d` and `f`."""
 
     def __init__(self):
-        world = cluster("b", "d", "f")
+        world = self.ledger_world = cluster("b", "d", "f")
         self.context = LeaderContext(world.ledger, client="c1.1", lease_ns=4 * HEARTBEAT_NS)
         world.ledger.state.policy = replace_struct(world.ledger.policy, recovery="auto")
         self.records = world.ledger.state.participants
@@ -32,9 +33,9 @@ class Cluster:
         sessions = {effect.connection for effect in self.context.take_effects()}
         return {name for name, record in self.records.items() if record.session in sessions}
 
-    def answer(self, member, peer, problem=""):
+    def answer(self, member, peer, problem="", address=""):
         lease = self.context.leases.lease(self.records[member].session)
-        answer = PeerReached(session=lease.session, peer=peer, address=f"ws://{peer}:1", problem=problem)
+        answer = PeerReached(session=lease.session, peer=peer, address=address or f"ws://{peer}:1", problem=problem)
         self.reachability.answered(lease, answer)
 
     def evicted(self, silent):
@@ -49,7 +50,7 @@ class Cluster:
 
 @pytest.mark.parametrize(
     ("name", "fields", "asked"),
-    [("a", {}, set()), ("e", {}, {"b", "d"}), ("e", {"address": "mqtt:"}, set()), ("e", {"session": 9}, set())],
+    [("a", {}, set()), ("e", {}, {"b", "d"}), ("e", {"session": 9}, set())],
 )
 def test_only_the_members_that_would_dial_a_newcomer_are_asked(name, fields, asked):
     world = Cluster()
@@ -91,3 +92,69 @@ def test_a_drained_member_is_evicted_only_if_it_alone_has_lost_its_peers(silent,
     world = Cluster()
     world.records["b"].cordoned = True
     assert world.evicted(silent) == evicted
+
+
+BEHIND_BROKER = {"address": "mqtt:", "echoes": True}
+
+
+def behind_broker(echoing="bdf"):
+    """A cluster that uses MQTT. Members that are not in `echoing` run an earlier release."""
+    world = Cluster()
+    for name, record in world.records.items():
+        record.address = "mqtt:"
+        message = Register(cluster="shop", participant=name, boot_id=name, address="mqtt:", echoes=name in echoing)
+        world.reachability.attached(record.session, message)
+    return world
+
+
+@pytest.mark.parametrize("address", ["mqtt:", "mqtt:#key", "memory:a"])
+def test_another_transport_is_refused(address):
+    assert "a has another transport" in Cluster().verdict("a", address=address)
+
+
+def test_participants_without_a_channel_may_have_different_transports():
+    world = Cluster()
+    for record in world.records.values():
+        record.targets = ()
+    assert world.verdict("a", targets=(), **BEHIND_BROKER) == ""
+
+
+def test_participants_without_agents_keep_no_worker_out():
+    world = Cluster()
+    for record in world.records.values():
+        record.agents = record.declared = ()
+    assert world.verdict("a", **BEHIND_BROKER) == ""
+
+
+@pytest.mark.parametrize(("echoing", "verdict"), [("bdf", None), ("d", None), ("", "")])
+def test_members_of_an_earlier_release_are_not_asked_for_an_echo(echoing, verdict):
+    world = behind_broker(echoing)
+    assert world.verdict("a", **BEHIND_BROKER) == verdict
+    assert world.asked() == set(echoing)
+
+
+def test_a_newcomer_of_an_earlier_release_needs_no_echo():
+    assert behind_broker().verdict("a", address="mqtt:") == ""
+
+
+def test_a_lost_member_is_refused_for_a_missing_echo_but_not_for_silent_members():
+    world = behind_broker()
+    world.ledger_world.lose("f")
+    assert world.verdict("f", **BEHIND_BROKER) is None
+    world.answer("b", "f", "no answer", address="mqtt:")
+    assert "another broker" in world.verdict("f", now=2 * REACH_NS, **BEHIND_BROKER)
+
+    assert world.verdict("f", **BEHIND_BROKER) is None
+    assert world.verdict("f", now=2 * REACH_NS, **BEHIND_BROKER) == ""
+
+
+def test_the_store_is_checked_again_after_a_refusal():
+    world = Cluster()
+    assert world.verdict("a", marks_store=True) is None
+    world.reachability.mark_checked(MarkChecked(boot_id="a", missing_in="s3://epochs"))
+    assert "does not appear in s3://epochs" in world.verdict("a", marks_store=True)
+
+    assert world.verdict("a", marks_store=True) is None
+    world.reachability.mark_checked(MarkChecked(boot_id="a", missing_in=""))
+    assert world.verdict("a", marks_store=True) == ""
+    assert list(world.context.take_effects()) == [CheckMark(boot_id="a")] * 2

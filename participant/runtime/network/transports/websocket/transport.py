@@ -51,7 +51,7 @@ from participant.runtime.network.transports.large_frames import (
     pieces,
 )
 from participant.runtime.network.transports.own_address import is_wildcard, own_address
-from participant.runtime.network.transports.shared_port import ServeRequests, SharedPort
+from participant.runtime.network.transports.shared_port import ServeRequests, SharedPort, stop_accepting
 from participant.runtime.network.transports.websocket.connection import CLOSE_SECONDS, WebSocket
 from participant.runtime.network.transports.websocket.framing import ABNORMAL, POLICY_VIOLATION, TRY_AGAIN_LATER, Closed
 from participant.runtime.network.transports.websocket.opening import NotUpgraded, accept, connect
@@ -345,7 +345,8 @@ class WebSocketTransport:
         if self._shared is not None:
             self._shared.close()
         self._dialing.clear()
-        await self._stop_accepting()
+        if self._server is not None:
+            await stop_accepting(self._server)
 
     def silent_peers(self) -> dict[str, str]:
         """See `peer_watch.Watched`. The dialer's pings and their answers keep an idle connection from being silent."""
@@ -419,20 +420,6 @@ class WebSocketTransport:
         self._accepted[socket] = None
         self._tasks.spawn(self._serve(socket), name="accepted connection")
         return socket
-
-    async def _stop_accepting(self) -> None:
-        """Accept no more connections, and wait until those just accepted are closed.
-
-        asyncio makes a connection's transport one turn of the event loop after it has accepted the socket. If the
-        server is closed in between, that fails, and nobody closes the socket.
-        """
-        if self._server is not None:
-            for listening in self._server.sockets:
-                asyncio.get_running_loop().remove_reader(listening.fileno())
-            await asyncio.sleep(0)
-            self._server.close()
-            for _ in range(2):  # `connection_made`, then `connection_lost`
-                await asyncio.sleep(0)
 
     async def _serve(self, socket: WebSocket) -> None:
         try:
