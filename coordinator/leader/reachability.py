@@ -109,7 +109,8 @@ class Reachability:
 
     def attached(self, session: int, message: Register) -> None:
         """A participant has registered."""
-        self._refusals.pop(message.participant, None)
+        if not message.stands_in:
+            self._refusals.pop(message.participant, None)
         if message.echoes:
             self._echoing.add(session)
 

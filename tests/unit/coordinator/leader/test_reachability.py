@@ -5,6 +5,7 @@ import pytest
 from coordinator.leader.context import LeaderContext
 from coordinator.leader.events import CheckMark, MarkChecked
 from coordinator.leader.reachability import Reachability
+from coordinator.ledger.records import LOST
 from protocol.control.alerts import UNREACHABLE_PEER, Alert, Alerts
 from protocol.control.messages import PeerReached, Register
 from protocol.limits import HEARTBEAT_NS, REACH_NS
@@ -14,8 +15,11 @@ from tests.support.fakes.coordinator_world import cluster, replace_struct
 class Cluster:
     """The members `b`, `d` and `f`."""
 
-    def __init__(self):
-        world = self.ledger_world = cluster("b", "d", "f")
+    def __init__(self, lost=""):
+        world = cluster("b", "d", "f")
+        if lost:
+            world.ledger.state.participants[lost].state = LOST
+            world.ledger.load(world.ledger.dump())
         self.context = LeaderContext(world.ledger, client="c1.1", lease_ns=4 * HEARTBEAT_NS)
         world.ledger.state.policy = replace_struct(world.ledger.policy, recovery="auto")
         self.records = world.ledger.state.participants
@@ -97,9 +101,9 @@ def test_a_drained_member_is_evicted_only_if_it_alone_has_lost_its_peers(silent,
 BEHIND_BROKER = {"address": "mqtt:", "echoes": True}
 
 
-def behind_broker(echoing="bdf"):
+def behind_broker(echoing="bdf", lost=""):
     """A cluster that uses MQTT. Members that are not in `echoing` run an earlier release."""
-    world = Cluster()
+    world = Cluster(lost)
     for name, record in world.records.items():
         record.address = "mqtt:"
         message = Register(cluster="shop", participant=name, boot_id=name, address="mqtt:", echoes=name in echoing)
@@ -138,8 +142,7 @@ def test_a_newcomer_of_an_earlier_release_needs_no_echo():
 
 
 def test_a_lost_member_is_refused_for_a_missing_echo_but_not_for_silent_members():
-    world = behind_broker()
-    world.ledger_world.lose("f")
+    world = behind_broker(lost="f")
     assert world.verdict("f", **BEHIND_BROKER) is None
     world.answer("b", "f", "no answer", address="mqtt:")
     assert "another broker" in world.verdict("f", now=2 * REACH_NS, **BEHIND_BROKER)
