@@ -81,6 +81,8 @@ OPT_IN_WORKLOADS: Final = (
     "erasure",
     "skew",
     "strays",
+    "outages",
+    "misfits",
     "undo",
     "left-out",
     "routine",

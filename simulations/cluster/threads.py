@@ -67,7 +67,7 @@ class SimulatedThreads(Executor):
                     work = partial(self._written, self._number)
                 elif on_disk:
                     work = partial(self._unless_too_late, self._cluster.disk_of(self._process.name).power_losses, work)
-                self._cluster.world.at(at, self._random, self.due, future, work)
+                self._cluster.world.at(at, self._random, self._due_on_disk if on_disk else self.due, future, work)
         if self._waiting:
             self._cluster.probes.hit("driver.threads_all_busy")
 
@@ -99,6 +99,15 @@ class SimulatedThreads(Executor):
             self._outcome(work)
             for files in disk.logs.values():
                 files.die_at = None
+
+    def _due_on_disk(self, future: Future[Any], work: Callable[[], Any]) -> None:
+        """Run a job on the process's own disk, once that has space."""
+        world = self._cluster.world
+        full_until = self._cluster.disk_of(self._process.name).full_until
+        if world.now < full_until:
+            world.at(full_until, self._random, self._due_on_disk, future, work)
+        else:
+            self.due(future, work)
 
     def due(self, future: Future[Any], work: Callable[[], Any]) -> None:
         """Run a job whose latency has elapsed, or suspend it while the store hangs."""

@@ -72,6 +72,8 @@ def simulate() -> None:
             "erasure",
             "skew",
             "strays",
+            "outages",
+            "misfits",
             "undo",
             "left-out",
             "routine",

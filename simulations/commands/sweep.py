@@ -94,6 +94,8 @@ class SeedRange(click.ParamType[range]):
             "erasure",
             "skew",
             "strays",
+            "outages",
+            "misfits",
             "undo",
             "left-out",
             "routine",

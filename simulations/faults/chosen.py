@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from protocol.ids import AgentId
+from simulations.faults.outages import OUTAGE_KINDS
 from simulations.options import LEADER, Fault
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import stream
@@ -33,6 +34,7 @@ CHOSEN_KINDS: Final = (
     "leader-change",
     "store-down",
     "database-down",
+    *OUTAGE_KINDS,
     "deploy",
     *STEP_FAILURES,
 )

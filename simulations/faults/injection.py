@@ -29,6 +29,7 @@ from simulations.faults.operators.asking import ask
 from simulations.faults.operators.forking import take_fork
 from simulations.faults.operators.operator import REASON
 from simulations.faults.operators.requests import Goal
+from simulations.faults.outages import OUTAGE_KINDS
 from simulations.options import FOLLOWER, LEADER, PATIENT_NS, Fault
 from simulations.oracles.stored.corruption import check_listing
 from simulations.world.event_queue import SECOND
@@ -836,6 +837,7 @@ KINDS: Final[dict[str, tuple[_Begin, _End | None]]] = {
     "half-open-control": (_half_open_control, None),
     "stranger": (_bad_client, None),
     **FLEET_KINDS,
+    **OUTAGE_KINDS,
 }
 """Fault kind -> (start function, which returns whether it took effect; end function, called after `for_ns`)."""
 

@@ -25,6 +25,7 @@ from simulations.faults.deploys import with_deploys
 from simulations.faults.hosts import FLEET_KINDS
 from simulations.faults.injection import DRIVERS_ONLY, KINDS, LOSSES_ONLY, STUCK_AT, TURNS_ONLY
 from simulations.faults.operators.requests import ELSEWHERE_ONLY, TAKING_ONLY
+from simulations.faults.outages import OUTAGE_KINDS
 from simulations.faults.points import OUTSIDE_POINTS, POINTS, RECOVERY_POINTS, SEALED_POINTS, TURN_POINTS
 from simulations.options import PATIENT_NS, TOPOLOGIES, WORKLOADS, Fault, Options, Run
 from simulations.workloads.capacity import slow_down
@@ -416,6 +417,7 @@ def _applies(kind: str, options: Options) -> bool:
         or (not options.losses and kind in LOSSES_ONLY)
         or (not options.deploys and kind == "deploy")
         or kind in FLEET_KINDS  # `simulations.faults.fleet` draws them
+        or kind in OUTAGE_KINDS
         or (options.workload in {"orders", "failing", "calls"} and kind == "leave")
         or (kind in ELSEWHERE_ONLY and not options.elsewhere)
         or (kind in TAKING_ONLY and not options.takeover_ns)

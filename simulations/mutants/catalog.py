@@ -1531,6 +1531,24 @@ MUTANTS: Final[dict[str, Mutant]] = {
         blind=False,
         workload="strays",
     ),
+    "wait-runs-without-hosts": Mutant(
+        what="the wait for a takeover passes while all hosts are down",
+        patch=at_strays.wait_runs_without_hosts,
+        blind=False,
+        workload="outages",
+    ),
+    "other-broker-admitted": Mutant(
+        what="a host with another broker joins", patch=at_strays.other_broker_admitted, blind=False, workload="misfits"
+    ),
+    "other-transport-admitted": Mutant(
+        what="a host with another transport joins",
+        patch=at_strays.other_transport_admitted,
+        blind=False,
+        workload="misfits",
+    ),
+    "other-store-admitted": Mutant(
+        what="a host with another store joins", patch=at_strays.other_store_admitted, blind=False, workload="misfits"
+    ),
     "reservation-ignored": Mutant(
         what="a rebalancing moves nothing", patch=at_shards.reservation_ignored, blind=False, workload="skew"
     ),

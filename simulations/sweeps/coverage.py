@@ -12,6 +12,7 @@ from typing import Final
 from simulations.components.edges.transports import BROKER_FAULTS, FAULTS
 from simulations.faults.hosts import FLEET_KINDS
 from simulations.faults.injection import KINDS, LOSSES_ONLY, TURNS_ONLY
+from simulations.faults.outages import OUTAGE_KINDS
 from simulations.faults.points import POINTS, SEALED_POINTS
 
 SEEDS_ENOUGH: Final = 15 * (len(POINTS) + len(SEALED_POINTS))
@@ -169,7 +170,7 @@ WANTED_PROBES: Final = (
     *SEALED_POINTS,
     "busy.beyond_its_lease",
     "busy.frozen_found",
-    *(f"fault.{kind}" for kind in KINDS if kind not in (*TURNS_ONLY, *LOSSES_ONLY, *FLEET_KINDS)),
+    *(f"fault.{kind}" for kind in KINDS if kind not in (*TURNS_ONLY, *LOSSES_ONLY, *FLEET_KINDS, *OUTAGE_KINDS)),
     *(f"fault.crash-at {point}" for point in (*POINTS, *SEALED_POINTS)),
 )
 """The probes that `sweep --probes` requires."""

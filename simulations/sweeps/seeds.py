@@ -34,7 +34,7 @@ from simulations.faults.replay import generate_replay
 from simulations.faults.routine import generate_routine, generate_routine_with_raft
 from simulations.faults.ruled import generate_rules
 from simulations.faults.skew import generate_skew
-from simulations.faults.strays import generate_strays
+from simulations.faults.strays import generate_misfits, generate_outages, generate_strays
 from simulations.faults.streams import generate_streams
 from simulations.faults.swarm import generate_faults, generate_rota, generate_swarm_run
 from simulations.faults.tasks import generate_batches, generate_tasks
@@ -71,6 +71,8 @@ _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
     "erasure": generate_erasure,
     "skew": generate_skew,
     "strays": generate_strays,
+    "outages": generate_outages,
+    "misfits": generate_misfits,
     "waiters": generate_waiters,
     "workflows": generate_workflows,
     "batches": generate_batches,

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from simulations.user_agents.workload import UserPlan
 
 _NEED_A_TARGET: Final = ("crash", "freeze", "partition")
-_NEED_RECOVERY: Final = ("deploy", "database-down")
+_NEED_RECOVERY: Final = ("deploy", "database-down", "disk-full")
 
 
 @dataclass(frozen=True)
@@ -28,11 +28,12 @@ class Fault:
     """A failure that `simulate` injects in every seed. If it never fires, the test fails.
 
     Attributes:
-        kind: ``crash``, ``freeze``, ``partition``, ``leader-change``, ``store-down``, ``database-down`` or ``deploy``.
+        kind: ``crash``, ``freeze``, ``partition``, ``leader-change``, ``store-down``, ``database-down``,
+            ``broker-down``, ``disk-full``, ``outage`` (of all participants) or ``deploy``.
             ``step-error`` and ``step-timeout`` make `step` raise `ConnectionError`, or hang and raise `TimeoutError`:
             before it acts, or with ``when="step-returned"`` after it has.
-        target: An agent id (for its current host), a participant such as ``p1``, or ``leader``. Without a target, an
-            outage affects all processes, and a deploy restarts the participants one after the other.
+        target: An agent id (for its current host), a participant such as ``p1``, or ``leader``. Without a target, a
+            fault affects all processes, and a deploy restarts the participants one after the other.
         at: Virtual time since the start of the run, in seconds or such as ``"2s"``. With `when`, the earliest time.
         when: A moment of an epoch, a step or a rollback, such as ``markers-sent`` or ``step-returned``.
         step: With a moment of a step: the name of the target's step or tool, such as ``charge``. Without it, the first
@@ -66,9 +67,11 @@ class Fault:
             raise ConfigError("faults", f'{self.kind} needs a target: an agent id, a participant or "leader"')
         if self.kind == "leader-change" and self.target not in {"", LEADER}:
             raise ConfigError("faults", f"leader-change cannot apply to {self.target}; remove the target")
-        if self.kind in {"deploy", "database-down"} and self.target == LEADER:
+        if self.kind in {"broker-down", "outage"} and self.target:
+            raise ConfigError("faults", f"{self.kind} affects all participants; remove the target")
+        if self.kind in {"deploy", "database-down", "disk-full"} and self.target == LEADER:
             raise ConfigError("faults", f"{self.kind} cannot apply to the leader; name an agent or a participant")
-        if not scheduled(self).for_ns and self.kind not in {"crash", "deploy", "leader-change"}:
+        if not scheduled(self).for_ns and self.kind not in {"crash", "outage", "deploy", "leader-change"}:
             raise ConfigError("faults", f"{self.kind} with a duration of 0 has no effect; give a longer one")
 
 
@@ -108,6 +111,12 @@ def fit_cluster(options: Options, plan: UserPlan, faults: Sequence[Fault]) -> No
     Raises:
         ConfigError: A fault cannot apply to these agents.
     """
+    kinds = {fault.kind for fault in faults}
+    if {"disk-full", "database-down"} <= kinds:
+        raise ConfigError("faults", "with database-down, logs are not on disks; test disk-full in a run of its own")
+    if "broker-down" in kinds:
+        options.broker = True
+        options.listens = False
     for fault in faults:
         _check_target(fault, plan)
         if fault.kind in _NEED_RECOVERY and not options.recovery:

@@ -26,9 +26,11 @@ from simulations.workloads.hot_spot import HotSpot
 from simulations.workloads.keys import Keys
 from simulations.workloads.left_out import LeavingOut
 from simulations.workloads.limited import Limited
+from simulations.workloads.misfits import Misfits
 from simulations.workloads.mistakes.workload import Mistakes
 from simulations.workloads.mixed.workload import Mixed
 from simulations.workloads.orders import Orders
+from simulations.workloads.outages import Outages
 from simulations.workloads.pipeline import Pipeline
 from simulations.workloads.refused_outputs import RefusedOutputs
 from simulations.workloads.replay.long_turns import LongTurns
@@ -101,6 +103,8 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "erasure": Erasing,
     "skew": Skew,
     "strays": Strays,
+    "outages": Outages,
+    "misfits": Misfits,
     "waiters": Waiters,
     "workflows": Workflows,
     "batches": Batches,

@@ -3,6 +3,7 @@
 import asyncio
 import json
 from dataclasses import dataclass
+from itertools import pairwise
 
 import pytest
 
@@ -130,6 +131,9 @@ EFFECTS = {
     "store-down": {"store-down": 1},
     "database-down": {"database-down": 1},
     "deploy": {"deploy": 2},
+    "broker-down": {"broker-down": 1},
+    "disk-full": {"disk-full": 1},
+    "outage": {"outage": 1},
 }
 
 
@@ -225,3 +229,60 @@ def test_a_scenario_file_is_run_drawn_and_validated(tmp_path, capsys):
     file.write_text(text.replace("duration", "length"))
     assert cleancut(["simulate", "run", str(file)]) == 2
     assert "unknown field `length`" in capsys.readouterr().err
+
+
+class Forwarder(Agent, kind="forwarder"):
+    @handler
+    async def on_bill(self, ctx: Context, bill: Bill) -> None:
+        await asyncio.sleep(0.5)
+        ctx.send("stamper/bob", bill)
+
+
+STAMPS: list[float] = []
+
+
+async def stamp() -> None:
+    STAMPS.append(asyncio.get_running_loop().time())
+
+
+async def not_stamped(token: str) -> DidNotHappen:
+    return DidNotHappen()
+
+
+class Stamper(Agent, kind="stamper"):
+    done = value(int, default=0)
+
+    @handler
+    async def on_bill(self, ctx: Context, bill: Bill) -> None:
+        await ctx.step(stamp, resolve=not_stamped)
+        self.done += 1
+
+
+@pytest.mark.parametrize(
+    ("fault", "stops_work"),
+    [("broker-down", True), ("outage", True), ("disk-full stamper/bob", True), ("disk-full forwarder/ann", False)],
+)
+def test_an_outage_stops_the_work_that_depends_on_it_for_its_duration(fault, stops_work):
+    """One host forwards a bill every half second, and the other stamps it in a step. Only the step needs a disk."""
+    simulate(
+        lambda: [Forwarder("ann"), Stamper("bob")],
+        start=[("forwarder/ann", Bill())] * 8,
+        faults=Fault(*fault.split(), at="3s", duration="5s"),
+        eventually=lambda cut: "stamper/bob" in cut.agents() and cut.state("stamper/bob")["done"] == 8,
+        reset=STAMPS.clear,
+        durability="epoch",
+        seeds=[1],
+    )
+    longest_pause = max(later - earlier for earlier, later in pairwise(STAMPS))
+    assert (longest_pause >= 5) == stops_work
+
+
+@pytest.mark.parametrize("fault", ["outage p1", "broker-down p1", "disk-full leader"])
+def test_an_outage_with_an_impossible_target_is_refused(fault):
+    with pytest.raises(ConfigError, match=r"remove the target|name an agent"):
+        Fault(*fault.split(), at="2s")
+
+
+def test_a_full_disk_is_refused_where_logs_are_in_a_database():
+    with pytest.raises(ConfigError, match="logs are not on disks"):
+        run(Fault("disk-full", at="2s"), Fault("database-down", at="2s"))

@@ -27,7 +27,7 @@ ARROWS_MAX: Final = 400
 BEFORE_END_NS: Final = 200 * MS
 """Time that is shown before a violation that names no epoch."""
 _SHOWN_OTHERWISE: Final = ("crash", "crash-at", "crash-coordinator", "crash-leader", "crash-coordinators", "pause")
-_LASTING: Final = ("pause-coordinator", "half-open")
+_LASTING: Final = ("pause-coordinator", "half-open", "disk-full", "outage")
 _RANKS: Final = {"orphan": 0, "flight": 1, "marker": 2, "order": 3, "message": 4, "other": 4}
 
 

@@ -57,6 +57,8 @@ class LocalDisk:
         self.ever_damaged = False
         self.abandoned_parts: list[str] = []
         """The parts of the log that were abandoned."""
+        self.full_until = 0
+        """Until this time it has no space, so its writers wait."""
         self.power_losses = 0
         """How often its machine has lost power."""
         self._random = random

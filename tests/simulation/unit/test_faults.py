@@ -8,6 +8,7 @@ from protocol.system.failpoints import POINTS as REAL_POINTS
 from simulations.cluster.cluster import SimulatedCluster
 from simulations.faults.hosts import FLEET_KINDS
 from simulations.faults.injection import KINDS, LOSSES_ONLY, TURNS_ONLY, Injector
+from simulations.faults.outages import OUTAGE_KINDS
 from simulations.faults.points import NOT_IN_WORLDS, OUTSIDE_POINTS, POINTS, RECOVERY_POINTS, SEALED_POINTS, TURN_POINTS
 from simulations.options import Fault, Options
 from simulations.sweeps.coverage import WANTED_PROBES
@@ -107,6 +108,6 @@ def test_crash_points_match_the_products_failpoints():
 
 
 def test_a_sweep_wants_every_kind_and_a_crash_at_every_point():
-    seldom = {*TURNS_ONLY, *LOSSES_ONLY, *FLEET_KINDS}
+    seldom = {*TURNS_ONLY, *LOSSES_ONLY, *FLEET_KINDS, *OUTAGE_KINDS}
     assert {f"fault.{kind}" for kind in KINDS if kind not in seldom} <= set(WANTED_PROBES)
     assert {f"fault.crash-at {point}" for point in (*POINTS, *SEALED_POINTS)} <= set(WANTED_PROBES)
