@@ -17,7 +17,7 @@ QUICK_STAMP := $(VENV)/.cleancut-quick-installed
 PYTEST_ARGS ?=
 WITH_UV ?=
 # PROGRAM:PACKAGE where their names differ.
-DEBIAN_PACKAGES := curl git nginx haproxy mosquitto redis-server strace faketime spin gcc chromium mariadbd:mariadb-server-core pg_createcluster:postgresql pgbouncer ip:iproute2 nft:nftables node:nodejs npm openssl java:default-jre-headless mvn:maven
+DEBIAN_PACKAGES := curl git nginx haproxy mosquitto redis-server strace faketime spin gcc chromium mariadbd:mariadb-server-core pg_createcluster:postgresql pgbouncer ip:iproute2 nft:nftables node:nodejs npm openssl java:default-jre-headless mvn:maven prometheus systemd-analyze:systemd
 # Debian keeps daemons such as mosquitto off a normal user's PATH, but the tests start them.
 export PATH := $(PATH):/usr/local/sbin:/usr/sbin:/sbin
 # The tests start hundreds of processes. Without bytecode each one would compile the project again.

@@ -29,6 +29,8 @@ DEBIAN_PACKAGES = {
     "node": "nodejs",
     "nft": "nftables",
     "nsenter": "util-linux",
+    "promtool": "prometheus",
+    "systemd-analyze": "systemd",
     "unshare": "util-linux",
 }
 """Program -> package, if their names differ."""
