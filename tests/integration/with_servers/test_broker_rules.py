@@ -87,3 +87,16 @@ async def test_peer_greetings_respect_the_limits_that_the_broker_announces(netwo
     a.set_peers(dict.fromkeys([*(f"p{n}" for n in range(40)), "b"], a.address))
     await b_sink.wait(lambda: b_sink.up["a"] == 2)
     assert a.statistics()["disconnections"] == 0
+
+
+@pytest.mark.parametrize("delivered", ["web1.prod", "web1~prod"])
+async def test_an_id_with_dots_is_spelled_as_the_broker_delivers_it(network, tmp_path, delivered):
+    """Access rules admit one spelling. The second case imitates RabbitMQ, which delivers no source with dots."""
+    rights = ["read cleancut/#", "write cleancut/shop/ch/a/+", f"write cleancut/shop/ch/{delivered}/+"]
+    (tmp_path / "rules").write_text("".join(f"topic {right}\n" for right in rights))
+    network.broker = Broker(tmp_path, limit=f"acl_file {tmp_path}/rules")
+    await network.broker.start()
+    plain, _ = await network.join("a")
+    dotted, _ = await network.join("web1.prod")
+    assert await plain.try_peer("web1.prod") == ""
+    assert await dotted.try_peer("a") == ""
