@@ -7,7 +7,9 @@ from cleancut import Agent, Context, DeadLetter, Participant, Say, handler
 from cleancut.sinks import FileSink
 
 
-class Clerk(Agent, kind="clerk", failure=DeadLetter()):
+class Clerk(Agent, kind="clerk"):
+    failure = DeadLetter()
+
     @handler
     def on_say(self, ctx: Context, say: Say) -> str:
         if say.text == "poison":
