@@ -47,6 +47,8 @@ GAP: Final = "gap"
 """Steps may have been done that the effect ledger does not know (`protocol.control.gaps`)."""
 ASYNC_STANDBY: Final = "async-standby"
 """The database with the participant's log has a standby, and commits wait for none."""
+WORKER_CERTIFICATE: Final = "worker-certificate"
+"""A certificate that the participant has loaded expires soon, or has expired."""
 INCOMPLETE_HISTORY: Final = "incomplete-history"
 """The store lacks records of turns that committed epochs have. They wait in memory, or were lost lately."""
 UNSAVED_FILES: Final = "unsaved-files"
@@ -124,6 +126,7 @@ KINDS: Final = (
     UNSAVED_FILES,
     INCOMPLETE_HISTORY,
     SAVEPOINT_INPUT,
+    WORKER_CERTIFICATE,
     ASYNC_STANDBY,
     UNDERREPLICATED_JOURNAL,
     RETRYING,

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from coordinator.certificate_expiry import Validity
 from protocol.tokens import DAY_MS
+from protocol.validity import Validity
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping

@@ -10,10 +10,11 @@ import asyncio
 import shutil
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from coordinator.certificate_expiry import Validity, of_coordinator
+from coordinator.certificate_expiry import of_coordinator
 from coordinator.runtime.api.expiry import certificate_expiry, most_urgent, token_expiries
 from coordinator.runtime.api.health import check
 from coordinator.runtime.http.audit import now_ms
+from protocol.validity import Validity
 
 if TYPE_CHECKING:
     from coordinator.runtime.api.keys import KeyRequests

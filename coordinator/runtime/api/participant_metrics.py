@@ -33,6 +33,7 @@ _OF_STATISTICS: Final = {
     "log_syncs_total": ("inputs_syncs", "Syncs of the log, or its commits in PostgreSQL."),
     "log_steps": ("effects", "Entries of the effect ledger that are not archived."),
     "own_checkpoints_total": ("own_checkpoints", "Always 0: a long log asks for an epoch."),
+    "certificate_expiry_timestamp_seconds": ("certificate_expires_at", "When its first certificate expires."),
     "hook_errors_total": ("hook_errors", "Errors that hooks have raised."),
 }
 """Metric name -> (statistics key, help text). A metric is omitted if the participant lacks its key."""

@@ -46,6 +46,7 @@ from protocol.control.alerts import (
     UNDONE_EFFECTS,
     UNREACHABLE_PEER,
     UNSAVED_FILES,
+    WORKER_CERTIFICATE,
     Alert,
     Alerts,
     one_line,
@@ -165,6 +166,11 @@ _TEXTS: Final = {
         "gaps in participants' step records",
         "check in the external systems what ran during that time, then `cleancut steps close-gap {gap}`; "
         "add --release to run the steps that only the gap has blocked",
+    ),
+    WORKER_CERTIFICATE: AlertText(
+        "participant needs a renewed certificate",
+        "participants need a renewed certificate",
+        "replace the file with a renewed one, and restart {participant}",
     ),
     ASYNC_STANDBY: AlertText(
         "participant's commits wait for no standby",
@@ -303,7 +309,7 @@ def alert(participant: str, reported: Alert) -> dict[str, Any]:
         name=shlex.quote(reported.detail.partition(" ")[0]),  # of a rule, a limit or a step
     )
     return {
-        # disk-full, database-away, blocked-loop, unreachable-peer, not-joined, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, held-agent, dead-letters, step-in-doubt, output-in-doubt, records-gone, records-at-risk, source-unavailable, sink-failing, gap, lost-input, undone-calls, undone-effects, deadlock, suspended, missing-agent, held-message, paused-limit, max-steps, program-mistake, unsaved-files, incomplete-history, savepoint-input, async-standby, few-replicas or retrying  # noqa: E501, RUF100 - the docs generator reads one line
+        # disk-full, database-away, blocked-loop, unreachable-peer, not-joined, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, held-agent, dead-letters, step-in-doubt, output-in-doubt, records-gone, records-at-risk, source-unavailable, sink-failing, gap, lost-input, undone-calls, undone-effects, deadlock, suspended, missing-agent, held-message, paused-limit, max-steps, program-mistake, unsaved-files, incomplete-history, savepoint-input, worker-certificate, async-standby, few-replicas or retrying  # noqa: E501, RUF100 - the docs generator reads one line
         "kind": reported.kind,
         "participant": participant,  # the reporting participant
         "agent": reported.agent or None,  # the affected agent, if any

@@ -252,6 +252,7 @@ class Wiring(ABC):
             UnusedSchedules(self.core, program, self.sleepers),
             self._workflow_schedules(program),
             peer_watch,
+            resources.certificate_watch,
             self.sources,
             program.hooks,
         )

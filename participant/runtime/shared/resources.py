@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from participant.effects.backend import EffectBackend
     from participant.effects.entries import Entry
     from participant.runtime.base.clock import Clock
+    from participant.runtime.base.part import Part
     from participant.runtime.network.connection.client import Control
     from participant.runtime.network.connection.in_database import WorkerControl
     from participant.runtime.network.transports.handshake import ChannelKeys
@@ -70,6 +71,7 @@ class Resources:
     control: Control
     wire: Transport
     clock: Clock
+    certificate_watch: Part | None = None
     marks_store: bool
     """Whether the leader is to check that it has the same store."""
     monitoring_port: MonitoringPort | None
@@ -128,6 +130,7 @@ async def open_resources(
         token=keys.participant_token(config.participant_id),
         tls=None if config.ca_file is None else trust("ca_file", config.ca_file),
     )
+    certificate_watch = await _watch_certificates(config)
     port = None if beside is None else getattr(beside.wire, "inner", beside.wire)
     sealed = keys.separate or config.database
     if sealed:
@@ -165,6 +168,7 @@ async def open_resources(
         control=control,
         wire=wire,
         clock=clock,
+        certificate_watch=certificate_watch,
         marks_store=marks_store,
         monitoring_port=_monitoring_port(config) if beside is None else None,
     )
@@ -244,6 +248,14 @@ def _identity_in_copy(store: ObjectStore) -> str | None:
         return str(msgspec.json.decode(copy.ledger)["state"].get("identity", ""))
     except (msgspec.MsgspecError, LookupError, TypeError, AttributeError):
         return None
+
+
+async def _watch_certificates(config: ParticipantConfig) -> Part | None:
+    if not (config.ca_file or config.mqtt_ca_file or config.mqtt_cert_file):
+        return None
+    from participant.runtime.network.certificate_watch import CertificateWatch
+
+    return await in_thread(CertificateWatch, config)
 
 
 async def open_store(config: ParticipantConfig, keys: ClusterKeys) -> tuple[ObjectStore, Fork | None, str]:

@@ -7,7 +7,8 @@ import shutil
 import aiohttp
 import pytest
 
-from coordinator.certificates import VALID_DAYS, make_certificates
+from cleancut import Agent, Participant
+from coordinator.certificates import VALID_DAYS, make_certificates, renew_certificates
 from coordinator.runtime.http.audit import now_ms
 from protocol.tokens import DAY_MS, new_grant, token_of
 from tests.integration.coordinators import CLUSTER, cluster
@@ -82,7 +83,34 @@ async def test_a_renewed_token_stays_a_problem_until_the_old_ones_connection_clo
             assert status == 201
             (problem,) = (await made.get("/v1/status"))["problems"]
             assert problem["detail"].startswith("an older token of wall is still in use")
+        # The coordinator notices the closed stream when it next sends an event.
+        await made.call("POST", "/v1/keys", {"name": "other", "role": "viewer"})
         await all_views_show(made, set())
+
+
+class Idle(Agent, kind="idle"):
+    pass
+
+
+async def test_a_workers_outdated_copy_of_the_authority_is_a_problem_until_it_restarts(tmp_path):
+    issued = datetime.datetime.now(datetime.UTC) - datetime.timedelta(days=VALID_DAYS - 9)
+    make_certificates(tmp_path / "copy", {"c1": []}, now=issued)
+    async with cluster(tmp_path) as made:
+        settings = {
+            "id": "p1",
+            "cluster": CLUSTER,
+            "coordinators": [(await made.leader()).http],
+            "store": made.store_url,
+            "secret_file": str(made.secret_file),
+            "ca_file": str(tmp_path / "copy/ca.pem"),
+        }
+        async with Participant(Idle("a"), **settings) as worker:
+            renew_certificates(tmp_path / "copy")
+            await all_views_show(made, {"worker-certificate"})
+            expires_at = worker.statistics()["certificate_expires_at"]
+            assert expires_at == pytest.approx((now_ms() + 9 * DAY_MS) / 1000, abs=600)
+        async with Participant(Idle("a"), **settings):
+            await all_views_show(made, set())
 
 
 async def test_a_scrape_alone_finds_that_an_idle_clusters_store_refuses_writes(tmp_path):

@@ -126,7 +126,7 @@ class Index(Agent, kind="index"):
 
 
 @pytest.mark.thorough
-async def test_large_state_is_paged_and_a_changed_secret_is_distinguished_from_damage(tmp_path):
+async def test_large_state_is_paged_and_its_epoch_verifies_under_a_changed_secret(tmp_path):
     async with cluster(tmp_path) as made:
         at, index = await made.leader(), Index("a")
         where = {"coordinators": [at.http], "store": made.store_url, "secret_file": str(made.secret_file)}

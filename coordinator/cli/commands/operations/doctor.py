@@ -221,7 +221,8 @@ def _store_probe(session: Session, where: str) -> Check:
 
 def _certificates_here(session: Session) -> Iterator[Check]:
     """Check the certificates in the folder, since a coordinator with an expired one cannot be queried."""
-    from coordinator.certificate_expiry import RENEW, of_file, summarize
+    from coordinator.certificate_expiry import RENEW, summarize
+    from protocol.validity import of_file
 
     folder = session.given.folder or session.env.get("CLEANCUT_DIR")
     paths = sorted(Path(folder).expanduser().glob("tls/*.pem")) if folder else []

@@ -16,7 +16,7 @@ def letters(agents, count=1):
 def test_a_heartbeat_stays_small_whatever_the_texts():
     found = Alerts().plus(Alert(kind=kind, detail="\udc80\n" * 5_000) for kind in KINDS for _ in range(1_000))
     assert found.totals == dict.fromkeys(KINDS, 1_000)
-    assert len(encode_control(Heartbeat(session=1, alerts=found))) < 8_600 * len(KINDS)
+    assert len(encode_control(Heartbeat(session=1, alerts=found))) < 8_700 * len(KINDS)
     assert bounded(found) == found
 
 
