@@ -30,7 +30,6 @@ _POLL_SECONDS: Final = 0.1
 """Polling works through connection poolers, and NOTIFY would serialize the application's commits."""
 _ROW_BYTES_MAX: Final = MESSAGE_BYTES_MAX - 4 * KIB
 """Leaves room for the envelope."""
-_CONNECTION_DEFAULTS: Final = {"connect_timeout": 5, "tcp_user_timeout": 15_000, "keepalives_idle": 5}
 _CREATE: Final = """
 CREATE TABLE IF NOT EXISTS {table} (
     source text NOT NULL,
@@ -79,9 +78,10 @@ class PostgresInbox(QueueSource):
         require_library("psycopg", "postgres", "PostgresInbox")
         super().__init__(name, route=self._route, reroute=reroute, in_fork=in_fork, secrets=passwords_in(url))
         self._route_raw = None if route is None else checked_route(route)
-        self._database = parse_connection_string(read_database("url", url.strip()))
-        if self._database.schema and "." not in table:
-            table = f"{self._database.schema}.{table}"
+        self._url = read_database("url", url.strip())
+        schema = parse_connection_string(self._url).schema
+        if schema and "." not in table:
+            table = f"{schema}.{table}"
         if not re.fullmatch(r"(\w{1,63}\.)?\w{1,63}", table, re.ASCII):
             raise ConfigError("table", f"must be name or schema.name, of letters, digits and '_'; got {table!r}")
         self._table = ".".join(f'"{part}"' for part in table.split("."))
@@ -151,12 +151,12 @@ class PostgresInbox(QueueSource):
 
     def _open(self) -> Any:  # noqa: ANN401 - psycopg is optional
         import psycopg
-        from psycopg.conninfo import conninfo_to_dict
+
+        from protocol.postgres.connector import Connector
 
         try:
-            settings: dict[str, Any] = {**_CONNECTION_DEFAULTS, **conninfo_to_dict(self._database.for_libpq)}
-            connection = psycopg.connect(autocommit=True, prepare_threshold=None, **settings)
-        except psycopg.Error as error:
+            connection = Connector(self._url, "url", sets_schema=False).connect(autocommit=True)
+        except (psycopg.Error, ConfigError) as error:
             raise ConnectionError(self.redactor.describe(error)) from None
         try:
             # Even with IF NOT EXISTS, creating needs a privilege, and two processes can collide.

@@ -211,6 +211,11 @@ def _pending(now: Reading) -> str:
 
 
 def _doubt(now: Reading) -> str:
+    if now.has_branched:
+        return (
+            f"it may be a copy: it was promoted or restored from {now.mark.addresses[-1]}, and has a new address. "
+            "A provider's maintenance does that, and so does a fork for staging"
+        )
     return (
         f"it may be a copy: its server has started since workers last used it, as {now.mark.addresses[-1]}. "
         "If it is the same server, start one worker with that address"

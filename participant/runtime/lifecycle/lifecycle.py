@@ -93,6 +93,7 @@ class Lifecycle:
         self._driver: Driver | None = None
         self._second_start: DurabilityRestart | None = None
         self._rejoin: Rejoin | None = None
+        self._login_watch: asyncio.Task[None] | None = None
         self._drained_restart = DrainedRestart(has_left=self._has_left, start=self._start_drained, failed=self._fail)
         self._earlier: Driver | None = None
         """The temporary driver that recovers an earlier program's log before `_driver` starts."""
@@ -204,7 +205,19 @@ class Lifecycle:
         await driver.start(self._given_up)
         if self._rejoin is not None:
             self._rejoin.started()
+        uses_postgres = self._is_real and bool(self.config.log)
+        if uses_postgres and self._login_watch is None:
+            self._login_watch = asyncio.create_task(self._end_if_login_stays_refused(), name="watch the login")
         return driver
+
+    async def _end_if_login_stays_refused(self) -> None:
+        from participant.runtime.lifecycle.refused_login import wait_for_lasting_refusal
+
+        error = await wait_for_lasting_refusal(self.config.log)
+        if not self._lifetime.ended.is_set():
+            self._fail(error)
+            async with self._leaving():
+                pass  # this ends an attempt to rejoin, which would be refused too
 
     async def _start_again(self) -> None:
         """Reopen everything under a new id, after this worker was fenced."""
@@ -292,6 +305,8 @@ class Lifecycle:
 
     async def _release(self) -> None:
         redefinition.ends(self)
+        if self._login_watch is not None:
+            self._login_watch.cancel()
         try:
             await self._drained_restart.wait()
             async with self._leaving():

@@ -166,7 +166,7 @@ def test_another_neon_branch_opens_a_gap_at_the_known_address_and_is_refused_els
     restart_on("first")
     assert gap_after_a_start(url) is None
     restart_on("second")
-    with pytest.raises(StoreError, match="may be a copy"):
+    with pytest.raises(StoreError, match=r"may be a copy.*provider's maintenance.*cleancut recover"):
         newcomer(url.replace("127.0.0.1", "localhost"))
     assert gap_after_a_start(url)
 

@@ -23,6 +23,8 @@ from participant.state.encoding.untyped_enums import refusing_enums
 from participant.state.fields import TURN_CONTEXT
 from protocol import checks
 from protocol.errors import ConfigError, LocalProtocolError
+from protocol.postgres_url import names_postgres
+from protocol.settings import bare
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -103,9 +105,10 @@ def _is_on_loop() -> bool:
 def _database_for(target: object, *, is_async: bool) -> Database:
     """Wrap the argument of ``@transaction`` for a plain or an async function. Raises `ConfigError`."""
     if isinstance(target, str):
-        if "://" in target and not target.startswith(("postgresql://", "postgres://")):
+        url = bare(target)
+        if "://" in url and not names_postgres(url):
             raise ConfigError("transaction", "psycopg needs a postgresql:// URL. For others, pass create_engine(url)")
-        return PsycopgDatabase(target, is_async=is_async)
+        return PsycopgDatabase(url, is_async=is_async)
     names = {cls.__name__ for cls in type(target).__mro__}
     if names & {"Engine", "sessionmaker", "AsyncEngine", "async_sessionmaker"}:
         from participant.runtime.execution.transactions.with_sqlalchemy import SqlAlchemyDatabase
@@ -135,7 +138,7 @@ def transaction(database: object) -> Callable[[Callable[Concatenate[Any, P], R]]
 
     Args:
         database: An SQLAlchemy engine or sessionmaker for PostgreSQL or SQLite, a psycopg pool, or a PostgreSQL URL
-            for psycopg. An ``async def`` needs an async one, or the URL.
+            as for ``database=``. An ``async def`` needs an async one, or the URL.
 
     Raises:
         ConfigError: `database` is something else, or does not suit the function.

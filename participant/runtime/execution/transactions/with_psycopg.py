@@ -48,13 +48,13 @@ class PsycopgDatabase(Database):
 
     @asynccontextmanager
     async def connected(self) -> AsyncIterator[Database]:
-        import psycopg
+        from protocol.postgres.connector import Connector
 
         async with AsyncExitStack() as stack:
             if isinstance(self._target, str):
                 await self._enter(stack, self._slots.one(is_async=self.is_async))
-                connect = psycopg.AsyncConnection.connect if self.is_async else psycopg.connect
-                manager = await resolved(connect(self._target))
+                connector = Connector(self._target, "transaction")
+                manager = await connector.connect_async() if self.is_async else connector.connect()
             else:
                 manager = self._target.connection()
             yield _Connection(await self._enter(stack, manager), is_async=self.is_async)
