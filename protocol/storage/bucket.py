@@ -46,6 +46,11 @@ class BucketStore:
         """The cluster whose objects it holds."""
         return self._cluster
 
+    @property
+    def limits_rewrites(self) -> bool:
+        """Whether a name may be written only once a second, as at Google. R2 shows that by throttling a request."""
+        return self.url.startswith("gs://") or self._client.was_throttled
+
     def put(self, key: str, data: bytes) -> PutResult:
         """Create an object. After a lost answer the result is `ALREADY_THERE`."""
         return self._client.retrying(partial(self._create, key, self._path("put", key), bytes(data)))

@@ -27,6 +27,8 @@ Client: TypeAlias = "S3Store | GCSStore | AzureStore"
 T = TypeVar("T")
 
 _FIRST_PAUSE_MS: Final = 50
+_THROTTLED_PAUSE_MS: Final = 500
+"""Google and R2 allow one write a second to a name, so the tries after a 429 must span more than that."""
 _DOWNLOAD_MAX: Final = timedelta(hours=2)
 _STATUS: Final = re.compile(r"status code: (\d{3})([A-Za-z ]*)")
 _CODE: Final = re.compile(r"<Code>(\w{1,64})</Code>")
@@ -50,6 +52,7 @@ _HINTS: Final[dict[int | str, str]] = {
     401: _CREDENTIALS_HINT,
     403: _CREDENTIALS_HINT,
     404: "check the endpoint, and that the bucket exists",
+    429: "the server limits the rate of requests; Google and R2 take one write a second to a name, so try again",
     501: "the server must support conditional writes",
 }
 """Hints by server error code, or else by HTTP status."""
@@ -87,6 +90,8 @@ class BucketClient:
         self._scheme = scheme_of(url)
         self._bucket, self._prefix = bucket_of(url)
         self.url = url.rstrip("/")
+        self.was_throttled = False
+        """Whether the server has ever answered 429."""
         self._silence = silence_seconds
         self._clients: dict[float, tuple[Client, dict[str, str]]] = {}
         """Time limit -> a client, and the credentials that it was made with."""
@@ -146,6 +151,7 @@ class BucketClient:
         """
         deadline = time.monotonic() + 2 * self._silence
         for number in range(BUCKET_TRIES_MAX - 1):
+            backoff = _FIRST_PAUSE_MS << number
             try:
                 return attempt()
             except RequestFailed as failure:
@@ -154,7 +160,9 @@ class BucketClient:
                     raise
                 if time.monotonic() > deadline - self._silence:
                     log.warning("the store %s has not answered for %g s, and is asked again", self.url, self._silence)
-            backoff = _FIRST_PAUSE_MS << number
+                if failure.status == 429:
+                    self.was_throttled = True
+                    backoff = max(backoff, _THROTTLED_PAUSE_MS)
             time.sleep((backoff + secrets.randbelow(backoff)) / 2000)
         return attempt()
 

@@ -4,6 +4,7 @@ install.
 
 import json
 import threading
+import time
 from urllib.parse import parse_qs, unquote, urlsplit
 
 import pytest
@@ -11,7 +12,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
 from protocol.errors import StoreError
-from protocol.storage import connect
+from protocol.storage import bucket_client, connect
 from protocol.storage.conformance import CHECKS
 from tests.support.servers.s3_server import faulty_proxy
 
@@ -56,13 +57,13 @@ class Model:
         return 206, [*DATE, ("Content-Range", f"bytes {first}-{first + len(part) - 1}/{len(data)}")], part
 
 
-def test_the_gcs_store_meets_its_contract(tmp_path, monkeypatch):
+@pytest.fixture
+def proxy(tmp_path, monkeypatch):
     # The client signs its own tokens with a service account's key, and asks nobody.
     key = rsa.generate_private_key(65537, 2048).private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
     with faulty_proxy(0) as proxy:
-        proxy.ask = model = Model()
         endpoint = f"http://127.0.0.1:{proxy.server_port}"
         account = {
             "private_key": key.decode(),
@@ -76,13 +77,41 @@ def test_the_gcs_store_meets_its_contract(tmp_path, monkeypatch):
             "HOME": str(tmp_path),
         }.items():
             monkeypatch.setenv(name, value)
-        store = connect("gs://epochs/tests", "shop", writable=True)
-        for check in CHECKS.values():
-            check(store)
-            model.objects.clear()
-        proxy.next("PUT", 429, "cut answer")
-        store.put("a", b"x")
-        assert model.objects == {"tests/shop/a": b"x"}
-        model.objects["tests/shop//note"] = b""
-        with pytest.raises(StoreError, match="the object tests/shop//note; it is not Cleancut's"):
-            store.list("")
+        yield proxy
+
+
+def test_the_gcs_store_meets_its_contract(proxy):
+    proxy.ask = model = Model()
+    store = connect("gs://epochs/tests", "shop", writable=True)
+    for check in CHECKS.values():
+        check(store)
+        model.objects.clear()
+    proxy.next("PUT", 429, "cut answer")
+    store.put("a", b"x")
+    assert model.objects == {"tests/shop/a": b"x"}
+    model.objects["tests/shop//note"] = b""
+    with pytest.raises(StoreError, match="the object tests/shop//note; it is not Cleancut's"):
+        store.list("")
+
+
+class OneWriteASecond(Model):
+    """Limits the writes to the name ledger.json."""
+
+    next_write_at = 0.0
+
+    def answer(self, method, url, body, headers):
+        if method == "PUT" and unquote(url.path).endswith("ledger.json"):
+            if time.monotonic() < self.next_write_at:
+                return 429, [], b"<Error><Code>SlowDown</Code></Error>"
+            self.next_write_at = time.monotonic() + 1
+        return super().answer(method, url, body, headers)
+
+
+def test_the_shortest_retries_outlast_the_limit_of_one_write_a_second(proxy, monkeypatch):
+    monkeypatch.setattr(bucket_client.secrets, "randbelow", lambda _: 0)
+    proxy.ask = model = OneWriteASecond()
+    store = connect("gs://epochs/tests", "shop", writable=True)
+    assert store.limits_rewrites
+    store.replace("ledger.json", b"first")
+    store.replace("ledger.json", b"second")
+    assert model.objects["tests/shop/ledger.json"] == b"second"

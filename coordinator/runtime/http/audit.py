@@ -1,6 +1,7 @@
 """The audit log of operator commands and refused requests. It is in the store, so it needs no quorum.
 
-* A command (stored as kind ``order``) is one object, written before it starts and again with its outcome.
+* A command (stored as kind ``order``) is one object, written before it starts and again with its outcome. If the
+  store allows only one write a second to a name, the outcome follows a second later, and the command does not wait.
 * The refusals of one process in one hour are one object of bounded size (`protocol.audit.Tally`).
 * Objects are deleted only by age, so flooding cannot evict an entry.
 * Keys start with an inverted timestamp, so listings return the newest first.
@@ -42,6 +43,8 @@ HOUR_MS: Final = 3_600_000
 WAIT_SECONDS_MAX: Final = 1.0
 """How long a command or a shutdown waits for the store."""
 RETRY_SECONDS: Final = 5.0
+REWRITE_SECONDS: Final = 1.1
+"""Google and R2 refuse a second write to a name within a second."""
 PAUSE_SECONDS_MAX: Final = 10.0
 """Maximum interval between writes of an hour's refusals. The first writes are more frequent."""
 UNWRITTEN_MAX: Final = 10_000
@@ -87,6 +90,8 @@ class Audit:
         self._writes = writes
         self._thread = ThreadPoolExecutor(1, "store-audit")
         self._unwritten: dict[str, tuple[AuditEntry, ...]] = {}
+        self._delayed: dict[str, tuple[AuditEntry, ...]] = {}
+        """Outcomes that wait for `REWRITE_SECONDS`."""
         self._writer: asyncio.Task[None] | None = None
         self._written = asyncio.Event()
         self._tally = Tally()
@@ -98,6 +103,10 @@ class Audit:
 
     async def order(self, entry: AuditEntry, key: str = "") -> str:
         """Record a command and return its key. Pass that `key` to overwrite the record."""
+        if key and getattr(self._store, "limits_rewrites", False):
+            self._delayed[key] = (entry,)
+            asyncio.get_running_loop().call_later(REWRITE_SECONDS, self._put_delayed, key)
+            return key
         key = key or _new_key(_ORDERS, entry.at_ms)
         self._put(key, (entry,))
         await self._wait(key)
@@ -131,10 +140,12 @@ class Audit:
     def reader(self) -> AuditReader:
         """Return a reader over the stored and the buffered entries."""
         tally = {self._tally_key: self._tally.entries} if self._tally_key else {}
-        return AuditReader(self._store, self._keys, self._unwritten | tally)
+        return AuditReader(self._store, self._keys, self._unwritten | self._delayed | tally)
 
     async def close(self) -> None:
         """Flush the buffer, with a timeout, and stop."""
+        if self._delayed:
+            await asyncio.sleep(REWRITE_SECONDS)
         self._put_tally()
         await self._wait(next(reversed(self._unwritten), ""))
         self._writes = False
@@ -151,6 +162,10 @@ class Audit:
                     await self._written.wait()
         except TimeoutError:
             self.last_error = "the store is slow"
+
+    def _put_delayed(self, key: str) -> None:
+        if entries := self._delayed.pop(key, None):
+            self._put(key, entries)
 
     def _put_tally(self) -> None:
         if self._timer is not None:

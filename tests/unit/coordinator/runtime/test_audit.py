@@ -121,3 +121,18 @@ def test_a_participant_that_reports_many_callers_uses_up_only_its_own_rows():
     *_, rest, real = tally.entries
     assert (len(tally.entries), real.what) == (ROWS_PER_CALLER_MAX + 2, "real")
     assert (rest.name, rest.what, rest.count) == ("", FURTHER, 2 * ROWS_MAX - ROWS_PER_CALLER_MAX)
+
+
+async def test_a_command_does_not_wait_to_rewrite_its_entry_at_a_store_that_limits_rewrites(monkeypatch):
+    class Limited(MemoryStore):
+        limits_rewrites = True
+
+    monkeypatch.setattr(module, "REWRITE_SECONDS", 0.05)
+    store = Limited("shop")
+    now = now_ms()
+    async with aclosing(Closing(store, KEYS)) as audit:
+        key = await audit.order(AuditEntry(kind="order", at_ms=now, outcome="begun"))
+        await audit.order(AuditEntry(kind="order", at_ms=now, outcome="done"), key)
+        assert [entry.outcome for entry in read(store).entries] == ["begun"]
+        assert [entry.outcome for entry in read(audit).entries] == ["done"]
+    assert [entry.outcome for entry in read(store).entries] == ["done"]
