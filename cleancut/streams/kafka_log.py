@@ -7,6 +7,7 @@ full is unassigned until that is empty, so it neither fills the memory nor holds
 from __future__ import annotations
 
 import asyncio
+import time
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -23,6 +24,8 @@ _MESSAGES_AT_ONCE: Final = 5_000
 _BUFFERED_RECORDS_MAX: Final = 10_000
 _POLL_SECONDS: Final = 0.25
 """The longest delay of a change of the assignment."""
+_LONG_TRANSACTION_SECONDS: Final = 3.0
+"""A busy producer nearly always has a transaction open. Only one that lasts this long is shown."""
 
 
 def _before(offset: int) -> Cursor:
@@ -72,13 +75,18 @@ class KafkaLog:
         self._thread = OwnThread(f"source {source}")
         self._buffers: dict[int, _Buffer] = {}
         self._assigned: dict[int, _Buffer] = {}
+        self._open_transactions: dict[int, tuple[int, float]] = {}
+        """Partition -> the offset of its first open transaction, and when that was first listed."""
         self._waiting = 0
         self._drained = asyncio.Event()
         self._fetching: asyncio.Task[None] | None = None
 
     async def splits(self) -> dict[str, Split]:
         topic_id, problems = await self._topic.describe()
-        ends = await self._topic.committed_ends([partition for partition, problem in problems.items() if not problem])
+        available = [partition for partition, problem in problems.items() if not problem]
+        # Asked first, so that a record which arrives between the two requests does not look held back.
+        watermarks = await self._topic.high_watermarks(available)
+        ends = await self._topic.committed_ends(available)
         if topic_id != self._topic_id:
             self._topic_id = topic_id
             self._buffers.clear()
@@ -91,8 +99,20 @@ class KafkaLog:
             if isinstance(end, str):
                 splits[str(partition)] = Split(_before(0), identity, problem=end)
             else:
-                splits[str(partition)] = Split(_before(end), identity)
+                held_back = self._track_held_back(partition, end, watermarks[partition])
+                splits[str(partition)] = Split(_before(end), identity, held_back=held_back)
         return splits
+
+    def _track_held_back(self, partition: int, end: int, watermark: int | str) -> int:
+        """Note an open transaction, and return `Split.held_back`."""
+        now = time.monotonic()
+        offset, since = self._open_transactions.pop(partition, (end, now))
+        if isinstance(watermark, str) or watermark <= end:
+            return 0
+        if offset != end:
+            since = now
+        self._open_transactions[partition] = (end, since)
+        return watermark - end if now - since >= _LONG_TRANSACTION_SECONDS else 0
 
     async def advanced(self, split: str, cursor: Cursor) -> None:
         """Copy the position to ``lag_group``, if the source has one."""

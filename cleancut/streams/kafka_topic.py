@@ -70,12 +70,17 @@ class KafkaTopic:
 
         The partitions must have leaders, because the client fails the whole request for one that has none.
         """
+        return await self._ends(partitions, IsolationLevel.READ_COMMITTED)
+
+    async def high_watermarks(self, partitions: Sequence[int]) -> dict[int, int | str]:
+        """As `committed_ends`, but beyond any open transaction."""
+        return await self._ends(partitions, IsolationLevel.READ_UNCOMMITTED)
+
+    async def _ends(self, partitions: Sequence[int], isolation: IsolationLevel) -> dict[int, int | str]:
         if not partitions:
             return {}
         request = {TopicPartition(self.name, partition): _LATEST for partition in partitions}
-        futures = self._admin.list_offsets(
-            request, isolation_level=IsolationLevel.READ_COMMITTED, request_timeout=TIMEOUT_SECONDS
-        )
+        futures = self._admin.list_offsets(request, isolation_level=isolation, request_timeout=TIMEOUT_SECONDS)
         await self._wait(futures.values())
         ends: dict[int, int | str] = {}
         for key, future in futures.items():

@@ -29,6 +29,10 @@ _BATCHED_RECORDS_PER_TURN: Final = 5_000
 """Routing either number holds the event loop for about 10 ms."""
 _POLL_AGAIN_SECONDS_MAX: Final = 60.0
 _RECHECK_GONE_SECONDS: Final = 30.0
+_HELD_BACK: Final = (
+    "a producer's open transaction holds back the later records, until it commits, aborts or times out. "
+    "If it does not, find it with kafka-transactions.sh"
+)
 
 
 @runtime_checkable
@@ -334,14 +338,18 @@ class Follower:
         cursor = self.cursor
         split = self._driver.splits.get(self.split)
         problem = "" if split is None else split.problem
+        held_back = 0 if split is None else split.held_back
         lag = None
         if cursor is not None and split is not None and source.state != "unavailable" and not problem:
-            lag = max(0, split.end.offset - cursor.offset)
+            lag = max(0, split.end.offset - cursor.offset) + held_back
         condition = self.condition
         if condition.state != "stopped" and source.state == "unavailable":
             condition = source
         elif condition.state != "stopped" and problem:
             condition = self.listing
+        elif condition.state == "reading" and 0 < held_back == lag:
+            condition = Condition(self.split)
+            condition.pause(_HELD_BACK)
         elif condition.state == "reading" and lag != 0 and self._driver.turnstile.locked():
             condition = self._driver.congestion
         return SplitStatus(

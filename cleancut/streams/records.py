@@ -66,6 +66,8 @@ class Split(NamedTuple):
     """Changes if the split is created again, and reuses its positions."""
     problem: str = ""
     """Why it cannot be read now, such as a missing leader. Its `end` is then ignored, and the others continue."""
+    held_back: int = 0
+    """How many offsets after `end` cannot be read yet, because a producer's transaction stays open."""
 
 
 class Chunk(NamedTuple):

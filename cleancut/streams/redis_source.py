@@ -21,6 +21,7 @@ _TIMEOUT_SECONDS: Final = 10
 _FIRST_COUNT: Final = 16
 """Entries in a stream's first read, before their size is known."""
 _ORIGIN: Final = "0-0"
+_COMMANDS: Final = "+xinfo +xrange +xread +multi +exec"
 
 
 class RedisSource(LogSource):
@@ -72,6 +73,31 @@ def _extent(info: Any) -> tuple[int, Cursor]:  # noqa: ANN401 - the reply to XIN
     return added - info["length"], Cursor(info["last-generated-id"].decode(), added - 1)
 
 
+def _explained(stream: str, error: Exception) -> str:
+    """Describe a server's refusal, with the remedy if the set-up is wrong."""
+    from redis.exceptions import AskError, NoPermissionError
+
+    if isinstance(error, AskError):  # MOVED is one, too
+        return (
+            f"stream {stream} is on node {error.host}:{error.port} of a Redis Cluster, and a source reads one node. "
+            "Put that node in the URL, and give the source's streams one hash tag, as in {shop}:orders"
+        )
+    if isinstance(error, NoPermissionError):
+        return f"stream {stream}: {error}. The user needs its key, and {_COMMANDS}; +@read lacks the last two"
+    if "unknown command" in str(error):
+        return f"this server has no streams. If it is a Sentinel, put the primary's address in the URL: {error}"
+    return f"stream {stream}: {error}"
+
+
+def _split(stream: str, info: Any) -> Split:  # noqa: ANN401 - as for `_extent`
+    from redis.exceptions import ResponseError
+
+    try:
+        return Split(_extent(info)[1])
+    except ResponseError as error:
+        return Split(Cursor(_ORIGIN, -1), problem=_explained(stream, error))
+
+
 def _record(stream: str, offset: int, entry_id: bytes, fields: dict[bytes, bytes]) -> Record:
     key = fields.pop(b"key", None)
     value = fields.pop(b"value", None)
@@ -96,14 +122,19 @@ class _RedisLog:
         for stream in self._counts:
             pipeline.xinfo_stream(stream)
         infos = await pipeline.execute(raise_on_error=False)
-        return {stream: Split(_extent(info)[1]) for stream, info in zip(self._counts, infos, strict=True)}
+        return {stream: _split(stream, info) for stream, info in zip(self._counts, infos, strict=True)}
 
     async def read(self, split: str, after: Cursor | None, limit: int) -> Chunk:
-        while True:
-            chunk = await self._read_now(split, after, min(limit, self._counts[split]))
-            if chunk.end != after:
-                return chunk
-            await self._redis.xread({split: chunk.end.position}, count=1, block=_BLOCK_MS)
+        from redis.exceptions import ResponseError
+
+        try:
+            while True:
+                chunk = await self._read_now(split, after, min(limit, self._counts[split]))
+                if chunk.end != after:
+                    return chunk
+                await self._redis.xread({split: chunk.end.position}, count=1, block=_BLOCK_MS)
+        except ResponseError as error:
+            raise ConnectionError(_explained(split, error)) from None
 
     async def _read_now(self, stream: str, after: Cursor | None, count: int) -> Chunk:
         position = _ORIGIN if after is None else str(after.position)

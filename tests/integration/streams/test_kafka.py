@@ -101,7 +101,8 @@ async def test_record_has_its_timestamp_and_headers(kafka):
     assert (record.timestamp, record.headers) == (1_700_000_000.25, {"trace": b"a"})
 
 
-async def test_latest_starts_before_an_open_transaction_which_is_no_lag(kafka, tmp_path):
+async def test_latest_starts_before_an_open_transaction_which_is_no_lag(kafka, tmp_path, monkeypatch):
+    monkeypatch.setattr(kafka_log, "_LONG_TRANSACTION_SECONDS", 60)
     topic = kafka.topic()
     kafka.produce(topic, [0])
     producer = open_transaction(kafka, topic, "1")
@@ -110,6 +111,20 @@ async def test_latest_starts_before_an_open_transaction_which_is_no_lag(kafka, t
         producer.commit_transaction(30)
         kafka.produce(topic, [2])
         await until_booked(shop, [1, 2])
+
+
+async def test_a_transaction_that_stays_open_is_shown_with_the_records_behind_it(kafka, tmp_path, monkeypatch):
+    monkeypatch.setattr(kafka_log, "_LONG_TRANSACTION_SECONDS", 0.1)
+    topic = kafka.topic()
+    producer = open_transaction(kafka, topic, "0")
+    kafka.produce(topic, [1, 2])
+    async with worker(tmp_path, KafkaSource("orders", kafka.servers, topic=topic, route=route)) as shop:
+        split = await until_state(shop, "paused")
+        assert split.lag == 3
+        assert "open transaction" in split.detail
+        producer.abort_transaction(30)
+        await until_booked(shop, [1, 2])
+        await until(lambda: [(split.state, split.lag) for split in splits_of(shop)] == [("reading", 0)])
 
 
 async def test_position_beyond_an_open_transaction_is_not_taken_for_truncation(kafka):

@@ -1,11 +1,16 @@
 """`RedisSource` on a real server."""
 
+from contextlib import ExitStack
+
 import pytest
 from redis import Redis
 
 from cleancut.streams import RedisSource
+from simulations.processes.demo.ports import free_ports
 from tests.integration.streams.test_operations import cleancut
-from tests.support.programs.stream_shop import PAID, route, skip_deleted, until_booked, until_state, worker
+from tests.support.prerequisites import program
+from tests.support.programs.stream_shop import PAID, route, skip_deleted, splits_of, until_booked, until_state, worker
+from tests.support.servers.brokers import Server
 from tests.support.waiting import until
 
 
@@ -90,3 +95,49 @@ async def test_outage_and_crash_lose_nothing_and_show_no_password(redis_server, 
     assert list(range(41)) == PAID
     assert "hunter2" not in caplog.text
     assert not [path for path in (tmp_path / "shop").rglob("*") if path.is_file() and b"hunter2" in path.read_bytes()]
+
+
+async def test_missing_commands_of_a_read_only_user_are_named(redis_server, redis, tmp_path):
+    redis.execute_command("ACL SETUSER", "ann", "on", ">hunter2", "~*", "+@read")
+    add(redis, 0)
+    async with start(tmp_path, redis_server.url.replace("//", "//ann:hunter2@")) as shop:
+        assert "+multi +exec" in (await until_state(shop, "unavailable")).detail
+        redis.execute_command("ACL SETUSER", "ann", "-@all", "+xinfo", "+xrange", "+xread", "+multi", "+exec")
+        await until_booked(shop, [0])
+
+
+def redis_process(folder, port, *options):
+    config = folder / f"{port}.conf"
+    config.write_text(f"port {port}\nbind 127.0.0.1\ndir {folder}\n")
+    return Server([program("redis-server"), str(config), *map(str, options)], port)
+
+
+async def test_a_sentinel_is_named(tmp_path):
+    (port,) = free_ports(1)
+    with redis_process(tmp_path, port, "--sentinel"):
+        async with start(tmp_path, f"redis://127.0.0.1:{port}") as shop:
+            assert "Sentinel" in (await until_state(shop, "unavailable")).detail
+
+
+async def test_a_stream_on_another_node_of_a_cluster_is_named_and_stops_no_other(tmp_path):
+    port, bus, other_port, other_bus = free_ports(4)
+    with ExitStack() as stack:
+
+        def start_node(port, bus):
+            options = ["--cluster-enabled", "yes", "--cluster-port", bus, "--cluster-config-file", f"{port}.nodes"]
+            stack.enter_context(redis_process(tmp_path, port, *options, "--cluster-require-full-coverage", "no"))
+            return stack.enter_context(Redis("127.0.0.1", port))
+
+        node = start_node(port, bus)
+        other = start_node(other_port, other_bus)
+        for owner, stream in ((node, "shop:orders"), (other, "refunds")):
+            owner.cluster("ADDSLOTS", owner.cluster("KEYSLOT", stream))
+        node.cluster("MEET", "127.0.0.1", other_port, other_bus)
+        await until(lambda: node.cluster("INFO")["cluster_state"] == "ok")
+        add(node, 0)
+
+        source = RedisSource("orders", f"redis://127.0.0.1:{port}", streams=["refunds", "shop:orders"], route=route)
+        async with worker(tmp_path / "shop", source) as shop:
+            await until_booked(shop, [0])
+            cause = f"stream refunds is on node 127.0.0.1:{other_port}"
+            await until(lambda: any(cause in split.detail for split in splits_of(shop)))
