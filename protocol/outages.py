@@ -4,7 +4,8 @@ That function is a source's ``route`` or ``token``, or a sink's ``encode``. An o
 kept. A bad record is set aside, so the later ones continue. A workflow's own error is classed in the same way.
 
 A *bare* error, such as ``IOError("bad checksum")``, may mean either. `OutageJudge` waits for about five minutes. It
-then blames the record, unless the function now also fails for the last record that it had accepted.
+then blames the record, unless the function now also fails for the last record that it had accepted. If there is
+none, a sink tries the other outputs that wait, and blames nothing until one of them passes.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable
+    from collections.abc import Callable, Hashable, Sequence
 
 T = TypeVar("T")
 
@@ -59,10 +60,24 @@ class OutageJudge(Generic[T]):
         self._failures: dict[Hashable, int] = {}
         self._blamed: dict[Hashable, None] = {}
 
+    def passed(self, record: Hashable) -> None:
+        """Forget a record's failures, so that several short outages do not add up to a verdict."""
+        self._failures.pop(record, None)
+        self._blamed.pop(record, None)
+
     def must_wait(
-        self, error: Exception, function: Callable[[T], object], record: Hashable, batch: Hashable = None
+        self,
+        error: Exception,
+        function: Callable[[T], object],
+        record: Hashable,
+        batch: Hashable = None,
+        *,
+        others: Sequence[T] | None = None,
     ) -> bool:
-        """Whether to try a record again. `record` identifies it, and the records of one `batch` share their wait."""
+        """Whether to try a record again. `record` identifies it, and the records of one `batch` share their wait.
+
+        `others` are tried in place of `accepted`, while there is none.
+        """
         if not is_outage(error):
             return False
         if not _is_bare(error):
@@ -74,10 +89,11 @@ class OutageJudge(Generic[T]):
         self._failures[wait] = self._failures.get(wait, 0) + 1
         if self._failures[wait] < self.attempts:
             return True
-        if self.accepted is None:
+        probes = others if self.accepted is None else [self.accepted]
+        if probes is None:
             # Nothing shows that the function works. If this is an outage, it must not take the whole batch.
             del self._failures[wait]
-        elif _meets_outage(function, self.accepted):
+        elif all(_meets_outage(function, probe) for probe in probes):
             del self._failures[wait]
             return True
         self._blamed[record] = None

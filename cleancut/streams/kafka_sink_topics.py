@@ -17,6 +17,7 @@ _APPEAR_SECONDS: Final = 2.0
 """How long a topic may be unknown. A broker that creates topics on first use does so after it has answered."""
 _RECHECK_SECONDS: Final = 30.0
 _MIN_IN_SYNC: Final = "min.insync.replicas"
+_BROKERS_DEFAULT: Final = -1
 
 
 class SinkTopics:
@@ -25,6 +26,8 @@ class SinkTopics:
         self._topic = topic
         self._journal = journal
         self._checked_at = 0.0
+        self.has_found_topic = False
+        """Whether the last check has reached the brokers, and they had the topic."""
         self.brokers = 0
         """How many brokers were running at the last check."""
         self.missing_replicas = ""
@@ -34,10 +37,10 @@ class SinkTopics:
         """Create the journal if it is missing. Raises `ConnectionError` or `ValueError` with the remedy."""
         # A broker that creates the journal on first use would give it a retention time, and so lose tokens.
         admin = AdminClient({**self._settings.common(), "allow.auto.create.topics": False})
-        replicas = self._await_topic()
+        replicas = self.await_topic()
         try:
             journal = self._describe(admin, self._journal)
-            if not _replicas_of(journal):
+            if not journal.partitions:
                 self._create_journal(admin, replicas)
                 self.missing_replicas = ""
                 return
@@ -63,12 +66,13 @@ class SinkTopics:
         problem = f"{self._journal} has a replication factor of {of_journal}, and {self._topic} has {of_topic}"
         self.missing_replicas = problem if of_journal < of_topic else ""
 
-    def _await_topic(self) -> int:
+    def await_topic(self) -> int:
         """Return the topic's replication factor. Like any producer, this lets a broker create the topic."""
         admin = AdminClient(self._settings.common())
+        self.has_found_topic = False
         deadline = None
         try:
-            while not (replicas := _replicas_of(self._describe(admin, self._topic))):
+            while not (topic := self._describe(admin, self._topic)).partitions:
                 deadline = deadline or time.monotonic() + _APPEAR_SECONDS
                 if time.monotonic() > deadline:
                     raise ValueError(f"topic {self._topic} does not exist: create it, or correct topic=")
@@ -79,7 +83,8 @@ class SinkTopics:
             if error.args[0].name() == "TOPIC_AUTHORIZATION_FAILED":
                 reason += " The sink's user needs the right Write on it."
             raise ConnectionError(f"cannot open topic {self._topic}: {reason}") from None
-        return replicas
+        self.has_found_topic = True
+        return _replicas_of(topic)
 
     def _describe(self, admin: AdminClient, topic: str) -> Any:  # noqa: ANN401 - the library's metadata
         cluster = admin.list_topics(topic, timeout=TIMEOUT_SECONDS)
@@ -92,12 +97,14 @@ class SinkTopics:
     def _create_journal(self, admin: AdminClient, replicas: int) -> None:
         config = {"cleanup.policy": "compact"}
         try:
-            config[_MIN_IN_SYNC] = _setting_of(admin, self._topic, _MIN_IN_SYNC)
+            # Redpanda has no such setting.
+            if min_in_sync := _setting_of(admin, self._topic, _MIN_IN_SYNC):
+                config[_MIN_IN_SYNC] = min_in_sync
         except KafkaException as error:
             # The right to read the topic's settings is optional. Without it, the brokers' default applies.
             if error.args[0].name() != "TOPIC_AUTHORIZATION_FAILED":
                 raise
-        journal = NewTopic(self._journal, 1, replicas, config=config)
+        journal = NewTopic(self._journal, 1, replicas or _BROKERS_DEFAULT, config=config)
         try:
             admin.create_topics([journal], request_timeout=TIMEOUT_SECONDS)[self._journal].result()
         except KafkaException as error:
@@ -105,16 +112,18 @@ class SinkTopics:
                 raise
         # A client that asks for the journal before the brokers have heard of it would take it for missing.
         deadline = time.monotonic() + TIMEOUT_SECONDS
-        while not _replicas_of(self._describe(admin, self._journal)) and time.monotonic() < deadline:
+        while not self._describe(admin, self._journal).partitions and time.monotonic() < deadline:
             admin.poll(0.02)
 
 
 def _replicas_of(topic: Any) -> int:  # noqa: ANN401 - the library's metadata
-    """Return the replication factor, or 0 for a missing topic. A partition that is being moved lists more replicas."""
+    """Return the replication factor, or 0 if none is listed, as at Event Hubs. A moving partition lists more."""
     partitions = () if topic is None else topic.partitions.values()
     return min((len(partition.replicas) for partition in partitions), default=0)
 
 
 def _setting_of(admin: AdminClient, topic: str, name: str) -> str:
+    """Return a topic's setting, or "" if the broker does not list it."""
     resource = ConfigResource("topic", topic)
-    return str(admin.describe_configs([resource], request_timeout=TIMEOUT_SECONDS)[resource].result()[name].value)
+    entry = admin.describe_configs([resource], request_timeout=TIMEOUT_SECONDS)[resource].result().get(name)
+    return "" if entry is None else str(entry.value or "")

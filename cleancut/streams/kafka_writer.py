@@ -17,22 +17,22 @@ from __future__ import annotations
 import secrets
 import time
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaException, Producer, TopicPartition
 
 from cleancut.streams.credentials import Redactor
 from cleancut.streams.kafka_journal import Delivered, Entry, JournalIndex, Settled, Writer, decode_entry
+from cleancut.streams.kafka_records import PRODUCER_DEFAULTS, TOO_LARGE, OutputRecord, refusal_of
 from cleancut.streams.kafka_settings import TIMEOUT_SECONDS, KafkaSettings
 from cleancut.streams.kafka_sink_topics import SinkTopics
 from participant.machine.outbox import DELIVERED, DUPLICATE
-from participant.sinks.base import BatchRefused, Outcome, Receipt, SinkOutput
+from participant.sinks.base import BatchRefused, Outcome, Receipt
 from protocol.errors import ConfigError, FencedError
-from protocol.outages import OutageJudge
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Iterator, Mapping
 
     from participant.sinks.expiry import Expiry
     from protocol.outputs.output import FencingToken
@@ -46,26 +46,8 @@ _ABORT_SECONDS: Final = 0.2
 _PRODUCER_DEFAULTS: Final = {
     # A writer that dies in a transaction delays the others for this long.
     "transaction.timeout.ms": 10_000,
-    # That of Java's client.
-    "partitioner": "murmur2_random",
-    # A topic's max.message.bytes limits a whole request, and the client's default of 1 MB exceeds many.
-    "batch.size": 65_536,
+    **PRODUCER_DEFAULTS,
 }
-_REFUSALS: Final = {
-    "MSG_SIZE_TOO_LARGE": "raise the topic's max.message.bytes",
-    "RECORD_LIST_TOO_LARGE": "raise the topic's segment.bytes",
-    "INVALID_RECORD": "a compacted topic needs a key in each record",
-}
-"""The broker's errors that depend on what was written, each with its usual remedy."""
-_TOO_LARGE: Final = Receipt(Outcome.REFUSED, "it is too large: raise message.max.bytes in config= and at the broker")
-
-Encoded = tuple[bytes | None, bytes | None, list[tuple[str, bytes | None]] | None]
-"""A record's key, value and headers."""
-
-
-class _Record(NamedTuple):
-    digest: bytes
-    encoded: Encoded
 
 
 def check_producer_settings(settings: KafkaSettings) -> None:
@@ -82,6 +64,10 @@ def check_producer_settings(settings: KafkaSettings) -> None:
 
 def _producer_settings(settings: KafkaSettings, identity: str) -> dict[str, Any]:
     return {**_PRODUCER_DEFAULTS, **settings.common(), "transactional.id": identity}
+
+
+def _digest_of(record: OutputRecord) -> bytes:
+    return record.output.digest[:_DIGEST_BYTES]
 
 
 def _writer_entry(writer: FencingToken) -> tuple[str, Entry]:
@@ -106,38 +92,27 @@ class KafkaWriter:
         """This writer's own records that are in the index, and have not been read back yet."""
         self._uncontested_offset = -1
         """The offset of the next record, if nobody else writes to the journal first."""
+        self._has_committed = False
         self._producer: Any = None
         self._consumer: Any = None
+
+    @property
+    def may_be_unsupported(self) -> bool:
+        """Whether the broker answers, but no transaction has worked yet. One that cannot run them does not say so."""
+        return self.topics.has_found_topic and not self._has_committed
 
     def open(self, writer: FencingToken) -> None:
         self._write_entries(writer, {})
 
-    def deliver(
-        self,
-        writer: FencingToken,
-        outputs: Sequence[SinkOutput],
-        encode: Callable[[SinkOutput], Encoded],
-        outages: OutageJudge[SinkOutput],
-    ) -> list[Receipt]:
-        receipts: dict[str, Receipt] = {}
-        records: dict[str, _Record] = {}
-        for output in outputs:
-            try:
-                records.setdefault(output.token, _Record(output.digest[:_DIGEST_BYTES], encode(output)))
-                outages.accepted = output
-            except Exception as error:
-                if outages.must_wait(error, encode, output.token):
-                    raise
-                receipts[output.token] = Receipt(Outcome.REFUSED, f"key=, encode= or headers= has raised {error!r}")
+    def deliver(self, writer: FencingToken, records: Mapping[str, OutputRecord]) -> dict[str, Receipt]:
         written = None
         # Each repetition finds more of the tokens in the journal, so this ends.
         while written is None:
             with self._connected(writer):
                 written = self._write_outputs(writer, records)
-        receipts |= written
-        return [receipts[output.token] for output in outputs]
+        return written
 
-    def _write_outputs(self, writer: FencingToken, records: Mapping[str, _Record]) -> dict[str, Receipt] | None:
+    def _write_outputs(self, writer: FencingToken, records: Mapping[str, OutputRecord]) -> dict[str, Receipt] | None:
         """Run one transaction. Returns None if it was aborted, because another writer had one of its outputs."""
         known = self._index.digests_of(records)
         receipts: dict[str, Receipt] = {}
@@ -145,11 +120,11 @@ class KafkaWriter:
         try:
             for token, record in records.items():
                 if token in known:
-                    receipts[token] = DUPLICATE if known[token] == record.digest else Receipt(Outcome.DIVERGED)
+                    receipts[token] = DUPLICATE if known[token] == _digest_of(record) else Receipt(Outcome.DIVERGED)
                 else:
-                    receipts[token] = self._produce(record.encoded)
+                    receipts[token] = self._produce(record)
             # The token of a refused output stays out of the journal, or its retry would count as a duplicate.
-            new = {token: records[token].digest for token in records if receipts[token] is DELIVERED}
+            new = {token: _digest_of(records[token]) for token in records if receipts[token] is DELIVERED}
             # An entry without tokens would never expire.
             key, entry = (secrets.token_hex(8), Delivered(new)) if new else _writer_entry(writer)
             offset = self._await_turn(writer, key, entry)
@@ -161,23 +136,23 @@ class KafkaWriter:
         except KafkaException as error:
             # Once a record has failed, the others fail with errors that do not say why.
             cause = self._first_failure() or error.args[0]
-            if cause.name() not in _REFUSALS:
+            reason = refusal_of(self._topic, cause)
+            if not reason:
                 raise KafkaException(cause) from None
             # After a refusal, the client's abort may hang, and its next transaction would skip sequence numbers.
             with suppress(KafkaException):
                 self._producer.abort_transaction(_ABORT_SECONDS)
             self._start_producer(writer)
-            reason = f"topic {self._topic} refuses it ({cause.name()}): {_REFUSALS[cause.name()]}"
             raise BatchRefused(self._sink, reason) from None
         return receipts
 
-    def _produce(self, record: Encoded) -> Receipt:
-        key, value, headers = record
+    def _produce(self, record: OutputRecord) -> Receipt:
+        _, key, value, headers = record
         try:
             self._producer.produce(self._topic, value, key=key, headers=headers)
         except KafkaException as error:
             if error.args[0].name() == "MSG_SIZE_TOO_LARGE":
-                return _TOO_LARGE
+                return TOO_LARGE
             raise
         return DELIVERED
 
@@ -240,6 +215,7 @@ class KafkaWriter:
 
     def _commit(self, offset: int, key: str, first: Entry) -> None:
         self._producer.commit_transaction(TIMEOUT_SECONDS)
+        self._has_committed = True
         # The index has everything before this entry, so this writer need not wait to read it back.
         self._index.apply(key, first)
         self._applied_offsets.add(offset)
@@ -300,7 +276,7 @@ class KafkaWriter:
             (position,) = self._consumer.position([TopicPartition(self._journal, 0)])
             self._next_offset = max(self._next_offset, position.offset)
             if time.monotonic() > deadline:
-                raise TimeoutError(f"another worker's transaction in {self._journal} is open, or the broker is down")
+                raise TimeoutError(f"an open transaction blocks the reading of {self._journal}, or the broker is down")
 
     def _apply(self, message: Any) -> bool:  # noqa: ANN401 - the library's message
         """Add a polled message to the index. Returns whether there was one."""

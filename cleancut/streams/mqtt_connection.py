@@ -20,7 +20,10 @@ from paho.mqtt.properties import Properties
 from protocol.errors import ConfigError
 
 TOKEN_PROPERTY: Final = "cleancut-token"  # noqa: S105 - the name of a user property
-_TIMEOUT_SECONDS: Final = 10
+TIMEOUT_SECONDS: Final = 10
+_MAY_BLAME_THE_ID: Final = {0x80, 0x85, 0x87}
+"""The reason codes with which brokers refuse a client id: unspecified, invalid id, and not authorized."""
+_SESSION_TAKEN_OVER: Final = 0x8E
 
 
 class Broker:
@@ -56,6 +59,7 @@ class MqttConnection:
 
     def __init__(self, broker: Broker, client_id: str) -> None:
         self._broker = broker
+        self._client_id = client_id
         self._loop = asyncio.get_running_loop()
         self._changed = asyncio.Event()
         self._acknowledgements: dict[int, list[Any]] = {}
@@ -91,7 +95,7 @@ class MqttConnection:
 
     def _connected(self, flags: Any, code: Any, limits: object) -> None:  # noqa: ANN401 - paho's types
         if code.is_failure:
-            self._fail(f"refuses the MQTT 5 connection: {code}")
+            self._fail(f"refuses the MQTT 5 connection: {code}{self._advice(code)}")
             return
         self.is_resumed = flags.session_present
         self.limits = limits
@@ -99,7 +103,15 @@ class MqttConnection:
 
     def _disconnected(self, code: Any) -> None:  # noqa: ANN401 - paho's type
         self.disconnect_code = self.disconnect_code or code.value
-        self._fail(f"closed the connection: {code}")
+        self._fail(f"closed the connection: {code}{self._advice(code)}")
+
+    def _advice(self, code: Any) -> str:  # noqa: ANN401 - paho's type
+        if code.value == _SESSION_TAKEN_OVER:
+            return f"; another client has the id {self._client_id!r}, so give each its own client_id="
+        was_admitted = self.limits is not None
+        if not was_admitted and code.value in _MAY_BLAME_THE_ID:
+            return f"; check the login, and that its rules admit the client id {self._client_id!r}, or set client_id="
+        return ""
 
     def _fail(self, reason: str) -> None:
         self.failure = self.failure or f"the broker {reason}"
@@ -113,7 +125,7 @@ class MqttConnection:
         with suppress(RuntimeError):  # the loop has closed
             self._loop.call_soon_threadsafe(self._changed.set)
 
-    async def wait(self, condition: Callable[[], object], seconds: float = _TIMEOUT_SECONDS) -> None:
+    async def wait(self, condition: Callable[[], object], seconds: float = TIMEOUT_SECONDS) -> None:
         """Wait for a condition. Raises `ConnectionError` or `TimeoutError`."""
         try:
             async with asyncio.timeout(seconds):
@@ -129,6 +141,10 @@ class MqttConnection:
         """Wait for the broker's answer to a packet."""
         await self.wait(lambda: packet in self._acknowledgements)
         return self._acknowledgements.pop(packet)
+
+    def has_answered(self, packet: int) -> bool:
+        """Whether `reason_codes` would return at once, even if the connection has failed since."""
+        return packet in self._acknowledgements
 
     async def close(self) -> None:
         client = self.client

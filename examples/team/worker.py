@@ -37,10 +37,9 @@ def make_tables() -> None:
 def worker() -> Participant:
     cards = SqlSink(
         "cards",
-        lambda: psycopg.connect(DATABASE),
+        DATABASE,
         "INSERT INTO cards VALUES (%s, %s)",
         row=lambda card: (card["order"], card["text"]),
-        paramstyle="format",
     )
     return Participant(
         # Every agent begins with its first message, so no worker differs from another.

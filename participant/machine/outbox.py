@@ -15,6 +15,8 @@ Theory of operation:
     * Each sink has its own FIFO queue with at most one batch in flight, so a failing sink does not block others.
       Failures are retried indefinitely with exponential backoff. A permanently rejected output is set aside and
       reported.
+    * A batch may fail after the sink has taken a part of it, as at a rate limit. Those receipts are kept. They show
+      that the sink makes progress, so its backoff and the time of its outage start again.
     * A sink may reject a batch without knowing which output is at fault. The receipts that it does have are kept, and
       the other outputs are sent again at once, in batches of half the size. Only an output that is rejected alone is
       set aside. Each accepted batch doubles the size again.
@@ -171,6 +173,8 @@ class BatchFailed(Plain, frozen=True, kw_only=True):
     sink: str
     batch: int
     reason: str
+    receipts: Sequence[Receipt | None] = ()
+    """As in `BatchRejected`, if the sink has taken a part."""
 
 
 class SinkFenced(Plain, frozen=True, kw_only=True):
@@ -652,12 +656,16 @@ class Outbox:
         if event.batch != queue.batch or not queue.in_flight:
             return
         self._counts["failures"] += 1
+        was_reported = queue.failing_since is not None
+        if any(receipt is not None for receipt in event.receipts):
+            self._acknowledge(queue, event.receipts, out)
         queue.in_flight = 0
         queue.retry_at = now + queue.backoff_ns
         queue.backoff_ns = min(RETRY_NS_MAX, 2 * queue.backoff_ns)
         queue.failure = event.reason
         if queue.failing_since is None:
             queue.failing_since = now
+        if not was_reported:
             out.append(ReportSinkFailing(sink=event.sink, reason=event.reason))
         self._deliver(now, out)
 

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
         Sink as Sink,
         SinkError as SinkError,
         SinkOutput as SinkOutput,
+        keeps_receipts as keeps_receipts,
     )
     from participant.sinks.expiry import Expiry as Expiry
     from participant.sinks.file import FileSink as FileSink
@@ -40,6 +41,7 @@ else:
                 "Sink",
                 "SinkError",
                 "SinkOutput",
+                "keeps_receipts",
             ),
             "participant.sinks.expiry": ("Expiry",),
             "participant.sinks.file": ("FileSink",),

@@ -8,8 +8,8 @@ A custom sink has two duties:
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any, Final, NamedTuple, Protocol, runtime_checkable
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, NamedTuple, Protocol, TypeVar, runtime_checkable
 
 import msgspec
 from blake3 import blake3
@@ -29,8 +29,11 @@ __all__ = [
     "Sink",
     "SinkError",
     "SinkOutput",
+    "keeps_receipts",
     "sink_name",
 ]
+
+_Deliver = TypeVar("_Deliver", bound=Callable[..., Any])
 
 _decode: Final = msgspec.msgpack.Decoder(ext_hook=moments.read_anywhere).decode
 IN_DOUBT: Final = "in doubt: "
@@ -39,16 +42,18 @@ PAYLOAD_DIGEST_BYTES: Final = 16
 
 
 class SinkError(SnapshotError):
-    """A delivery failed, and will be retried with the same outputs.
+    """A delivery failed, and will be retried.
 
     Attributes:
         sink: The sink's name.
+        receipts: Token -> receipt, for the outputs that the destination took before it failed. See `keeps_receipts`.
     """
 
     definite = False
 
-    def __init__(self, sink: str, reason: str) -> None:
+    def __init__(self, sink: str, reason: str, receipts: Mapping[str, Receipt] | None = None) -> None:
         self.sink = sink
+        self.receipts = dict(receipts or {})
         super().__init__(f"sink {sink}: {reason}")
 
 
@@ -64,9 +69,18 @@ class BatchRefused(SinkError):
     """
 
     def __init__(self, sink: str, reason: str, receipts: Mapping[str, Receipt] | None = None) -> None:
-        super().__init__(sink, reason)
+        super().__init__(sink, reason, receipts)
         self.reason = reason
-        self.receipts = dict(receipts or {})
+
+
+def keeps_receipts(deliver: _Deliver) -> _Deliver:
+    """Decorate a sink's ``deliver``, so that outputs with a receipt in its `SinkError` are not delivered again.
+
+    Without it, the whole batch is retried. A ``deliver`` that wraps another sink's may pass on an error whose receipts
+    cover only a part of its own work.
+    """
+    vars(deliver)["keeps_receipts"] = True
+    return deliver
 
 
 class SinkOutput(NamedTuple):

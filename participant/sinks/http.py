@@ -32,10 +32,10 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from participant.machine.outbox import DELIVERED, DUPLICATE, Outcome, Receipt
-from participant.sinks.base import IN_DOUBT, SinkError, SinkOutput, sink_name
+from participant.sinks.base import IN_DOUBT, SinkError, SinkOutput, keeps_receipts, sink_name
+from participant.sinks.encoding import BadOutput, Encoder
 from protocol.errors import ConfigError, printable
 from protocol.lazy import LazyModule
-from protocol.outages import SINK_ATTEMPTS, OutageJudge
 from protocol.outputs.output import FencingToken, OlderIncarnation
 from protocol.system.descriptors import keep_from_children
 
@@ -127,14 +127,13 @@ class HttpSink:
         self._first_sent: dict[str, float] = {}
         """Token -> wall clock of the first request that may have reached the service, until there is a receipt."""
         self._receipts: dict[tuple[str, bytes], Receipt] = {}
-        """Receipts of a partly delivered batch. These outputs are not resent, since their keys may expire."""
+        """Receipts of a partly delivered batch. A rollback or a wrapper repeats it, perhaps after its keys expire."""
         self.name = sink_name(name)
-        self._outages: OutageJudge[SinkOutput] = OutageJudge(SINK_ATTEMPTS)
         self._url = url
         self._method = method
         self._fence_url = fence_url
         self._headers = {"Content-Type": content_type, **(headers or {})}
-        self._encode = encode
+        self._encoder = Encoder(encode)
         self._tls = tls
         self._timeout = aiohttp.ClientTimeout(total=seconds)
         self._session: aiohttp.ClientSession | None = None
@@ -151,15 +150,22 @@ class HttpSink:
     async def open(self, writer: FencingToken) -> None:
         """See `Sink`. Sends no request: a service that is down holds up its own outputs, not the participant."""
 
+    @keeps_receipts
     async def deliver(self, writer: FencingToken, outputs: Sequence[SinkOutput]) -> list[Receipt]:
         """See `Sink`. One request after the other, so that their order is kept."""
-        before = dict(self._receipts)
-        receipts = []
-        for output in outputs:
-            key = output.token, output.digest
-            self._receipts[key] = before.get(key) or await self._send(writer, output)
+        keys = [(output.token, output.digest) for output in outputs]
+        before = {key: self._receipts[key] for key in keys if key in self._receipts}
+        self._receipts = dict(before)
+        receipts: list[Receipt] = []
+        for key, output in zip(keys, outputs, strict=True):
+            try:
+                receipt = before.get(key) or await self._send(writer, output, outputs)
+            except SinkError as failure:
+                failure.receipts = {sent.token: receipt for sent, receipt in zip(outputs, receipts, strict=False)}
+                raise
             self._first_sent.pop(output.token, None)
-            receipts.append(self._receipts[key])
+            self._receipts[key] = receipt
+            receipts.append(receipt)
         self._receipts.clear()
         return receipts
 
@@ -186,15 +192,13 @@ class HttpSink:
         if session is not None:
             await session.close()
 
-    async def _send(self, writer: FencingToken, output: SinkOutput) -> Receipt:
+    async def _send(self, writer: FencingToken, output: SinkOutput, batch: Sequence[SinkOutput]) -> Receipt:
         try:
-            body = self._encode(output)
+            body = self._encoder.encode(output, batch)
+        except BadOutput as error:
+            return Receipt(Outcome.REFUSED, f"cannot encode the request body: {error}")
         except Exception as error:
-            reason = f"cannot encode the request body: {type(error).__name__}: {error}"
-            if self._outages.must_wait(error, self._encode, output.token):
-                raise SinkError(self.name, reason) from error
-            return Receipt(Outcome.REFUSED, reason)
-        self._outages.accepted = output
+            raise SinkError(self.name, f"cannot encode the request body: {type(error).__name__}: {error}") from error
         key = self._key_format.replace("{token}", output.token)
         now = time.time()
         first = output.token not in self._first_sent

@@ -21,14 +21,17 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from participant.machine.outbox import Outcome, Receipt
-from participant.sinks.base import SinkError, SinkOutput, sink_name
+from participant.sinks.base import SinkError, SinkOutput, keeps_receipts, sink_name
+from participant.sinks.encoding import BadOutput, Encoder
 from participant.sinks.expiry import Expiry, expire
 from participant.sinks.tables import Tables
 from participant.sinks.threads import OwnThread
-from protocol.errors import FencedError
-from protocol.outages import SINK_ATTEMPTS, OutageJudge
+from protocol.advice import install_command
+from protocol.errors import ConfigError, FencedError
 from protocol.outputs.output import FencingToken
 from protocol.outputs.sql_fence import Connection
+from protocol.postgres_url import read_database
+from protocol.settings import bare
 from protocol.system.failpoints import fp
 
 if TYPE_CHECKING:
@@ -72,23 +75,33 @@ def _refusing_wrong_rows() -> Iterator[None]:
         raise
 
 
+def _connecting_to(url: str) -> Callable[[], Connection]:
+    url = read_database("connect", bare(url))
+    try:
+        from protocol.postgres.connector import Connector
+    except ImportError as error:
+        raise ConfigError("connect", f"PostgreSQL needs psycopg ({error}): {install_command('postgres')}") from None
+    return Connector(url, "connect").connect
+
+
 class SqlSink:
     """Inserts each output into a SQL table exactly once, through a DB-API 2.0 connection.
 
     Args:
         name: The sink's name, unique in the cluster.
-        connect: Opens a connection; called in the sink's own thread, again after each failure. Not in autocommit mode.
+        connect: A PostgreSQL URL, as for ``database=``. Or a function that opens a connection without autocommit. It
+            is called in the sink's own thread, and again after each failure.
         statement: Inserts one output.
         row: An output's value -> the statement's parameters.
         setup: Statements that run on each new connection: ``CREATE TABLE IF NOT EXISTS ...``.
-        paramstyle: The database driver's: ``qmark``, ``format`` or ``pyformat``.
+        paramstyle: The database driver's: ``qmark``, ``format`` or ``pyformat``. A URL implies ``format``.
         prefix: Name prefix of the sink's own tables.
     """
 
     def __init__(
         self,
         name: str,
-        connect: Callable[[], Connection],
+        connect: Callable[[], Connection] | str,
         statement: str,
         *,
         row: Callable[[Any], Sequence[Any]],
@@ -97,10 +110,12 @@ class SqlSink:
         prefix: str = "cleancut",
     ) -> None:
         self.name = sink_name(name)
-        self._outages: OutageJudge[SinkOutput] = OutageJudge(SINK_ATTEMPTS)
+        if isinstance(connect, str):
+            connect = _connecting_to(connect)
+            paramstyle = "format"
         self._connect = connect
         self._statement = statement
-        self._row = row
+        self._encoder = Encoder(lambda output: tuple(row(output.value)))
         self._setup = (setup,) if setup and isinstance(setup, str) else tuple(setup)
         self._tables = Tables(prefix, paramstyle=paramstyle)
         self._thread = OwnThread(f"sink {name}")
@@ -112,6 +127,7 @@ class SqlSink:
         self._cluster = writer.cluster
         await self._thread.run(lambda: self._transact(lambda cursor: self._tables.admit(cursor, self.name, writer)))
 
+    @keeps_receipts
     async def deliver(self, writer: FencingToken, outputs: Sequence[SinkOutput]) -> list[Receipt]:
         """See `Sink`. An output whose row is wrong is refused; the others are taken."""
         return await self._thread.run(lambda: self._deliver(writer, outputs))
@@ -159,6 +175,9 @@ class SqlSink:
                 receipts += self._take(writer, [output])
             except RowRefused as error:
                 receipts.append(Receipt(Outcome.REFUSED, str(error)))
+            except SinkError as failure:
+                failure.receipts = {taken.token: receipt for taken, receipt in zip(outputs, receipts, strict=False)}
+                raise
         return receipts
 
     def _take(self, writer: FencingToken, outputs: Sequence[SinkOutput]) -> list[Receipt]:
@@ -169,15 +188,10 @@ class SqlSink:
         return self._transact(take, with_rows=True)
 
     def _write(self, cursor: Cursor, outputs: list[SinkOutput]) -> None:
-        rows = []
-        for output in outputs:
-            try:
-                rows.append(tuple(self._row(output.value)))
-            except Exception as error:
-                if self._outages.must_wait(error, lambda other: self._row(other.value), output.token):
-                    raise
-                raise RowRefused(f"cannot convert the output to a row: {type(error).__name__}: {error}") from error
-            self._outages.accepted = output
+        try:
+            rows = [self._encoder.encode(output, outputs) for output in outputs]
+        except BadOutput as error:
+            raise RowRefused(f"cannot convert the output to a row: {error}") from error
         with _refusing_wrong_rows():
             cursor.executemany(self._statement, rows)
 
@@ -207,8 +221,10 @@ class SqlSink:
 
     def _connected(self) -> Connection:
         if self._connection is None:
-            connection = self._connect()
+            connection: Any = self._connect()
             try:
+                if getattr(connection, "prepare_threshold", None) is not None:
+                    connection.prepare_threshold = None  # psycopg would prepare statements, which a pooler may not keep
                 cursor = connection.cursor()
                 for statement in self._setup:
                     cursor.execute(statement)

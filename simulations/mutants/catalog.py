@@ -834,6 +834,12 @@ MUTANTS: Final[dict[str, Mutant]] = {
         blind=False,
         workload="refused-outputs",
     ),
+    "receipts-dropped": Mutant(
+        what="a batch that has failed in its middle is sent again from its start",
+        patch=at_refused_outputs.receipts_dropped,
+        blind=False,
+        workload="refused-outputs",
+    ),
     "sinks-unfenced": Mutant(
         what="restore commands are sent before the sinks are fenced",
         patch=at_external.sinks_unfenced,

@@ -198,6 +198,7 @@ EXPECTED_INVARIANTS: Final = {
     "outputs-forgotten": "I30",
     "refused-batch-set-aside": "P10",
     "refused-batch-not-halved": "P10",
+    "receipts-dropped": "P10",
     "sinks-unfenced": "I23",
     "input-not-replayed": "I19",
     "word-overrides": "I29",

@@ -3,6 +3,8 @@
 It refuses a batch that is too large, or that has the receipt of an unlucky order, and never says which. Exactly the
 unlucky receipts must become dead letters, and all others must arrive. At the end the archive accepts everything, and
 an operator's retry must deliver the rest (P7, P10).
+
+In some runs it also has a rate limit, and fails after the first two outputs of each batch.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ import msgspec
 from blake3 import blake3
 
 from participant.agents.failures.refused_outputs import OUTPUT_TYPE
-from participant.sinks.base import BatchRefused
+from participant.sinks.base import BatchRefused, SinkError
 from protocol.errors import SnapshotError
 from simulations.workloads.external.bank import Archive
 from simulations.workloads.orders import Desk, Orders
@@ -34,6 +36,7 @@ if TYPE_CHECKING:
     from simulations.cluster.participant import ParticipantProcess
 
 _UNLUCKY_ONE_OF: Final = 12
+_RATE_LIMIT: Final = 2
 _PATIENCE_SECONDS: Final = 60
 
 
@@ -49,6 +52,7 @@ class PickyArchive(Archive):
         random = stream(cluster.options.seed, "picky archive")
         self._batch_max = random.pick((3, 256))
         self._takes_a_part = bool(random.chance(1, 2))
+        self._has_rate_limit = bool(random.chance(1, 3))
         self.refuses_unlucky = True
 
     def take(self, writer: FencingToken, outputs: Sequence[SinkOutput]) -> list[Receipt]:
@@ -57,12 +61,18 @@ class PickyArchive(Archive):
             self._cluster.probes.hit("batch.too_large")
             raise BatchRefused(self.name, "too large")
         for index, output in enumerate(outputs):
+            if self._has_rate_limit and index == _RATE_LIMIT:
+                self._cluster.probes.hit("batch.failed_in_part")
+                raise SinkError(self.name, "quota exceeded", self._take_part(writer, outputs[:index]))
             if self.refuses_unlucky and _is_unlucky(output.value["order"]):
                 taken = outputs[:index] if self._takes_a_part else ()
                 self._cluster.probes.hit("batch.refused_in_part" if taken else "batch.refused")
-                receipts = zip(taken, super().take(writer, taken), strict=True)
-                raise BatchRefused(self.name, "unlucky", {each.token: receipt for each, receipt in receipts})
+                raise BatchRefused(self.name, "unlucky", self._take_part(writer, taken))
         return super().take(writer, outputs)
+
+    def _take_part(self, writer: FencingToken, outputs: Sequence[SinkOutput]) -> dict[str, Receipt]:
+        receipts = super().take(writer, outputs)
+        return {output.token: receipt for output, receipt in zip(outputs, receipts, strict=True)}
 
 
 class RefusedOutputs(Orders):

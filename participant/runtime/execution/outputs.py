@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final, Protocol, assert_never
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, assert_never
 
 from participant.machine.outbox import (
     BATCH_OUTPUTS_MAX,
@@ -72,6 +72,8 @@ if TYPE_CHECKING:
     from protocol.restore.ancestry import Ancestry
 
 log = logging.getLogger("cleancut.participant.outputs")
+
+_Answer: TypeAlias = BatchDelivered | BatchRejected | BatchFailed
 
 _DOUBT_ALERT_NS: Final = 86_400 * 10**9
 
@@ -454,11 +456,11 @@ class OutputDelivery(Part):
                 token = output_token(self._cluster(), output.sink, output.id)
                 self._expiring[output.sink].assume_sent(token, output.at / 1e9)
 
-    def _check_refusals_can_be_kept(self, outputs: Sequence[Output], answer: BatchDelivered | BatchRejected) -> None:
+    def _check_refusals_can_be_kept(self, outputs: Sequence[Output], answer: _Answer) -> None:
         """Have a batch retried while a rollback or a move could lose a forgotten agent's new dead letter."""
         for output, receipt in zip(outputs, answer.receipts, strict=True):
             if receipt is None:
-                becomes_dead_letter = len(outputs) == 1
+                becomes_dead_letter = isinstance(answer, BatchRejected) and len(outputs) == 1
             else:
                 becomes_dead_letter = self._keeps_all_refused and receipt.outcome is Outcome.REFUSED
             if not (becomes_dead_letter or output.is_doubtful):
@@ -498,15 +500,19 @@ class OutputDelivery(Part):
             self._step(answer)
 
 
-async def _answer_of(
-    sink: Sink, writer: FencingToken, batch: int, outputs: Sequence[SinkOutput]
-) -> BatchDelivered | BatchRejected:
+async def _answer_of(sink: Sink, writer: FencingToken, batch: int, outputs: Sequence[SinkOutput]) -> _Answer:
     """Deliver a batch, and check the answer, since the sink may be a user's own."""
     try:
         receipts = await sink.deliver(writer, outputs)
     except BatchRefused as refusal:
         known = [refusal.receipts.get(output.token) for output in outputs]
         return BatchRejected(sink=sink.name, batch=batch, reason=str(refusal.reason), receipts=known)
+    except SinkError as failure:
+        has_taken_a_part = getattr(sink.deliver, "keeps_receipts", False) and failure.receipts
+        if not has_taken_a_part:
+            raise
+        known = [failure.receipts.get(output.token) for output in outputs]
+        return BatchFailed(sink=sink.name, batch=batch, reason=str(failure), receipts=known)
     if len(receipts) != len(outputs):
         raise SinkError(sink.name, f"gave {len(receipts)} receipts for {len(outputs)} outputs")
     return BatchDelivered(sink=sink.name, batch=batch, receipts=receipts)

@@ -27,3 +27,16 @@ def batch_not_halved(patcher: Patcher) -> None:
     from participant.machine.outbox import Outbox
 
     patcher.method(Outbox, "_rejected", lambda _: lambda self, event, now, out: self._failed(event, now, out))
+
+
+def receipts_dropped(patcher: Patcher) -> None:
+    """A batch that has failed in its middle is sent again from its start."""
+    from participant.machine.outbox import BatchFailed, Outbox
+
+    def make(original: Any) -> Any:  # noqa: ANN401 - mirrors the patched method
+        def failed(self: Any, event: Any, now: Any, out: Any) -> None:  # noqa: ANN401 - as above
+            original(self, BatchFailed(sink=event.sink, batch=event.batch, reason=event.reason), now, out)
+
+        return failed
+
+    patcher.method(Outbox, "_failed", make)

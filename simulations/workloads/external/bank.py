@@ -16,7 +16,7 @@ from blake3 import blake3
 
 from participant import DidNotHappen, InDoubt
 from participant.machine.outbox import DELIVERED, DUPLICATE, Receipt
-from participant.sinks.base import SinkError
+from participant.sinks.base import SinkError, keeps_receipts
 from protocol.errors import SnapshotError
 from protocol.outputs.output import FenceState, FencingToken
 from simulations.oracles.delivery.leases import FormerHosts, FormerWriters
@@ -309,6 +309,7 @@ class ArchiveSink:
     async def open(self, writer: FencingToken) -> None:
         await self._asked(self._ways.open_archive(writer))
 
+    @keeps_receipts
     async def deliver(self, writer: FencingToken, outputs: Sequence[SinkOutput]) -> list[Receipt]:
         receipts: list[Receipt] = await self._asked(self._ways.archive(writer, outputs))
         return receipts

@@ -8,11 +8,11 @@ from dataclasses import dataclass
 import msgspec
 import pytest
 from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
-from confluent_kafka.admin import ConfigResource
+from confluent_kafka.admin import AdminClient, ConfigResource
 
 from cleancut import Agent, ConfigError, Context, FencedError, Participant, handler
 from cleancut.sinks import BatchRefused, Expiry, FencingToken, OlderIncarnation, SinkError, SinkOutput
-from cleancut.streams import KafkaSink, kafka_writer
+from cleancut.streams import KafkaSink, kafka_plain_writer, kafka_writer
 from cleancut.streams.kafka_writer import KafkaWriter
 from protocol.restore.ancestry import Ancestry
 from tests.support.servers.brokers import kafka_cluster
@@ -225,6 +225,114 @@ async def test_outage_in_encode_is_retried(new_sink):
     with pytest.raises(SinkError, match="registry is down") as failure:
         await (await new_sink(WRITER, encode=encode)).deliver(WRITER, outputs(1))
     assert not isinstance(failure.value, BatchRefused)
+
+
+# --- other brokers, imitated, and delivery without transactions -------------------------------------------------------
+
+
+async def test_broker_that_lists_neither_replicas_nor_their_minimum_gets_a_journal(kafka, new_sink, monkeypatch):
+    class Reticent(AdminClient):
+        def describe_configs(self, *arguments, **options):
+            futures = super().describe_configs(*arguments, **options)
+            for future in futures.values():
+                del future.result()["min.insync.replicas"]
+            return futures
+
+        def list_topics(self, name, **options):
+            cluster = super().list_topics(name, **options)
+            for partition in cluster.topics[name].partitions.values():
+                partition.replicas = []
+            return cluster
+
+    monkeypatch.setattr("cleancut.streams.kafka_sink_topics.AdminClient", Reticent)
+    assert await outcomes(await new_sink(WRITER), WRITER, outputs(1)) == ["delivered"]
+    restarted = await new_sink(WRITER)
+    assert await outcomes(restarted, WRITER, outputs(1)) == ["duplicate"]
+    assert restarted.alert is None
+
+
+@pytest.mark.thorough
+async def test_broker_whose_transactions_begin_with_an_offset_of_their_own_names_the_option(new_sink, monkeypatch):
+    append_now = KafkaWriter._append_now
+
+    def as_at_redpanda(self, key, entry):
+        self._append("begin", None)
+        return append_now(self, key, entry)
+
+    monkeypatch.setattr(KafkaWriter, "_append_now", as_at_redpanda)
+    with pytest.raises(SinkError, match='pass delivery="at-least-once"'):
+        await new_sink(WRITER.of("redpanda"))
+
+
+async def test_at_least_once_needs_only_the_right_to_write_and_marks_each_copy(secure_kafka, new_sink):
+    kafka = secure_kafka
+    topic = kafka.topic()
+    kafka.allow("guest", "WRITE", "TOPIC", topic)
+    login = {"servers": kafka.cluster.secure_servers, "config": kafka.cluster.login("guest")}
+    sink = await new_sink(WRITER, topic=topic, delivery="at-least-once", headers=lambda _: {"type": "paid"}, **login)
+    (output,) = outputs(1)
+    for _ in range(2):
+        assert await outcomes(sink, WRITER, [output]) == ["delivered"]
+    with closing(Consumer(kafka.config | {"group.id": "test"})) as consumer:
+        consumer.assign([TopicPartition(topic, 0, OFFSET_BEGINNING)])
+        headers = [message.headers() for message in consumer.consume(2, 30)]
+    assert headers == [[("type", b"paid"), ("cleancut-token", output.token.encode())]] * 2
+
+
+async def test_at_least_once_keeps_the_order_around_a_refused_output_and_repeats_none(kafka, tmp_path):
+    topic = kafka.topic(config={"max.message.bytes": "70000", "cleanup.policy": "compact"})
+    good = [f"{number:01000}" for number in range(200)]
+    keys = {text: text[-9:] for text in good} | {"x" * 80_000: "large"}
+    sink = KafkaSink("receipts", kafka.servers, topic=topic, key=keys.get, delivery="at-least-once")
+    async with Participant(hosts=[Emitter], sinks=[sink], folder=tmp_path) as shop:
+        await shop.call("emitter/a", Emit([*good[:70], "keyless", *good[70:150], "x" * 80_000, *good[150:]]))
+        await until(lambda: shop.statistics()["outputs_delivered"] == len(good))
+        assert len(shop.dead_letters) == 2
+    assert kafka.values(topic) == [text.encode() for text in good]
+
+
+async def test_at_least_once_keeps_the_receipts_from_before_an_outage(kafka, new_sink, monkeypatch):
+    class FallsSilent(Producer):
+        has_flushed = False
+
+        def flush(self, seconds):
+            if self.has_flushed:
+                return len(self)
+            self.has_flushed = True
+            return super().flush(seconds)
+
+    monkeypatch.setattr(kafka_plain_writer, "Producer", FallsSilent)
+    # Each of these outputs needs a request of its own.
+    sink = await new_sink(WRITER, delivery="at-least-once", encode=lambda number: str(number).ljust(40_000))
+    first, second = outputs(1, 2)
+    with pytest.raises(SinkError, match="does not answer") as failure:
+        await sink.deliver(WRITER, [first, second])
+    assert not isinstance(failure.value, BatchRefused)
+    assert list(failure.value.receipts) == [first.token]
+    await sink.deliver(WRITER, [second])
+    assert [int(value) for value in kafka.values(sink.topic)] == [1, 2]
+
+
+@pytest.mark.parametrize(
+    ("settings", "cause"),
+    [
+        ({"delivery": "once"}, "must be 'exactly-once' or"),
+        ({"journal": "tokens"}, "keeps no journal"),
+        ({"config": {"acks": 0}}, "could be lost"),
+        ({"config": {"transactional.id": "shop"}}, "no transactions"),
+    ],
+)
+def test_settings_that_contradict_at_least_once_are_refused(settings, cause):
+    with pytest.raises(ConfigError, match=cause):
+        KafkaSink("receipts", "127.0.0.1:1", topic="receipts", **{"delivery": "at-least-once"} | settings)
+
+
+def test_oauth_callback_needs_a_client_that_calls_it(monkeypatch):
+    config = {"oauth_cb": lambda _: ("token", 0)}
+    KafkaSink("receipts", "127.0.0.1:1", topic="receipts", config=config)
+    monkeypatch.setattr("importlib.metadata.version", lambda _: "2.6.0")
+    with pytest.raises(ConfigError, match=r"confluent-kafka>=2\.13"):
+        KafkaSink("receipts", "127.0.0.1:1", topic="receipts", config=config)
 
 
 # --- set-up -----------------------------------------------------------------------------------------------------------

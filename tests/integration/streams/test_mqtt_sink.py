@@ -1,4 +1,4 @@
-"""What mosquitto refuses costs an `MqttSink` only that output."""
+"""What mosquitto refuses costs an `MqttSink` only that output, and its rules can admit the sink by its id."""
 
 from dataclasses import dataclass
 
@@ -33,6 +33,7 @@ def url(tmp_path):
     (tmp_path / "rules").write_text("topic readwrite allowed/#\n")
     (tmp_path / "config").write_text(
         f"listener {port} 127.0.0.1\nallow_anonymous true\nuser root\n"
+        "clientid_prefixes cleancut-\nallow_zero_length_clientid false\n"
         f"message_size_limit 20000\nacl_file {tmp_path}/rules\n"
     )
     with Server([program("mosquitto"), "-c", str(tmp_path / "config")], port):
@@ -63,3 +64,22 @@ async def test_sink_that_may_publish_nowhere_keeps_its_outputs(url, topic):
     with pytest.raises(SinkError, match="access rules") as failure:
         await sink.deliver(FencingToken("a", 1, 1), [SinkOutput("0" * 32, "publisher/a", msgspec.msgpack.encode(1))])
     assert not isinstance(failure.value, BatchRefused)
+
+
+async def test_refused_client_id_is_named(url):
+    sink = MqttSink("alarms", url, topic="allowed/a", client_id="shop-{worker}")
+    with pytest.raises(SinkError, match="client id 'shop-web1', or set client_id="):
+        await sink.open(FencingToken("web1", 1, 1))
+
+
+@pytest.mark.parametrize(("client_id", "workers"), [(None, ["a", "a"]), ("cleancut-{worker}", ["a", "b"])])
+async def test_two_workers_do_not_disconnect_each_other(url, client_id, workers):
+    first, second = (MqttSink("alarms", url, topic="allowed/a", client_id=client_id) for _ in workers)
+    writer = FencingToken(workers[0], 1, 1)
+    await first.open(writer)
+    connection = first._connection
+    await second.open(FencingToken(workers[1], 1, 2))
+    await first.deliver(writer, [SinkOutput("0" * 32, "publisher/a", msgspec.msgpack.encode(1))])
+    assert first._connection is connection
+    await first.close()
+    await second.close()

@@ -34,7 +34,7 @@ import socket
 import ssl
 from collections import defaultdict, deque
 from typing import TYPE_CHECKING, Final
-from urllib.parse import SplitResult, unquote, urlsplit
+from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 from weakref import WeakValueDictionary
 
 import aiomqtt
@@ -58,6 +58,7 @@ from protocol.ids import NAME_PATTERN, ClusterName, ParticipantId
 from protocol.keys import trust
 from protocol.limits import CHANNEL_WINDOW_BYTES, FRAME_BYTES_MAX, MIB, REACH_NS, SEND_BUFFER_BYTES
 from protocol.system.descriptors import keep_from_children
+from protocol.system.mqtt_ids import choose_client_id
 from protocol.system.slow_links import seconds_for
 
 if TYPE_CHECKING:
@@ -99,6 +100,8 @@ class MqttSettings(msgspec.Struct, frozen=True, kw_only=True):
     password: str | None = None
     tls: ssl.SSLContext | None = None
     """None: plain TCP."""
+    client_id: str | None = None
+    """See `choose_client_id`."""
 
     def __repr__(self) -> str:
         return f"MqttSettings({self.host}:{self.port}, username={self.username!r}, tls={self.tls is not None})"
@@ -114,6 +117,8 @@ class MqttSettings(msgspec.Struct, frozen=True, kw_only=True):
     ) -> MqttSettings:
         """Read ``mqtt://[user:password@]host[:port]`` or ``mqtts://`` (port 8883, the system's certificates).
 
+        The only option is ``?client_id=``.
+
         Raises:
             ConfigError: The URL has another form.
         """
@@ -122,7 +127,9 @@ class MqttSettings(msgspec.Struct, frozen=True, kw_only=True):
             port = parts.port
         except ValueError as error:
             raise ConfigError("transport", f"{error}; write mqtt://host:1883") from None
-        if parts.scheme not in {"mqtt", "mqtts"} or not parts.hostname or parts.path not in {"", "/"} or parts.query:
+        options = dict(parse_qsl(parts.query, keep_blank_values=True))
+        client_id = options.pop("client_id", None)
+        if parts.scheme not in {"mqtt", "mqtts"} or not parts.hostname or parts.path not in {"", "/"} or options:
             raise ConfigError("transport", "write mqtt://host:1883 or mqtts://host:8883")
         if parts.scheme == "mqtts" and tls is None:
             tls = ssl.create_default_context()
@@ -132,6 +139,7 @@ class MqttSettings(msgspec.Struct, frozen=True, kw_only=True):
             username=username or (unquote(parts.username) if parts.username else None),
             password=password or (unquote(parts.password) if parts.password else None),
             tls=tls,
+            client_id=client_id,
         )
 
 
@@ -164,6 +172,7 @@ class MqttTransport:
 
     def __init__(self, *, cluster: ClusterName, participant: ParticipantId, settings: MqttSettings) -> None:
         self._me = participant
+        self._client_id = choose_client_id(settings.client_id, cluster=cluster, name=participant, worker=participant)
         self._settings = settings
         self._root = f"cleancut/{cluster}/ch"
         self._source_level: str = participant
@@ -329,7 +338,9 @@ class MqttTransport:
                 if self._started is not None and not self._started.done():
                     where = f"{self._settings.host}:{self._settings.port}"
                     if _refused(error):
-                        self._started.set_exception(ConfigError("transport", f"the broker {where} refuses us: {error}"))
+                        problem = f"the broker {where} refuses us: {error}"
+                        hint = f"The client id is {self._client_id!r}; ?client_id= in the URL sets another"
+                        self._started.set_exception(ConfigError("transport", f"{problem}. {hint}"))
                         return
                     if "CERTIFICATE_VERIFY_FAILED" in self._problem:
                         hint = "is mqtt_ca_file the CA that issued its certificate?"
@@ -353,6 +364,7 @@ class MqttTransport:
         client = MqttClient(
             settings.host,
             settings.port,
+            identifier=self._client_id,
             username=settings.username,
             password=settings.password,
             tls_context=settings.tls,

@@ -9,6 +9,7 @@ from participant.machine.outbox import (
     DELIVERED,
     DUPLICATE,
     FENCED_NS,
+    OUTAGE_NS,
     RETRY_NS,
     RETRY_NS_MAX,
     BatchDelivered,
@@ -379,3 +380,21 @@ def test_an_agent_that_arrives_releases_no_output_of_the_others():
     outbox = Outbox(["out"])
     outbox.step(OutputsEmitted(agent="a/here", outputs=[(b"1" * 16, "out", b"held")]), 0)
     assert outbox.step(OutputsRestored(agent="a/new", outputs=(), through=3), 0) == []
+
+
+def test_a_sink_that_takes_a_part_of_each_batch_gets_the_rest_soon_and_has_no_outage():
+    box = Outbox(["receipts"])
+    batch = released(box, 1, 2, 3, 4)
+    reports = []
+    for taken in (1, 2, 3):
+        now = taken * OUTAGE_NS
+        receipts = [DELIVERED] + [None] * (len(batch.outputs) - 1)
+        effects = box.step(BatchFailed(sink="receipts", batch=batch.batch, reason="quota", receipts=receipts), now)
+        reports += [effect for effect in effects if isinstance(effect, ReportSinkFailing)]
+        assert numbers(effects) == []
+        assert box.outages(now) == {}
+
+        retry = box.step(OutboxTimerFired(), now + RETRY_NS)
+        assert numbers(retry) == list(range(taken + 1, 5))
+        batch = batch_of(retry)
+    assert len(reports) == 1
