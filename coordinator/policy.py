@@ -58,6 +58,8 @@ class PolicySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     waits for a reply gets its epoch sooner."""
     deadline_ns: _Positive = EPOCH_DEADLINE_NS
     """An epoch that is not sealed after this long is aborted."""
+    full_every_ns: _Count = 0
+    """The time between full epochs, which refer to no older object. It applies to every `kind`. 0: none are taken."""
     tolerable_failures: _Count = 0
     """How many epochs may abort in a row before the cluster counts as struggling and slows down. 0: no limit."""
     max_concurrent: Annotated[int, msgspec.Meta(ge=1, le=CONCURRENT_EPOCHS_MAX)] = 1
@@ -149,6 +151,7 @@ class PolicySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
             "interval_ms": self.interval_ns // MILLISECOND_NS,
             "pause_ms": self.pause_ns // MILLISECOND_NS,
             "deadline_ms": self.deadline_ns // MILLISECOND_NS,
+            "full_every_ms": self.full_every_ns // MILLISECOND_NS,
             "tolerable_failures": self.tolerable_failures,
             "max_concurrent": self.max_concurrent,
             "recovery": self.recovery,

@@ -94,6 +94,7 @@ OPT_IN_WORKLOADS: Final = (
     "sagas",
     "mistakes",
     "books",
+    "rewrites",
 )
 """Workloads that run only when selected with `--workload`. Each generates its own options and faults."""
 RECOVERING_WORKLOADS: Final = (*WORKLOADS, "orders", "failing", "calls", "customers", "guests", *OPT_IN_WORKLOADS)

@@ -82,6 +82,8 @@ class Failed(msgspec.Struct, frozen=True):
     """The job failed. Its writes or deletes may still take effect at any later time."""
 
     cause: str
+    damaged: tuple[int, ...] = ()
+    """The kept epochs that cannot be read."""
 
 
 Job: TypeAlias = ListStore | Mark | Delete | Repack | CompactionJob

@@ -256,6 +256,14 @@ class TimerFired(Plain, frozen=True, kw_only=True):
     """The instant of the newest `SetTimer` has come."""
 
 
+class DamageFound(Plain, frozen=True, kw_only=True):
+    """A check has found damage in the store; answered by `Answer`."""
+
+    request: str
+    packs: tuple[str, ...] = ()
+    """See `CheckObjects.packs`."""
+
+
 class EpochTriggered(Plain, frozen=True, kw_only=True):
     """Somebody asks for an epoch; answered by `Answer`."""
 
@@ -432,6 +440,7 @@ Event: TypeAlias = (
     | ManifestForsaken
     | TimerFired
     | EpochTriggered
+    | DamageFound
     | AbortRequested
     | PolicyChanged
     | FenceRaised

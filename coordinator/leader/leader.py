@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from coordinator.leader import blame
 from coordinator.leader.ages import Ages
 from coordinator.leader.collector import Collector, Pace
+from coordinator.leader.collector_jobs import Failed
 from coordinator.leader.context import LeaderContext
 from coordinator.leader.effect_leases import EffectLeases
 from coordinator.leader.epochs import Epochs
@@ -37,6 +38,7 @@ from coordinator.leader.events import (
     CommandRequested,
     CutAssembled,
     CutRefused,
+    DamageFound,
     Disconnected,
     Effect,
     EpochRead,
@@ -78,6 +80,7 @@ from coordinator.leader.load_balancer import LoadBalancer
 from coordinator.leader.members import Members
 from coordinator.leader.reachability import Reachability
 from coordinator.leader.recovery_workers import RecoveryWorkers
+from coordinator.leader.rewrites import SCHEDULED, Rewrites
 from coordinator.leader.rollbacks import Rollbacks
 from coordinator.leader.rules import Rules
 from coordinator.leader.schedule import Schedule
@@ -93,7 +96,7 @@ from coordinator.ledger import (
     UnpinCommand,
 )
 from coordinator.ledger.commands import CordonCommand, RetainCommand, sentence
-from coordinator.ledger.records import SEALED, STARTED
+from coordinator.ledger.records import FULL_PREFIX, SEALED, STARTED
 from coordinator.policy import PolicySettings, earliest_for_caller, earliest_start, exceeds_tolerable_failures
 from coordinator.retention import Retention
 from protocol.control.alerts import MISSING_AGENT
@@ -103,6 +106,7 @@ from protocol.control.messages import (
     EpochFailed,
     EpochProgress,
     EpochRequested,
+    FullPrepared,
     Heartbeat,
     Leave,
     LocalReport,
@@ -226,6 +230,7 @@ class Leader:
         self._active = False
         """The `LeadCommand` of this term is applied."""
         self.schedule = Schedule(self._context)
+        self.rewrites = Rewrites(self._context)
         self._requested: str | None = None
         """Reason of an epoch that was asked for and could not start yet."""
         self._caller_waits = False
@@ -416,6 +421,8 @@ class Leader:
                 self._timer = None
             case EpochTriggered():
                 self._triggered(event, now)
+            case DamageFound():
+                self._damage_found(event)
             case AbortRequested():
                 self._abort_requested(event, now)
             case PolicyChanged():
@@ -432,7 +439,7 @@ class Leader:
                 else:
                     self._context.refuse(event.request, "not-leader", "this coordinator does not lead")
             case JobEnded():
-                self.collector.job_ended(event, now)
+                self._job_ended(event, now)
             case FenceRaised():
                 self._rollbacks.restoring.fence_raised(event, now)
             case FenceFailed():
@@ -464,6 +471,7 @@ class Leader:
         self._caller_waits = False
         self._members.begin(now)
         self._epochs.begin()
+        self.rewrites.begin()
         self._rollbacks.begin(now)
         self.collector.begin(now)
         self._handovers.begin()
@@ -662,6 +670,8 @@ class Leader:
             case EpochRequested():
                 self._requested = f"requested: {lease.participant}: {message.reason}"
                 self._caller_waits |= message.reason == CALLER_WAITS
+            case FullPrepared():
+                self.rewrites.confirmed(message)
             case Restored():
                 self._rollbacks.restoring.restored(lease, message)
             case RestoreFailed():
@@ -713,8 +723,21 @@ class Leader:
             self._triggers.append((event, Instant(now + event.patience_ns)))
         elif code:
             self._context.refuse(event.request, code, text)
+        elif event.reason.startswith(FULL_PREFIX):
+            self._triggers.append((event, Instant(now + self._context.leases.lease_ns)))  # the members must confirm it
         else:
             self._start(event.reason or "manual", event)
+
+    def _damage_found(self, event: DamageFound) -> None:
+        if self._active:
+            self._context.answer(event.request, ok=True, **self.rewrites.damage_found(event.packs))
+        else:
+            self._context.refuse(event.request, "not-leader", "this coordinator does not lead")
+
+    def _job_ended(self, event: JobEnded, now: Instant) -> None:
+        self.collector.job_ended(event, now)
+        if isinstance(event.outcome, Failed) and self._active:
+            self.rewrites.collector_failed(event.outcome.damaged)
 
     def _settles(self) -> bool:
         """Whether all participants are connected, so that a join, leave or rollback will finish unaided."""
@@ -731,9 +754,13 @@ class Leader:
         self._triggers = []
         for trigger, until in waiting:
             code, text = self._start_blocker(now)
+            if not code and trigger.reason.startswith(FULL_PREFIX):
+                code, text = self.rewrites.prepare()
+            elif not code and self._awaits_full_epoch(now):
+                code, text = "epoch-open", "a full epoch is being started"
             if not code:
                 self._start(trigger.reason or "manual", replace(trigger, patience_ns=max(0, until - now)))
-            elif now >= until or code == "no-members":
+            elif now >= until or code in {"no-members", "too-old"}:
                 self._context.refuse(trigger.request, code, text)
             else:
                 self._triggers.append((trigger, until))
@@ -835,13 +862,26 @@ class Leader:
             self._requested = "agents have moved"
         if self.limits is not None:
             self.limits.reconcile(self._limits_time(now), is_sure=self._effect_leases.is_leadership_certain(now))
+        self.rewrites.reconcile(now)
         self._process_triggers(now)
+        if self._awaits_full_epoch(now):
+            may_start = self._members.ready and not self._start_blocker(now)[0]
+            if may_start and not self.rewrites.prepare()[0]:
+                self._start(SCHEDULED)
+            return
         leaving = self._leaving
         due = self._due_at()
         asked = self._requested is not None or bool(leaving)
         wanted = asked or (due is not None and now >= due)
         if wanted and self._members.ready and not self._start_blocker(now)[0]:
             self._start(leaving or self._requested or self.schedule.reason)
+
+    def _awaits_full_epoch(self, now: Instant) -> bool:
+        """Whether the next epoch is to be full. A handover has little time, so the schedule waits for it."""
+        if any(trigger.reason.startswith(FULL_PREFIX) for trigger, _ in self._triggers):
+            return True
+        due = self.rewrites.due_at(now)
+        return due is not None and now >= due and not self._leaving
 
     def _abort_epochs_before_a_drain(self, now: Instant) -> None:
         """An epoch that waits for a broken channel would hold back the topology which tells both ends of the drain."""
@@ -874,6 +914,7 @@ class Leader:
         if self.limits is not None:
             self.limits.registered(session)
         self._rollbacks.restoring.catch_up(session, now)
+        self.rewrites.catch_up(session)
         self._epochs.catch_up(session, now)
         self._handovers.catch_up(session)
         self._recovery_workers.catch_up(session)
@@ -886,7 +927,7 @@ class Leader:
         """Return the code and message of whatever prevents an epoch from starting, or empty strings."""
         ledger = self._ledger
         open_epochs = ledger.epochs.open()
-        if len(open_epochs) >= ledger.epochs.open_max:
+        if len(open_epochs) >= ledger.epochs.open_max or any(record.full for record in open_epochs):
             return "epoch-open", f"epoch {open_epochs[0].epoch} is open"
         if self._context.proposals.busy("start"):
             return "epoch-open", "an epoch is being started"
@@ -942,6 +983,8 @@ class Leader:
         due = self._due_at()
         if due is not None:
             yield due
+        if (full_due := self.rewrites.due_at(now)) is not None:
+            yield max(full_due, self._earliest_start())
         yield from self._handovers.next_instant()
         yield from self._recovery_workers.next_instant()
         yield from self._rules.next_instant()

@@ -507,6 +507,8 @@ class Members:
         self.broadcast_catalogs()
         self.broadcast_tasks()
         replaced = context.leases.attach(participant, session, connection, now)
+        if (attached := context.leases.lease(session)) is not None:
+            attached.rewrites = bool(message.rewrites)
         if replaced is not None:
             context.close(replaced, "superseded by a new connection of this session")
         state = context.ledger.state

@@ -210,6 +210,8 @@ class Epochs:
         record.phases = dict(sorted({**record.phases, **command.phases}.items()))
         self._state.committed = record.epoch
         self._state.committed_count += 1
+        if record.full and self._state.policy_in_force.full_every_ns:
+            self._state.last_full_at = record.started_at
         self._state.failures = 0
         self._end(record, at=command.at, took_ns=command.took_ns)
         return yes(epoch=record.epoch, outcome="committed")

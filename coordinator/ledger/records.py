@@ -238,6 +238,10 @@ class TopologyRecord(msgspec.Struct, kw_only=True):
     """Members without agents that are gone. The next topology needs no rollback for them."""
 
 
+FULL_PREFIX: Final = "full epoch: "
+"""Starts the reason of a full epoch. Coordinators of version 0.6.0 would refuse a command with a field for that."""
+
+
 class MemberRecord(msgspec.Struct, kw_only=True):
     """A member's part in one epoch."""
 
@@ -318,6 +322,11 @@ class EpochRecord(msgspec.Struct, kw_only=True):
     def kept(self) -> bool:
         """Whether the epoch can still be restored."""
         return self.state == COMMITTED and not self.retired
+
+    @property
+    def full(self) -> bool:
+        """Whether its members refer to no older object."""
+        return self.reason.startswith(FULL_PREFIX)
 
     @property
     def fate(self) -> str:
@@ -610,6 +619,8 @@ class LedgerState(msgspec.Struct, kw_only=True):
     """Inputs that restores have skipped, oldest first."""
     expired_cancellations: dict[str, TaskControl] | msgspec.UnsetType = msgspec.UNSET
     """Former entries of `tasks`, whose work a kept epoch may still have."""
+    last_full_at: int | msgspec.UnsetType = msgspec.UNSET
+    """`EpochRecord.started_at` of the last full epoch that committed while the policy scheduled them."""
     retired_kinds: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     """Kinds whose empty shards were dropped. Older epochs still list those shards, but need no host for them."""
 

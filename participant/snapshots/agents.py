@@ -20,7 +20,7 @@ from participant.snapshots.lists import (
     shifting_chunks,
 )
 from participant.snapshots.packing import PIECE_BYTES
-from participant.snapshots.segments import encode_carried, encode_cell
+from participant.snapshots.segments import encode_carried, encode_cell, encode_changes
 from participant.snapshots.sleepers import turn_at_cut
 from participant.snapshots.table import Record
 from participant.state.encoding.schema import ENCODER
@@ -31,7 +31,7 @@ from protocol.epochs.manifest import AgentSnapshot, FieldRef, Files
 from protocol.headers import labels_in
 
 if TYPE_CHECKING:
-    from collections.abc import Generator, Iterator, Sequence
+    from collections.abc import Generator, Iterator, Mapping, Sequence
 
     from participant.agents.hosting.files import FilesAtCut
     from participant.agents.hosting.host import AgentHost
@@ -137,9 +137,17 @@ class WrittenAgent(NamedTuple):
 
 
 def write_agent(
-    host: AgentHost, agent: FrozenAgent, before: WrittenAgent | None, cuts: tuple[int, int], writer: ChunkWriter
+    host: AgentHost,
+    agent: FrozenAgent,
+    before: WrittenAgent | None,
+    cuts: tuple[int, int],
+    writer: ChunkWriter,
+    loaded: Mapping[str, SavedCell],
 ) -> Generator[None, None, WrittenAgent]:
-    """Write what has changed between two cuts. Returns `before` if nothing has. Yields after each small step."""
+    """Write what has changed between two cuts. Returns `before` if nothing has. Yields after each small step.
+
+    `loaded` has stored fields to build on, if the agent was loaded since the first of these cuts.
+    """
     since, generation = cuts
     old = before or WrittenAgent(host, IDLE, {}, {})
     cells: dict[str, SavedCell] = {}
@@ -149,7 +157,10 @@ def write_agent(
             cells[name] = old.cells.get(name) or (yield from encode_carried(field, writer))
     elif agent.stored is None:
         for name, cell in host.state.cells.items():
-            cells[name] = yield from encode_cell(cell, generation, since, old.cells.get(name), writer)
+            if name in loaded:
+                cells[name] = yield from encode_changes(cell, generation, since, loaded[name], writer)
+            else:
+                cells[name] = yield from encode_cell(cell, generation, since, old.cells.get(name), writer)
     for name, field in agent.unknown:
         if agent.unknown == old.frozen.unknown:
             cells[name] = old.cells[name]

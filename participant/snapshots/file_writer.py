@@ -98,7 +98,7 @@ def write_file(
         new_scratch: Creates the destination file.
         page_bytes: Target size of the records in one page.
     """
-    writer = _Writer(new_scratch(), page_bytes)
+    writer = FileWriter(new_scratch(), page_bytes)
     for number, record in enumerate(records, 1):
         if record is not None:
             writer.add(record)
@@ -108,7 +108,9 @@ def write_file(
     return writer.finish(growth)
 
 
-class _Writer:
+class FileWriter:
+    """Writes one file. Call `add` in the order of the ids, then `write_turns` and `finish`."""
+
     def __init__(self, scratch: Scratch, page_bytes: int) -> None:
         self._scratch = scratch
         self._page_bytes = page_bytes
@@ -126,6 +128,7 @@ class _Writer:
         self._schedules: dict[str, set[tuple[str, ...]]] = {}
 
     def add(self, record: AgentSnapshot) -> None:
+        """Append a record or a tombstone."""
         self._counts[kind_and_shard(record.id)] += 1
         if is_tombstone(record):
             self._keys[record.id] = False
@@ -152,6 +155,7 @@ class _Writer:
                 self._turns.append((at, token, record.id, b"".join(sorted(map(name_hash, turn.names(token))))))
 
     def write_turns(self) -> Generator[None, None, None]:
+        """Write the index of suspended turns. Yields after each small step."""
         self._end_page()
         self._turns.sort(reverse=True)
         scratch = self._scratch
@@ -167,6 +171,7 @@ class _Writer:
             scratch.append(encode_frame(pages))
 
     def finish(self, growth: Growth) -> LocalFile:
+        """Write the summary and the directory."""
         questions: dict[str, dict[int, int]] = {}
         shards: dict[str, dict[int, tuple[int, int, int]]] = {}
         for shard in sorted(self._counts.keys() | growth.keys()):
@@ -199,3 +204,9 @@ class _Writer:
 def kind_and_shard(agent: str) -> tuple[str, int]:
     """An agent's kind and shard."""
     return agent.partition("/")[0], shard_of(agent)
+
+
+def grow(growth: Growth, shard: tuple[str, int], agents: int, size: int, questions: int) -> None:
+    """Add to the totals of a shard."""
+    before = growth.get(shard, (0, 0, 0))
+    growth[shard] = before[0] + agents, before[1] + size, before[2] + questions

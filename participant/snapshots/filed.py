@@ -10,6 +10,8 @@ Rules:
     * An agent that wakes or is deleted is *superseded*. Its old record stays in the file, so each epoch must shadow
       it with a newer record or a tombstone, until that is filed in turn.
     * A *purge* merges all files to erase the names of deleted and moved agents from the store.
+    * A full epoch replaces all files of its cut with one (`participant.snapshots.full`). Until it ends, no file is
+      written or merged, since that one would keep the old references.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from msgspec.structs import replace
 
 from participant.effects.coverage import MANY
 from participant.snapshots.agents import state_bytes_of
-from participant.snapshots.file_writer import LocalFile, copy_file, kind_and_shard, write_file
+from participant.snapshots.file_writer import LocalFile, copy_file, grow, kind_and_shard, write_file
 from participant.snapshots.packing import run_to_completion
 from participant.snapshots.sleepers import bounded_ledgers
 from participant.snapshots.table import GONE, PURGED_PER_EPOCH, Record
@@ -30,7 +32,7 @@ from protocol.epochs.manifest import FiledSleepers, SleeperFileRef
 from protocol.epochs.sleeper_files import NEVER, View, entries, find, is_tombstone, tombstone
 from protocol.limits import LEDGERS_CARRIED_MAX, SLEEPER_FILES_MAX
 from protocol.ports import map_parallel
-from protocol.shards import Shards
+from protocol.shards import NO_SHARDS, Shards
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Generator, Iterable, Iterator, Sequence
@@ -95,6 +97,15 @@ class FrozenFiles(NamedTuple):
             local(view).chunks = refs
 
 
+class Copying(NamedTuple):
+    """The index at the cut of a full epoch that is still open."""
+
+    files: frozenset[SleeperFile]
+    superseded: frozenset[str]
+    gone: Shards = NO_SHARDS
+    """Shards that have moved to another host since."""
+
+
 class SleeperIndex:
     """The sleeper files of one participant. A *live* agent is in a local shard, and not superseded or deleted."""
 
@@ -112,6 +123,7 @@ class SleeperIndex:
         self.tombstones = 0
         """Upper bound on the number of superseded agents that were deleted."""
         self.merging: set[SleeperFile] = set()
+        self.copying: Copying | None = None
         self._records = self._agents = self._state_bytes = 0
         """Records in all files, live agents, and the state size of live agents."""
 
@@ -189,6 +201,20 @@ class SleeperIndex:
         chunks = tuple(local(view).chunks for view in self.views)
         return FrozenFiles(self.views, chunks, self._state_bytes, self.purge_at)
 
+    def begin_copy(self) -> Copying:
+        """Note the cut of a full epoch. If that does not commit, reset `copying`."""
+        self.copying = Copying(frozenset(view.file for view in self.views), frozenset(self.superseded))
+        return self.copying
+
+    def finish_copy(self, copies: Iterable[View]) -> None:
+        """Replace the files of a full epoch's cut with those that it has committed."""
+        assert self.copying is not None, "`begin_copy` comes first"
+        files, left_out, gone = self.copying
+        self.copying = None
+        self.superseded = {agent: sizes for agent, sizes in self.superseded.items() if agent not in left_out}
+        copied = [View(file, replace(ref, shards=ref.shards - gone)) for file, ref in copies]
+        self._set([*copied, *(view for view in self.views if view.file not in files)])
+
     def _find(self, agent: str) -> FiledAgent | None:
         return None if agent in self.superseded else find(self.views, agent)
 
@@ -249,6 +275,8 @@ class SleeperIndex:
 
     def drop(self, gone: Shards) -> list[str]:
         """Remove shards that moved to another host. Return their superseded agents."""
+        if self.copying is not None:
+            self.copying = self.copying._replace(gone=self.copying.gone | gone)
         superseded = [agent for agent in self.superseded if agent in gone]
         for agent in superseded:
             del self.superseded[agent]
@@ -286,7 +314,7 @@ class SleeperIndex:
             before = self.superseded.pop(record.id, (0, 0))
             exists = int(not is_tombstone(record))
             size = state_bytes_of(record)
-            _grow(
+            grow(
                 growth,
                 kind_and_shard(record.id),
                 exists - existed,
@@ -333,7 +361,7 @@ class SleeperIndex:
         self.needs_purge &= not purges
         for view in views:
             for shard, (_, *more) in view_counts(view)[0].items():
-                _grow(growth, shard, *more)
+                grow(growth, shard, *more)
             yield
 
         def merged_record(entry: FiledAgent) -> AgentSnapshot | None:
@@ -346,7 +374,7 @@ class SleeperIndex:
         file = yield from write_file(records, growth, new_scratch, page_bytes)
         self.merging.difference_update(files)
         start = next((number for number, view in enumerate(self.views) if view.file is files[0]), 0)
-        if self.views[start : start + len(views)] != views:
+        if self.copying is not None or self.views[start : start + len(views)] != views:
             return
         merged = View(file, SleeperFileRef(directory=file.directory, shards=Shards.all_of(kind for kind, _ in growth)))
         self._records += view_counts(merged)[1] - sum(view_counts(view)[1] for view in views)
@@ -371,8 +399,3 @@ def view_counts(view: View) -> tuple[dict[tuple[str, int], tuple[int, int, int, 
     }
     own = {key: totals for key, totals in counts.items() if bits.get(key[0], 0) >> key[1] & 1}
     return own, sum(totals[0] for totals in counts.values())
-
-
-def _grow(growth: Growth, shard: tuple[str, int], agents: int, size: int, questions: int) -> None:
-    before = growth.get(shard, (0, 0, 0))
-    growth[shard] = before[0] + agents, before[1] + size, before[2] + questions

@@ -66,6 +66,13 @@ class Chunk:
         """Uncompressed bytes."""
         self.pack: Digest | None = None
 
+    @classmethod
+    def of(cls, ref: ChunkRef) -> Chunk:
+        """The stored chunk that a reference names."""
+        chunk = cls(Digest(ref.digest), ref.bytes)
+        chunk.pack = Digest(ref.pack)
+        return chunk
+
     def ref(self) -> ChunkRef:
         """The reference to this chunk for a local snapshot."""
         assert self.pack is not None, "its pack is not finished"
@@ -130,14 +137,20 @@ class ChunkWriter:
     def reuse(self, refs: Iterable[ChunkRef]) -> None:
         """Register chunks for reuse. The last committed epoch must reference them, or they may be deleted."""
         for ref in refs:
-            chunk = Chunk(Digest(ref.digest), ref.bytes)
-            chunk.pack = Digest(ref.pack)
-            self._new.setdefault(chunk.digest, chunk)
+            self._new.setdefault(Digest(ref.digest), Chunk.of(ref))
 
-    def forget(self) -> None:
-        """Free the deduplication index after the last chunk."""
+    def has(self, ref: ChunkRef) -> bool:
+        """Whether a chunk with this content was written or registered."""
+        return ref.digest in self._new
+
+    def copy_of(self, ref: ChunkRef) -> ChunkRef:
+        """Return the reference to this epoch's chunk with the same content. Its pack must be finished."""
+        return self._new[Digest(ref.digest)].ref()
+
+    def forget(self, keep: Iterable[str] = ()) -> None:
+        """Free the deduplication index, except for these digests."""
         assert not self._waiting, "a pack is not finished"
-        self._new = {}
+        self._new = {name: self._new[name] for name in map(Digest, keep)}
 
     def finish_pack(self) -> None:
         """Finish the current pack, if it has any chunks."""

@@ -23,8 +23,8 @@ they block the event loop.
 from __future__ import annotations
 
 from bisect import bisect_left
-from itertools import accumulate, chain
-from operator import add
+from itertools import accumulate, chain, compress, repeat
+from operator import add, is_not
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from participant.state.cells import ObjectCell, PlainCell, WholeCell
@@ -75,19 +75,21 @@ class SavedCell(NamedTuple):
     segments: Segments
     removed: tuple[Chunk, ...] = ()
     plan: Any = None
-    """`_KeyedPlan`, `_BlocksPlan`, or for a `Split` the `SavedCell` of each part."""
+    """`KeyedPlan`, `BlocksPlan`, or for a `Split` the `SavedCell` of each part."""
 
 
-class _KeyedPlan(NamedTuple):
+class KeyedPlan(NamedTuple):
     base: Segments
     base_keys: int
     overlays: tuple[tuple[Segments, tuple[Any, ...]], ...]
     """Segments and keys of each overlay, oldest first."""
     removed: dict[Any, None]
     """Keys that the state does not have, and that may still be in base or overlays."""
+    loaded: dict[Any, Any] | None = None
+    """The entries as they were loaded, if no epoch has saved the field since (`participant.snapshots.reuse`)."""
 
 
-class _BlocksPlan(NamedTuple):
+class BlocksPlan(NamedTuple):
     groups: tuple[tuple[bytes, ...], ...]
     """The blocks of each segment after the header."""
 
@@ -113,6 +115,11 @@ def encode_cell(cell: Any, generation: int, since: int, saved: SavedCell | None,
     """
     if saved is not None and not cell.changed(since, generation):
         return saved
+    return (yield from encode_changes(cell, generation, since, saved, writer))
+
+
+def encode_changes(cell: Any, generation: int, since: int, saved: SavedCell | None, writer: ChunkWriter) -> Steps:  # noqa: ANN401 - a cell
+    """Like `encode_cell`, for a field that may differ from `saved` whatever its history says."""
     writer.as_json = cell.state.as_json
     try:
         return (yield from _changed(cell, generation, since, saved, writer))
@@ -220,7 +227,7 @@ def _split(stored: Split, saved: SavedCell | None, writer: ChunkWriter) -> Steps
 def _blocks(stored: Blocks, *, is_map: bool, saved: SavedCell | None, writer: ChunkWriter) -> Steps:
     """Write the header, then one chunk for each block, or for several small ones."""
     known: dict[bytes, tuple[tuple[bytes, ...], tuple[Chunk, ...]]] = {}
-    if saved is not None and isinstance(saved.plan, _BlocksPlan):
+    if saved is not None and isinstance(saved.plan, BlocksPlan):
         for index, group_chunks in enumerate(zip(saved.plan.groups, saved.segments[1:], strict=True), 1):
             known[group_chunks[0][0]] = group_chunks
             if index % ENTRIES_PER_STEP == 0:
@@ -257,7 +264,7 @@ def _blocks(stored: Blocks, *, is_map: bool, saved: SavedCell | None, writer: Ch
     head = container_header(0 if writer.as_json else sum(stored.counts), is_map=is_map)
     header = writer.put(to_json(head) if writer.as_json else head, {})
     # With a segment for each group of chunks, the next epoch knows their positions. Joined, they are still one value.
-    return SavedCell(((header,), *segments), plan=_BlocksPlan(tuple(groups)))
+    return SavedCell(((header,), *segments), plan=BlocksPlan(tuple(groups)))
 
 
 # --- keyed state ------------------------------------------------------------------------------------------------------
@@ -269,8 +276,13 @@ def _keyed(
     if saved is None:
         return (yield from _rewrite_keyed(cell, generation, writer))
     plan = saved.plan
-    assert isinstance(plan, _KeyedPlan)
-    changed = cell.changed(since, generation)
+    assert isinstance(plan, KeyedPlan)
+    if plan.loaded is None:
+        changed = cell.changed(since, generation)
+    else:
+        changed = yield from _changed_since_load(cell, generation, plan.loaded)
+        if not changed:
+            return saved._replace(plan=plan._replace(loaded=None))
     yield
     overlaid = sum(len(keys) for _, keys in plan.overlays)
     if 2 * (overlaid + len(plan.removed) + len(changed)) > plan.base_keys:
@@ -296,8 +308,22 @@ def _keyed(
     lists = saved.removed
     if removed.keys() != plan.removed.keys():
         lists = yield from _keys(map(cell.key_schema.write, removed), len(removed), writer)
-    plan = _KeyedPlan(plan.base, plan.base_keys, overlays, removed)
+    plan = KeyedPlan(plan.base, plan.base_keys, overlays, removed)
     return SavedCell(_joined(plan), lists, plan)
+
+
+def _changed_since_load(
+    cell: KeyedState[Any, Any], generation: int, loaded: dict[Any, Any]
+) -> Generator[None, None, dict[Any, None]]:
+    """Compare all entries, because the history counts a load as a change of each, and starts only at the first cut."""
+    changed: dict[Any, None] = {}
+    for keys in (cell.keys_at(generation), list(loaded)):
+        for batch, values in _KeySelection(cell, generation, keys, []).batches():
+            # A committed form stays the same object until it is changed.
+            differs = map(is_not, values, map(loaded.get, batch, repeat(MISSING)))
+            changed.update(dict.fromkeys(compress(batch, differs)))
+            yield
+    return changed
 
 
 def _rewrite_keyed(cell: KeyedState[Any, Any], generation: int, writer: ChunkWriter) -> Steps:
@@ -305,11 +331,11 @@ def _rewrite_keyed(cell: KeyedState[Any, Any], generation: int, writer: ChunkWri
     yield
     later: list[Any] = []
     base = yield from _segments(_KeySelection(cell, generation, keys, later), writer)
-    plan = _KeyedPlan(base, len(keys) - len(later), (), {})
+    plan = KeyedPlan(base, len(keys) - len(later), (), {})
     return SavedCell(_joined(plan), (), plan)
 
 
-def _joined(plan: _KeyedPlan) -> Segments:
+def _joined(plan: KeyedPlan) -> Segments:
     return (*plan.base, *(segment for segments, _ in plan.overlays for segment in segments))
 
 

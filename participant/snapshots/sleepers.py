@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from participant.agents.hosting.placeholder import NO_STATE, PlaceholderAgent
 from participant.effects.coverage import added
+from participant.snapshots.reuse import note_loaded
 from protocol.epochs.turn_index import turn_of
 from protocol.errors import RecoveryError
 from protocol.limits import SLEEPING_MESSAGES_MAX
@@ -143,6 +144,7 @@ def load_stored(host: AgentHost, saved: SavedAgent, allowed: PickleAllowed | Non
         allowed=allowed,
         migrate=migrate,
     )
+    note_loaded(host, record, saved.fields)
     if record.waits:
         for stored_question in record.waits.questions:
             question = host.questions[stored_question.token]

@@ -33,6 +33,10 @@ MISSING_CODE: Final = "missing-code"
 """An agent's host lacks the code to run it, and carries it as bytes."""
 CANNOT_WAKE: Final = "cannot-wake"
 """The state of a sleeping agent cannot be read or loaded, and is tried again."""
+DAMAGED_EPOCH: Final = "damaged-epoch"
+"""The store has lost objects, and no epoch has written again what is still in memory."""
+FULL_EPOCH_OVERDUE: Final = "full-epoch-overdue"
+"""The policy asks for full epochs, and the last attempt has failed or none can be made. Raised by the leader."""
 STOPPED: Final = "stopped"
 """An agent was stopped by its failure policy."""
 DEAD_LETTERS: Final = "dead-letters"
@@ -95,6 +99,7 @@ RULE_UNKNOWN: Final = "rule-unknown"
 KINDS: Final = (
     DISK_FULL,
     DATABASE_UNAVAILABLE,
+    DAMAGED_EPOCH,
     BLOCKED_LOOP,
     UNREACHABLE_PEER,
     NOT_JOINED,
@@ -125,6 +130,7 @@ KINDS: Final = (
     PROGRAM_MISTAKE,
     UNSAVED_FILES,
     INCOMPLETE_HISTORY,
+    FULL_EPOCH_OVERDUE,
     SAVEPOINT_INPUT,
     WORKER_CERTIFICATE,
     ASYNC_STANDBY,

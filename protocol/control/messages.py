@@ -108,6 +108,8 @@ class Register(Control, frozen=True, kw_only=True, tag="register"):
     """The former names of each kind that has any."""
     new_kinds: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     """Kinds whose agents are meant to start empty."""
+    rewrites: bool | msgspec.UnsetType = msgspec.UNSET
+    """It understands `PrepareFull` and `CheckObjects`, which version 0.6.0 does not."""
     stateless: bool | msgspec.UnsetType = msgspec.UNSET
     """Set under ``strict`` if none of its agent classes has state."""
     dials: bool | msgspec.UnsetType = msgspec.UNSET
@@ -254,6 +256,13 @@ class EpochRequested(Control, frozen=True, kw_only=True, tag="epoch-requested"):
 
     session: int
     reason: str = ""
+
+
+class FullPrepared(Control, frozen=True, kw_only=True, tag="full-prepared"):
+    """Confirms `PrepareFull`."""
+
+    session: int
+    epoch: int
 
 
 class Restored(Control, frozen=True, kw_only=True, tag="restored"):
@@ -809,6 +818,23 @@ class Consult(Control, frozen=True, kw_only=True, tag="consult"):
     what: ConsultRequest | ReadReply | ReadStreams
 
 
+class PrepareFull(Control, frozen=True, kw_only=True, tag="prepare-full"):
+    """The epoch with this number has not started yet, and must refer to no older object."""
+
+    term: int
+    session: int
+    epoch: int
+
+
+class CheckObjects(Control, frozen=True, kw_only=True, tag="check-objects"):
+    """The store is damaged. Check the stored objects, and write again what is still in memory."""
+
+    term: int
+    session: int
+    packs: tuple[str, ...] = ()
+    """The digests of some packs that are known to be damaged."""
+
+
 class StartEpoch(Control, frozen=True, kw_only=True, tag="start-epoch"):
     """Start an epoch. Idempotent."""
 
@@ -914,6 +940,7 @@ ToCoordinator: TypeAlias = (
     | LocalReport
     | EpochFailed
     | EpochRequested
+    | FullPrepared
     | Restored
     | RestoreFailed
     | Leave
@@ -950,6 +977,8 @@ FromLeader: TypeAlias = (
     ToParticipant
     | PermitsGranted
     | StandIn
+    | PrepareFull
+    | CheckObjects
     | AskRule
     | OutputsCleared
     | GapsChanged

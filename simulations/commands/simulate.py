@@ -85,6 +85,7 @@ def simulate() -> None:
             "sagas",
             "mistakes",
             "books",
+            "rewrites",
         ]
     ),
     help="What the agents do.",

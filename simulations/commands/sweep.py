@@ -107,6 +107,7 @@ class SeedRange(click.ParamType[range]):
             "sagas",
             "mistakes",
             "books",
+            "rewrites",
             ALL,
         ]
     ),

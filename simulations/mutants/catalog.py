@@ -20,6 +20,7 @@ from simulations.mutants.epochs import offline as at_offline
 from simulations.mutants.epochs import policies as at_policies
 from simulations.mutants.epochs import reports as at_reports
 from simulations.mutants.epochs import retention as at_retention
+from simulations.mutants.epochs import rewrites as at_rewrites
 from simulations.mutants.epochs import rules as at_rules
 from simulations.mutants.epochs import snapshots as at_snapshots
 from simulations.mutants.epochs import stores as at_store
@@ -369,6 +370,36 @@ MUTANTS: Final[dict[str, Mutant]] = {
         patch=at_store.scrub_skips("_check_layers"),
         faults=(),
         world={**_PAIR, **_SLOW, "workload": "bank"},
+    ),
+    "sleepers-not-copied": Mutant(
+        what="a full epoch refers to the old packs of sleeping agents",
+        patch=at_rewrites.sleepers_not_copied,
+        blind=False,
+        workload="rewrites",
+    ),
+    "woken-not-rebound": Mutant(
+        what="an agent that wakes during a full epoch keeps its old packs",
+        patch=at_rewrites.woken_not_rebound,
+        blind=False,
+        workload="rewrites",
+    ),
+    "old-files-kept": Mutant(
+        what="the old sleeper files stay in use after a full epoch",
+        patch=at_rewrites.old_files_kept,
+        blind=False,
+        workload="rewrites",
+    ),
+    "layout-forgotten": Mutant(
+        what="a restart uploads unchanged keyed state",
+        patch=at_rewrites.layout_forgotten,
+        blind=False,
+        workload="rewrites",
+    ),
+    "damage-report-ignored": Mutant(
+        what="a graceful stop discards state that the store has lost",
+        patch=at_rewrites.damage_report_ignored,
+        blind=False,
+        workload="rewrites",
     ),
     "scrub-needs-commits": Mutant(
         what="the scrub runs only after commits, so never in an idle cluster",

@@ -31,6 +31,7 @@ from simulations.faults.operators.asking import ASKS_ONE_OF, add_asks
 from simulations.faults.partitioned_host import CUT_OFF_ONE_OF, generate_partitioned_host
 from simulations.faults.refused_outputs import generate_refused_outputs
 from simulations.faults.replay import generate_replay
+from simulations.faults.rewrites import generate_rewrites
 from simulations.faults.routine import generate_routine, generate_routine_with_raft
 from simulations.faults.ruled import generate_rules
 from simulations.faults.skew import generate_skew
@@ -86,6 +87,7 @@ _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
     "sagas": partial(generate_restarts, workload="sagas"),
     "mistakes": partial(generate_restarts, workload="mistakes"),
     "books": generate_books,
+    "rewrites": generate_rewrites,
     "routine": generate_routine,
     "routine-raft": partial(generate_routine_with_raft, broker=False),
     "routine-mqtt": partial(generate_routine_with_raft, broker=True),

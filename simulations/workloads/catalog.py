@@ -35,6 +35,7 @@ from simulations.workloads.pipeline import Pipeline
 from simulations.workloads.refused_outputs import RefusedOutputs
 from simulations.workloads.replay.long_turns import LongTurns
 from simulations.workloads.replay.workload import SameWay, Sooner
+from simulations.workloads.rewrites import Rewrites
 from simulations.workloads.ring import Ring
 from simulations.workloads.rota import Rota
 from simulations.workloads.routine.workload import Routine
@@ -118,5 +119,6 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "waits": Waits,
     "mistakes": Mistakes,
     "books": Books,
+    "rewrites": Rewrites,
     "routine": Routine,
 }

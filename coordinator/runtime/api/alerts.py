@@ -92,6 +92,8 @@ class ClusterAlerts:
             known[participant] = known.get(participant, Alerts()).plus(undone)
         for participant, alert in (*rule_alerts(service.ledger), *limit_alerts(service)):
             known[participant] = known.get(participant, Alerts()).plus([alert])
+        for overdue in service.driver.leader.rewrites.alerts():
+            known[service.config.id] = known.get(service.config.id, Alerts()).plus([overdue])
         not_joined = service.driver.leader.reachability.alerts()
         unjoined_workers = getattr(service, "unjoined_workers", None)  # only a worker's coordinator has them
         if unjoined_workers is not None:

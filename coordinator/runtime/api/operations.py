@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any, Final
 
+from coordinator.ledger.records import FULL_PREFIX
 from coordinator.policy import PolicySettings
 from coordinator.retention import DEFAULT
 from coordinator.runtime.api import views
@@ -94,6 +95,7 @@ class Operations:
         Body:
             reason: A description, stored with the epoch.
             wait: true: answer when the epoch has ended.
+            full: true: [refer to no older object](docs/reference/epochs.md#full-epochs).
 
         Returns:
             201: `views.epoch_full` and ``warnings``: outside edits in workspaces that could not be saved first.
@@ -105,8 +107,9 @@ class Operations:
             no-members: No participant has joined.
             not-ready: A participant is lost or not connected, or a rollback has failed; or a join, leave or rollback
                 outlasts the wait.
+            too-old: With ``full``: a participant runs a version without full epochs.
         """
-        body = await read_object(request, {"reason": str, "wait": bool})
+        body = await read_object(request, {"reason": str, "wait": bool, "full": bool})
         wait = body.get("wait", False)
         warnings: list[str]
         is_incomplete: bool
@@ -114,9 +117,12 @@ class Operations:
             warnings, is_incomplete = await save_outside_edits(self._service.driver.hub)
             short = min(TURN_NS_MAX, self._service.ledger.policy.pause_ns + TURN_BEYOND_PAUSE_NS)
             patience = TURN_NS_MAX if wait or "patient" in request.query else short
-            result = require_accepted(
-                await self._service.driver.trigger_epoch(body.get("reason") or "manual", patience)
-            )
+            reason = (body.get("reason") or "manual").removeprefix(FULL_PREFIX)
+            if body.get("full"):
+                reason = FULL_PREFIX + reason
+            result = require_accepted(await self._service.driver.trigger_epoch(reason, patience))
+            if body.get("full") and self._service.ledger.state.suspended:
+                warnings.append("suspended agents have no host to copy them, so they still refer to older objects")
             number = int(result["epoch"])
         else:
             # In the query, because an older leader refuses a key of the body that it does not know.
@@ -358,6 +364,7 @@ class Operations:
 
         Refusals:
             rule-holds: A rule holds outputs back, which it cannot do with durability ``turn``.
+            too-old: With ``full_every_ms``: a participant or coordinator may run a version without full epochs.
         """
         if not self._service.leads:
             return await self._service.forward.pass_on(request)
@@ -370,11 +377,26 @@ class Operations:
         if holding and body.get("durability") == "turn":
             text = f"rule {holding[0]} holds outputs back, and with durability turn they do not wait for epochs"
             raise ApiError(409, "rule-holds", text, f"remove it first: `cleancut rules forget {holding[0]}`")
+        if policy.full_every_ns and not self._service.ledger.policy.full_every_ns:
+            await self._require_full_epochs()
         if rules != before:
             require_accepted(await self._service.driver.change_retention(rules))
         if body or not keep:
             require_accepted(await self._service.driver.change_policy(policy))
         return json_answer(views.policy(self._service.ledger))
+
+    async def _require_full_epochs(self) -> None:
+        """Refuse a policy that a process of version 0.6.0 could not follow, or not even read."""
+        service = self._service
+        if too_old := service.driver.leader.rewrites.too_old():
+            raise ApiError(409, "too-old", too_old)
+        if unheard := service.driver.leader.unheard:
+            raise ApiError(409, "too-old", f"the version of {unheard} is not known yet", "try again in a moment")
+        scheme = "http" if service.config.http_tls is None else "https"
+        for url in (f"{scheme}://{row['address']}" for row in service.coordinators() if not row["leader"]):
+            if "full_every_ms" not in await service.forward.policy_of(url, service.keys.token("viewer")):
+                text = f"the coordinator at {url} does not answer, or runs a version without full epochs"
+                raise ApiError(409, "too-old", text, "start it, upgrade it or remove it first")
 
 
 def _require_replayable(plan: RestorePlan) -> None:

@@ -14,9 +14,11 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from aiohttp import web
 
+from coordinator.leader.events import DamageFound
+from coordinator.runtime.api.operations import require_accepted
 from coordinator.runtime.http.errors import ApiError, json_answer, query_flag, query_number, read_object
 from protocol.control.operator_requests import AGENTS_LISTED, page_of
-from protocol.epochs.digests import manifest_key
+from protocol.epochs.digests import DIGEST_PATTERN, DIGEST_PREFIX, PACKS_PREFIX, manifest_key
 from protocol.errors import IllegalName, UnknownAgent
 from protocol.ids import Epoch, agent_id
 from protocol.limits import CONSULT_ROWS_MAX, MANIFEST_BYTES_MAX
@@ -98,6 +100,26 @@ class StoredEpochs:
         record = self._committed(request)
         job = msgspec.structs.replace(self._job(record), deep=body.get("deep", True))
         return await self._run_queued(request, job, large=job.deep and record.state_bytes > IN_THREAD_BYTES_MAX)
+
+    async def damage(self, request: web.Request) -> web.Response:
+        """Report damage, so that the participants [repair](docs/reference/storage.md#automatic-repair) the store.
+
+        Body:
+            objects: The keys of damaged objects, if any are known.
+
+        Returns:
+            ``checking``: the participants that check their objects now. ``too_old``: those whose version cannot.
+        """
+        if not self._service.leads:
+            return await self._service.forward.pass_on(request)
+        keys = (await read_object(request, {"objects": list})).get("objects", [])
+        if not all(isinstance(key, str) for key in keys):
+            raise ApiError(400, "bad-value", "objects must be a list of keys in the store")
+        digests = (DIGEST_PREFIX + key.rpartition("/")[2] for key in keys if key.startswith(PACKS_PREFIX))
+        packs = tuple(filter(DIGEST_PATTERN.fullmatch, digests))
+        result = await self._service.driver.ask(lambda name: DamageFound(request=name, packs=packs), READ_SECONDS_MAX)
+        require_accepted(result)
+        return json_answer({"checking": result["checking"], "too_old": result["too_old"]})
 
     def _job(self, record: EpochRecord) -> Job:
         from coordinator.runtime.api.decoding import Job
@@ -374,6 +396,7 @@ def add_stored_routes(app: web.Application, service: RunningCoordinator, reader:
     stored = StoredEpochs(service, reader)
     app.router.add_get("/v1/epochs/{epoch}/manifest", stored.manifest)
     app.router.add_post("/v1/epochs/{epoch}/verify", stored.verify)
+    app.router.add_post("/v1/store/damage", stored.damage)
     app.router.add_get("/v1/epochs/{epoch}/agents", stored.agents)
     app.router.add_get("/v1/epochs/{epoch}/work", stored.work)
     app.router.add_get("/v1/epochs/{epoch}/sources", stored.positions)

@@ -108,6 +108,7 @@ def epoch_short(record: EpochRecord, live: LiveView | None = None, ledger: Ledge
         "undone": undone,  # whether a rollback to an earlier epoch has undone it
         "retired": record.retired,  # whether retention has removed it; lists leave such epochs out
         "reason": record.reason,  # why it was started
+        "full": record.full,  # whether its members have written everything again
         "started_at_ms": milliseconds(record.started_at),  # wall-clock time
         "ended_at_ms": milliseconds(record.ended_at) if record.ended_at else None,  # null while it is open
         "duration_ms": duration,  # elapsed time if it is open; null if unknown

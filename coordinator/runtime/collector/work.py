@@ -260,7 +260,8 @@ def _refusal(damaged: dict[int, SnapshotError]) -> Failed:
     return Failed(
         f"epoch {first} is kept and damaged, so its objects cannot be determined: {damaged[first]}.{more} "
         "Restore the objects that "
-        f"`cleancut store check` lists, or abandon the damaged epochs: `cleancut store gc {options}`"
+        f"`cleancut store check` lists, or abandon the damaged epochs: `cleancut store gc {options}`",
+        tuple(epochs),
     )
 
 

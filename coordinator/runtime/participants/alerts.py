@@ -12,11 +12,13 @@ from protocol.control.alerts import (
     ASYNC_STANDBY,
     BLOCKED_LOOP,
     CANNOT_WAKE,
+    DAMAGED_EPOCH,
     DATABASE_UNAVAILABLE,
     DEAD_LETTERS,
     DEADLOCK,
     DISK_FULL,
     FAILED_START,
+    FULL_EPOCH_OVERDUE,
     GAP,
     HELD_AGENT,
     HELD_MESSAGE,
@@ -122,6 +124,16 @@ _TEXTS: Final = {
         "agents cannot wake",
         "its messages wait; fix the store (`cleancut store check`) or the code, or give it up: "
         "`cleancut agent forget {agent}`",
+    ),
+    DAMAGED_EPOCH: AlertText(
+        "participant has state that the store may have lost",
+        "participants have state that the store may have lost",
+        "do not kill {participant}: the next epoch writes its state again; `cleancut epoch trigger` says why it fails",
+    ),
+    FULL_EPOCH_OVERDUE: AlertText(
+        "full epoch is overdue",
+        "full epochs are overdue",
+        "remove the cause, or raise `cleancut policy set --deadline`; then run `cleancut epoch trigger --full`",
     ),
     STOPPED: AlertText("stopped agent", "stopped agents", "fix the cause, then `cleancut agent resume {agent}`"),
     DEAD_LETTERS: AlertText(
@@ -309,7 +321,7 @@ def alert(participant: str, reported: Alert) -> dict[str, Any]:
         name=shlex.quote(reported.detail.partition(" ")[0]),  # of a rule, a limit or a step
     )
     return {
-        # disk-full, database-away, blocked-loop, unreachable-peer, not-joined, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, held-agent, dead-letters, step-in-doubt, output-in-doubt, records-gone, records-at-risk, source-unavailable, sink-failing, gap, lost-input, undone-calls, undone-effects, deadlock, suspended, missing-agent, held-message, paused-limit, max-steps, program-mistake, unsaved-files, incomplete-history, savepoint-input, worker-certificate, async-standby, few-replicas or retrying  # noqa: E501, RUF100 - the docs generator reads one line
+        # disk-full, database-away, damaged-epoch, blocked-loop, unreachable-peer, not-joined, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, held-agent, dead-letters, step-in-doubt, output-in-doubt, records-gone, records-at-risk, source-unavailable, sink-failing, gap, lost-input, undone-calls, undone-effects, deadlock, suspended, missing-agent, held-message, paused-limit, max-steps, program-mistake, unsaved-files, incomplete-history, full-epoch-overdue, savepoint-input, worker-certificate, async-standby, few-replicas or retrying  # noqa: E501, RUF100 - the docs generator reads one line
         "kind": reported.kind,
         "participant": participant,  # the reporting participant
         "agent": reported.agent or None,  # the affected agent, if any

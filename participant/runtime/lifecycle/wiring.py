@@ -794,6 +794,8 @@ class Wiring(ABC):
             restart=self._restart_time,
             sources=self.sources,
         )
+        self.scrubber.report_alerts = self.heartbeats.report_waiting
+        self.waker.on_damage = self.epoch_writer.on_damage = self.scrubber.read_failed
         requests = Requests(
             core,
             control=control,
@@ -812,6 +814,8 @@ class Wiring(ABC):
             heartbeats=self.heartbeats,
             requests=requests,
             retention=self.retention,
+            epoch_writer=self.epoch_writer,
+            scrubber=self.scrubber,
             activity=self.activity,
             history=self.history,
             lease=self.lease,

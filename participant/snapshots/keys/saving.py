@@ -14,7 +14,7 @@ from protocol.epochs.key_runs import Header
 if TYPE_CHECKING:
     from collections.abc import Generator, Sequence
 
-    from participant.snapshots.keys.runs import SortedRun
+    from participant.snapshots.keys.runs import Block, SortedRun
     from participant.snapshots.keys.table import Segment
     from participant.snapshots.packing import ChunkWriter, EncodingLimits
     from participant.snapshots.scratch import NewScratch
@@ -34,18 +34,31 @@ class SavedKeys:
         self._stored: list[tuple[tuple[ChunkRef, ...], bytes]] = []
         """`Segment.refs` and `Segment.record` of each segment in this epoch."""
 
-    def write(self, writer: ChunkWriter, damaged: set[str]) -> Generator[None, None, None]:
-        """Write what is new, or is in one of the `damaged` packs. Yields after each small step."""
+    def blocks(self) -> list[Block]:
+        """Return the blocks of replies that exist before `write`."""
+        runs = (segment.data.run if isinstance(segment.data, Batch) else segment.data for segment in self._segments)
+        return [block for run in runs if run is not None for block in run.blocks]
+
+    def write(self, writer: ChunkWriter, damaged: set[str], *, full: bool = False) -> Generator[None, None, None]:
+        """Write what is new, or is in one of the `damaged` packs. Yields after each small step.
+
+        With `full`, write everything. The writer must then have all `blocks` already.
+        """
+
+        def is_reusable(refs: Sequence[ChunkRef]) -> bool:
+            is_damaged = bool(damaged) and any(ref.pack in damaged for ref in refs)
+            return bool(refs) and not full and not is_damaged
+
         for segment in self._segments:
             self._stored.append((segment.refs, segment.record))
-            if segment.refs and not (damaged and any(ref.pack in damaged for ref in segment.refs)):
+            if is_reusable(segment.refs):
                 continue
             run = segment.data
             if isinstance(run, Batch):
                 assert self._new_scratch is not None
                 run = run.run or (yield from run.build(RunWriter(self._new_scratch, writer.limits)))
-            index = yield from _write_index(run, writer, damaged)
-            blocks = yield from _write_blocks(run, writer, damaged)
+            index = list(run.index) if is_reusable(run.index) else (yield from _write_index(run, writer))
+            blocks = yield from _write_blocks(run, writer, damaged, full=full)
             forgotten = tuple(sorted(segment.forgotten))
             header = Header(len(index), len(blocks), run.oldest, segment.departed, forgotten, segment.counts)
             self._new[segment] = run, [writer.put(msgspec.msgpack.encode(header), {}), *index, *blocks]
@@ -83,11 +96,7 @@ class SavedKeys:
         self._new = {}
 
 
-def _write_index(
-    run: SortedRun, writer: ChunkWriter, damaged: set[str]
-) -> Generator[None, None, list[Chunk | ChunkRef]]:
-    if run.index and not any(ref.pack in damaged for ref in run.index):
-        return list(run.index)
+def _write_index(run: SortedRun, writer: ChunkWriter) -> Generator[None, None, list[Chunk | ChunkRef]]:
     chunks: list[Chunk | ChunkRef] = []
     pages = run.pages()
     while rows := b"".join(islice(pages, _PAGES_PER_CHUNK)):
@@ -97,7 +106,7 @@ def _write_index(
 
 
 def _write_blocks(
-    run: SortedRun, writer: ChunkWriter, damaged: set[str]
+    run: SortedRun, writer: ChunkWriter, damaged: set[str], *, full: bool
 ) -> Generator[None, None, list[Chunk | ChunkRef]]:
     chunks: list[Chunk | ChunkRef] = []
     for block in run.blocks:
@@ -105,7 +114,7 @@ def _write_blocks(
         data = None if is_intact else block.local()
         if data is None:
             assert block.ref is not None, "a block is local until an epoch has it"
-            chunks.append(block.ref)
+            chunks.append(writer.copy_of(block.ref) if full else block.ref)
         else:
             chunks.append(writer.put(data, {}))
             yield

@@ -22,7 +22,8 @@ from participant.state.history import MISSING, RELEASED
 from participant.state.long import split
 from participant.state.long.blocks import NO_BLOCKS, Blocks
 from participant.state.long.layout import SHORT, Layout, is_short, unsplit
-from participant.state.long.split import Split, joined
+from participant.state.long.runs import Runs
+from participant.state.long.split import Path, Split, joined
 from participant.state.reachable import reachable_from
 
 if TYPE_CHECKING:
@@ -158,9 +159,13 @@ class LongCell(ObjectCell):
 
     def check_replayed(self) -> None:
         if self.replayed:
+            replayed = self.stored
             self.stored = unsplit(self.stored, self.form)
             super().check_replayed()
             self._rebuild_layout()
+            if isinstance(replayed, Split) and isinstance(self.stored, Split):
+                # The store has most of the replayed blocks, so the next epoch need not write them.
+                self.replace_blocks({path: replayed.parts.get(path, new) for path, new in self.stored.parts.items()})
 
     def load(self, segments: list[bytes], removed: bytes, allowed: PickleAllowed | None) -> None:
         super().load(segments, removed, allowed)
@@ -176,6 +181,13 @@ class LongCell(ObjectCell):
         self.whole = True
         self.stored = unsplit(self.stored, self.form)
         self._layout = SHORT
+
+    def replace_blocks(self, parts: dict[Path, Blocks]) -> None:
+        """Before the first turn, divide the same items into other blocks. The empty path is the value itself."""
+        self.stored = self.stored._replace(parts=parts) if isinstance(self.stored, Split) else parts[()]
+        if self._layout.parts:
+            runs = {path: (route, Runs(route.schema, parts[path])) for path, (route, _) in self._layout.parts.items()}
+            self._layout = self._layout._replace(stored=self.stored, parts=runs)
 
     def _rebuild_layout(self) -> None:
         """Lay out a committed form that no turn has produced: a default, or one from a snapshot or the log."""

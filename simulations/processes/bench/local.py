@@ -44,23 +44,36 @@ class LocalParticipants:
     ) -> None:
         self.store: ObjectStore = MemoryStore(CLUSTER) if store is None else store
         self.coordinator = InMemoryCoordinator(cluster=CLUSTER, store=self.store, keys=ClusterKeys.from_secret(SECRET))
-        hub = MemoryHub()
-        messages = tuple(messages)
-        self.participants = [
-            Participant(
-                *group,
-                id=f"p{number}",
-                cluster=CLUSTER,
-                transport="websocket" if sockets else "memory",
-                store=self.store,
-                secret=SECRET,
-                messages=messages,
-                control=LocalControl(self.coordinator),
-                wire=None if sockets else MemoryTransport(f"p{number}", hub),
-            )
-            for number, group in enumerate(groups)
-        ]
+        self._hub = None if sockets else MemoryHub()
+        self._messages = tuple(messages)
+        self.participants = [self._participant(f"p{number}", group) for number, group in enumerate(groups)]
         self._started: list[Participant] = []
+
+    def _participant(self, name: str, agents: Sequence[Agent]) -> Participant:
+        return Participant(
+            *agents,
+            id=name,
+            cluster=CLUSTER,
+            transport="websocket" if self._hub is None else "memory",
+            store=self.store,
+            secret=SECRET,
+            messages=self._messages,
+            control=LocalControl(self.coordinator),
+            wire=None if self._hub is None else MemoryTransport(name, self._hub),
+        )
+
+    async def remove(self, participant: Participant) -> None:
+        """Shut a participant down gracefully. Its agents wait for their next host."""
+        await participant.leave()
+        self._started.remove(participant)
+        await participant.__aexit__(None, None, None)
+
+    async def add(self, name: str, agents: Sequence[Agent]) -> Participant:
+        """Start another participant, and wait until its agents run."""
+        participant = await self._participant(name, agents).__aenter__()
+        self._started.append(participant)
+        await participant.wait_member()
+        return participant
 
     async def __aenter__(self) -> Self:
         """Start, and wait until all are members."""

@@ -186,7 +186,7 @@ async def test_an_agent_does_not_fall_asleep_into_a_pack_that_is_known_to_be_dam
     await inn.do(ANN, "a")
     (key,) = packs(inn.store, await inn.epoch())
     driver = inn.host._running()
-    assert driver.epoch_writer.capturer.avoid("b3:" + key.rpartition("/")[2], [ANN])
+    assert driver.epoch_writer.capturer.avoid("b3:" + key.rpartition("/")[2], [driver.core.roster.get(ANN)])
     damage(inn.store, key, "gone")
     assert not driver.epoch_writer.capturer.try_evict(driver.roster.get(ANN))
     await inn.night()

@@ -42,6 +42,7 @@ def test_policy_document_round_trips():
         "interval_ms": 7,
         "pause_ms": 0,
         "deadline_ms": 9,
+        "full_every_ms": 3_600_000,
         "tolerable_failures": 2,
         "max_concurrent": 3,
         "recovery": "manual",

@@ -38,6 +38,7 @@ from coordinator.cli.display.output import (
 )
 from coordinator.cli.display.sources import print_positions
 from coordinator.cli.exits import Exit, Failure, unsaved_edits
+from coordinator.cli.sources.damage import report_damage
 from coordinator.cli.sources.stored_epoch import UNDONE, open_epoch, reads_a_store, warn_if_undone
 
 if TYPE_CHECKING:
@@ -222,17 +223,18 @@ def _draw(session: Session, number: int | str, file: str, store: str | None, clu
         say(f"epoch {reader.manifest.epoch} is drawn in {file}")
 
 
-def _start(session: Session, reason: str, *, wait: bool) -> Any:  # noqa: ANN401 - JSON
+def _start(session: Session, reason: str, *, wait: bool, full: bool) -> Any:  # noqa: ANN401 - JSON
     """Request an epoch, retrying during the minimum pause between epochs, which may outlast one request."""
     started = time.monotonic()
     limit = session.given.timeout
     notified = False
+    body: dict[str, object] = {"reason": reason, "wait": wait}
+    if full:
+        body["full"] = True  # older coordinators refuse the key
     while True:
         remaining = TRIGGER_SECONDS if limit is None else limit - (time.monotonic() - started)
         try:
-            return session.client.call(
-                "POST", "epochs", body={"reason": reason, "wait": wait}, repeatable=False, timeout=remaining
-            )
+            return session.client.call("POST", "epochs", body=body, repeatable=False, timeout=remaining)
         except Failure as failure:
             if failure.code != "too-soon" or (limit is not None and time.monotonic() - started + 1 > limit):
                 raise
@@ -246,14 +248,15 @@ def _start(session: Session, reason: str, *, wait: bool) -> Any:  # noqa: ANN401
 @click.option("--reason", default="manual", show_default=True, help="Reason, recorded with the epoch.")
 @click.option("--wait/--no-wait", default=True, show_default=True, help="Wait until it commits or aborts.")
 @click.option("--name", type=SAVEPOINT, help="Make it a savepoint of this name, once it is committed.")
+@click.option("--full", is_flag=True, help="Write all state again, and refer to no older object.")
 @pass_session
-def trigger(session: Session, *, reason: str, wait: bool, name: str | None) -> None:
+def trigger(session: Session, *, reason: str, wait: bool, full: bool, name: str | None) -> None:
     """Start an epoch as soon as any open epoch and the pause after it have ended."""
     if name is not None:
         if not wait:
             raise click.UsageError("--name cannot be combined with --no-wait: only a committed epoch can be named")
         require_unused_name(session, name)
-    document = _start(session, reason, wait=wait)
+    document = _start(session, reason, wait=wait, full=full)
     for warning in items(document, "warnings"):
         note(f"warning: {warning}")
     aborted = field(document, "state") == "aborted"
@@ -279,7 +282,8 @@ def trigger(session: Session, *, reason: str, wait: bool, name: str | None) -> N
     if not session.as_json:
         if field(document, "state") == "committed":
             saved = "" if name is None else f"; it is savepoint {name}, and is kept"
-            say(f"epoch {number} committed in {format_duration(field(document, 'duration_ms'))}{saved}")
+            kind = "full epoch" if full else "epoch"
+            say(f"{kind} {number} committed in {format_duration(field(document, 'duration_ms'))}{saved}")
         else:
             say(f"epoch {number} {field(document, 'state') or 'started'}")
     if field(document, "incomplete"):
@@ -552,6 +556,8 @@ def verify(
         report = session.client.call("POST", "epochs", which, "verify", body={"deep": deep}, timeout=seconds)
     if session.as_json:
         print_json(report)
+    if damaged := [finding for finding in items(report, "findings") if field(finding, "kind") != "signature"]:
+        report_damage(session, (field(finding, "key") or "" for finding in damaged), offline=bool(store or offline))
     _print_report(report, as_json=session.as_json)
 
 

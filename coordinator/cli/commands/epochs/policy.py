@@ -62,6 +62,7 @@ def show(session: Session) -> None:
 @click.option("--max-interval", type=DURATION, help="adaptive: the longest interval (5m).")
 @click.option("--pause", type=DURATION, help="At least this long between two epochs, unless a caller waits (500ms).")
 @click.option("--deadline", type=DURATION, help="An epoch that takes longer is aborted (1m).")
+@click.option("--full-every", type=DURATION, help="Take a full epoch this often, such as 24h; 0s: never.")
 @click.option(
     "--tolerable-failures", type=click.IntRange(min=0), help="Tolerated consecutive aborted epochs; 0: no limit."
 )
@@ -110,6 +111,7 @@ def set_policy(
     max_interval: int | None,
     pause: int | None,
     deadline: int | None,
+    full_every: int | None,
     tolerable_failures: int | None,
     max_concurrent: int | None,
     recovery: str | None,
@@ -138,6 +140,7 @@ def set_policy(
         "max_interval_ms": max_interval,
         "pause_ms": pause,
         "deadline_ms": deadline,
+        "full_every_ms": full_every,
         "tolerable_failures": tolerable_failures,
         "max_concurrent": max_concurrent,
         "recovery": recovery,
@@ -173,10 +176,16 @@ def set_policy(
     say(f"policy is now: {policy_line(document)}")
     if rules:
         say(f"it keeps: {describe_retention(document)}")
+    if full_every is not None:
+        say(f"full epochs: {_full_epochs(full_every)}")
     if rebalance is not None:
         say(f"rebalance: {rebalance}")
     if keep_history is not None:
         say(f"history: {_history(keep_history)}")
+
+
+def _full_epochs(every_ms: object) -> str:
+    return f"every {format_duration(every_ms)}" if every_ms else "only on request"
 
 
 def _history(keep_ms: Any) -> str:  # noqa: ANN401 - JSON
@@ -214,6 +223,7 @@ def _print(document: Any, chosen: dict[str, Any] | None) -> None:  # noqa: ANN40
             *_timing(document if isinstance(document, dict) else {}, chosen),
             ("pause", format_duration(get("pause_ms"))),
             ("deadline", format_duration(get("deadline_ms"))),
+            ("full epochs", None if get("full_every_ms") is None else _full_epochs(get("full_every_ms"))),
             ("tolerable failures", get("tolerable_failures") or "no limit"),
             ("open at one time", get("max_concurrent")),
             ("keeps", None if get("keep_all") is None else describe_retention(document)),

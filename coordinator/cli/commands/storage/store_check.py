@@ -11,6 +11,7 @@ from coordinator.cli.commands.epochs.epoch import offline_options
 from coordinator.cli.display.output import items, listed, note, plural, print_json, say, size
 from coordinator.cli.display.progress import epoch_progress
 from coordinator.cli.exits import Exit, Failure
+from coordinator.cli.sources.damage import report_damage
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -31,8 +32,8 @@ _FINDINGS_SHOWN: Final = 30
 def check(session: Session, *, deep: bool, store: str | None, cluster: str | None, offline: bool) -> None:
     """Verify every retained epoch, and count unreferenced objects. Exit code 4: something is damaged.
 
-    It only reads, and the cluster may run or not. If the coordinators of --dir answer, it also finds epochs that they
-    keep and the store has lost.
+    The cluster may run or not. If the coordinators of --dir answer, it also finds epochs that they keep and the store
+    has lost. If the newest epoch is damaged, it has the participants write again what they have in memory.
     """
     import msgspec
 
@@ -62,6 +63,7 @@ def check(session: Session, *, deep: bool, store: str | None, cluster: str | Non
     }
     findings.update({finding: [] for finding in _check_records(opened, sizes, keys)})
     leftovers: dict[str, int] = dict(getattr(opened, "leftovers", tuple)())
+    damaged = sorted({epoch for epochs in findings.values() for epoch in epochs})
     document = {
         "store": opened.url,
         "ok": not findings,
@@ -71,7 +73,7 @@ def check(session: Session, *, deep: bool, store: str | None, cluster: str | Non
         "objects": len(sizes),
         "bytes": sum(sizes.values()),
         "whole": result.whole,
-        "damaged": sorted({epoch for epochs in findings.values() for epoch in epochs}),
+        "damaged": damaged,
         "findings": [{**msgspec.to_builtins(finding), "epochs": epochs} for finding, epochs in findings.items()],
         "orphans": None if result.orphans is None else result.orphans | leftovers,
     }
@@ -88,6 +90,8 @@ def check(session: Session, *, deep: bool, store: str | None, cluster: str | Non
         )
     if not result.whole and all(finding.kind == "signature" for finding in findings):
         hint = "no signature is valid: is the secret file this cluster's?"
+    elif max(damaged, default=0) > max(result.whole, default=0):  # later epochs would inherit the damage
+        report_damage(session, (finding.key for finding in findings), offline=sealed is None)
     raise Failure(Exit.INCONSISTENT, f"{opened.url} is damaged", hint, shown=True)
 
 

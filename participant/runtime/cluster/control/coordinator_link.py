@@ -19,11 +19,13 @@ from protocol.control.messages import (
     AskCallbacks,
     AskRule,
     CatalogsChanged,
+    CheckObjects,
     Consult,
     Coordinators,
     DialPeer,
     EpochCommitted,
     EpochFailed,
+    FullPrepared,
     GapsChanged,
     HandOver,
     Ingest,
@@ -35,6 +37,7 @@ from protocol.control.messages import (
     PeerReached,
     PermitReport,
     PermitsGranted,
+    PrepareFull,
     ReachPeer,
     Register,
     Registered,
@@ -60,12 +63,14 @@ if TYPE_CHECKING:
     from participant.runtime.cluster.control.requests import Requests
     from participant.runtime.cluster.control.retention import Retention
     from participant.runtime.cluster.hosting.departure import Departure
+    from participant.runtime.cluster.hosting.scrubber import Scrubber
     from participant.runtime.execution.history import Recorder
     from participant.runtime.execution.outputs import OutputDelivery
     from participant.runtime.execution.permits.client import PermitClient
     from participant.runtime.execution.steps.gaps import GapWatch
     from participant.runtime.execution.turn_log.log import TurnLog
     from participant.runtime.execution.turns.held_messages import HeldMessages
+    from participant.runtime.persistence.epochs.writer import EpochWriter
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.event_stream import EventStream
     from participant.runtime.shared.lease import LeaseManager
@@ -89,6 +94,8 @@ class CoordinatorLink:
         heartbeats: Heartbeats,
         requests: Requests,
         retention: Retention,
+        epoch_writer: EpochWriter,
+        scrubber: Scrubber,
         activity: ActivityReporter,
         history: Recorder,
         lease: LeaseManager,
@@ -109,6 +116,8 @@ class CoordinatorLink:
         self._heartbeats = heartbeats
         self._requests = requests
         self._retention = retention
+        self._epoch_writer = epoch_writer
+        self._scrubber = scrubber
         self._activity = activity
         self._history = history
         self._lease = lease
@@ -223,6 +232,7 @@ class CoordinatorLink:
             renamed_from=_former_kinds(program) or msgspec.UNSET,
             new_kinds=_new_kinds(program, config) or msgspec.UNSET,
             stateless=(checks.RENAMED_KIND in program.mistakes.enabled and not _has_state(program)) or msgspec.UNSET,
+            rewrites=True,
             dials=isinstance(self._wire, DialsPeers) or msgspec.UNSET,
             echoes=self._broker is not None or msgspec.UNSET,
             marks_store=(self._store_mark is not None and self._store_mark.is_written) or msgspec.UNSET,
@@ -256,6 +266,9 @@ class CoordinatorLink:
         if isinstance(message, HandOver):
             if message.session == core.machine.session and not core.lifetime.ended.is_set():
                 self.on_drained()
+            return
+        if isinstance(message, PrepareFull | CheckObjects):
+            self._rewrite(message)
             return
         if isinstance(message, TaskAnswered):
             self._task_message(message)
@@ -309,6 +322,17 @@ class CoordinatorLink:
             if not isinstance(message, LeaseRenewed):
                 self._activity.watch(message.triggers)
                 self._history.switch(on=message.history)
+
+    def _rewrite(self, message: PrepareFull | CheckObjects) -> None:
+        machine = self._core.machine
+        is_current = message.session == machine.session and message.term >= machine.term
+        if not is_current or self._core.lifetime.ended.is_set():
+            return
+        if isinstance(message, CheckObjects):
+            self._scrubber.damage_reported(message.packs)
+        else:
+            self._epoch_writer.full_epoch = message.epoch
+            self._control.send(FullPrepared(session=machine.session, epoch=message.epoch))
 
     async def _reach(self, request: ReachPeer) -> None:
         if self._broker is not None:

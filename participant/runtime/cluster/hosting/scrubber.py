@@ -2,6 +2,9 @@
 
 Epochs are incremental, so one damaged object would corrupt every later epoch, although the state in memory is intact.
 A *pack* is a stored file of state chunks. A *sleeper* is an agent whose state is only in the store.
+
+Damage rarely comes alone. So once any is found, here or by a command, all objects whose content is still in memory are
+checked at once. Meanwhile no agent is evicted or handed over. An alert lasts until an epoch has replaced what was lost.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from participant.machine.events import EpochWanted
 from participant.runtime.base.part import Part
 from participant.runtime.base.threads import in_thread
+from protocol.control.alerts import DAMAGED_EPOCH, Alert
 from protocol.epochs.digests import pack_key, snapshot_key
 from protocol.epochs.documents import agent_refs, check_bytes
 from protocol.epochs.packs import ChunkReader, is_pack, remember_index
@@ -31,7 +35,7 @@ from protocol.limits import (
 from protocol.ports import distant
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator
+    from collections.abc import Callable, Generator, Iterable, Iterator
 
     from participant.runtime.execution.sleep.sleepers import Sleepers
     from participant.runtime.execution.turns.scheduler import TurnScheduler
@@ -47,6 +51,9 @@ log = logging.getLogger("cleancut.participant.capture")
 _DAMAGE: Final = (ObjectCorrupt, ObjectMissing)
 STORE_SECONDS_MAX: Final = 60.0
 """The read timeout. A hung read, as on a lost mount, must not stop scrubbing forever."""
+
+_ASK_AGAIN_NS: Final = 2 * 10**9
+"""How soon a repair is tried again. Its epoch may have failed, and the policy may start no other."""
 
 _T = TypeVar("_T")
 
@@ -75,11 +82,45 @@ class Scrubber(Part):
         """Missing or damaged packs that only old records in sleeper files name."""
         self._alarmed = False
         """The last round has found damage, or has failed."""
+        self._suspects: set[str] | None = None
+        """Packs to include in the next immediate check; None: none is due."""
+        self._damage = ""
+        """What was found last."""
+        self._shows_alert = False
+        self._asked_at = 0
+        self.report_alerts: Callable[[], None] = lambda: None
+        """Sends a heartbeat now."""
         self.rounds = 0
 
     def committed(self, epoch: Epoch) -> None:
         del epoch
         self._begin(0)
+        if self._shows_alert and not self._is_unrepaired:
+            self._shows_alert = False
+            self._core.clock.call_at(self._core.clock.now(), self.report_alerts)  # after all parts know of the commit
+
+    def alerts(self) -> Iterator[Alert]:
+        if self._is_unrepaired:
+            self._shows_alert = True
+            yield Alert(kind=DAMAGED_EPOCH, detail=self._damage)
+
+    @property
+    def _is_unrepaired(self) -> bool:
+        capturer = self._epoch_writer.capturer
+        return capturer.is_checking or capturer.needs_repair
+
+    def damage_reported(self, packs: Iterable[str]) -> None:
+        """The leader has learned of damage. That takes a new epoch in any case, since it may be in the manifest."""
+        self._damage = "a check of the store has found damage"
+        self._epoch_writer.capturer.note_damage()
+        self._check_now(packs)
+
+    def read_failed(self, packs: Iterable[str]) -> None:
+        """One of these packs is missing or corrupt."""
+        suspects = set(packs)
+        if suspects.isdisjoint(self._epoch_writer.capturer.damaged_packs):
+            self._damage = "a stored object cannot be read"
+            self._check_now(suspects)
 
     def statistics(self) -> dict[str, int]:
         return {"scrub_rounds": self.rounds}
@@ -87,6 +128,8 @@ class Scrubber(Part):
     def poll(self) -> None:
         """Call this periodically. An idle cluster commits no epochs, but its objects can still be damaged."""
         if self._scheduler.running:
+            if self._core.clock.now() >= self._asked_at + _ASK_AGAIN_NS and self._epoch_writer.capturer.needs_repair:
+                self._core.clock.call_at(self._core.clock.now(), self._ask_for_epoch)
             rarely = distant(self._store) is not None and not self._alarmed
             self._begin((SCRUB_AT_REST_ON_BUCKET if rarely else SCRUB_AT_REST) * SCRUB_NS)
 
@@ -99,6 +142,7 @@ class Scrubber(Part):
         # Listing the packs takes time per agent record, so with many agents, rounds are longer and less frequent.
         spent = capturer.table_bytes
         self._alarmed = False
+        known = capturer.suspect_object, set(capturer.damaged_packs)
         try:
             await self._check_layers(capturer)
             spent += await self._check_packs(capturer, max(SCRUB_BYTES, spent))
@@ -111,8 +155,52 @@ class Scrubber(Part):
                 "the objects of the last epoch were not checked: the store has not answered in %.0f s",
                 STORE_SECONDS_MAX,
             )
+        if self._alarmed and known != (capturer.suspect_object, capturer.damaged_packs):
+            self._check_now(())
+            await self._epoch_writer.checked.wait()
         self.rounds += 1
         self._due = self._core.clock.now() + max(SCRUB_NS, SCRUB_NS * spent // SCRUB_BYTES)
+
+    def _check_now(self, packs: Iterable[str]) -> None:
+        self._suspects = {*(self._suspects or ()), *packs}
+        self._epoch_writer.capturer.is_checking = True
+        if self._epoch_writer.checked.is_set():
+            self._epoch_writer.checked.clear()
+            self._core.tasks.spawn(self._check_until_done(), name="check stored objects")
+
+    async def _check_until_done(self) -> None:
+        self.report_alerts()
+        while (suspects := self._suspects) is not None:
+            self._suspects = None
+            try:
+                await self._check_resident(self._epoch_writer.capturer, suspects)
+            except (SnapshotError, TimeoutError) as error:
+                log.info("the objects of the last epoch were not checked; trying again: %r", error)
+                self._check_now(suspects)
+                await asyncio.sleep(_ASK_AGAIN_NS / 1e9)
+        self._epoch_writer.capturer.is_checking = False
+        self._epoch_writer.checked.set()
+        self._ask_for_epoch()
+
+    async def _check_resident(self, capturer: Capturer, suspects: set[str]) -> None:
+        """Read the suspected packs, and all objects whose content is also in memory."""
+        await self._check_layers(capturer)
+        users = await self._epoch_writer.in_slices(self._pack_users(capturer))
+        resident = self._core.roster.by_id.keys()
+        packs = {pack for pack, agents in users.items() if not resident.isdisjoint(agents)}
+        for pack in sorted((packs | suspects | capturer.shared_packs()) & users.keys()):
+            if pack in suspects or pack not in capturer.damaged_packs:
+                await self._check_pack(capturer, pack, users[pack])
+
+    def _pack_users(self, capturer: Capturer) -> Generator[None, None, dict[str, list[str]]]:
+        """Like `Capturer.pack_users`, with the agents that were loaded since the last epoch."""
+        loaded = [host for host in self._core.roster.hosts if host.loaded is not None]
+        users = yield from capturer.pack_users()
+        for host in loaded:
+            for pack in capturer.packs_of(host):
+                users.setdefault(pack, []).append(host.id)
+            yield
+        return users
 
     async def _check_layers(self, capturer: Capturer) -> None:
         for name in capturer.snapshot_objects():
@@ -121,12 +209,12 @@ class Scrubber(Part):
             except _DAMAGE as error:
                 if name in capturer.snapshot_objects():  # otherwise it may have been garbage collected
                     capturer.suspect_object = name
-                    self._ask_for_epoch(capturer, error)
+                    self._found(capturer, error)
                 return
 
     async def _check_packs(self, capturer: Capturer, budget: int) -> int:
         """Returns the bytes that were read."""
-        users = await self._epoch_writer.in_slices(capturer.pack_users())
+        users = await self._epoch_writer.in_slices(self._pack_users(capturer))
         capturer.damaged_packs.intersection_update(users)
         self._unused.intersection_update(users)
         packs = sorted(pack for pack, agents in users.items() if agents or pack not in self._unused)
@@ -138,28 +226,43 @@ class Scrubber(Part):
         for pack in dict.fromkeys(urgent + packs[first:] + packs[:first]):
             if spent >= budget:
                 break
-            size = 0
             if pack not in urgent:
                 self._last_pack = pack
-            try:
-                size = await _read(self._read_pack, pack)
-            except _DAMAGE as error:
-                if needed := capturer.avoid(pack, users[pack]):
-                    self._ask_for_epoch(capturer, error)
-                if not (await self._check_sleepers(capturer, pack, users[pack], error) or needed or users[pack]):
-                    self._unused.add(pack)
-            else:
-                capturer.damaged_packs.discard(pack)
+            size = await self._check_pack(capturer, pack, users[pack])
             spent += SCRUB_REQUEST_BYTES if pack in urgent else max(size, SCRUB_REQUEST_BYTES)
         return spent
 
-    def _ask_for_epoch(self, capturer: Capturer, error: SnapshotError) -> None:
+    async def _check_pack(self, capturer: Capturer, pack: str, agents: list[str]) -> int:
+        """Returns the bytes that were read."""
+        try:
+            size = await _read(self._read_pack, pack)
+        except _DAMAGE as error:
+            if needed := capturer.avoid(pack, filter(None, map(self._core.roster.get, agents))):
+                self._found(capturer, error)
+            if await self._check_sleepers(capturer, pack, agents, error):
+                self._alarmed = True
+                self._damage = str(error)
+            elif not (needed or agents):
+                self._unused.add(pack)
+            return 0
+        capturer.damaged_packs.discard(pack)
+        return size
+
+    def _found(self, capturer: Capturer, error: SnapshotError) -> None:
+        capturer.note_damage()
+        self._damage = str(error)
         if self._is_current(capturer):
             self._alarmed = True
             log.warning(
                 "%s; the next epoch will rewrite its content. `cleancut store check` lists the affected epochs",
                 error,
             )
+
+    def _ask_for_epoch(self) -> None:
+        capturer = self._epoch_writer.capturer
+        is_under_way = bool(capturer.open_epochs) and capturer.clock.generation > capturer.damaged_through
+        if self._scheduler.running and capturer.needs_repair and not is_under_way:
+            self._asked_at = self._core.clock.now()
             self._core.feed(EpochWanted(reason="an object of the last epoch is damaged"))
 
     async def _check_sleepers(self, capturer: Capturer, pack: str, agents: list[str], error: SnapshotError) -> bool:

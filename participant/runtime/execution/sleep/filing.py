@@ -87,6 +87,10 @@ class Filing:
         machine = self._core.machine
         if self._adding or not self._running():
             return
+        if filed.copying is not None:
+            self._adding = True
+            self._spawn(self._continue_after_full_epoch())
+            return
         filed.plan_purge(machine.newest_epoch)
         purge = 0 < filed.purge_at <= machine.newest_epoch and not filed.merging
         if self._is_full() or (purge and filed.tombstones):
@@ -120,12 +124,20 @@ class Filing:
         has_capacity = len(self._asleep.filed.views) < SLEEPER_FILES_MAX
         return has_capacity and waiting >= self._epoch_writer.capturer.limits.filed_at
 
+    async def _continue_after_full_epoch(self) -> None:
+        await self._epoch_writer.full_epoch_over.wait()
+        self._adding = False
+        self.start_due_work()
+
     async def _spill(self) -> None:
         asleep = self._asleep
         capturer = self._epoch_writer.capturer
         resident = self._core.roster.by_id
         self._adding = False
         if not self._running():
+            return
+        if asleep.filed.copying is not None:
+            self.start_due_work()
             return
         agents = list(islice(asleep.recent, capturer.limits.filed_at))
         records = [record for agent in agents if (record := capturer.record(agent))]

@@ -23,11 +23,11 @@ from participant.state.encoding.serializers import allow_own_pickle
 from protocol.control.alerts import CANNOT_WAKE, Alert, one_line
 from protocol.epochs.documents import loaded_refs
 from protocol.epochs.packs import ChunkReader
-from protocol.errors import SnapshotError, describe
+from protocol.errors import ObjectCorrupt, ObjectMissing, SnapshotError, describe
 from protocol.limits import CONTENT_BYTES_MAX, WAKE_PAUSE_NS_MAX, WAKE_READERS_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from participant.agents.hosting.host import AgentHost
     from participant.machine.events import EnterTopology
@@ -85,6 +85,8 @@ class Waker(Part):
         self._waits: dict[AgentHost, _Wait] = {}
         self._queue: deque[AgentHost] = deque()
         self._readers: list[ChunkReader] = []
+        self.on_damage: Callable[[Iterable[str]], None] = lambda _: None
+        """Called with packs of which at least one cannot be read."""
         self._warned = 0
         self.reading = 0
         """The number of active loader tasks."""
@@ -176,6 +178,9 @@ class Waker(Part):
         core = self._core
         if isinstance(saved, SnapshotError):
             self._drop_readers()  # a repaired pack file may have a different index
+            is_first_failure = not self._waits[host].pause
+            if is_first_failure and isinstance(saved, ObjectCorrupt | ObjectMissing) and host.stored_snapshot:
+                self.on_damage(ref.pack for ref in loaded_refs(host.stored_snapshot))
             self._failed(host, saved)
             return
         now = core.clock.now()

@@ -40,6 +40,7 @@ from participant.snapshots.keys.loading import Share
 from participant.snapshots.keys.table import KeyTable
 from participant.snapshots.loading import read_agent, split_envelopes
 from participant.snapshots.packing import PRODUCTION, EncodingLimits
+from participant.snapshots.reuse import note_loaded
 from participant.snapshots.sleepers import is_forgotten, load_stored, samples, waking, was_quiet, with_ledgers
 from participant.snapshots.takeover import StateHash, renamed_bytes
 from participant.state.encoding.serializers import allow_own_pickle
@@ -523,6 +524,7 @@ class EpochLoader:
                     allowed=allowed,
                     migrate=self.migrates,
                 )
+                note_loaded(host, snapshot, part.fields)
             await self._sleep(0)
         own.backlog.give_to(own.hosts)
         return own
@@ -599,6 +601,7 @@ class EpochLoader:
             allowed=sources.allowed,
             migrate=self.migrates,
         )
+        note_loaded(host, snapshot, saved.fields)
         restoration = Restoration(
             epoch=command.epoch,
             incarnation=command.incarnation,

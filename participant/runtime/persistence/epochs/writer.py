@@ -25,11 +25,12 @@ from participant.runtime.base.backoff import Backoff
 from participant.runtime.base.part import Part
 from participant.runtime.base.threads import in_thread
 from participant.snapshots.capture import Capturer
+from participant.snapshots.full import Fetch
 from participant.snapshots.keys.saving import SavedKeys
 from participant.snapshots.packing import EncodingLimits, join
 from protocol.epochs.digests import DIGEST_PREFIX, snapshot_key
-from protocol.epochs.packs import remember_index
-from protocol.errors import ObjectConflict, SnapshotError, StoreError
+from protocol.epochs.packs import ChunkReader, remember_index
+from protocol.errors import ObjectConflict, ObjectCorrupt, ObjectMissing, SnapshotError, StoreError
 from protocol.limits import CAPTURE_SLICE_NS, REPORTED_HEAD_BYTES_MAX, TURN_SLICE_NS, UPLOAD_RETRY_NS, UPLOADS_MAX
 from protocol.ports import distant
 from protocol.shards import NO_SHARDS, Shards
@@ -38,7 +39,7 @@ from protocol.system.failpoints import fp, fp_store
 from protocol.version import __version__
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence
 
     from participant.agents.hosting.files import FilesAtCut
     from participant.agents.hosting.host import AgentHost
@@ -90,6 +91,7 @@ class _Part:
         "channels_closed",
         "frozen",
         "over",
+        "overlaps",
         "record",
         "shard_notes",
         "shards",
@@ -109,6 +111,8 @@ class _Part:
         self.uploads: list[asyncio.Task[None]] = []
         self.task: asyncio.Task[None] | None = None
         self.over = False
+        self.overlaps = 0
+        """The full epoch whose outcome was not known at this cut, or 0."""
         self.started_at = 0
         self.shards = NO_SHARDS
         self.shard_notes: dict[str, Shards] = {}
@@ -146,6 +150,14 @@ class EpochWriter(Part):
         """Waits for the history up to an epoch's cut, which is stored beside the epoch's own objects."""
         self.write_files: Callable[[int, list[FilesAtCut], Callable[[Pack], None]], Awaitable[None]] | None = None
         """Set if agents have workspaces."""
+        self.on_damage: Callable[[Iterable[str]], None] = lambda _: None
+        """Called with packs of which at least one cannot be read."""
+        self.checked = asyncio.Event()
+        """Cleared while the objects are checked after damage was found."""
+        self.checked.set()
+        self.full_epoch = 0
+        """The epoch that the leader has announced as full."""
+        self.full_epoch_over = asyncio.Event()
         self._cut_clock = cut_clock
         self._limits = EncodingLimits(salt=secrets.token_bytes(16) if getattr(store, "encrypted", False) else b"")
         self.capturer = Capturer(cut_clock, self._limits)
@@ -185,6 +197,7 @@ class EpochWriter(Part):
             shard_notes: As in `LocalSnapshot`.
             backlog: See `Backlog.freeze`.
         """
+        open_full = next((epoch for epoch, other in self._parts.items() if other.frozen.full), 0)
         frozen = self.capturer.freeze(
             record.epoch,
             self._hosts,
@@ -193,9 +206,13 @@ class EpochWriter(Part):
             input_position=input_position,
             keys=SavedKeys(record.inputs.freeze(self.wall_seconds()), self.new_scratch),
             tracked=True,
+            full=record.epoch == self.full_epoch and not open_full,
         )
+        if frozen.full:
+            self.full_epoch_over.clear()
         frozen.backlog = backlog
         part = self._parts[record.epoch] = _Part(record, frozen, began)
+        part.overlaps = open_full
         part.shards = shards
         part.shard_notes = dict(shard_notes or {})
         self._counts["parts_begun"] += 1
@@ -219,14 +236,18 @@ class EpochWriter(Part):
             self._counts["parts_dropped"] += 1
             self._stop(part)
         self.capturer.dropped(epoch)
+        if part is not None and part.frozen.full:
+            self.full_epoch_over.set()
 
     def committed(self, epoch: Epoch) -> None:
         """The epoch is committed. Later epochs may refer to what was written for it."""
-        self._parts.pop(epoch, None)
-        self.capturer.committed(epoch)
+        part = self._parts.pop(epoch, None)
+        self.capturer.committed(epoch, self._hosts)
+        if part is not None and part.frozen.full:
+            self.full_epoch_over.set()
 
     def renew(self) -> None:
-        """Agents were loaded from an epoch. So the next epoch writes everything again, and refers to nothing older."""
+        """Agents were loaded from an epoch. The next epoch builds on their records, and on no earlier cut here."""
         for epoch in list(self._parts):
             self.dropped(epoch)
         self.capturer = Capturer(self._cut_clock, self._limits)
@@ -254,10 +275,16 @@ class EpochWriter(Part):
     async def _complete(self, part: _Part) -> None:
         epoch = part.record.epoch
         phase = "encode"
+        if part.overlaps:
+            # It builds on the objects that the full epoch replaces. Only a marker that overtakes a commit causes this.
+            self._fail(part, phase, f"it was cut before the outcome of the full epoch {part.overlaps} was known")
+            return
         try:
             async with self._encoding:
                 if self.write_files is not None:
                     await self.write_files(epoch, part.frozen.workspaces(), partial(self._put_files, part))
+                if part.frozen.full:
+                    await self._encode(part, part.frozen.copy_slices(self.new_scratch))
                 await self._encode(part, part.frozen.slices())
                 self._note(part, "encode")
                 fp("local.encoded")
@@ -273,6 +300,8 @@ class EpochWriter(Part):
             event = await self._finish(part)
             if self._before_report is not None:
                 await self._before_report()
+            if not part.record.may_repeat:
+                await self._require_undamaged(part)
         except asyncio.CancelledError:
             self._stop(part)
             raise
@@ -286,6 +315,12 @@ class EpochWriter(Part):
             self._counts["parts_durable"] += 1
             self._listener.local_persisted(event)
 
+    async def _require_undamaged(self, part: _Part) -> None:
+        """Fail the epoch of a handover if it may lack state, since the copy in memory ends with its commit."""
+        await self.checked.wait()
+        if part.frozen.generation <= self.capturer.damaged_through:
+            raise SnapshotError("damage was found in the store after the cut; the next epoch writes that state again")
+
     def _fail(self, part: _Part, phase: str, cause: str) -> None:
         if part.over:
             return
@@ -295,22 +330,38 @@ class EpochWriter(Part):
     def _note(self, part: _Part, phase: str) -> None:
         part.timings[phase] = self._clock.now() - part.began
 
-    async def _encode(self, part: _Part, slices: Generator[Pack | None, None, None]) -> None:
+    async def _encode(self, part: _Part, slices: Generator[Pack | Fetch | None, None, None]) -> None:
         """Run slices, each for `CAPTURE_SLICE_NS` of real time. Meanwhile threads write finished packs.
 
         The caller holds `_encoding`.
         """
         began = self._stopwatch()
         length = CAPTURE_SLICE_NS
-        for pack in slices:
-            if pack is not None:
-                part.uploads.append(self._upload(part, pack.key, pack.parts))
+        for step in slices:
+            if isinstance(step, Fetch):
+                await self._fetch(part, step)
+                began = self._stopwatch()
+            elif step is not None:
+                part.uploads.append(self._upload(part, step.key, step.parts))
                 if await self._bound_uploads(part):
                     began = self._stopwatch()
             took = self._stopwatch() - began
             if took >= length:
                 self._slice_ns_max = max(self._slice_ns_max, took)
                 began, length = await self.next_slice(began, took)
+
+    async def _fetch(self, part: _Part, fetch: Fetch) -> None:
+        """Read the chunks that a full epoch copies."""
+        refs = list(fetch.refs.values())
+
+        def read() -> list[bytes]:
+            return list(map(ChunkReader(self._store).expect(refs).read, refs))
+
+        try:
+            fetch.data = await self._retried(part, read, final=(ObjectCorrupt, ObjectMissing))
+        except (ObjectCorrupt, ObjectMissing) as error:
+            self.on_damage(ref.pack for ref in refs)
+            raise SnapshotError(f"cannot copy what is not in memory; see `cleancut store check`: {error}") from error
 
     async def next_slice(self, began: int, took: int) -> tuple[int, int]:
         """Yield to the event loop. Returns the start time and length of the next slice."""
@@ -420,12 +471,15 @@ class EpochWriter(Part):
         Raises:
             StoreError: The store did not work, with errno if there is one.
         """
+        await self._retried(part, lambda: self._put_once(key, join(data)), final=(ObjectConflict,))
+
+    async def _retried(self, part: _Part, work: Callable[[], _T], *, final: tuple[type[StoreError], ...]) -> _T:
         backoff = Backoff(first=0.05, most=1.0)
         give_up = _give_up_at(part.record, self._clock.now())
         while True:
             try:
-                await in_thread(lambda: self._put_once(key, join(data)))
-            except ObjectConflict:
+                return await in_thread(work)
+            except final:
                 raise
             except StoreError as error:
                 if self._clock.now() >= give_up:
@@ -433,8 +487,6 @@ class EpochWriter(Part):
                 self._counts["store_retries"] += 1
                 log.info("epoch %d: %s; trying again", part.record.epoch, error)
                 await asyncio.sleep(backoff.next())
-            else:
-                return
 
 
 def _give_up_at(record: RecordLocal, now: int) -> int:
