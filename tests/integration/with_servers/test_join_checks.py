@@ -14,32 +14,32 @@ from tests.support.programs.cart_worker import Cart, Stock
 from tests.support.waiting import until
 
 
-@pytest.mark.parametrize("operation", ["put", "size"])
-async def test_a_failing_store_keeps_no_worker_out(tmp_path, monkeypatch, caplog, operation):
-    original = getattr(FilesystemStore, operation)
+async def test_a_full_store_keeps_no_worker_out(tmp_path, monkeypatch, caplog):
+    put = FilesystemStore.put
 
-    def fail_for_marks(store, key, *data):
+    def refuse_marks(store, key, data):
         if key.startswith("probes/join-"):
-            raise StoreError(operation, key, "the disk fails", errno_name="EIO")
-        return original(store, key, *data)
+            raise StoreError("put", key, "no space", errno_name="ENOSPC")
+        return put(store, key, data)
 
-    monkeypatch.setattr(FilesystemStore, operation, fail_for_marks)
+    monkeypatch.setattr(FilesystemStore, "put", refuse_marks)
     async with shop(tmp_path) as world:
         await world.join("w1", hosts=[Stock])
     assert "joins without a check" in caplog.text
 
 
 async def test_a_collected_mark_is_written_again_and_removed_after_the_join(tmp_path, monkeypatch, caplog):
-    size = FilesystemStore.size
+    put = FilesystemStore.put
     collected = []
 
-    def collect_once(store, key):
+    def collect_first_mark(store, key, data):
+        result = put(store, key, data)
         if key.startswith("probes/join-") and not collected:
             collected.append(key)
             store.delete(key)
-        return size(store, key)
+        return result
 
-    monkeypatch.setattr(FilesystemStore, "size", collect_once)
+    monkeypatch.setattr(FilesystemStore, "put", collect_first_mark)
     async with shop(tmp_path) as world:
         await world.join("w1", hosts=[Stock])
         await until(lambda: not list(tmp_path.rglob("join-*")))
