@@ -226,6 +226,14 @@ class CoordinatorConfig:
         """Ids of the whole group, this one included, sorted."""
         return tuple(CoordinatorId(name) for name in sorted({self.id, *self.peers}))
 
+    @property
+    def raft_tls(self) -> TlsConfig:
+        """`tls`, which a single coordinator lacks, or else where `cleancut coordinators add` puts its certificate."""
+        beside = self.secret_file.parent / "tls"
+        return self.tls or TlsConfig(
+            ca=beside / "ca.pem", cert=beside / f"{self.id}.pem", key=beside / f"{self.id}.key"
+        )
+
     def member(self, name: str) -> PeerConfig:
         """How `name` is reached by the others."""
         known = self.peers.get(name)

@@ -72,7 +72,7 @@ class DatabaseDiscovery:
 
     def _read(self) -> Endpoints:
         with closing(self._connect()) as pool:
-            cluster = read_cluster(pool)
+            cluster = read_cluster(pool, any_format=True)
         if cluster is None:
             raise Refused(NOT_REACHED, f"no worker has started in {self._where} yet")
         if not cluster.urls:

@@ -85,6 +85,7 @@ class Cluster(msgspec.Struct, frozen=True):
     """The leader's URL, plus some workers that forward requests. Recently exited workers may be included."""
     is_copy: bool = False
     """It runs in dry-run beside its original, with the same identity."""
+    format: int = DATA_FORMAT
 
     def __repr__(self) -> str:
         return f"Cluster({self.name})"
@@ -100,6 +101,11 @@ class Cluster(msgspec.Struct, frozen=True):
         from protocol.host_certificates import authority
 
         return authority(self.keys)
+
+    def require_known_format(self, where: str) -> None:
+        """Raise `ConfigError` if a later version has written the cluster's data."""
+        if self.format > DATA_FORMAT:
+            raise ConfigError("database", too_new(where, self.format))
 
     def trust(self) -> ssl.SSLContext:
         """TLS settings that accept the workers of this cluster, and nobody else."""
@@ -122,29 +128,33 @@ def require_complete_tables(pool: Pool) -> None:
             raise StoreError("open", pool.where, reason, errno_name=SERVER_UNAVAILABLE)
 
 
-def read_cluster(pool: Pool) -> Cluster | None:
+def read_cluster(pool: Pool, *, any_format: bool = False) -> Cluster | None:
     """Read the database's cluster, or return None if it has none. Creates nothing.
 
     A copied database has its original's addresses, secret and store. To avoid exposing them, this raises like
     `Witness.check`.
+
+    `any_format` is for callers that only look for the workers' API. Every format keeps what they read.
     """
-    if (cluster := read_unchecked(pool)) is None:
+    if (cluster := read_unchecked(pool, any_format=any_format)) is None:
         return None
     mark = Witness(pool).check(allow_pending=True).now.mark
     # Once more, since a copy may have been given its own store and addresses in between.
-    if mark.dry_run and (cluster := read_unchecked(pool)) is not None:
+    if mark.dry_run and (cluster := read_unchecked(pool, any_format=any_format)) is not None:
         return msgspec.structs.replace(cluster, is_copy=True)
     return cluster
 
 
-def read_unchecked(pool: Pool) -> Cluster | None:
+def read_unchecked(pool: Pool, *, any_format: bool = False) -> Cluster | None:
     """Read the row without checking whether the database is a copy. Raises `ConfigError` for a newer format."""
     if not has_table(pool, "cleancut_cluster") or not (rows := pool.run(_READ)):
         return None
     version, name, secret, store, leader, seats = rows[0]
-    if version > DATA_FORMAT:
-        raise ConfigError("database", too_new(pool.where, version))
-    return Cluster(cluster_name(name), secret, store, leader, tuple(dict.fromkeys(filter(None, (leader, *seats)))))
+    urls = tuple(dict.fromkeys(filter(None, (leader, *seats))))
+    cluster = Cluster(cluster_name(name), secret, store, leader, urls, format=version)
+    if not any_format:
+        cluster.require_known_format(pool.where)
+    return cluster
 
 
 def replace_secret(pool: Pool, old: bytes, new: bytes) -> bool:

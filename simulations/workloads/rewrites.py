@@ -54,7 +54,7 @@ class Rewrites(Guests):
     """The `guests` workload, plus an operator who asks for full epochs and checks the store."""
 
     kinds: ClassVar[tuple[type[Agent], ...]] = (Reception,)
-    brief: ClassVar[bool] = True
+    brief = True
 
     def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
         super().__init__(options, targets)

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 
     from coordinator.cli.sources.client import ApiAddress, Client
     from coordinator.cli.sources.database_mode import DatabaseSource
+    from coordinator.cli.sources.epoch_reads import EpochReads
     from coordinator.cli.sources.folder_mode import FolderSource
     from protocol.keys import ClusterKeys
     from protocol.ports import ObjectStore
@@ -219,6 +220,13 @@ class Session:
         database = self.database
         find = database.workers if database is not None and database is self.home and database.runs else None
         return Client(self.places, self.token, timeout=self.timeout, tls=lambda: self.tls, find=find)
+
+    @functools.cached_property
+    def epochs(self) -> EpochReads:
+        """Replaces `client` in commands that only read epochs, which also work while the cluster is down."""
+        from coordinator.cli.sources.epoch_reads import EpochReads
+
+        return EpochReads(self)
 
     @functools.cached_property
     def tls(self) -> ssl.SSLContext | None:
@@ -422,7 +430,7 @@ def _listed(session: Session) -> Iterator[tuple[int, int]]:
     """Yield the number and start time (ns) of each retained epoch from the API, newest first."""
     before = None
     while True:
-        document = session.client.read("epochs", query={"limit": _PAGE, "before": before})
+        document = session.epochs.read("epochs", query={"limit": _PAGE, "before": before})
         for row in items(document, "epochs"):
             before = output.field(row, "epoch")
             if output.field(row, "state") == "committed" and not output.field(row, "retired"):

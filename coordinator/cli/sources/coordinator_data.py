@@ -64,7 +64,13 @@ def stopped_ledger(name: str, folder: Path | None, store: ObjectStore, keys: Clu
     own = own_ledgers(name, None, () if folder is None else coordinators_in(folder, name))
     ledger = newest_ledger(name, own, read_copy(store, keys)) or Ledger(name)
     state = ledger.state
-    for number in committed_epochs(store):
+    stored = committed_epochs(store)
+    for number in state.epochs.keys() - stored:
+        # The store's copy is not written again when retention removes an epoch.
+        is_pinned = bool(ledger.savepoints.names_of(number))
+        if state.epochs[number].kept and not is_pinned and number < max(stored, default=0):
+            state.epochs[number].retired = True
+    for number in stored:
         if number > state.committed:
             with suppress(ObjectCorrupt):  # a corrupt epoch cannot be restored
                 state.epochs[number] = read_record(store, keys, number)

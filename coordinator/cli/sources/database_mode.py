@@ -59,7 +59,7 @@ class DatabaseSource:
 
     def _read(self) -> Cluster:
         try:
-            cluster = read_cluster(self.pool)
+            cluster = read_cluster(self.pool, any_format=True)
         except StoreError as error:
             unavailable = error.errno_name == SERVER_UNAVAILABLE
             hint = (
@@ -103,11 +103,14 @@ class DatabaseSource:
     @functools.cached_property
     def places(self) -> tuple[ApiAddress, ...]:
         """The API addresses: the workers', or an in-process server's if none is running."""
-        if self.runs:
-            return self._workers
+        return self._workers if self.runs else self.serve_stored()
+
+    def serve_stored(self) -> tuple[ApiAddress, ...]:
+        """Serve the API from the rows, in this process."""
         from coordinator.cli.sources.folder_mode import serve
         from coordinator.runtime.database.stopped import StoppedService
 
+        self.cluster.require_known_format(self.pool.where)
         service = StoppedService(self.url, self.cluster, self.logs, leading=self._leading)
         return (ApiAddress(host=str(self), port=0, connect=serve(service, lambda: service.begin(self._timeout))),)
 
@@ -124,11 +127,13 @@ class DatabaseSource:
         """Read the coordinators' committed ledger."""
         from coordinator.runtime.database.rows import read_ledger
 
+        self.cluster.require_known_format(self.pool.where)
         return read_ledger(self.pool, self.cluster.name)
 
     @functools.cached_property
     def logs(self) -> Any:  # noqa: ANN401 - imported by name
         """The logs of all workers, for the readers of `coordinator.cli.sources.local`."""
+        self.cluster.require_known_format(self.pool.where)
         logs = reader("stored_rows").StoredRows.open(self.url, self.cluster.name)
         click.get_current_context().call_on_close(logs.close)
         return logs

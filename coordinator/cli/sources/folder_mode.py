@@ -54,12 +54,13 @@ class FolderSource:
     @functools.cached_property
     def places(self) -> tuple[ApiAddress, ...]:
         """The API address: the program's socket, or an in-process server if the program is stopped."""
-        connect = (
-            functools.partial(api_socket.connect, self.path)
-            if self.runs
-            else serve_here(self.path, cleaning=self._cleaning)
-        )
-        return (ApiAddress(host=str(self.path), port=0, connect=connect),)
+        if not self.runs:
+            return self.serve_stored()
+        return (ApiAddress(host=str(self.path), port=0, connect=functools.partial(api_socket.connect, self.path)),)
+
+    def serve_stored(self) -> tuple[ApiAddress, ...]:
+        """Serve the API from the folder's files, in this process."""
+        return (ApiAddress(host=str(self.path), port=0, connect=serve_here(self.path, cleaning=self._cleaning)),)
 
     @property
     def logs(self) -> Path:
@@ -102,11 +103,13 @@ class FolderSource:
         )
 
 
-def serve_here(folder: Path, *, cleaning: bool = False, ledger: Ledger | None = None) -> Callable[[], socket.socket]:
+def serve_here(
+    folder: Path, *, cleaning: bool = False, ledger: Ledger | None = None, described: Mapping[str, Any] | None = None
+) -> Callable[[], socket.socket]:
     """`serve` a folder. See `FolderService`."""
     from coordinator.runtime.embedded.service import FolderService
 
-    service = FolderService(folder.absolute(), writable=cleaning, cleaning=cleaning, ledger=ledger)
+    service = FolderService(folder.absolute(), writable=cleaning, cleaning=cleaning, ledger=ledger, described=described)
 
     async def begin() -> None:
         if cleaning:

@@ -33,7 +33,7 @@ def number_in(session: Session, source: ObjectStore, number: int | str) -> int:
     from coordinator.cli.sources import offline
 
     if is_savepoint_name(number):
-        number = number_of(session, number, cluster=str(getattr(source, "cluster", "")))
+        number = number_of(session, number, cluster=str(getattr(source, "cluster", "")), only_reads=True)
     epoch = offline.present(source, number)
     warn_if_undone(session, source, epoch)
     return epoch

@@ -1,6 +1,6 @@
 """Decides whether a coordinator may start with its local data, by comparing that with the object store.
 
-* If the store has a ledger written by `cleancut recover`, the coordinator starts from it.
+* If the store has a ledger written by `cleancut recover`, the coordinator starts from it, in the recorded group.
 * If its folder is empty but the store shows earlier activity, it fetches the log from its peers and does not vote until
   then. If too few peers have data, it exits: empty coordinators that elected each other would overwrite the intact log.
 * If the group's ledger is older than the store, it exits before acting as leader.
@@ -13,8 +13,10 @@ import logging
 import time
 from typing import TYPE_CHECKING, Any, Final
 
+from coordinator.config import PeerConfig, parse_address
 from coordinator.ledger import Ledger
 from coordinator.runtime.disasters import raft_folder
+from coordinator.runtime.disasters.recorded_group import group_in
 from protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -49,8 +51,15 @@ class Admission:
         """Set the data folder up, before Raft opens it. Returns the settings to start with. Blocks."""
         config = self._config
         copy = self._traces.copy
+        group = group_in(copy)
         if copy is not None and copy.recovered_at:
-            if config.join:
+            if group is not None and config.id not in group.seats:
+                raise ConfigError(
+                    "id",
+                    f"the recovered group has only {', '.join(group.seats)}. Start those and add {config.id}, "
+                    "or run `cleancut recover --new-group`",
+                )
+            if group is None and config.join:
                 raise ConfigError(
                     "join",
                     "after `cleancut recover` the group is recreated from the settings: give all "
@@ -72,6 +81,14 @@ class Admission:
         empty_state = Ledger(config.cluster).state
         if not raft_folder.is_empty(config) or not self._traces.unknown_to(empty_state):
             return config
+        if len(config.members) == 1 and group is not None and {config.id} < group.seats.keys():
+            # It has founded the group alone, so its settings name nobody to copy from.
+            peers = {
+                name: PeerConfig(raft=parse_address(name, seat.raft), http=parse_address(name, seat.http))
+                for name, seat in group.seats.items()
+            }
+            self._config = dataclasses.replace(config, peers=peers, tls=config.raft_tls)
+            return dataclasses.replace(self._config, join=True)
         if len(config.members) == 1:
             self.check(
                 empty_state, ". If coordinators were added and still run, remove this one and add it again instead"

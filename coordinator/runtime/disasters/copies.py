@@ -21,10 +21,11 @@ from protocol.epochs.ledger_copy import LedgerCopy, write_copy
 from protocol.errors import SnapshotError
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine
+    from collections.abc import Callable, Coroutine
 
     from coordinator.ledger.records import LedgerState
     from coordinator.runtime.driver import Driver
+    from coordinator.runtime.raft.seats import Members
     from protocol.keys import ClusterKeys
     from protocol.ports import ObjectStore
 
@@ -55,9 +56,17 @@ def copy_of(state: LedgerState, *, recovered_at: int = 0) -> LedgerCopy:
 
 
 class LedgerCopies:
-    """Writes the copy while this coordinator leads."""
+    """Writes the copy while this coordinator leads. `group` returns the members of its Raft group, if it has one."""
 
-    def __init__(self, ledger: Ledger, driver: Driver, store: ObjectStore, keys: ClusterKeys) -> None:
+    def __init__(
+        self,
+        ledger: Ledger,
+        driver: Driver,
+        store: ObjectStore,
+        keys: ClusterKeys,
+        group: Callable[[], Members | None] = lambda: None,
+    ) -> None:
+        self._group = group
         self._ledger = ledger
         self._driver = driver
         self._write_copy = partial(write_copy, store, keys)
@@ -113,6 +122,7 @@ class LedgerCopies:
             settings,
             state.tasks,
             state.key_changes,
+            self._group(),
             state.epoch // EPOCHS_APART,
         )
 
@@ -129,8 +139,13 @@ class LedgerCopies:
             if not self._is_due():
                 return
             fingerprint = self._fingerprint()
+            copy = copy_of(self._ledger.state)
+            if (group := self._group()) is not None:
+                from coordinator.runtime.disasters.recorded_group import with_group  # programs load no part of Raft
+
+                copy = with_group(copy, group)
             try:
-                await self._driver.in_thread(partial(self._write_copy, copy_of(self._ledger.state)))
+                await self._driver.in_thread(partial(self._write_copy, copy))
             except (SnapshotError, TimeoutError) as error:
                 level = logging.DEBUG if self._failed else logging.WARNING
                 log.log(level, "the store's copy of the ledger is out of date; the write will be retried: %s", error)

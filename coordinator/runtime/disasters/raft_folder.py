@@ -7,6 +7,7 @@ from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Final, cast
 
 from coordinator.ledger import Ledger
+from coordinator.runtime.disasters.recorded_group import group_in
 from coordinator.runtime.raft.commands import NO_OP, REGULAR, restricted_loads
 from coordinator.runtime.raft.journal import JOURNAL_NAME, DurableJournal, FilesToRead
 from coordinator.runtime.raft.replica import identity_of
@@ -21,14 +22,17 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from coordinator.config import CoordinatorConfig
+    from coordinator.runtime.raft.seats import Members
     from protocol.epochs.ledger_copy import LedgerCopy
 
 RAFT_NAME: Final = "raft"
 
 
-def seed(folder: Path, identity: dict[str, object], dump: str, *, term: int, index: int = 1) -> None:
+def seed(
+    folder: Path, identity: dict[str, object], dump: str, *, term: int, index: int = 1, group: Members | None = None
+) -> None:
     """Write Raft's files as if the group had agreed on this ledger. Its next term is then above the ledger's."""
-    snapshot = Snapshot(state=dump, previous=(NO_OP, index, term), last=(NO_OP, index + 1, term))
+    snapshot = Snapshot(state=dump, previous=(NO_OP, index, term), last=(NO_OP, index + 1, term), members=group)
     folder.mkdir(mode=0o700)
     with closing(FolderFiles(folder)) as files:
         files.replace(SNAPSHOT_NAME, encode_snapshot(snapshot, identity))
@@ -58,7 +62,14 @@ def install_recovered(config: CoordinatorConfig, recovered: LedgerCopy) -> bool:
         pass  # the journal is damaged, which may be why the ledger was rebuilt
     new = folder.with_suffix(".new")
     shutil.rmtree(new, ignore_errors=True)
-    seed(new, _identity(config), recovered.ledger, term=term, index=recovered.recovered_at // 1_000_000)
+    seed(
+        new,
+        _identity(config),
+        recovered.ledger,
+        term=term,
+        index=recovered.recovered_at // 1_000_000,
+        group=group_in(recovered),
+    )
     if folder.exists():
         folder.rename(folder.with_suffix(f".before-{term}"))
     new.rename(folder)

@@ -70,12 +70,21 @@ class FolderService:
         cleaning: Whether a CLI command leads, to clean the store or request a restore. It minimizes writes, since the
             disk may be full.
         ledger: If the folder belongs to a stopped cluster: that cluster's ledger, which is only read.
+        described: The ``cluster``, ``store`` and ``secret_file``, if the folder does not name them.
     """
 
     access: AccessCounts
 
-    def __init__(self, folder: Path, *, writable: bool, cleaning: bool = False, ledger: Ledger | None = None) -> None:
-        described = read_description("folder", folder)
+    def __init__(
+        self,
+        folder: Path,
+        *,
+        writable: bool,
+        cleaning: bool = False,
+        ledger: Ledger | None = None,
+        described: Mapping[str, Any] | None = None,
+    ) -> None:
+        described = described or read_description("folder", folder)
         self._folder = folder
         self.keeps_audit = writable and not cleaning
         self.config = config = CoordinatorConfig(

@@ -4,8 +4,10 @@ from contextlib import closing
 
 import pytest
 
+from coordinator.cli.root import run as cleancut
 from coordinator.runtime.database.rows import LedgerRows
 from coordinator.runtime.database.stopped import lock_out_earlier_release
+from participant.clients.database_discovery import DatabaseDiscovery
 from protocol.data_format import DATA_FORMAT
 from protocol.errors import Refused
 from protocol.postgres import earlier_release
@@ -61,3 +63,16 @@ def test_a_command_that_would_lead_is_refused_while_such_a_worker_writes(pool, l
     with pytest.raises(Refused, match="Use the command of their version"):
         lock_out_earlier_release(log_url)
     assert stored_format(pool) == DATA_FORMAT - 1
+
+
+async def test_a_client_finds_the_workers_of_a_later_format(pool, log_url):
+    LedgerRows(pool).renew_seat("w1.boot", URL)
+    pool.run("UPDATE cleancut_cluster SET format = 99")
+    assert (await DatabaseDiscovery(log_url, "database").find()).urls == (URL,)
+
+
+@pytest.mark.parametrize("command", ["epoch list", "store gc", "keys change-secret"])
+def test_a_command_does_not_use_the_rows_of_a_later_format(pool, log_url, command, capsys):
+    pool.run("UPDATE cleancut_cluster SET format = 99")
+    assert cleancut([*command.split(), "--database", log_url]) != 0
+    assert "has format 99" in capsys.readouterr().err

@@ -85,7 +85,7 @@ def list_epochs(session: Session, *, limit: int, before: int | None, at: str | N
         after = epoch_before(session, read_at(at), {}) + 1
         before = min(after, before or after)
     query: dict[str, object] = {"limit": limit, "before": before, "named": 1 if named else None}
-    document = session.client.read("epochs", query=query)
+    document = session.epochs.read("epochs", query=query)
     if session.as_json:
         print_json(document)
         return
@@ -135,7 +135,7 @@ def show(session: Session, *, number: int | str, svg: str | None, store: str | N
         return
     if store or cluster:
         raise click.UsageError("--store and --cluster are for --svg")
-    document = session.client.read("epochs", number)
+    document = session.epochs.read("epochs", number)
     if positions := _source_positions(session, document):
         document["sources"] = positions
     if session.as_json:
@@ -197,7 +197,7 @@ def _source_positions(session: Session, document: object) -> list[dict[str, Any]
     if field(document, "state") != "committed" or field(document, "retired"):
         return []
     try:
-        return items(session.client.get("epochs", field(document, "epoch"), "sources"), "sources")
+        return items(session.epochs.call("GET", "epochs", field(document, "epoch"), "sources"), "sources")
     except Failure as failure:
         note(f"cleancut: cannot read the positions of sources, if there are any: {failure.message}")
         return []
@@ -481,16 +481,17 @@ def why(session: Session, *, number: int | str) -> None:
     Here `latest` is the newest epoch that has ended, whether it committed or aborted.
     """
     if number == "latest":
-        recent = items(session.client.read("epochs"), "epochs")
+        recent = items(session.epochs.read("epochs"), "epochs")
         ended = (field(row, "epoch") for row in recent if field(row, "state") in {"committed", "aborted"})
         number = next(ended, number)
-    document = session.client.read("epochs", number, "why")
+    document = session.epochs.read("epochs", number, "why")
     if session.as_json:
         print_json(document)
         return
     for sentence in items(document, "sentences"):
         say(sentence)
-    _print_waiting(session)
+    if not session.epochs.uses_store:
+        _print_waiting(session)
     phases = items(document, "phases")
     if phases:
         say()
@@ -552,12 +553,16 @@ def verify(
     else:
         seconds = session.given.timeout or VERIFY_SECONDS
         # The savepoint's name is looked up first: a coordinator that lags behind may not know a new one.
-        which = number if number == "latest" else number_of(session, number)
-        report = session.client.call("POST", "epochs", which, "verify", body={"deep": deep}, timeout=seconds)
+        which = number if number == "latest" else number_of(session, number, only_reads=True)
+        report = session.epochs.call("POST", "epochs", which, "verify", body={"deep": deep}, timeout=seconds)
     if session.as_json:
         print_json(report)
     if damaged := [finding for finding in items(report, "findings") if field(finding, "kind") != "signature"]:
-        report_damage(session, (field(finding, "key") or "" for finding in damaged), offline=bool(store or offline))
+        report_damage(
+            session,
+            (field(finding, "key") or "" for finding in damaged),
+            offline=bool(store or offline or session.epochs.uses_store),
+        )
     _print_report(report, as_json=session.as_json)
 
 
@@ -609,10 +614,10 @@ def state(
         )
         warn_if_undone(session, opened, document["epoch"])
     elif agent is None:
-        document = session.client.read("epochs", number, "agents")
+        document = session.epochs.read("epochs", number, "agents")
     else:
         query: dict[str, object] = {"agent": agent, "field": name, "key": key, "limit": limit, "offset": offset or None}
-        document = session.client.read(
+        document = session.epochs.read(
             "epochs", number, "state", query=query, work=session.given.timeout or STATE_SECONDS
         )
         if field(document, "more") is None and (name or key or offset):
@@ -621,7 +626,7 @@ def state(
             )
     if not (store or offline or session.as_json):
         with suppress(Failure):  # print the state even if this extra lookup fails
-            if field(session.client.read("epochs", number), "undone"):
+            if field(session.epochs.read("epochs", number), "undone"):
                 note(UNDONE.format(number))
     if session.as_json:
         print_json(document)

@@ -6,6 +6,7 @@ In a running cluster the leader asks the participants for their code. With ``--s
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.cli.arguments.user_code import agents_of, load
@@ -72,6 +73,12 @@ def check(
     elif store or offline:
         plan = offline_plan(session, number, app, store, cluster, renames or {})
         document = plan.document(allow_unclaimed=allow_unclaimed)
+    elif app and not choice and _cluster_is_down(session):
+        if number == "latest":
+            number = field(session.epochs.read("status"), "recovery", "epoch") or number
+        epoch = field(session.epochs.read("epochs", number), "epoch")
+        plan = offline_plan(session, epoch, app, None, None, renames or {})
+        document = plan.document(allow_unclaimed=allow_unclaimed)
     elif app:
         raise Failure(
             Exit.USAGE,
@@ -79,18 +86,15 @@ def check(
             "a running cluster's participants report their own code",
         )
     else:
-        document = session.client.call(
-            "POST",
-            "epochs",
-            number,
-            "check",
-            body={
-                "allow_unclaimed": allow_unclaimed,
-                **choice.body(),
-                **({"map": dict(renames)} if renames else {}),
-            },
-            timeout=session.given.timeout or CHECK_SECONDS,
-        )
+        body = {"allow_unclaimed": allow_unclaimed, **choice.body(), **({"map": dict(renames)} if renames else {})}
+        seconds = session.given.timeout or CHECK_SECONDS
+        try:
+            document = session.client.call("POST", "epochs", number, "check", body=body, timeout=seconds)
+        except Failure as failure:
+            if failure.exit is not Exit.UNREACHABLE or not session.description:
+                raise
+            hint = "to check the epoch in the store instead, name the agents' code with --app MODULE:AGENTS"
+            raise Failure(failure.exit, failure.message, hint, code=failure.code) from None
     if session.as_json:
         print_json(document)
     else:
@@ -111,6 +115,12 @@ def check(
 def describe_target(document: Any) -> str:  # noqa: ANN401 - JSON
     """Describe the target of a plan or rollback."""
     return f"epoch {field(document, 'epoch')}" if field(document, "epoch") else "the start"
+
+
+def _cluster_is_down(session: Session) -> bool:
+    with suppress(Failure):
+        session.epochs.call("GET", "policy")
+    return session.epochs.uses_store
 
 
 def require_restorable(session: Session, document: Any) -> None:  # noqa: ANN401 - JSON

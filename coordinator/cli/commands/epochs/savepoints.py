@@ -88,22 +88,24 @@ def require_unused_name(session: Session, name: str) -> None:
             )
 
 
-def number_of(session: Session, number: int | str, *, cluster: str = "") -> int:
+def number_of(session: Session, number: int | str, *, cluster: str = "", only_reads: bool = False) -> int:
     """Resolve ``latest`` or a savepoint name to an epoch number through the coordinators.
 
     Args:
         session: Names the coordinators.
         number: A number, ``latest`` or a name.
         cluster: The cluster to which the epoch must belong; "": that of the coordinators.
+        only_reads: The command changes nothing in this cluster, so the store may answer in their place.
 
     Raises:
         Failure: There is no such epoch, nobody answers, or the coordinators belong to another cluster.
     """
     if isinstance(number, int):
         return number
+    client = session.epochs if only_reads else session.client
     try:
-        epoch = field(session.client.read("epochs", number), "epoch")
-        their_cluster = field(session.client.read("status"), "cluster") if cluster else cluster
+        epoch = field(client.read("epochs", number), "epoch")
+        their_cluster = field(client.read("status"), "cluster") if cluster else cluster
     except Failure as failure:
         if failure.exit is not Exit.UNREACHABLE:
             raise

@@ -15,6 +15,7 @@ from coordinator.cli.display.output import listed, note, plural, print_json, say
 from coordinator.cli.display.progress import epoch_progress
 from coordinator.cli.exits import Exit, Failure, unsaved_edits
 from coordinator.cli.sources.coordinator_data import coordinators_in, first_listening, own_ledgers
+from coordinator.cli.sources.damage import report_damage
 from coordinator.cli.sources.epoch_hold import holding
 from protocol.errors import ConfigError, ObjectConflict
 from protocol.system.folder import (
@@ -47,6 +48,7 @@ def backup(session: Session, *, dest: str) -> None:
     from coordinator.cli.commands.recovery.backup_secret import endorse_backup, endorse_copied, former_keys
     from coordinator.runtime.disasters.backup_files import FileBackup, files_of, read_index
     from coordinator.runtime.disasters.copies import copy_of
+    from coordinator.runtime.disasters.recorded_group import group_in, with_group
     from coordinator.runtime.disasters.recovery import newest_ledger
     from protocol.epochs.ledger_copy import read_copy, write_copy
     from protocol.offline.retained_epochs import is_removed
@@ -84,12 +86,13 @@ def backup(session: Session, *, dest: str) -> None:
 
     configs = coordinators_in(folder, cluster)
     own = own_ledgers(cluster, None if alone is None else folder, configs)
-    if (ledger := newest_ledger(cluster, own, read_copy(store, keys))) is not None:
+    ledger_copy = read_copy(store, keys)
+    if (ledger := newest_ledger(cluster, own, ledger_copy)) is not None:
         if not epoch and ledger.state.committed:
             problem = f"{store.url} has no intact epoch, so {path} stays as it was"
             raise Failure(Exit.INCONSISTENT, problem, "`cleancut store check` says what is wrong")
         ledger.state.savepoints.pop(pin_name, None)
-        write_copy(into, keys, copy_of(ledger.state))
+        write_copy(into, keys, with_group(copy_of(ledger.state), group_in(ledger_copy)))
     if former is not None:
         # If this backup is interrupted, it is restored with the former secret, which must accept the new ledger.
         endorse_backup(into, keys, into, former)
@@ -137,6 +140,8 @@ def backup(session: Session, *, dest: str) -> None:
     if last is None:
         note(f"to restore it: cleancut recover --from {shlex.quote(str(path))} --dir {shlex.quote(str(folder))}")
     if copied.damaged:
+        if max(copied.damaged) > epoch:  # later epochs would inherit the damage
+            report_damage(session)
         problem = f"{plural(len(copied.damaged), 'damaged epoch')} could not be copied"
         raise Failure(Exit.INCONSISTENT, problem, "`cleancut store check` says what is wrong", shown=True)
     if is_incomplete:

@@ -40,9 +40,12 @@ from protocol.system.folder import (
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from coordinator.config import CoordinatorConfig
     from coordinator.ledger.recovery import Evidence
     from coordinator.runtime.disasters.backup_files import Index
     from coordinator.runtime.disasters.recovery import Recovered
+    from coordinator.runtime.raft.seats import Members
+    from protocol.epochs.ledger_copy import LedgerCopy
     from protocol.ids import ClusterName
     from protocol.keys import ClusterKeys
 
@@ -55,6 +58,11 @@ if TYPE_CHECKING:
     help="A folder from `cleancut backup`. Data missing from --dir and the store is restored from it first.",
 )
 @click.option("--config", type=click.Path(path_type=Path), help="A coordinator's settings file, instead of --dir.")
+@click.option(
+    "--new-group",
+    is_flag=True,
+    help="Take the coordinators from the settings files, and forget who was added or removed.",
+)
 @click.option(
     "--copy", is_flag=True, help="With --database: this is a copy, which must run no steps and deliver no outputs."
 )
@@ -78,6 +86,7 @@ def recover(
     *,
     backup: Path | None,
     config: Path | None,
+    new_group: bool,
     copy: bool,
     epochs_from: str | None,
     force: bool,
@@ -111,6 +120,8 @@ def recover(
     if lossless and (copy or roll_back or config or not session.database_url):
         raise click.UsageError("--lossless needs --database, and cannot be combined with --copy or --roll-back")
     if session.database_url and config is None:
+        if new_group:
+            raise click.UsageError("--new-group is for clusters with coordinators")
         if backup is not None:
             raise click.UsageError("--from is for folders: restore a database with pg_restore, then omit --from")
         _recover_database(
@@ -119,7 +130,7 @@ def recover(
     elif copy or roll_back:
         raise click.UsageError("--copy and --roll-back require --database; `cleancut epoch fork` copies other clusters")
     else:
-        _recover_files(session, backup, config)
+        _recover_files(session, backup, config, new_group=new_group)
 
 
 def _recover_database(
@@ -196,15 +207,16 @@ def _recover_database(
             note("if a sink refuses their incarnation, a rollback was lost too: run this again with --roll-back")
 
 
-def _recover_files(session: Session, backup: Path | None, config: Path | None) -> None:
+def _recover_files(session: Session, backup: Path | None, config: Path | None, *, new_group: bool) -> None:
     from coordinator.cli.commands.recovery.backup_secret import former_keys, is_backup_of
     from coordinator.config import load_config
     from coordinator.ledger.recovery import mark_gap
     from coordinator.runtime.disasters.backup_files import files_of, restore_files
     from coordinator.runtime.disasters.copies import copy_of
+    from coordinator.runtime.disasters.recorded_group import with_group
     from coordinator.runtime.disasters.recovery import rebuild_ledger
     from coordinator.runtime.embedded.journal import replace_ledger
-    from protocol.epochs.ledger_copy import write_copy
+    from protocol.epochs.ledger_copy import read_copy, write_copy
     from protocol.ids import cluster_name
 
     index = None if backup is None else _index_of(backup)
@@ -237,6 +249,7 @@ def _recover_files(session: Session, backup: Path | None, config: Path | None) -
         put_back = _fill_store(session, backup, url, cluster, keys, backup_keys) or bool(_logs_among(brought))
 
     store = session.open_store(url, cluster)
+    group = None if new_group or alone else _recorded_group(read_copy(store, keys), configs)
     with epoch_progress("reading") as progress:
         try:
             recovered = rebuild_ledger(
@@ -255,13 +268,38 @@ def _recover_files(session: Session, backup: Path | None, config: Path | None) -
     mark_gap(recovered.ledger.state, evidence, at=time.time_ns())
     if alone is not None:
         replace_ledger(alone, recovered.ledger)
-    write_copy(store, keys, copy_of(recovered.ledger.state, recovered_at=0 if alone else time.time_ns()))
+    copy = copy_of(recovered.ledger.state, recovered_at=0 if alone else time.time_ns())
+    write_copy(store, keys, with_group(copy, group))
     if alone is not None:
         _accept_copies(local_root(folder / LOCAL_NAME, cluster))
     _print_result(session, recovered, index, brought)
-    note(
-        "start the program" if alone else "start all coordinators; running participants will exit and must be restarted"
-    )
+    for step in ["start the program"] if alone else _next_steps(group, configs):
+        note(step)
+
+
+def _recorded_group(copy: LedgerCopy | None, configs: list[CoordinatorConfig]) -> Members | None:
+    """Return the group as it was last changed, all of which must be stopped. None: the settings define it."""
+    from coordinator.runtime.disasters.recorded_group import group_in, group_to_recover
+
+    group = group_to_recover(group_in(copy), configs)
+    if group is not None:
+        places = parse_api_addresses("coordinators", ",".join(seat.http for seat in group.seats.values()))
+        _require_stopped((place.host, place.port) for place in places)
+    return group
+
+
+def _next_steps(group: Members | None, configs: list[CoordinatorConfig]) -> list[str]:
+    from coordinator.runtime.disasters.recorded_group import settings_agree
+
+    participants = "running participants will exit and must be restarted"
+    edit = "give all coordinators the same [peers] and a [tls] section, and remove `join` from their settings"
+    if group is not None:
+        return [
+            f"start all coordinators ({', '.join(group.seats)}) with their settings as they are; {participants}",
+            f"if half of them or more are gone for good: {edit}, and run this again with --new-group",
+        ]
+    start = f"start all coordinators; {participants}"
+    return [start] if settings_agree(configs) else [f"the settings files name different groups: {edit}", start]
 
 
 def _accept_copies(local: Path) -> None:

@@ -45,6 +45,8 @@ def change_secret(session: Session) -> None:
     from protocol.keys import ClusterKeys
     from protocol.separate_keys import secret_file
 
+    if session.database is not None:
+        session.database.cluster.require_known_format(str(session.database))
     keys = _operator_keys(session)
     _require_stopped_cluster(session)
     store = initialized_store(session)

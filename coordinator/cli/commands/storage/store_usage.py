@@ -85,7 +85,10 @@ def usage(
         note_old_listings(opened)
     else:
         only = present(
-            opened, number_of(session, number) if is_savepoint_name(number) and not (store or offline) else number
+            opened,
+            number_of(session, number, only_reads=True)
+            if is_savepoint_name(number) and not (store or offline)
+            else number,
         )
     with epoch_progress("counting") as progress:
         report = measure_usage(opened, dict(list_sizes(opened, "")), only=only, progress=progress)
