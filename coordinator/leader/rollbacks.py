@@ -279,6 +279,11 @@ class Rollbacks:
             # It will soon be back or lost. Wait for that, so that one rollback is enough for all that fail together.
             self.waiting = f"{suspected} is suspected"
             return
+        unheard = [lease.participant for lease in context.leases.all() if not lease.has_registered]
+        if unheard and self._request is None:
+            # This leader has only inherited its session, so it may have died in the same outage.
+            self.waiting = f"{min(unheard)} has not connected to this leader"
+            return
         epoch = self.points.choose(self._request)
         if isinstance(epoch, str):
             self.waiting = epoch
@@ -369,9 +374,7 @@ class Rollbacks:
 
     def _update_takers(self, agents: Collection[str], shard_kinds: Collection[str]) -> None:
         """Restart the waits for lost participants, unless the sessions that have been waiting can still take over."""
-        # A session that this leader has only inherited may have died in the same outage.
-        registered = {lease.session for lease in self._context.leases.all() if lease.has_registered}
-        hosts = [record for record in self._ledger.participants.all() if record.live and record.session in registered]
+        hosts = [record for record in self._ledger.participants.all() if record.live]
         remaining = [record for record in hosts if record.session in self._takers]
         if self._absent_since and could_take_over(remaining, agents, shard_kinds):
             return

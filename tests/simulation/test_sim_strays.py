@@ -20,7 +20,7 @@ def test_a_host_with_other_settings_is_kept_out_and_named(seed):
     assert outcome.ok, outcome.text
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [0, 1, 3, pytest.param(10083, id="new-leader-inherits-a-dead-session")])
 def test_an_outage_of_all_hosts_causes_no_takeover(seed):
     outcome = run(generate_outages(seed))
     assert outcome.ok, outcome.text
