@@ -324,8 +324,9 @@ class ScriptedParticipant:
         answers: Whether it responds to each `StartEpoch` with a report automatically.
     """
 
-    def __init__(self, cluster: Cluster, name: str, agents: tuple[str, ...] = ()) -> None:
+    def __init__(self, cluster: Cluster, name: str, agents: tuple[str, ...] = (), takes: tuple[str, ...] = ()) -> None:
         self.cluster = cluster
+        self.takes = takes
         self.name = name
         self.agents = agents or (f"buyer/{name}",)
         self.boot_id = secrets.token_hex(16)
@@ -384,6 +385,7 @@ class ScriptedParticipant:
             self._socket = socket
             await self.send(
                 Register(
+                    kinds=self.takes,
                     cluster=CLUSTER,
                     participant=self.name,
                     boot_id=self.boot_id,

@@ -37,7 +37,7 @@ async def test_all_views_of_all_coordinators_name_a_lost_participant_and_a_lost_
         async def says(name, words):
             return words in (await problems(made, follower)).get(name, "")
 
-        async with ScriptedParticipant(made, "p1"):
+        async with ScriptedParticipant(made, "p1", takes=("buyer",)):
             async with ScriptedParticipant(made, "p2"):
                 await committed(made, follower)
             await until(lambda: says("recovery", ", until 2"), "recovery waits")
