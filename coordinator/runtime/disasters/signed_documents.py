@@ -40,14 +40,13 @@ def signed_documents(store: ObjectStore, keys: ClusterKeys) -> SignedDocuments:
             continue
         try:
             data = store.get(key, size_max=MANIFEST_BYTES_MAX)
-            is_genuine = genuine.accepts(data, decode_manifest(data, name=key))
+            if genuine.accepts(data, decode_manifest(data, name=key)):
+                manifests.append(digest(data))
+            else:
+                not_signed.append(epoch)
         except ObjectMissing:
             continue  # a tombstone
         except ObjectCorrupt:
-            is_genuine = False
-        if is_genuine:
-            manifests.append(digest(data))
-        else:
             not_signed.append(epoch)
     return SignedDocuments([*manifests, *map(digest, _records(store, keys))], len(manifests), not_signed)
 
