@@ -391,7 +391,7 @@ class ScriptedParticipant:
                     boot_id=self.boot_id,
                     agents=self.agents,
                     session=self.session,
-                    address="memory:",
+                    address="scripted:",  # no known transport, so real participants may join beside it
                 )
             )
             beat = asyncio.create_task(self._send_heartbeats())
