@@ -8,7 +8,7 @@ hand, and kept until an epoch with the agent commits. Until then retention keeps
 
 from __future__ import annotations
 
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
@@ -122,13 +122,13 @@ def _keyed_layout(cell: KeyedState[Any, Any], field: SavedField) -> _KeyedLayout
     # A record does not say where the base and each overlay end, but only their last segments are short.
     # A wrong boundary changes no content, only the time of the next merge.
     short_bytes = min(len(segments[0]), SEGMENT_TARGET_BYTES) // 2
-    short = [number for number, segment in enumerate(segments) if len(segment) < short_bytes]
-    start = base_end = min(short, default=len(segments))
+    after_short = (number for number, segment in enumerate(segments, 1) if len(segment) < short_bytes)
+    ends = sorted({*after_short, len(segments)})
+    base_end = ends[0]
     overlays = []
-    for end in sorted({*(number + 1 for number in short), len(segments)} - {base_end}):
+    for start, end in pairwise(ends):
         keys = tuple(key for segment in segments[start:end] for key, _ in spec.decode_raw(segment))
         overlays.append((slice(start, end), keys))
-        start = end
     removed = dict.fromkeys(spec.decode_keys(field.removed) if field.removed else ())
     return _KeyedLayout(cell.data.copy(), slice(base_end), sum(counts[:base_end]), overlays, removed)
 

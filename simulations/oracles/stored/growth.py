@@ -83,9 +83,23 @@ class GrowthLedger:
             if before is None or damaged.isdisjoint(map(pack_key, before.packs)):
                 raise
             part, change = check_growth(where, None, snapshot, fields)
+        if before is None:
+            part = self._continued(agent, part)
         self._parts[cut.session, agent, epoch] = part
         if change:
             cluster.probes.hit(f"state.{change}")
+
+    def _continued(self, agent: str, part: Part) -> Part:
+        """Carry the count of changes over a restart, if the keyed field has kept the chunks of an earlier epoch."""
+        for (_, name, _), earlier in reversed(self._parts.items()):
+            if name == agent and earlier.entries and earlier.entries.keys() <= part.entries.keys():
+                return part._replace(
+                    base=earlier.base,
+                    base_keys=earlier.base_keys,
+                    base_touched=earlier.base_touched,
+                    overlays=earlier.overlays + 1,
+                )
+        return part
 
 
 def check_growth(where: str, before: Part | None, agent: AgentSnapshot, fields: dict[str, Any]) -> tuple[Part, str]:

@@ -192,6 +192,21 @@ async def test_a_full_epoch_fails_if_a_sleeper_is_lost_and_ordinary_ones_continu
     assert await cluster.call(BOB, Say("hello"))
 
 
+async def test_an_epoch_that_overlaps_with_a_full_one_aborts(cluster):
+    """A new leader does not know of an announcement, so it may start both at once."""
+    await cluster.call(ANN, Say("remind"))
+    saved = await cluster.epoch()
+    older = objects(cluster)
+    cluster.coordinator.configure(max_concurrent=2)
+    cluster.participants["p1"]._running().epoch_writer.full_epoch = saved.number + 1
+    full = cluster.coordinator.start_epoch()
+    overlapping = cluster.coordinator.start_epoch()
+    with pytest.raises(Refused, match="before the outcome of the full epoch"):
+        await cluster.committed(overlapping)
+    await cluster.committed(full)
+    assert named_by(cluster, await cluster.epoch()).isdisjoint(older)
+
+
 async def test_the_alert_of_reported_damage_lasts_until_an_epoch_has_repaired_it(cluster):
     await cluster.call(ANN, Say("fill"))
     await cluster.call("coder/ann", Say("a.txt"))
