@@ -306,7 +306,8 @@ async def test_a_damaged_pack_is_rewritten_from_the_folder(ann):
         before, _ = await saved(cluster)
         cluster.store.delete(pack_key(pack := before.shelves[0].index.pack))
         shutil.rmtree("local/p1/workspaces")
-        cluster.participants["p1"]._driver.epoch_writer.capturer.avoid(pack, [ANN])
+        driver = cluster.participants["p1"]._driver
+        driver.epoch_writer.capturer.avoid(pack, [driver.core.roster.get(ANN)])
         files, get = await saved(cluster)
         assert stored(get, files.trees["files"]) == {"a": b"one\n"}
 
