@@ -446,11 +446,13 @@ class Driver:
         self.feed(Probed(session=effect.session, address=effect.address, found=found, request=effect.request))
 
     async def _check_mark(self, effect: CheckMark) -> None:
-        is_missing = await self._lacks(mark_key(effect.boot_id))
-        if is_missing:
-            # The collector may just have removed it. Then the participant writes it again.
-            await asyncio.sleep(2 * MARK_SECONDS)
-            is_missing = await self._lacks(mark_key(effect.boot_id))
+        key = mark_key(effect.boot_id)
+        # The collector may just have removed the mark. Then the participant soon writes it again.
+        deadline = self._clock.now() + 2 * MARK_SECONDS * 1e9
+        is_missing = await self._lacks(key)
+        while is_missing and self._clock.now() < deadline:
+            await asyncio.sleep(MARK_SECONDS / 4)
+            is_missing = await self._lacks(key)
         self.feed(MarkChecked(boot_id=effect.boot_id, missing_in=shown(self._store.url) if is_missing else ""))
 
     async def _lacks(self, key: str) -> bool:
