@@ -57,7 +57,7 @@ class BrokerTransport(SimulatedTransport):
 class Misfits(Strays):
     """The `customers` workload behind a broker, plus the host."""
 
-    transport = BrokerTransport
+    transport: type[SimulatedTransport] | None = BrokerTransport
 
     def connected(self, cluster: SimulatedCluster) -> None:
         super().connected(cluster)

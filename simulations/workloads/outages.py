@@ -16,12 +16,13 @@ from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
     from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.transport import SimulatedTransport
 
 
 class Outages(Strays):
     """The `customers` workload, plus the outage."""
 
-    transport = None
+    transport: type[SimulatedTransport] | None = None
 
     def connected(self, cluster: SimulatedCluster) -> None:
         super().connected(cluster)
