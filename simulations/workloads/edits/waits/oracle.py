@@ -49,6 +49,8 @@ class Case:
     began: dict[str, int] = field(default_factory=dict)
     completed: set[str] = field(default_factory=set)
     """The waits that have had their own outcomes."""
+    passed_long_under: int | None = None
+    """The release under which the long wait has first had its outcome."""
     effects: dict[str, str] = field(default_factory=dict)
     confusion: str = ""
     """Describes a wait of the latest run that has got another's outcome."""
@@ -102,6 +104,8 @@ class Case:
         else:
             is_own = outcome == stage.name
         if is_own:
+            if stage.name == LONG and LONG not in self.completed:
+                self.passed_long_under = self.running_release
             self.completed.add(stage.name)
         else:
             self.confusion = f"the {stage.name} {stage.kind} has ended with {outcome or 'no outcome of its own'}"
@@ -121,7 +125,9 @@ class Case:
 
     def held(self, release: int, reason: str) -> None:
         """Check a workflow that is held or parked."""
-        if not (release and self.plan.may_be_held):
+        # With two workers, the old code may pass the long wait after the deploy. The edit then precedes the open wait.
+        has_come_late = self.passed_long_under == 0 and self.plan.edit in {"try_approver", "remove_open"}
+        if not (release and (self.plan.may_be_held or has_come_late)):
             self._report(f"is held under release {release}: {reason}")
         if self.prediction == "passed":
             self._report(f"has passed the check, and is held: {reason}", _CHECK_INVARIANT)
