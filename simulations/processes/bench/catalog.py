@@ -14,9 +14,9 @@ if TYPE_CHECKING:
 NAMES: Final = (
     *("call-http", "call-folder", "call-postgres", "solo-start", "load", "syncs", "bucket", "sleepers", "workspace"),
     *("backlog", "one-url", "turn-path", "path-overhead", "latency-in-epoch"),
-    *("batch", "batch-chat", "workflow", "long-workflow", "stream", "stream-sink", "stream-delay"),
+    *("batch", "batch-chat", "workflow", "long-workflow", "stream", "stream-keys", "stream-sink", "stream-delay"),
     *("capture-stall", "capture-memory", "incremental", "idle-epoch", "epoch-bulk"),
-    *("age", "counts"),
+    *("age", "idle-agents", "counts"),
     *("kill-to-work", "recover-all", "recover-one", "width"),
 )
 PEERS_OF: Final = {
@@ -26,6 +26,7 @@ PEERS_OF: Final = {
     "solo-start": ("DBOS",),
     "load": ("Bytewax",),
     "stream": ("Bytewax",),
+    "stream-keys": ("Bytewax",),
     "batch": ("DBOS",),
     "batch-chat": ("DBOS",),
     "workflow": ("DBOS",),

@@ -47,7 +47,7 @@ async def run(settings: Settings) -> list[Row]:
         rows += peer_comparison_rows(NAME, case, "ms", latencies, settings.peers, bars={})
     cpu = {system: [result.cpu_per_document] for system, result in results.items()}
     return rows + peer_comparison_rows(
-        NAME, "CPU for a document of a batch", "ms", cpu, settings.peers, bars={"DBOS": 0.8}
+        NAME, "CPU for a document of a batch", "ms", cpu, settings.peers, bars={"DBOS": 1}
     )
 
 

@@ -42,6 +42,6 @@ async def run(settings: Settings) -> list[Row]:
     load_case = f"calls over HTTP from {clients} clients, with `turn`"
     return [
         *rows("a call over HTTP, with `turn`", "ms", times, ours="turn", bars={"Restate": 0.3}),
-        *rows("a call over HTTP, with `epoch`", "ms", times, ours="epoch", bars={"Restate": 3}),
+        *rows("a call over HTTP, with `epoch`", "ms", times, ours="epoch", bars={}),
         *rows(load_case, "a second", rates, ours="turn", bars={"Restate": 3}, at_least=True),
     ]

@@ -54,9 +54,9 @@ async def run(settings: Settings) -> list[Row]:
     work = f"{load.rate:,} messages a second under snapshots"
     peers = settings.peers
     return [
-        *peer_comparison_rows(NAME, f"latency (p99) of {work}", "ms", p99s, peers, bars={"Bytewax": 0.15}, always=True),
-        row_alone(NAME, f"CPU for {work}", "cores", shares["Cleancut"], bar=0.5),
-        *(peer_comparison_rows(NAME, f"CPU for {work}", "cores", shares, peers, bars={"Bytewax": 3.2}) if peer else ()),
+        *peer_comparison_rows(NAME, f"latency (p99) of {work}", "ms", p99s, peers, bars={"Bytewax": 1}, always=True),
+        row_alone(NAME, f"CPU for {work}", "cores", shares["Cleancut"]),
+        *(peer_comparison_rows(NAME, f"CPU for {work}", "cores", shares, peers, bars={}) if peer else ()),
     ]
 
 

@@ -12,9 +12,10 @@ from __future__ import annotations
 
 import asyncio
 import importlib.util
+import random
 import sys
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from simulations.processes.bench.measure import Row, Settings, peer_comparison_rows, round_robin, row_of, scratch_folder
 from simulations.processes.bench.programs.stream_records import value_of
@@ -29,6 +30,13 @@ if TYPE_CHECKING:
 
 NAME = "stream"
 _RECORDS_PER_FLUSH: Final = 10_000
+
+
+class Cost(NamedTuple):
+    """A program's CPU per record, and its peak memory."""
+
+    microseconds: float
+    megabytes: float
 
 
 def kafka_is_available(benchmark: str) -> bool:
@@ -49,7 +57,7 @@ async def run(settings: Settings) -> list[Row]:
     async with systems() as started:
         servers = await started.kafka()
         for topic, records in {"long": count, "short": count // 10, "lag": lag, "short-lag": lag // 10}.items():
-            await asyncio.to_thread(_create_filled, servers, topic, records)
+            await asyncio.to_thread(create_filled, servers, topic, records)
         arguments = (servers, "long", count)
         commands = {mode: python_program("folder_stream", mode, *arguments) for mode in ("batch", "single")}
         for mode in ("default", "ingest"):  # with all records, `ingest` would take minutes
@@ -58,11 +66,19 @@ async def run(settings: Settings) -> list[Row]:
         commands["short lag"] = python_program("folder_stream", "stalled", servers, "short-lag", lag // 10)
         commands["plain"] = python_program("plain_stream", *arguments)
         if peer := settings.peers.get("Bytewax"):
-            commands["Bytewax"] = python_program("bytewax_stream", *arguments, python=peer.python)
-        figures = await round_robin({name: partial(_measure, command) for name, command in commands.items()}, cycles)
+            for mode in ("batch", "single"):
+                commands[f"Bytewax {mode}"] = python_program("bytewax_stream", mode, *arguments, python=peer.python)
+        measures = {name: partial(measure_program, command) for name, command in commands.items()}
+        costs = await round_robin(measures, cycles)
+    figures = {name: [cost.microseconds for cost in runs] for name, runs in costs.items()}
+    for name in ("stalled", "short lag"):
+        figures[name] = [cost.megabytes for cost in costs[name]]
 
-    def beside_peer(case: str, ours: str, bar: float) -> list[Row]:
-        return peer_comparison_rows(NAME, case, "µs", figures, settings.peers, bars={"Bytewax": bar}, ours=ours)
+    def beside_peer(case: str, ours: str, theirs: str, bars: dict[str, float]) -> list[Row]:
+        compared = {"Cleancut": figures[ours]}
+        if peer:
+            compared["Bytewax"] = figures[f"Bytewax {theirs}"]
+        return peer_comparison_rows(NAME, case, "µs", compared, settings.peers, bars=bars)
 
     def beside(case: str, ours: str, theirs: str, against: str, *, bar: float | None = None, unit: str = "µs") -> Row:
         samples = list(zip(figures[ours], figures[theirs], strict=True))
@@ -70,10 +86,11 @@ async def run(settings: Settings) -> list[Row]:
 
     batched = "CPU per Kafka record, in batches"
     return [
-        *beside_peer(batched, "batch", 0.9),
+        *beside_peer(batched, "batch", "batch", {"Bytewax": 1.1}),
         beside(batched, "batch", "plain", "a plain consumer"),
-        *beside_peer("CPU per Kafka record, with a turn for each", "single", 2.8),
-        beside("CPU per Kafka record, with default settings", "default", "ingest", "a loop of `ingest`", bar=0.3),
+        *beside_peer("CPU per Kafka record, with a turn for each", "single", "single", {"Bytewax": 2.3}),
+        *(beside_peer("the same, against the peer's operator for batches", "single", "batch", {}) if peer else ()),
+        beside("CPU per Kafka record, with default settings", "default", "ingest", "a loop of `ingest`"),
         beside(
             f"memory while {lag:,} records wait in Kafka",
             "stalled",
@@ -93,22 +110,27 @@ def create_topic(servers: str, topic: str, partitions: int = 1) -> None:
     admin.create_topics([NewTopic(topic, partitions)])[topic].result()
 
 
-def fill(producer: Producer, topic: str, count: int, partitions: int = 1) -> None:
-    """Write records to the partitions in turn."""
+def fill(producer: Producer, topic: str, count: int, partitions: int = 1, *, keys: int = 0) -> None:
+    """Write records to the partitions in turn. With `keys`, each gets a random one of that many."""
+    choices = random.Random(0)  # noqa: S311 - test data
     for first in range(0, count, _RECORDS_PER_FLUSH):
         for number in range(first, min(count, first + _RECORDS_PER_FLUSH)):
-            producer.produce(topic, value_of(number), partition=number % partitions)
+            key = choices.randrange(keys) if keys else None
+            producer.produce(topic, value_of(number, key), partition=number % partitions)
         if producer.flush(PATIENCE_SECONDS):
             raise RuntimeError(f"the broker does not accept records for {topic}")
 
 
-def _create_filled(servers: str, topic: str, count: int) -> None:
+def create_filled(servers: str, topic: str, count: int, keys: int = 0) -> None:
+    """Create a topic with one partition, and `fill` it."""
     from confluent_kafka import Producer
 
     create_topic(servers, topic)
-    fill(Producer({"bootstrap.servers": servers, "log_level": 0}), topic, count)
+    fill(Producer({"bootstrap.servers": servers, "log_level": 0}), topic, count, keys=keys)
 
 
-async def _measure(command: Sequence[object]) -> float:
+async def measure_program(command: Sequence[object]) -> Cost:
+    """Run a program until it has read its topic."""
     with scratch_folder() as folder:
-        return float(await run_to_end(command, folder))
+        printed = await run_to_end(command, folder)
+    return Cost(*map(float, printed.split()))

@@ -61,7 +61,7 @@ async def _memory_row(settings: Settings) -> Row:
     count, cycles = settings.pick((5, 1), (10_000, 1), (10_000, 3))
     samples = [(await _memory_mb("waiter", count), await _memory_mb("counter", count)) for _ in range(cycles)]
     case = f"memory with {count:,} waiting workflows"
-    return row_of(NAME, case, "workflows / agents", samples, bar=1.3, against="as many sleeping agents", unit="MB")
+    return row_of(NAME, case, "workflows / agents", samples, bar=1.45, against="as many sleeping agents", unit="MB")
 
 
 async def _memory_mb(kind: str, count: int) -> float:

@@ -1,4 +1,7 @@
-"""Sums a topic by key in Bytewax, with one worker and one recovery partition. Arguments: SERVERS TOPIC COUNT."""
+"""Sums a topic by key in Bytewax, with one worker and one recovery partition. Arguments: MODE SERVERS TOPIC COUNT.
+
+The mode is ``batch`` or ``single``, and chooses the operator.
+"""
 
 import json
 import sys
@@ -39,11 +42,21 @@ class Account(operators.StatefulBatchLogic):
         return self.total
 
 
+def add_order(total: int | None, cents: int) -> tuple[int, list[None]]:
+    """Add one order, and emit nothing."""
+    meter.add(cents)
+    return (total or 0) + cents, []
+
+
 if __name__ == "__main__":
-    servers, topic, count = sys.argv[1:]
+    mode, servers, topic, count = sys.argv[1:]
     flow = Dataflow("stream")
     records = operators.input("orders", flow, KafkaSource([servers], [topic], add_config=CONSUMER_SETTINGS))
-    accounts = operators.stateful_batch("accounts", operators.map("route", records, route), Account)
+    orders = operators.map("route", records, route)
+    if mode == "batch":
+        accounts = operators.stateful_batch("accounts", orders, Account)
+    else:
+        accounts = operators.stateful_flat_map("accounts", orders, add_order)
     operators.output("nothing", accounts, TestingSink([]))
     init_db_dir(Path.cwd(), 1)
     meter = Meter(int(count))

@@ -4,6 +4,7 @@ import json
 import os
 import sys
 import time
+from pathlib import Path
 from typing import NoReturn
 
 KEYS = 100
@@ -11,14 +12,16 @@ CONSUMER_SETTINGS = {"queued.max.messages.kbytes": 4_096, "fetch.queue.backoff.m
 """Those of `KafkaSource`, so that no program spends more on prefetching than another."""
 
 
-def value_of(number: int) -> bytes:
-    """Make a record of 200 bytes."""
-    return json.dumps({"customer": f"{number % KEYS:02}", "cents": 1, "note": f"{number:0158}"}).encode()
+def value_of(number: int, key: int | None = None) -> bytes:
+    """Make a record of 200 bytes. By default, the keys take turns."""
+    customer = f"{number % KEYS if key is None else key:02}"
+    return json.dumps({"customer": customer, "cents": 1, "note": str(number).zfill(160 - len(customer))}).encode()
 
 
-def finish(figure: float) -> NoReturn:
-    """Print the result and exit. A stream has no end, so no program would end by itself."""
-    sys.stdout.write(f"{figure}\n")
+def finish(microseconds: float) -> NoReturn:
+    """Print the CPU per record and the peak megabytes, and exit. A stream has no end, so no program ends by itself."""
+    peak_kb = Path("/proc/self/status").read_text(encoding="utf-8").partition("VmHWM:")[2].split()[0]
+    sys.stdout.write(f"{microseconds} {int(peak_kb) * 1024 / 1e6}\n")
     sys.stdout.flush()
     os._exit(0)
 

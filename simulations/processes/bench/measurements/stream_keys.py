@@ -1,0 +1,48 @@
+"""Stream with many keys: sums over a Kafka topic whose 200,000 records have 10,000 or 100,000 keys, in random order.
+
+Measured: the CPU per record and the peak memory of the ``stream`` benchmark's program with ``batch=True``.
+That includes the creation of an agent for each key.
+
+Reference: Bytewax with recovery.
+
+Bound: one turn for each key of a read. With this many keys, that is nearly one for each record.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from simulations.processes.bench.measure import Row, Settings, peer_comparison_rows, round_robin
+from simulations.processes.bench.measurements.stream import create_filled, kafka_is_available, measure_program
+from simulations.processes.bench.running import python_program
+from simulations.processes.bench.systems import systems
+
+NAME = "stream-keys"
+
+
+async def run(settings: Settings) -> list[Row]:
+    """Measure both numbers of keys."""
+    if not kafka_is_available(NAME):
+        return []
+    count = settings.pick(200, 200_000, 200_000)
+    async with systems() as started:
+        servers = await started.kafka()
+        usual = await _rows(settings, servers, count, count // 20, bars={"Bytewax": 5})
+        return usual + await _rows(settings, servers, count, count // 2, bars={})
+
+
+async def _rows(settings: Settings, servers: str, count: int, keys: int, bars: dict[str, float]) -> list[Row]:
+    topic = f"keys-{keys}"
+    await asyncio.to_thread(create_filled, servers, topic, count, keys)
+    commands = {"Cleancut": python_program("folder_stream", "batch", servers, topic, count)}
+    if peer := settings.peers.get("Bytewax"):
+        commands["Bytewax"] = python_program("bytewax_stream", "batch", servers, topic, count, python=peer.python)
+    measures = {name: partial(measure_program, command) for name, command in commands.items()}
+    costs = await round_robin(measures, settings.pick(1, 3, 7))
+    cpu = {name: [cost.microseconds for cost in cycles] for name, cycles in costs.items()}
+    memory = {name: [cost.megabytes for cost in cycles] for name, cycles in costs.items()}
+    return [
+        *peer_comparison_rows(NAME, f"CPU per Kafka record, with {keys:,} keys", "µs", cpu, settings.peers, bars=bars),
+        *peer_comparison_rows(NAME, f"memory with {keys:,} keys", "MB", memory, settings.peers, bars={}),
+    ]
