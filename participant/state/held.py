@@ -85,6 +85,7 @@ def _apply_value(cell: ObjectCell) -> None:
 
 
 def _apply_keyed(cell: KeyedState[Any, Any]) -> None:
+    cell.key_changes = None  # its references to the dict would count as an iterator's
     if reference_counts([cell.data])[0] > UNSHARED + 1:
         cell.data = dict(cell.data)  # an active iterator references the old dict
     writes = cell.writes

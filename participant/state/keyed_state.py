@@ -22,6 +22,7 @@ from participant.state.encoding.untyped_enums import refusing_enums
 from participant.state.forms import Form, container_header
 from participant.state.history import DELETED, MISSING, RELEASED, Cell
 from participant.state.in_step import STEP_WATCH
+from participant.state.key_changes import KeyChanges
 from participant.state.key_order import KeyOrder, prefix_type
 from participant.state.long.watch import NEAR_MAX
 from protocol import checks
@@ -48,6 +49,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
         "data",
         "encodings",
         "form",
+        "key_changes",
         "key_schema",
         "live",
         "mutable",
@@ -70,6 +72,8 @@ class KeyedState(Cell, MutableMapping[K, V]):
         """Committed forms."""
         self.writes: dict[Any, Any] = {}
         """What the turn set, and the working copies of mutable values that it read."""
+        self.key_changes: KeyChanges | None = None
+        """None while `writes` neither adds nor deletes a key."""
         self.encodings: dict[Any, Any] = {}
         """Committed forms of what the turn set."""
         self.prepared: dict[Any, Any] = {}
@@ -176,10 +180,22 @@ class KeyedState(Cell, MutableMapping[K, V]):
                     self.encodings[checked] = self.form.save(value, state.agent_id, path)
             else:
                 self.encodings[checked] = self.form.save(value, state.agent_id, path)
-        self.writes[checked] = value
+        self.stage(checked, value)
+
+    def stage(self, key: object, value: object) -> None:
+        """Internal: add a checked value, or `DELETED`, to the turn's writes."""
+        writes = self.writes
+        was_present = writes[key] is not DELETED if key in writes else key in self.data
+        if was_present == (value is DELETED):
+            changes = self.key_changes = self.key_changes or KeyChanges(self.data)
+            if was_present:
+                changes.delete(key)
+            else:
+                changes.add(key)
+        writes[key] = value
         if not self.touched:
             self.touched = True
-            state.touched.append(self)
+            self.state.touched.append(self)
 
     def __delitem__(self, key: K) -> None:
         state = self.state
@@ -187,10 +203,8 @@ class KeyedState(Cell, MutableMapping[K, V]):
         if key not in self:
             raise KeyError(key)
         saved_key = key if type(key) is self.key_schema.plain else self._normalized(key)
-        self.writes[saved_key] = DELETED
+        self.stage(saved_key, DELETED)
         self.encodings.pop(saved_key, None)
-        if not self.touched:
-            self.touch()
 
     def __contains__(self, key: object) -> bool:
         if self.writes and (value := self.writes.get(key, MISSING)) is not MISSING:
@@ -200,6 +214,9 @@ class KeyedState(Cell, MutableMapping[K, V]):
     def __iter__(self) -> Iterator[K]:
         if not self.writes:
             return iter(self.data)
+        if self.state.in_handler():
+            return iter(self.key_changes or self.data)
+        # Other readers need a copy, because the turn may commit while they iterate.
         writes = self.writes.copy()  # a blocking handler's thread may add to it during iteration
         data = self.data
         kept = [key for key in data if writes.get(key) is not DELETED]
@@ -229,13 +246,8 @@ class KeyedState(Cell, MutableMapping[K, V]):
         return order
 
     def __len__(self) -> int:
-        size = len(self.data)
-        for key, value in self.writes.copy().items():
-            if value is DELETED:
-                size -= key in self.data
-            elif key not in self.data:
-                size += 1
-        return size
+        changes = self.key_changes
+        return len(self.data) + (0 if changes is None else changes.growth)
 
     def __repr__(self) -> str:
         return f"<keyed {self.name} of {self.state.agent_id}: {len(self)} keys>"
@@ -310,6 +322,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
         self.replayed = set()
 
     def apply(self) -> None:
+        self.key_changes = None
         data = self.data
         new_forms = self.writes
         if self.order is not None:
@@ -354,6 +367,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
         self.encodings.clear()
 
     def drop(self) -> None:
+        self.key_changes = None
         for key in list(self.writes):  # a blocking handler may still be adding to it
             self.live.pop(key, None)
         self.writes.clear()

@@ -139,6 +139,4 @@ def _write(state: AgentState, row: str, data: object) -> None:
     cell = state.cells[UNDO_FIELD]
     if data is DELETED and row not in cell.data:
         return
-    cell.writes[row] = data
-    if not cell.touched:
-        cell.touch()
+    cell.stage(row, data)

@@ -130,9 +130,8 @@ class UndoStack:
         undone = encode(self.undone.tasks[-UNDO_TURNS_MAX:]) if self.undone.tasks else None
         if undone != self._cell.data.get(UNDONE):
             self._draft[UNDONE] = undone or DELETED
-        self._cell.writes.update(self._draft, **{HEAD: encode(self.head)})
-        if not self._cell.touched:
-            self._cell.touch()
+        for row, data in (self._draft | {HEAD: encode(self.head)}).items():
+            self._cell.stage(row, data)
 
     # --- as turns end -------------------------------------------------------------------------------------------------
 

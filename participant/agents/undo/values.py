@@ -171,7 +171,7 @@ def _write(cell: Any, key: bytes, data: bytes | None) -> Callable[[], object]:
     def write_verbatim() -> None:  # an ordinary write would redact it a second time
         if key:
             cell.encodings[decoded_key] = data
-            cell.writes[decoded_key] = value
+            cell.stage(decoded_key, value)
         else:
             cell.written = data
             cell.live = value
