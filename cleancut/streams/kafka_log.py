@@ -203,7 +203,7 @@ class KafkaLog:
             self._assigned[number] = wanted[number]
         # `consume` waits until it has as many messages as it was asked for.
         first = consumer.poll(_POLL_SECONDS)
-        return [] if first is None else [first, *consumer.consume(_MESSAGES_AT_ONCE, 0)]
+        return [] if first is None else [first, *consumer.consume(_MESSAGES_AT_ONCE - 1, 0)]
 
     def _sort(self, messages: list[Any], buffers: dict[int, _Buffer]) -> None:
         for message in messages:

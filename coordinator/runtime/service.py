@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import concurrent.futures
+import gc
 import logging
 import os
 import secrets
@@ -31,7 +32,6 @@ from coordinator.runtime.http.event_stream import EventLog
 from coordinator.runtime.http.listener import raise_open_files
 from coordinator.runtime.ledger_events import LedgerEvents
 from coordinator.runtime.logs import set_up_logs
-from coordinator.runtime.python_gc import collect_less
 from coordinator.runtime.shutdown import wait_for_leaving_participants
 from protocol.errors import ConfigError, Refused, SnapshotError, StoreError, Unreachable
 from protocol.keys import ClusterKeys, read_secret, trust
@@ -39,6 +39,7 @@ from protocol.storage.urls import shown
 from protocol.system.disk_space import is_disk_full, retry_startup
 from protocol.system.failpoints import arm_failpoints, armed
 from protocol.system.loopback import is_loopback
+from protocol.system.python_gc import collect_less
 
 if TYPE_CHECKING:
     import ssl
@@ -592,6 +593,7 @@ async def serve(config: CoordinatorConfig, *, owns_process: bool = False) -> int
         service = await retry_startup(asyncio.sleep, with_store)
         address = await service.start()
         if owns_process:
+            gc.freeze()  # a collection pauses all threads, including Raft's, so it must skip the imported modules
             collect_less()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, service.signalled)

@@ -1,17 +1,32 @@
-"""Disables Python's garbage collector while many long-lived objects are allocated.
-
-The collector would scan them repeatedly, which doubles the time to decode 500 MB. It is process-wide, so it stays off
-until the last caller is done, and is re-enabled only if it was enabled before.
-"""
+"""Tunes Python's garbage collector, which is process-wide."""
 
 from __future__ import annotations
 
 import gc
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+YOUNG_OBJECTS: Final = 10_000
+"""Allocations between collections. Most objects of a call or an epoch are freed by then, and a scan takes 1 ms."""
+_DEFAULTS: Final = frozenset({700, 2_000})
+"""The default thresholds of Python up to 3.12, and from 3.13."""
+
+
+def collect_less() -> int | None:
+    """Raise the first threshold, unless the program has set one. Returns the replaced one."""
+    if (threshold := gc.get_threshold()[0]) not in _DEFAULTS:
+        return None
+    gc.set_threshold(YOUNG_OBJECTS)
+    return threshold
+
+
+def restore_threshold(threshold: int | None) -> None:
+    """Undo `collect_less`, unless the program has set another threshold since."""
+    if threshold is not None and gc.get_threshold()[0] == YOUNG_OBJECTS:
+        gc.set_threshold(threshold)
 
 
 class _Suspension:
@@ -23,7 +38,11 @@ class _Suspension:
 
 @contextmanager
 def collector_off() -> Iterator[None]:
-    """Within this context there is no garbage collection. Such contexts may overlap on the same thread."""
+    """Disable the collector while many long-lived objects are allocated.
+
+    It would scan them repeatedly, which doubles the time to decode 500 MB. Such contexts may overlap on one thread.
+    The last one enables the collector again, if it was enabled before the first.
+    """
     if not _Suspension.count:
         _Suspension.was_on = gc.isenabled()
         gc.disable()

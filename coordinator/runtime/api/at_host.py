@@ -26,7 +26,6 @@ from coordinator.runtime.http.plain_posts import PlainPosts
 from coordinator.runtime.http.signed_requests import bearer_token
 from coordinator.runtime.participants.inputs import ANSWER_SECONDS_MAX
 from coordinator.runtime.participants.requests import Unanswered
-from coordinator.runtime.python_gc import collect_less_for, restore_threshold
 from protocol.calls import NO_REPLY, PENDING
 from protocol.control.hosts import (
     CLUSTER_HEADER,
@@ -40,6 +39,7 @@ from protocol.control.operator_requests import ReadReply
 from protocol.lazy import import_quickly
 from protocol.system.loopback import is_loopback
 from protocol.system.open_files import DescriptorShortage, files_max
+from protocol.system.python_gc import collect_less, restore_threshold
 from protocol.system.slow_links import seconds_for
 from protocol.tokens import PREFIX
 
@@ -71,6 +71,10 @@ def not_here(participant: str, subject: str) -> ApiError:
         f"{participant} is not currently serving {subject}",
         "send it to a coordinator, or ask GET /v1/hosts again",
     )
+
+
+_MANY_CLIENTS: Final = 16
+"""Each open call holds some fifty objects. Collections that find only those would take a tenth of the CPU."""
 
 
 class _NoForwarding(LeaderClient):
@@ -141,7 +145,8 @@ class AtHost:
         server = self._runner.server
         assert server is not None
         clients = self._opening + len(self._fast_connections) + len(server.connections)
-        self._replaced_threshold = collect_less_for(clients) or self._replaced_threshold
+        if clients >= _MANY_CLIENTS:
+            self._replaced_threshold = collect_less() or self._replaced_threshold
         if clients >= self._connections_max:
             self._shortage.warn()
             connected.close()

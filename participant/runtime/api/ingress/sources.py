@@ -21,6 +21,7 @@ from protocol.control.messages import CALLER_WAITS
 from protocol.errors import Overloaded
 from protocol.limits import MIB
 from protocol.sources import SPLITS_LISTED_MAX, SplitStatus
+from protocol.system.python_gc import collect_less, restore_threshold
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
@@ -41,6 +42,8 @@ _FIRST_PAUSE_SECONDS: Final = 0.005
 _PAUSE_SECONDS_MAX: Final = 1.0
 _SLICES_PER_CHECK: Final = 8
 """A check may scan all agents in memory, so several slices of turns run between two checks."""
+_REUSE_NS_PER_1000_AGENTS: Final = 25_000_000
+"""Keeps the scans at about a hundredth of the CPU."""
 _STARTUP_NS: Final = 30 * 10**9
 _ASK_AGAIN_SECONDS: Final = 1.0
 """A request for an epoch is lost if the leader changes."""
@@ -70,6 +73,9 @@ class Sources(Part):
         self._overloaded_elsewhere = overloaded_elsewhere
         self._tasks: list[asyncio.Task[None]] = []
         self._started_at = 0
+        self._replaced_threshold: int | None = None
+        self._unrelated: dict[frozenset[str], tuple[int, int]] = {}
+        """For a source's kinds: the bytes in the mailboxes of all other kinds, and when to count them again."""
         self._backlog_bytes_max = min(BACKLOG_BYTES_MAX, gate.backpressure.bytes_max // BACKLOG_SHARE)
         self._waiting = WaitingAgents()
         # In folder mode, the epochs are on the same disk as the log.
@@ -93,6 +99,8 @@ class Sources(Part):
             self._tasks = [
                 self._core.tasks.spawn(source.start(self), name="source") for source in self._program.sources
             ]
+            if self._tasks:
+                self._replaced_threshold = collect_less()
         self._refresh()
 
     def cut(self, epoch: int) -> None:
@@ -124,6 +132,7 @@ class Sources(Part):
             source.refresh()
 
     def stop(self) -> None:
+        restore_threshold(self._replaced_threshold)
         for task in self._tasks:
             task.cancel()
 
@@ -260,13 +269,22 @@ class Sources(Part):
         prefixes = tuple(f"{kind}/" for kind in kinds)
         size = sum(roster.backlog.bytes_by_kind[kind] for kind in kinds)
         size += sum(backlog.size for agent, backlog in router.backlogs.items() if agent.startswith(prefixes))
-        for host in roster.hosts:
-            if (host.mailbox or host.retries) and host.id.startswith(prefixes):
-                size += sum(len(data) for _, data in host.unhandled())
+        size += self._mailbox_bytes_of(prefixes)
         if size <= self._backlog_bytes_max:
             return False
         excused = sum(held for agent, held in self._excused().items() if agent.startswith(prefixes))
         return size - min(excused, self._gate.backpressure.held_bytes_max) > self._backlog_bytes_max
+
+    def _mailbox_bytes_of(self, prefixes: tuple[str, ...]) -> int:
+        """Only the total is always known. The share of the other kinds takes a scan, whose result is reused."""
+        now = self._core.clock.now()
+        unrelated, valid_until = self._unrelated.get(frozenset(prefixes), (0, now))
+        if now >= valid_until:
+            hosts = self._core.roster.hosts
+            others = (host for host in hosts if (host.mailbox or host.retries) and not host.id.startswith(prefixes))
+            unrelated = sum(len(data) for host in others for _, data in host.unhandled())
+            self._unrelated[frozenset(prefixes)] = unrelated, now + len(hosts) // 1_000 * _REUSE_NS_PER_1000_AGENTS
+        return self._scheduler.queue.mailbox_bytes - unrelated
 
     def _excused(self) -> dict[str, int]:
         now = self._core.clock.now()

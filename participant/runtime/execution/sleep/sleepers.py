@@ -20,6 +20,7 @@ from participant.runtime.execution.sleep.filing import Filing, SleepingAgents
 from participant.runtime.execution.sleep.schedules import PAUSE_NS, OutdatedSchedules
 from participant.runtime.execution.turns.suspension import may_be_suspended, progress_of
 from participant.snapshots.sleepers import first_timer, is_quiet, turn_at_cut, waking
+from participant.state.sizes import is_small
 from protocol.epochs.turn_index import turn_of
 from protocol.limits import WAKE_READERS_MAX
 from protocol.system.python_gc import collector_off
@@ -62,6 +63,8 @@ _WOKEN_AT_ONCE: Final = 128
 _BATCH_IDLE_NS: Final = 1_000_000_000
 """Replaces `idle_after` for the agents of a large backlog, which would otherwise fill the memory as they finish,
 and for waiting turns while there are many."""
+_SPARED_PER_STEP_SLOT: Final = 20
+"""A stream with many keys looks like a batch job at first. So this many small agents keep their `idle_after`."""
 _SUSPEND_WITHIN_NS: Final = 10 * _BATCH_IDLE_NS
 """A turn that could not be suspended for this long no longer justifies frequent scans."""
 _DAMAGED_SHOWN: Final = 10
@@ -102,6 +105,8 @@ class Sleepers(Part):
         self._idle_ns = round((idle_after or 0) * 1e9)
         self._from_backlog: set[AgentHost] = set()
         """Resident agents that had to wait for admission before they were loaded, or that slept in a turn."""
+        self._spared: set[AgentHost] = set()
+        """Small agents that have come from the backlog, and are not evicted early."""
         self._may_wait: set[AgentHost] = set()
         """Resident agents that may have a turn that can sleep. New ones count until a scan has checked them."""
         self._leaving: set[AgentHost] = set()
@@ -255,6 +260,7 @@ class Sleepers(Part):
     def removed(self, hosts: Sequence[AgentHost]) -> None:
         """Add tombstones for deleted agents. Until now, the host holding their outputs hid their filed record."""
         self._from_backlog.difference_update(hosts)
+        self._spared.difference_update(hosts)
         self._may_wait.difference_update(hosts)
         self._leaving.difference_update(hosts)
         for host in hosts:
@@ -410,6 +416,8 @@ class Sleepers(Part):
                 stays_awake = many_wait and host.suspended_turn is None and now - since > _SUSPEND_WITHIN_NS
                 if host.mailbox and not stays_awake:
                     self._may_wait.add(host)
+                if host in self._from_backlog and not host.mailbox:
+                    self._spare_if_cheap(host)
                 in_batch = (many_wait or host in self._leaving) if host.mailbox else host in self._from_backlog
                 idle_ns = self._batch_idle_ns if in_batch else self._idle_ns
                 if now - since >= idle_ns and host.id not in self._scheduler.blocker.held:
@@ -428,6 +436,13 @@ class Sleepers(Part):
             self.watch()
         if idle:
             self._put_to_sleep(idle, now)
+
+    def _spare_if_cheap(self, host: AgentHost) -> None:
+        """Loading an agent again costs as much as twenty turns. Workflows and chats are not spared."""
+        has_room = len(self._spared) < _SPARED_PER_STEP_SLOT * self._scheduler.admission.flows.max_steps
+        if has_room and not host.may_have_slept and is_small(host.state):
+            self._from_backlog.remove(host)
+            self._spared.add(host)
 
     def _is_settled(self, now: int) -> bool:
         """Whether a test clock may skip scans. Its days may pass before the epoch that idle agents wait for."""
