@@ -22,7 +22,7 @@ import threading
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from coordinator.config import STORE_FENCE, CoordinatorConfig, TlsConfig, load_config, parse_address
+from coordinator.config import STORE_FENCE, CoordinatorConfig, load_config, parse_address
 from coordinator.leader.ages import epoch_sealed
 from coordinator.ledger import Ledger
 from coordinator.ledger.results import understood
@@ -157,7 +157,7 @@ class Service:
             fences={STORE_FENCE: StoreFence(self.store, self.config.cluster), **fences},
             keep_ages=ages.write,
         )
-        self._copies = LedgerCopies(self.ledger, self.driver, self.store, self.keys)
+        self._copies = LedgerCopies(self.ledger, self.driver, self.store, self.keys, lambda: self.group.members)
         self.forward = LeaderClient(self.config.id, lambda: self.leader_url, seconds_max=60.0, tls=_trust(self.config))
         tls = None if self.config.http_tls is None else https_context(self.config.http_tls)
         self._runner = web.AppRunner(
@@ -339,6 +339,7 @@ class Service:
 
     async def _watch_leader(self) -> None:
         known: str | None = ""
+        version = 0
         while True:
             self.driver.hub.announce_coordinators(self.coordinator_urls())
             if self.group.removed:
@@ -347,6 +348,9 @@ class Service:
                 )
                 self.end()
                 return
+            if self.group.members.version != version:
+                version = self.group.members.version
+                self._copies.changed()
             if self.leader_url != known:
                 known = self.leader_url
                 self.driver.leader_known()
@@ -427,6 +431,7 @@ class Service:
                             "no-address", f"a new coordinator cannot connect to {other} at {address}; {advice}"
                         )
         await self.group.change(name, seat)
+        await self._copies.flush()
 
     @property
     def scheme(self) -> str:
@@ -502,11 +507,7 @@ def raft_config(config: CoordinatorConfig) -> Any:  # noqa: ANN401 (imported lat
     from coordinator.runtime.raft.config import RaftConfig, TlsFiles, timing_preset
     from coordinator.runtime.raft.seats import Seat
 
-    # The settings of a single coordinator name no certificate. `cleancut coordinators add` puts one here.
-    beside = config.secret_file.parent / "tls"
-    tls = config.tls or TlsConfig(
-        ca=beside / "ca.pem", cert=beside / f"{config.id}.pem", key=beside / f"{config.id}.key"
-    )
+    tls = config.raft_tls
     members = {name: config.member(name) for name in config.members}
     return RaftConfig(
         id=config.id,

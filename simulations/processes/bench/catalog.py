@@ -15,7 +15,7 @@ NAMES: Final = (
     *("call-http", "call-folder", "call-postgres", "solo-start", "load", "syncs", "bucket", "sleepers", "workspace"),
     *("backlog", "one-url", "turn-path", "path-overhead", "latency-in-epoch"),
     *("batch", "batch-chat", "workflow", "long-workflow", "stream", "stream-keys", "stream-sink", "stream-delay"),
-    *("capture-stall", "capture-memory", "incremental", "idle-epoch", "epoch-bulk"),
+    *("capture-stall", "capture-memory", "incremental", "idle-epoch", "restart-bytes", "epoch-bulk"),
     *("age", "idle-agents", "counts"),
     *("kill-to-work", "recover-all", "recover-one", "width"),
 )
