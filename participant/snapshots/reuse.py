@@ -16,7 +16,7 @@ import msgspec
 from participant.snapshots.packing import Chunk
 from participant.snapshots.segments import BlocksPlan, KeyedPlan, SavedCell
 from participant.state.encoding.serializers import pickler
-from participant.state.keyed_state import KeyedState
+from participant.state.keyed_state import DecodedSegments, KeyedState
 from participant.state.long.blocks import Blocks, container_header, into_blocks, size_of, split_items
 from participant.state.long.split import Split, container_of, joined
 from participant.state.long.values import LongCell
@@ -117,7 +117,7 @@ def _keyed_layout(cell: KeyedState[Any, Any], field: SavedField) -> _KeyedLayout
     segments = field.segments
     counts = [size_of(segment)[0] for segment in segments]
     is_mostly_outdated = sum(counts) > 2 * len(cell.data)
-    if not segments or is_mostly_outdated or not _keys_encode_as_stored(cell, segments):
+    if not segments or is_mostly_outdated or not keys_encode_as_stored(cell, segments):
         return None
     # A record does not say where the base and each overlay end, but only their last segments are short.
     # A wrong boundary changes no content, only the time of the next merge.
@@ -133,12 +133,15 @@ def _keyed_layout(cell: KeyedState[Any, Any], field: SavedField) -> _KeyedLayout
     return _KeyedLayout(cell.data.copy(), slice(base_end), sum(counts[:base_end]), overlays, removed)
 
 
-def _keys_encode_as_stored(cell: KeyedState[Any, Any], segments: list[bytes]) -> bool:
+def keys_encode_as_stored(cell: KeyedState[Any, Any], segments: list[bytes]) -> bool:
     """False if a deploy has changed the type of the keys. A reader without that type would then see a key twice."""
     if cell.key_schema.plain in {str, int, bytes}:
         return True
-    stored = {bytes(key) for segment in segments for key, _ in _raw_entries(segment)}
-    return stored.issuperset(map(cell.key_schema.write, cell.data))
+    if isinstance(segments, DecodedSegments):
+        return segments.keys_encode_as_stored
+    spec: Any = cell.spec
+    stored = [bytes(key) for segment in segments for key, _ in _raw_entries(segment)]
+    return stored == [cell.key_schema.write(key) for segment in segments for key, _ in spec.decode_raw(segment)]
 
 
 def _blocks_layout(cell: LongCell, field: FieldRef, data: bytes) -> _BlocksLayout | None:

@@ -21,9 +21,10 @@ from participant.state.forms import Form
 from participant.state.history import MISSING, RELEASED, Cell
 from participant.state.in_step import STEP_WATCH
 from participant.state.strict import StrictError
+from participant.state.warn_once import warn_once
 from protocol import checks
 from protocol.errors import RecoveryError, Unsavable, describe
-from protocol.limits import VALUE_BYTES_MAX
+from protocol.limits import MIB, VALUE_BYTES_MAX
 
 if TYPE_CHECKING:
     from participant.state.fields import AgentState, Field, Value
@@ -41,6 +42,21 @@ FAST_CHECKS: Final[dict[type | None, Callable[[Any], bool]]] = {
     None: lambda _: False,
 }
 """Fast checks by scalar type. A value that passes can skip the much slower `Schema.check_plain`."""
+
+
+LARGE_CHANGE_BYTES: Final = 16 * MIB
+"""Logging this much takes about as long as a hundred small turns."""
+
+
+def warn_of_large_change(cell: Cell, before: object) -> None:
+    """Warn once if a turn logs a large value that replaces another. Setting it a single time is unavoidable."""
+    if cell.state.logged and isinstance(before, bytes) and len(before) >= LARGE_CHANGE_BYTES:
+        warn_once(
+            f"kind {cell.state.agent_id.partition('/')[0]}: self.{cell.name} has a value of over "
+            f"{LARGE_CHANGE_BYTES // MIB} MiB, which is written to the turn log whole at each change. "
+            "Split it into rows or blocks of a keyed field, such as keyed(int, np.ndarray), "
+            "so that a turn writes only those that it changes"
+        )
 
 
 class PlainCell(Cell):
@@ -195,7 +211,10 @@ class ObjectCell(Cell):
         stored = self.stored
         if prepared is stored or prepared == stored:
             return None
-        return (self.name, self.form.logged(prepared, () if stored is MISSING else stored), NOTHING)
+        logged = self.form.logged(prepared, () if stored is MISSING else stored)
+        if len(logged) >= LARGE_CHANGE_BYTES:
+            warn_of_large_change(self, stored)
+        return (self.name, logged, NOTHING)
 
     def replay(self, payload: msgspec.Raw, removed: msgspec.Raw, allowed: PickleAllowed | None) -> None:
         self.note(None, RELEASED)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import msgspec
 
-from participant.state.cells import FAST_CHECKS
+from participant.state.cells import FAST_CHECKS, LARGE_CHANGE_BYTES, warn_of_large_change
 from participant.state.changes import NOTHING, Change
 from participant.state.encoding.exact import step_into
 from participant.state.encoding.schema import ENCODER
@@ -282,6 +282,8 @@ class KeyedState(Cell, MutableMapping[K, V]):
             if new is old or (new == old and type(new) is type(old)):
                 continue
             encoded = ENCODER.encode(new) if self.form is None else bytes(self.form.logged(new, ()))
+            if len(encoded) >= LARGE_CHANGE_BYTES:
+                warn_of_large_change(self, old)
             pairs += (b"\x92", self.key_schema.write(key), encoded)
         if not pairs and not deleted:
             return None
@@ -406,23 +408,35 @@ class KeyedState(Cell, MutableMapping[K, V]):
         """Load the committed state from a snapshot."""
         spec = cast("Keyed[K, V]", self.spec)
         self._empty()
+        if isinstance(segments, DecodedSegments) and segments.fits(self):
+            self.data = segments.take()
+        else:
+            for segment in segments:
+                self.decode_into(self.data, segment, allowed)
         data = self.data
-        for segment in segments:
-            if self.form is None:
-                data.update(spec.decode_plain(segment))
-            elif self.form.serializer == "msgpack" and _decodes(spec, segment):
-                data.update({key: bytes(item) for key, item in spec.decode_raw(segment)})
-            else:
-                self._load_each(segment, allowed)
         if removed:
             for key in spec.decode_keys(removed):
                 data.pop(key, None)
-        if self.clock.generation:  # no history is needed before the first cut
-            changes = self.interval()
-            for key in data:
-                changes.setdefault(key, RELEASED)
+        self._note_all_keys()
 
-    def _load_each(self, segment: bytes, allowed: PickleAllowed | None) -> None:
+    def _note_all_keys(self) -> None:
+        """As `Cell.note` for each key, several times as fast."""
+        if self.clock.generation and self.data:
+            earlier = self.interval()
+            self.changes = dict.fromkeys(self.data, RELEASED)
+            self.changes.update(earlier)
+
+    def decode_into(self, entries: dict[Any, Any], segment: bytes, allowed: PickleAllowed | None) -> None:
+        """Internal: check one segment of a snapshot, and add its committed forms."""
+        spec = cast("Keyed[K, V]", self.spec)
+        if self.form is None:
+            entries.update(spec.decode_plain(segment))
+        elif self.form.serializer == "msgpack" and _decodes(spec, segment):
+            entries.update({key: bytes(item) for key, item in spec.decode_raw(segment)})
+        else:
+            self._load_each(entries, segment, allowed)
+
+    def _load_each(self, entries: dict[Any, Any], segment: bytes, allowed: PickleAllowed | None) -> None:
         """Load entries one at a time. Used for pickles, and for invalid segments so that the error names the entry."""
         spec = cast("Keyed[K, V]", self.spec)
         assert self.form is not None, "plain values are decoded as they are"
@@ -430,7 +444,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
             raw = bytes(item)
             if self.form.serializer == "cloudpickle":
                 raw = msgspec.msgpack.decode(item, type=bytes)
-            self.data[key] = self.form.restore(raw, allowed, self.state.agent_id, step_into(self.name, key))
+            entries[key] = self.form.restore(raw, allowed, self.state.agent_id, step_into(self.name, key))
 
     # The names `keys`, `items`, `values`, `get`, `pop`, ... come from MutableMapping.
     def clear(self) -> None:
@@ -440,12 +454,31 @@ class KeyedState(Cell, MutableMapping[K, V]):
             del self[key]
 
     def _empty(self) -> None:
-        for key in self.data:
-            self.note(key, RELEASED)
+        self._note_all_keys()
         self.data = {}
         self.order = None
         self.live = {}
         self.turns = 0
+
+
+class DecodedSegments(list[bytes]):
+    """A saved field's segments, together with what one cell has decoded from them before it loads them."""
+
+    def __init__(self, segments: list[bytes], cell: KeyedState[Any, Any]) -> None:
+        super().__init__(segments)
+        self._cell: KeyedState[Any, Any] | None = cell
+        self._form = cell.form
+        self.entries: dict[Any, Any] = {}
+        self.keys_encode_as_stored = True
+
+    def fits(self, cell: KeyedState[Any, Any]) -> bool:
+        """Whether this cell would decode the same. Its form changes if another field has records of newer code."""
+        return cell is self._cell and cell.form is self._form
+
+    def take(self) -> dict[Any, Any]:
+        """Hand over the entries. The cell changes them, so another load must decode the segments."""
+        self._cell = None
+        return self.entries
 
 
 def _decodes(spec: Keyed[Any, Any], segment: bytes) -> bool:

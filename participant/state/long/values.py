@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from participant.state.cells import ObjectCell
+from participant.state.cells import LARGE_CHANGE_BYTES, ObjectCell, warn_of_large_change
 from participant.state.changes import DICT_EDITS, LIST_EDITS, NOTHING, SPLIT_EDITS
 from participant.state.history import MISSING, RELEASED
 from participant.state.long import split
@@ -105,12 +105,16 @@ class LongCell(ObjectCell):
         if prepared is stored or prepared == stored:
             return None
         if type(prepared) is Split:
-            return self.name, split.logged(prepared, stored), SPLIT_EDITS
-        payload_kind = NOTHING
+            logged = split.logged(prepared, stored)
+            payload_kind = SPLIT_EDITS
+        else:
+            logged = self.form.logged(prepared, stored if type(stored) is Blocks else ())
+            payload_kind = NOTHING
         if type(prepared) is Blocks:
             payload_kind = DICT_EDITS if self.form.is_map else LIST_EDITS
-        reusable_blocks = stored if type(stored) is Blocks else ()
-        return self.name, self.form.logged(prepared, reusable_blocks), payload_kind
+        if len(logged) >= LARGE_CHANGE_BYTES and stored is not MISSING:
+            warn_of_large_change(self, split.joined(stored))
+        return self.name, logged, payload_kind
 
     def apply(self) -> None:
         has_parts = bool(self._layout.parts or self._prepared_layout.parts)

@@ -5,6 +5,7 @@ A failed load is retried with backoff. Meanwhile the agent's messages wait, an a
 
 from __future__ import annotations
 
+import asyncio
 import contextvars
 import logging
 from collections import deque
@@ -17,6 +18,7 @@ from participant.agents.restoration import Restoration
 from participant.logs.turns.records import WokenRecord
 from participant.runtime.base.part import Part
 from participant.runtime.base.threads import in_thread
+from participant.snapshots.decode_ahead import decode_ahead
 from participant.snapshots.loading import read_agent
 from participant.snapshots.sleepers import load_stored, waking
 from participant.state.encoding.serializers import allow_own_pickle
@@ -163,6 +165,8 @@ class Waker(Part):
                     if host in self._waits and host.stored_snapshot is not None
                 }
                 for host, saved in zip(batch, await in_thread(_read_all, [*batch.values()], reader), strict=True):
+                    if not isinstance(saved, SnapshotError):
+                        await decode_ahead(host, saved, batch[host].state_version, self._allowed, asyncio.sleep)
                     # An agent that is being handed over must not change after its last cut.
                     if host in self._waits and self._scheduler.running:
                         self._load(host, saved)

@@ -35,6 +35,7 @@ from participant.runtime.base.backoff import Backoff
 from participant.runtime.base.scratch import ScratchFile
 from participant.runtime.base.threads import in_thread
 from participant.runtime.persistence.epochs.sources import SourceReader, Sources, joined, read_backlog
+from participant.snapshots.decode_ahead import decode_ahead
 from participant.snapshots.filed import SleeperIndex
 from participant.snapshots.keys.loading import Share
 from participant.snapshots.keys.table import KeyTable
@@ -289,6 +290,7 @@ class EpochLoader:
                     prefetch.add_done_callback(_retrieve)
                 for (source, snapshot), part in zip(batch, saved, strict=True):
                     hosts[snapshot.id] = hosts.get(snapshot.id) or self._on_demand(snapshot)
+                    await decode_ahead(hosts[snapshot.id], part, snapshot.state_version, sources.allowed, self._sleep)
                     self._load_one(hosts[snapshot.id], source, snapshot, part, sources, command)
                     state.agent(snapshot, sources.in_flight.get(snapshot.id, ()))
                     await self._sleep(0)
@@ -415,6 +417,7 @@ class EpochLoader:
                 self.damaged.append(record.id)
                 continue
             host = waking(self._on_demand(record), record)
+            await decode_ahead(host, saved, record.state_version, allowed, self._sleep)
             load_stored(host, saved, allowed)
             if not host.lacks_code:
                 start_schedules.warn_if_outdated(host)
@@ -505,6 +508,7 @@ class EpochLoader:
                 own.hosts.append(host)
                 host.set_lineage(snapshot.was or snapshot.id)
                 self._tag_ledgers(host, own.snapshot, snapshot)
+                await decode_ahead(host, part, snapshot.state_version, allowed, self._sleep)
                 age = elapsed_ns + own.snapshot.timers_age(snapshot)
                 host.load(
                     part.fields,
