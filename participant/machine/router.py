@@ -49,12 +49,15 @@ class _ByShard(dict[str, object]):
         named: Agents of these kinds that belong to no shard.
     """
 
+    _SIZE_MAX = 20_000
+    """Enough for the keys of a busy stream. It takes about 2 MB."""
+
     def __init__(self, tables: dict[str, list[object]], named: frozenset[str] = frozenset()) -> None:
         self._tables = tables
         self._named = named
 
     def __missing__(self, agent: str) -> object:
-        if len(self) >= SHARDS:
+        if len(self) >= self._SIZE_MAX:
             self.clear()
         table = self._tables.get(agent.partition("/")[0])
         route = self[agent] = _NOWHERE if table is None or agent in self._named else table[shard_of(agent)]

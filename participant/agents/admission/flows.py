@@ -12,6 +12,7 @@ A long wait for a permit stops counting (`participant.agents.admission.throttle`
 from __future__ import annotations
 
 from contextlib import contextmanager
+from functools import lru_cache
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
@@ -33,6 +34,12 @@ _QUEUEING_SHARE: Final = 8
 """A group's queueing turns are about ``max_steps`` divided by this: enough to refill freed slots immediately."""
 _HOOKS_MAX: Final = 3
 """A migration, ``on_start`` and ``on_restored`` can precede an agent's first message."""
+
+
+@lru_cache(maxsize=1_024)
+def _shared_flow(group: tuple[str, str, bool, int]) -> Flow:
+    """Return a group's flow without a tenant. Under load, each message asks for several."""
+    return Flow(Group(*group))
 
 
 class Flows:
@@ -64,12 +71,12 @@ class Flows:
         """Return a message's flow."""
         kind = message.target.partition("/")[0]
         is_awaited = message.is_call and not message.is_child_start
-        group = Group(kind, message.type, is_awaited, priority_of(message, self.priorities.get(kind, 0)))
+        flow = _shared_flow((kind, message.type, is_awaited, priority_of(message, self.priorities.get(kind, 0))))
         if message.target in self.overloaded:
-            return Flow(group, (message.target,))
+            return Flow(flow.group, (message.target,))
         if kind not in self.labels:
-            return Flow(group)
-        return self.of_tenant(group, labels_in(message.headers))
+            return flow
+        return self.of_tenant(flow.group, labels_in(message.headers))
 
     def of_tenant(self, group: Group, labels: Mapping[str, str]) -> Flow:
         """Return the flow of a group's messages that have these labels."""
@@ -78,7 +85,7 @@ class Flows:
     def special(self, agent: str, name: str) -> Flow:
         """Return a flow of the agent's kind for work that is not classified by its message."""
         kind = agent.partition("/")[0]
-        return Flow(Group(kind, RESERVED_PREFIX + name, priority=self.priorities.get(kind, 0)))
+        return _shared_flow((kind, RESERVED_PREFIX + name, False, self.priorities.get(kind, 0)))
 
     def of_turn(self, host: AgentHost) -> Flow:
         """Return the flow of an agent's current turn. ``on_start`` counts towards the message that it precedes."""
@@ -91,11 +98,15 @@ class Flows:
 
     def is_open(self, flow: Flow) -> bool:
         """Whether a flow may start another turn, provided that `has_capacity` holds for its group."""
-        tenants = self.queueing.get(flow.group, {})
+        if flow in self.paced or not self.throttle.is_open(flow):
+            return False
+        tenants = self.queueing.get(flow.group)
+        if tenants is None:
+            return True
         turns = len(tenants.get(flow, ()))
         # A priority only helps steps that are in the queue when slots become free, which can be all of them at once.
         share = 1 if flow.group.priority > min(self.priorities.values(), default=0) else _QUEUEING_SHARE
-        return flow not in self.paced and turns * len(tenants) * share < self.max_steps and self.throttle.is_open(flow)
+        return turns * len(tenants) * share < self.max_steps
 
     def limited(self) -> dict[Flow, tuple[str, str]]:
         """Return the flows that have a step waiting for a permit, each with the limit and the tenant."""

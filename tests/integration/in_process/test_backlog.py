@@ -254,10 +254,20 @@ async def test_a_limit_is_fair_to_a_tenant_at_the_end_of_the_backlog(tmp_path: P
 async def test_finished_agents_of_a_backlog_leave_memory_early(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sleepers, "_BATCH_IDLE_NS", 20_000_000)
     async with host(tmp_path) as team:
-        await fill(team)
+        await fill(team, "a large document " * 200)
         service.opened.set()
         await team.wait_idle()
         await until(lambda: len(team.agents) <= 6 * STEPS)
+
+
+async def test_a_bounded_number_of_small_agents_of_a_backlog_stay_in_memory(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(sleepers, "_BATCH_IDLE_NS", 20_000_000)
+    async with host(tmp_path) as team:
+        await fill(team, count=60 * STEPS)
+        service.opened.set()
+        await team.wait_idle()
+        await until(lambda: len(team.agents) <= 26 * STEPS)
+        assert len(team.agents) >= 20 * STEPS
 
 
 async def test_a_full_backlog_refuses_only_its_own_kind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

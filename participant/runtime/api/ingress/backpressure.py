@@ -113,7 +113,10 @@ class Backpressure:
         held = {agent: backlog.size for agent, backlog in router.backlogs.items()} if core.machine.topology else {}
         held |= {peer.id: peer.outgoing_bytes for peer in router.peers() if peer.outgoing_bytes and not peer.connected}
         work = len(held) + len(core.roster.hosts)
+        held_shards = self._scheduler.blocker.held or ()  # unlike shards, an empty tuple needs no hash of each id
         for host in core.roster.hosts:
+            if not (host.mailbox or host.retries):
+                continue
             failed_before = host.mailbox and host.mailbox[0][0].attempts
             waits = (
                 host.turn is not None or host.parked is not None or host.stored_snapshot is not None or host.wait_until
@@ -126,7 +129,7 @@ class Backpressure:
                 or host.hold_reason
                 or host.retries
                 or (self._scheduler.controls is not None and host.id in self._scheduler.controls.blocked)
-                or host.id in self._scheduler.blocker.held
+                or host.id in held_shards
             ):
                 messages = host.unhandled()
                 held[host.id] = sum(len(data) for _, data in messages)

@@ -61,7 +61,7 @@ class Heartbeats:
         self._replies = replies
         self._restart = restart
         self._sources = sources
-        self._work = WorkCounter(core, scheduler.admission)
+        self._work = WorkCounter(core, scheduler)
 
     def message(self) -> Heartbeat | None:
         """The message that renews the lease; None: there is no lease."""

@@ -8,18 +8,19 @@ from participant.runtime.execution.turns.suspension import waits_for_limit
 from protocol.control.work import Work
 
 if TYPE_CHECKING:
-    from participant.agents.admission.turn_queue import TurnQueue
+    from participant.runtime.execution.turns.scheduler import TurnScheduler
     from participant.runtime.shared.core import Core
 
 _REUSE_NS_PER_AGENT: Final = 4_000_000
-"""A count visits every agent in memory, so it is reused for longer if there are many."""
+"""A count may visit every agent in memory, so it is reused for longer if there are many."""
 _REUSE_NS_MAX: Final = 10_000_000_000
 
 
 class WorkCounter:
-    def __init__(self, core: Core, admission: TurnQueue) -> None:
+    def __init__(self, core: Core, scheduler: TurnScheduler) -> None:
         self._core = core
-        self._admission = admission
+        self._scheduler = scheduler
+        self._admission = scheduler.admission
         self._last = Work()
         self._valid_until = 0
 
@@ -36,7 +37,8 @@ class WorkCounter:
         throttled = self._admission.flows.throttle.line_of
         queued = len(roster.backlog) + len(self._admission.due) + len(throttled)
         running = failed = 0
-        for host in roster.hosts:
+        # Without messages, only dead letters are left to count.
+        for host in roster.hosts if self._scheduler.queue.mailbox_bytes else self._scheduler.flagged():
             failed += len(host.dead_letters)
             queued += len(host.unhandled())
             if not host.mailbox:
