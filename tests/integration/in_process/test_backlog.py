@@ -109,7 +109,7 @@ def host(folder: Path, *kinds: type[Agent], **settings: Any) -> Participant:
 
 
 async def fill(team: Participant, text: str = "a", kind: str = "job", count: int = COUNT) -> None:
-    await asyncio.gather(*(team.ingest(f"{kind}/{n}", Say(text), token=f"{kind}-{text}{n}") for n in range(count)))
+    await asyncio.gather(*(team.ingest(f"{kind}/{n}", Say(text), token=f"{kind}-{text[:9]}{n}") for n in range(count)))
 
 
 async def test_a_burst_waits_as_messages_and_each_agents_messages_keep_their_order(tmp_path: Path) -> None:
