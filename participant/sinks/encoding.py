@@ -36,7 +36,14 @@ class Encoder(Generic[T]):
             others = [other for other in batch[-_PROBES_MAX:] if other.token != output.token]
             if self._outages.must_wait(error, self._function, output.token, others=others):
                 raise
-            raise BadOutput(f"{type(error).__name__}: {error}") from error
+            raise BadOutput(_describe(error)) from error
         self._outages.accepted = output
         self._outages.passed(output.token)
         return encoded
+
+
+def _describe(error: Exception) -> str:
+    text = f"{type(error).__name__}: {error}"
+    if isinstance(error, AttributeError) and isinstance(error.obj, dict):
+        return f"{text}. A sink gets emitted objects as dicts, so read a field with [{error.name!r}]"
+    return text

@@ -92,7 +92,7 @@ class SqlSink:
         connect: A PostgreSQL URL, as for ``database=``. Or a function that opens a connection without autocommit. It
             is called in the sink's own thread, and again after each failure.
         statement: Inserts one output.
-        row: An output's value -> the statement's parameters.
+        row: An output's value -> the statement's parameters. An emitted dataclass, Struct or model arrives as a dict.
         setup: Statements that run on each new connection: ``CREATE TABLE IF NOT EXISTS ...``.
         paramstyle: The database driver's: ``qmark``, ``format`` or ``pyformat``. A URL implies ``format``.
         prefix: Name prefix of the sink's own tables.
