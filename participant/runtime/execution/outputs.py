@@ -440,7 +440,7 @@ class OutputDelivery(Part):
             if writer == self._writer:
                 self._fenced(name, 0, error)
         except Exception as error:  # noqa: BLE001 - a user's sink: each delivery tries again
-            log.warning("cannot open sink %s yet: %s", name, error)
+            log.warning("cannot open sink %s yet: %s", name, _failure_reason(name, error))
         else:
             if writer == self._writer:
                 self._opened.add(name)
@@ -491,13 +491,18 @@ class OutputDelivery(Part):
         except FencedError as error:
             self._fenced(effect.sink, effect.batch, error)
         except Exception as error:  # noqa: BLE001 - a user's sink may raise anything: it is tried again
-            reason = str(error) or type(error).__name__
+            reason = _failure_reason(effect.sink, error)
             self._step(BatchFailed(sink=effect.sink, batch=effect.batch, reason=reason))
         else:
             fp("output.after_deliver")
             answered = [output for output, receipt in zip(outputs, answer.receipts, strict=True) if receipt is not None]
             self.expiry.received(effect.sink, writer.incarnation, answered)
             self._step(answer)
+
+
+def _failure_reason(sink: str, error: Exception) -> str:
+    """Describe an error without the sink's name, which logs and alerts add."""
+    return str(error).removeprefix(f"sink {sink}: ") or type(error).__name__
 
 
 async def _answer_of(sink: Sink, writer: FencingToken, batch: int, outputs: Sequence[SinkOutput]) -> _Answer:
@@ -512,7 +517,7 @@ async def _answer_of(sink: Sink, writer: FencingToken, batch: int, outputs: Sequ
         if not has_taken_a_part:
             raise
         known = [failure.receipts.get(output.token) for output in outputs]
-        return BatchFailed(sink=sink.name, batch=batch, reason=str(failure), receipts=known)
+        return BatchFailed(sink=sink.name, batch=batch, reason=_failure_reason(sink.name, failure), receipts=known)
     if len(receipts) != len(outputs):
         raise SinkError(sink.name, f"gave {len(receipts)} receipts for {len(outputs)} outputs")
     return BatchDelivered(sink=sink.name, batch=batch, receipts=receipts)

@@ -11,7 +11,7 @@ from urllib.error import HTTPError, URLError
 
 import pytest
 
-from cleancut.sinks import MemorySink, SqlSink
+from cleancut.sinks import MemorySink, SinkError, SqlSink
 from cleancut.streams import MemorySource, Record
 from cleancut.testing import Cluster
 from protocol.outages import OutageJudge
@@ -201,15 +201,20 @@ async def test_an_output_with_a_bare_error_does_not_block_its_sink(tmp_path):
 
 class UnreachableSink(MemorySink):
     is_down = True
+    error: Exception
 
     async def deliver(self, writer, outputs):
         if self.is_down:
-            raise ConnectionError("no route to the archive")
+            raise self.error
         return await super().deliver(writer, outputs)
 
 
-async def test_a_sink_has_an_alert_from_15_seconds_of_failures_until_it_recovers():
+@pytest.mark.parametrize(
+    "error", [ConnectionError("no route to the archive"), SinkError("receipts", "no route to the archive")]
+)
+async def test_a_sink_has_an_alert_from_15_seconds_of_failures_until_it_recovers(error):
     sink = UnreachableSink("receipts")
+    sink.error = error
     async with Cluster(hosts=[Account], sinks=[sink]) as cluster:
         (participant,) = cluster.participants.values()
         alerts = participant._driver.output_delivery.alerts
