@@ -392,7 +392,15 @@ class MessageRegistry:
         if versions:
             return f"message {ascii(name)[:80]} has version {version}; known here: {', '.join(map(str, versions))}"
         owner = f"agent {agent} has" if agent else "the agents of this participant have"
-        return f"{owner} no handler for {ascii(name)[:80]} (did you forget @handler?)"
+        return f"{owner} no handler for {ascii(name)[:80]} ({self._likely_mistake(name)})"
+
+    def _likely_mistake(self, unknown_name: str) -> str:
+        for known, _ in self._by_name:
+            if known == f"Batch[{unknown_name}]":
+                return f"a handler for {known} needs a source with batch=True"
+            if unknown_name == f"Batch[{known}]":
+                return f"with batch=True, annotate the handler's message as {unknown_name}"
+        return "did you forget @handler?"
 
     def names(self) -> tuple[tuple[str, int], ...]:
         """All names, old ones too, and versions that are registered here, sorted."""
