@@ -32,8 +32,10 @@ class GenuineManifests:
 
     def accepts(self, data: bytes, manifest: Manifest) -> bool:
         """Whether `data`, the stored bytes of `manifest`, is genuine. Blocks, and raises `StoreError`."""
-        if verify_signature(data, manifest, self._keys):
-            return True
+        return verify_signature(data, manifest, self._keys) or self.vouches_for(data)
+
+    def vouches_for(self, data: bytes) -> bool:
+        """Whether an endorsement or the ledger's copy lists this manifest, whichever secret has signed it."""
         named = digest(data)
         return named in self._endorsements.digests or named in self._committed
 

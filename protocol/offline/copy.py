@@ -24,6 +24,7 @@ from protocol.epochs.digests import (
     digest,
     manifest_key,
 )
+from protocol.epochs.genuine import GenuineManifests
 from protocol.epochs.ledger_copy import read_copy
 from protocol.epochs.packs import PackReader, is_pack
 from protocol.epochs.tombstones import is_abandoned
@@ -84,6 +85,8 @@ class Copier:
         self._keys = keys
         self._source_keys = source_keys or keys
         self._source_verifier = _verifier(self._source, self._source_keys)
+        self._content_verifier = _verifier(self._source, None)
+        self._genuine_in_target = GenuineManifests(target, keys) if repair and keys is not None else None
         self._repair = repair
         self._target_keys = set(target.list(""))
         self._verified: dict[str, set[str]] = {}
@@ -166,7 +169,7 @@ class Copier:
         same = key in self._target_keys and _read(self._target, key) == manifest
         before = result.objects
         if self._repair or not same:
-            if damage := self._damage(self._source_verifier, epoch):
+            if damage := self._damage(self._verifier_for(manifest), epoch):
                 raise damage
             if key in self._target_keys and not same:
                 self._check_replaceable(epoch)
@@ -185,6 +188,11 @@ class Copier:
             if not same:
                 self._count(self._write(key, manifest))
         (result.epochs if result.objects > before else result.already_there).append(epoch)
+
+    def _verifier_for(self, manifest: bytes) -> Verifier:
+        # A source from before a change of the secret has no valid signatures. Only the target has the endorsements.
+        is_proven = self._genuine_in_target is not None and self._genuine_in_target.vouches_for(manifest)
+        return self._content_verifier if is_proven else self._source_verifier
 
     def _damage(self, verifier: Verifier, epoch: int) -> ObjectCorrupt | None:
         for finding in verifier.verify(epoch).findings:

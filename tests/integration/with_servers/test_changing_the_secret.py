@@ -131,6 +131,28 @@ def test_a_backup_from_before_the_change_refills_a_lost_store(shop, change):
     shop.command("store check")
 
 
+@pytest.mark.parametrize("source", ["nightly", "nightly/store"])
+def test_a_backup_from_before_the_change_repairs_a_damaged_store(shop, source):
+    shop.command("backup nightly")
+    by_command(shop)
+    shutil.rmtree("shop/store/shop/packs")
+    shop.command("store check", Exit.INCONSISTENT)
+
+    shop.command(f"store copy {source} shop/store --repair")
+    shop.command("store check")
+
+
+def test_a_repair_leaves_out_what_the_former_secret_signs_after_the_change(shop):
+    shutil.copytree("shop", "leaked")
+    by_command(shop)
+    shop.settings = {"folder": "leaked"}
+    shop.sell()
+
+    repaired = shop.command("store copy leaked/store shop/store --repair", Exit.INCONSISTENT)
+    assert repaired["epochs"] == []
+    assert "signature" in str(repaired["damaged"])
+
+
 def test_pickles_load_after_a_change_by_hand_although_the_ledgers_copy_is_written_late(shop, monkeypatch):
     write_copy = copies.write_copy
 

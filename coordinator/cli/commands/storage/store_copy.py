@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -38,7 +39,7 @@ def copy(session: Session, *, source: str, target: str, cluster: str | None, rep
     from protocol.offline.copy import Copier
     from protocol.storage.listing import list_sizes
 
-    source = read_location("SOURCE", source)
+    source = _store_in(read_location("SOURCE", source))
     target = read_location("TARGET", target)
     name = cluster_name(
         cluster or session.description.get("cluster") or session.env.get("CLEANCUT_CLUSTER") or only_cluster(source)
@@ -69,6 +70,18 @@ def copy(session: Session, *, source: str, target: str, cluster: str | None, rep
         what = plural(len(done.damaged), "damaged epoch") if done.damaged else f"the damaged {done.damaged_history[0]}"
         problem = f"{what} could not be copied"
         raise Failure(Exit.INCONSISTENT, problem, "`cleancut store check` says what is wrong", shown=True)
+
+
+def _store_in(location: str) -> str:
+    """Return the store inside a folder that `cleancut backup` has written, and any other location unchanged."""
+    from coordinator.runtime.disasters.backup_files import INDEX_NAME
+    from protocol.storage.urls import folder_of
+    from protocol.system.folder import STORE_NAME
+
+    folder = folder_of(location)
+    if folder is not None and os.path.isfile(Path(folder, INDEX_NAME)):
+        return str(Path(folder, STORE_NAME))
+    return location
 
 
 def open_target(session: Session, source: ObjectStore, url: str, name: ClusterName, *, repair: bool) -> ObjectStore:
