@@ -93,7 +93,7 @@ def status(session: Session, *, fresh: bool, incarnations: bool) -> None:
                 "restart",
                 next((describe_restart(restart, alone=folder_mode) for restart in items(document, "restarts")), None),
             ),
-            ("takeover", None if folder_mode else _takeover_line(field(document, "takeover"))),
+            ("takeover", None if folder_mode else _takeover_line(field(document, "takeover"), counts)),
             ("topology", field(document, "topology")),
             ("participants", running),
             ("replaced", listed([field(row, "id") for row in items(document, "participants_replaced")]) or None),
@@ -231,12 +231,15 @@ def topology(session: Session, *, fresh: bool) -> None:
     )
 
 
-def _takeover_line(takeover: object) -> str | None:
+def _takeover_line(takeover: object, counts: object = None) -> str | None:
     if not isinstance(takeover, dict):
         return None
     since = f"epoch {takeover['epoch']}" if takeover["epoch"] else "the start"
     shares = listed([f"{count} at {name}" for name, count in takeover["participants"].items()], 4)
     calls = plural(takeover["answered_calls"], "answered call") + (f" ({shares})" if takeover["participants"] else "")
+    # The calls are counted in memory, so a member that is down may have answered some that nobody reports.
+    if (field(counts, "up") or 0) < (field(counts, "members") or 0):
+        calls = f"at least {calls}" if takeover["answered_calls"] else "an unknown number of answered calls"
     return f"would undo everybody's turns since {since}, with {calls}"
 
 
