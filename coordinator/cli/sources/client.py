@@ -447,6 +447,7 @@ def _unreachable(problems: list[NoAnswer]) -> Failure:
         f"no coordinator answers ({tried})",
         folder_nearby()
         or (
+            "start the coordinators, or read their logs. If these are not their addresses, "
             "specify a program's folder with --dir, a database with --database, "
             "or running coordinators with --coordinators host:port,..."
         ),

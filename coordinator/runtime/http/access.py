@@ -180,7 +180,7 @@ def _check_token(
             401,
             "wrong-token",
             "the token is not valid for this cluster",
-            "check with `cleancut doctor` that the secret file matches the cluster's exactly",
+            "use the cluster's current secret file; a token from before a change of the secret must be issued again",
             WWW_Authenticate="Bearer",
         )
     request[ROLE_KEY] = role

@@ -232,7 +232,8 @@ class MqttTransport:
             await self.close()
             where = f"{self._settings.host}:{self._settings.port}"
             why = f" ({self._problem})" if self._problem else ""
-            raise ConfigError("transport", f"no MQTT broker answers at {where}{why}") from None
+            remedy = "start the broker first, or correct the address"
+            raise ConfigError("transport", f"no MQTT broker answers at {where}{why}; {remedy}") from None
         except ConfigError:
             await self.close()
             raise
