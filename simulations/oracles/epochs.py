@@ -173,7 +173,10 @@ class EpochHistory:
                 "I31",
                 f"incarnation {incarnation} rolls back to epoch {epoch}, against the policy; {newest} is committed",
             )
-        if epoch > newest or not all(was_corrupted(self._cluster, number) for number in skipped):
+        # Retention may have removed older epochs, but only damage excuses skipping the newest one.
+        removed = self._cluster.oracles.collection.retired - {newest}
+        kept = [number for number in skipped if number not in removed]
+        if epoch > newest or not all(was_corrupted(self._cluster, number) for number in kept):
             raise Violation("I31", f"incarnation {incarnation} rolls back to epoch {epoch}; {newest} is committed")
         self._cluster.probes.hit("restore.older_epoch")
 

@@ -33,6 +33,7 @@ SLOW = {
     "epoch-removed-while-verified",
     "epochs-while-input-comes-again",
     "errors-kept-for-a-renamed-step",
+    "fallback-past-retired-epochs",
     "first-epoch-damaged-behind-its-seal",
     "first-visit-that-becomes-the-second",
     "folder-lost-in-a-failed-fsync",
