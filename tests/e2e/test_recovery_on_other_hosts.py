@@ -10,7 +10,6 @@ import msgspec
 import pytest
 
 from simulations.processes.demo import bank, charges, summary
-from simulations.processes.demo.agents import BankClient
 from simulations.processes.demo.cluster import LocalCluster
 from simulations.processes.demo.process import EXIT_ENDED
 from simulations.processes.demo.recovery import recovery_of
@@ -187,8 +186,9 @@ async def test_zombie_frozen_in_a_charge_does_not_charge_after_it_is_replaced(tm
     outside = await charges.start_bank(tmp_path)
     try:
         await cluster.start_coordinators()
-        await BankClient(f"{outside.url}/payouts").repair_mail()  # the wallet's failures would log tracebacks
         specs = bank.make_specs(cluster, outside.url, participants=3, transport="websocket")
+        # A frozen wallet's request may time out. That fails its turn, which rightly logs a traceback.
+        specs = with_wallet_on_first_host(specs)
         await asyncio.gather(*(cluster.start_participant(spec) for spec in specs))
         await cluster.call("PUT", "/v1/policy", bank.POLICY)
         await outside.wait_charge()
@@ -221,3 +221,12 @@ async def test_zombie_frozen_in_a_charge_does_not_charge_after_it_is_replaced(tm
     finally:
         await cluster.stop()
         await outside.child.stop()
+
+
+def with_wallet_on_first_host(specs):
+    """Move the wallet away from the cashier, which runs on the second host."""
+    wallet = ("wallet", "main")
+    first, second, *others = specs
+    first = msgspec.structs.replace(first, agents=(*first.agents, wallet))
+    second = msgspec.structs.replace(second, agents=tuple(agent for agent in second.agents if agent != wallet))
+    return [first, second, *others]
