@@ -87,12 +87,14 @@ class StepRequest(NamedTuple):
     """An earlier run of this turn has made it with a key where it has none, or the reverse."""
     corrected: Callable[[Entry, bool | None], bool | None] = lambda _, by_digests: by_digests
     """See `participant.agents.steps.other_turns.is_same_effect`."""
+    is_late_answer: Callable[[Entry], bool] = lambda _: False
+    """Whether an entry counts as withdrawn. Its id leads on to the question that has replaced it."""
 
     def rejects(self, entry: Entry) -> bool:
         """Whether an entry from another position is unsuitable, whatever its arguments."""
         if self.is_retry and entry.state is State.FAILED and not took_effect(entry):
             return True
-        return self.is_other_function(entry)
+        return self.is_other_function(entry) or self.is_late_answer(entry)
 
     def is_same(self, entry: Entry) -> bool | None:
         """Whether an entry of the same name and intent had the same arguments and objects. None: nobody can tell."""

@@ -129,6 +129,13 @@ class EditedWaits:
         """Whether an earlier run has shown a question, and has not just been held before it."""
         return question in self._records or self._past.was_started(question)
 
+    def was_asked_by_other_code(self, question: Position) -> bool:
+        """Whether the latest wording of a question that was asked comes from another version of the code."""
+        if question in self._records:
+            return self._is_of_other_code(question)
+        call = self._past.matcher.earlier.get(question)
+        return call is not None and not self._past.is_current(call.traits)
+
     def is_revived(self, wait: Position) -> bool:
         """Whether an earlier run has given this wait up, at an event that this run has skipped."""
         return bool(self._skipped) and not self._history.ahead and event_of(wait) not in self._replayed

@@ -7,6 +7,8 @@ of its actions, ``held``, ``parked`` or ``ends``. Without an arrow, it must do n
     legacy CODE    the same, but without a description of each wait, as in the data of release 0.6.0
     strict CODE    like start, under strict=2
     deploy CODE    a crash, and new code
+    race CODE      like deploy, and the open question is answered just before the new code can withdraw it
+    stall CODE     like race, but the new code gets no further until the next crash
     restart        a crash
     revert         a crash, and the first code
     advance TIME, send MESSAGE, answer, cancel
@@ -19,11 +21,14 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from msgspec.msgpack import encode
 
 from cleancut import Agent, Backoff, Context, DeadLetter, Rejected, Retry, Say, WorkflowContext, handler, workflow
 from cleancut.testing import Cluster
 from participant.agents.exchanges.edited_waits import EditedWaits
+from participant.effects.entries import State
 from participant.runtime.execution.replay import records
+from participant.runtime.execution.steps.questions import Questions
 from participant.workflows.messages import RUNNING, Describe
 
 world = SimpleNamespace(code="", version=1, done=[])
@@ -135,6 +140,23 @@ def read_scenarios():
             yield pytest.param(lines, id=f"{path.stem}: {title}")
 
 
+def answer_during_replay(monkeypatch, *, stalls):
+    """Put an answer into the effect ledger after the next run has loaded its records, as another host could."""
+    answer_of = Questions._answer_of
+
+    async def answer_first(questions, host, context, calls, call, token):
+        monkeypatch.setattr(Questions, "_answer_of", answer_of)
+        ledger = questions._ledger
+        await ledger.ask(lambda: ledger.backend.end(token, ledger.fence(), b"", State.DONE, result=encode("yes")))
+        if stalls:
+            calls.waiting += 1  # so that the cluster counts as idle
+            questions._runner.update_waiting(context, calls)
+            await asyncio.Event().wait()
+        return await answer_of(questions, host, context, calls, call, token)
+
+    monkeypatch.setattr(Questions, "_answer_of", answer_first)
+
+
 async def state_of(cluster):
     participant = cluster.participant_of("job/1")
     host = participant._running().roster.get("job/1")
@@ -194,6 +216,9 @@ async def play_scenario(tmp_path, monkeypatch, lines, source):
                     load(argument)
                     run = await cluster.client.start(job, "1")
                 case "deploy":
+                    await deploy(argument)
+                case "race" | "stall":
+                    answer_during_replay(monkeypatch, stalls=verb == "stall")
                     await deploy(argument)
                 case "restart":
                     await deploy(codes[-1])

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from participant.agents.failures.failed_steps import round_of
 from participant.agents.replay.history import Page, RecordedCall, ReplayHistory, decode_page, decode_traits
+from participant.agents.replay.late_answers import is_late
 from participant.agents.steps.identity import Match, compare, decode_identity
 from participant.agents.steps.matching import Matcher
 from participant.agents.steps.nested import EarlierNestedCalls
@@ -76,6 +77,8 @@ def read_earlier(
         position = entry.kind.value, entry.name, entry.ordinal, entry.key
         earlier.tokens[position] = entry.token
         earlier.began[position] = entry.claimed_at
+        if entry.kind is Kind.QUESTION and is_late(history, entry.token):
+            continue
         if not took_effect(entry):
             earlier.failed.add(position)
         # A failure is a final outcome too, unless a retry of the step has been requested since.
@@ -89,7 +92,7 @@ def read_earlier(
         history.failures = max(history.failures, record.traits.failed_attempts)
         is_answer = entry.kind is Kind.QUESTION and entry.state is State.DONE
         # Of several wordings of a question, the answered one counts.
-        if position not in known or (is_answer and known[position].intent != entry.intent):
+        if position not in known or (is_answer and _is_other_wording(record, known[position])):
             known[position] = record
             history.calls.append(record)
         elif entry.kind is Kind.STEP and entry.state is not State.FAILED and _is_displaced(record, known[position]):
@@ -100,6 +103,11 @@ def read_earlier(
     raised = {position: known[position].intent for position in history.errors.keys() & known.keys()}
     by_order = by_order or not finished.keys() <= known.keys()
     return earlier, history, Matcher(known.values(), raised | finished, claims, by_order=by_order)
+
+
+def _is_other_wording(one: RecordedCall, other: RecordedCall) -> bool:
+    """Whether two questions differ. With ``intent=``, the text is among the bound values."""
+    return one.intent != other.intent or one.traits.bound_values_digest != other.traits.bound_values_digest
 
 
 def _is_displaced(claim: RecordedCall, record: RecordedCall) -> bool:

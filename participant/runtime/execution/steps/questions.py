@@ -12,6 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from participant.agents.hosting.host import WaitingQuestion
+from participant.agents.replay.late_answers import is_late, mark_late
 from participant.agents.steps.rules import PLAIN, check_given_enums, encode_given
 from participant.effects.entries import WITHDRAWN, Kind, State, intent_digest, reworded_token
 from participant.effects.ledger import Claimed
@@ -259,13 +260,18 @@ class Questions:
 
     async def outcome_of(self, host: AgentHost, context: Context, calls: TurnSteps, call: AskCall, token: str) -> Entry:
         """Ask a question, or find its recorded outcome. Return the entry of its current wording."""
+        run = run_of(context)
+        needs_own_text = run.workflow is not None and call.position in run.workflow.guard.open_at_deploy
         token = _last_wording(host, token)
         while True:
             calls.tokens[token] = None
             _time_waited_ns(context, call, token)  # its start must be stored before anyone sees it
-            await run_of(context).store.persist(durable=False)
+            await run.store.persist(durable=False)
             finished = await self._answer_of(host, context, calls, call, token)
-            if finished.reason != WITHDRAWN:
+            answers_other_text = finished.state is State.DONE and finished.payload != call.question
+            if needs_own_text and answers_other_text:
+                mark_late(run.history, token)
+            if finished.reason != WITHDRAWN and not is_late(run.history, token):
                 return finished
             _unlist(host, token)
             token = reworded_token(token)

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final
 
 from participant.agents.failures.failed_steps import round_of
 from participant.agents.replay.history import identity_in, objects_in, owner_in
+from participant.agents.replay.late_answers import is_late
 from participant.agents.steps.other_turns import canonical_digest, is_same_effect
 from participant.agents.steps.owners import is_another
 from participant.effects.entries import State, next_token
@@ -262,6 +263,7 @@ class TokenLookup:
             harmless=call.harmless,
             had_other_key=context.run is not None and context.run.records.matcher.had_other_key(call),
             corrected=lambda entry, same: is_same_effect(identity_in(entry.traits), identity, by_digests=same),
+            is_late_answer=lambda entry: context.run is not None and is_late(context.run.history, entry.token),
         )
         if undone.partial:
             await self._read(host.id, undone, wanted)

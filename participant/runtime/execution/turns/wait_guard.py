@@ -46,6 +46,8 @@ class WaitGuard:
         self._timeouts = deadlines.recorded() if self.edits.missing else {}
         """Whether each timeout of the earlier runs has ended."""
         self._open_deadlines = OpenDeadlines(run.history, self._may_extend)
+        self.open_at_deploy: set[Position] = set()
+        """The places where this run has found an unanswered question of other code."""
 
     # --- waits --------------------------------------------------------------------------------------------------------
 
@@ -131,6 +133,8 @@ class WaitGuard:
             self.edits.compare_text(record.position, text, first_text)
         elif not self.edits.was_asked(call.position):
             await self.before_new("ask a question", operation)
+        elif may_have_moved and self.edits.was_asked_by_other_code(call.position):
+            self.open_at_deploy.add(call.position)
         self.edits.begin(call.position, text=text)
         return await work()
 
