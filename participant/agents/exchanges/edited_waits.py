@@ -136,6 +136,10 @@ class EditedWaits:
         call = self._past.matcher.earlier.get(question)
         return call is not None and not self._past.is_current(call.traits)
 
+    def is_last_without_event(self, wait: Position) -> bool:
+        """Whether this is the last wait that earlier runs have begun, and none has recorded its end."""
+        return wait in self._last and wait not in self._replayed
+
     def is_revived(self, wait: Position) -> bool:
         """Whether an earlier run has given this wait up, at an event that this run has skipped."""
         return bool(self._skipped) and not self._history.ahead and event_of(wait) not in self._replayed

@@ -8,14 +8,19 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from participant.agents.replay.history import RecordedCall
+
 if TYPE_CHECKING:
     from participant.agents.replay.history import ReplayHistory
+    from participant.agents.steps.rules import Call
 
 _LATE: Final = b"cleancut late answer\0"
 
 
-def mark_late(history: ReplayHistory, question_id: str) -> None:
-    """Keep this run and all later ones from using the answer to a question."""
+def mark_late(history: ReplayHistory, question_id: str, successor: Call) -> None:
+    """Keep this run and all later ones from using the answer to a question. `successor` takes its place."""
+    assert successor.traits is not None, "it has been matched"
+    history.calls.append(RecordedCall(successor.position, successor.intent, successor.traits))
     history.replace_read(_LATE + question_id.encode(), b"1")
 
 

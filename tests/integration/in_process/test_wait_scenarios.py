@@ -8,7 +8,7 @@ of its actions, ``held``, ``parked`` or ``ends``. Without an arrow, it must do n
     strict CODE    like start, under strict=2
     deploy CODE    a crash, and new code
     race CODE      like deploy, and the open question is answered just before the new code can withdraw it
-    stall CODE     like race, but the new code gets no further until the next crash
+    stall CODE     like race, but the code gets no further until the next crash
     restart        a crash
     revert         a crash, and the first code
     advance TIME, send MESSAGE, answer, cancel

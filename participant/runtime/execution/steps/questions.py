@@ -262,6 +262,8 @@ class Questions:
         """Ask a question, or find its recorded outcome. Return the entry of its current wording."""
         run = run_of(context)
         needs_own_text = run.workflow is not None and call.position in run.workflow.guard.open_at_deploy
+        if needs_own_text and call.position in run.records.matcher.inexact:
+            call.intent = intent_digest(call.encoded_intent)  # matching may have given it that of the answered text
         token = _last_wording(host, token)
         while True:
             calls.tokens[token] = None
@@ -270,7 +272,8 @@ class Questions:
             finished = await self._answer_of(host, context, calls, call, token)
             answers_other_text = finished.state is State.DONE and finished.payload != call.question
             if needs_own_text and answers_other_text:
-                mark_late(run.history, token)
+                mark_late(run.history, token, call)
+                run.records.matcher.forget_lent(call.position)
             if finished.reason != WITHDRAWN and not is_late(run.history, token):
                 return finished
             _unlist(host, token)

@@ -47,7 +47,7 @@ class WaitGuard:
         """Whether each timeout of the earlier runs has ended."""
         self._open_deadlines = OpenDeadlines(run.history, self._may_extend)
         self.open_at_deploy: set[Position] = set()
-        """The places where this run has found an unanswered question of other code."""
+        """The places where this run has found a question of other code, whose answer no run has used."""
 
     # --- waits --------------------------------------------------------------------------------------------------------
 
@@ -129,14 +129,27 @@ class WaitGuard:
                 self._run.history.calls.append(record)  # matching has described this question in its place
             self.edits.depart("takes the answer to another question")
             self.hold("ask the answered question again")
-        if record is not None and matcher.has_ended(record):
+        if may_have_moved and self._was_open_at_deploy(call.position):
+            self.open_at_deploy.add(call.position)
+        elif record is not None and matcher.has_ended(record):
             self.edits.compare_text(record.position, text, first_text)
         elif not self.edits.was_asked(call.position):
             await self.before_new("ask a question", operation)
-        elif may_have_moved and self.edits.was_asked_by_other_code(call.position):
-            self.open_at_deploy.add(call.position)
         self.edits.begin(call.position, text=text)
         return await work()
+
+    def _was_open_at_deploy(self, question: Position) -> bool:
+        """Whether other code has asked a question, and has not got past it."""
+        records = self._run.records
+        if not self.edits.was_asked(question) or not self.edits.was_asked_by_other_code(question):
+            return False
+        record = records.matcher.moved.get(question) or records.matcher.earlier.get(question)
+        if record is None or not records.matcher.has_ended(record):
+            return True
+        # A crash may have lost the answer's event. Then only the records behind it show that it was used.
+        has_later_records = bool(records.matcher.unmatched) or any(records.unreached_requests())
+        was_used = has_later_records or record.position in records.journal
+        return not was_used and self.edits.is_last_without_event(question)
 
     def _check_timeouts_around(self, wait: Position, lane: str) -> None:
         """Hold the workflow if the timeout of an open wait has moved to the number of one that has ended."""
