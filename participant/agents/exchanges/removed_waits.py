@@ -47,7 +47,15 @@ class RemovedWaits:
             return []
         waits = self._waits[lane]
         follows_all_waits = identity.place.waits >= len(waits)
-        return [wait for wait in waits if not self._is_begun(wait)] if follows_all_waits else []
+        if not follows_all_waits or self._has_unreached_side_effect(lane):
+            return []
+        return [wait for wait in waits if not self._is_begun(wait)]
+
+    def _has_unreached_side_effect(self, lane: str) -> bool:
+        """If so, the deploy has moved the latest step forward, and the waits may still follow."""
+        unreached = (self._past.matcher.earlier[position] for position in self._past.matcher.unmatched)
+        steps = (call.traits for call in unreached if call.position[0] == Kind.STEP)
+        return any(traits.lane == lane and not traits.repeatable for traits in steps)
 
     def add(self, waits: Iterable[Position], step: Position) -> None:
         """Record that these have preceded a step. A later run cannot tell, since more waits are recorded by then."""
