@@ -270,6 +270,16 @@ async def test_a_bounded_number_of_small_agents_of_a_backlog_stay_in_memory(tmp_
         assert len(team.agents) >= 20 * STEPS
 
 
+async def test_the_small_agents_that_stay_still_sleep_after_idle_after(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(sleepers, "_BATCH_IDLE_NS", 20_000_000)
+    async with host(tmp_path, idle_after=1) as team:
+        await fill(team, count=30 * STEPS)
+        service.opened.set()
+        await team.wait_idle()
+        await until(lambda: not team.agents)
+        assert team.statistics()["agents_asleep"] == 30 * STEPS
+
+
 async def test_a_full_backlog_refuses_only_its_own_kind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backpressure, "UNROUTED_BYTES_MAX", 0)
     async with host(tmp_path, Job, Urgent, in_flight_bytes_max=4_000) as team:

@@ -281,7 +281,7 @@ class Sources(Part):
         unrelated, valid_until = self._unrelated.get(frozenset(prefixes), (0, now))
         if now >= valid_until:
             hosts = self._core.roster.hosts
-            others = (host for host in hosts if (host.mailbox or host.retries) and not host.id.startswith(prefixes))
+            others = (host for host in hosts if not host.id.startswith(prefixes) and (host.mailbox or host.retries))
             unrelated = sum(len(data) for host in others for _, data in host.unhandled())
             self._unrelated[frozenset(prefixes)] = unrelated, now + len(hosts) // 1_000 * _REUSE_NS_PER_1000_AGENTS
         return self._scheduler.queue.mailbox_bytes - unrelated

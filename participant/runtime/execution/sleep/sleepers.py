@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from heapq import heappop, heappush
+from itertools import filterfalse
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -107,6 +108,7 @@ class Sleepers(Part):
         """Resident agents that had to wait for admission before they were loaded, or that slept in a turn."""
         self._spared: set[AgentHost] = set()
         """Small agents that have come from the backlog, and are not evicted early."""
+        self._spared_scan_at = 0
         self._may_wait: set[AgentHost] = set()
         """Resident agents that may have a turn that can sleep. New ones count until a scan has checked them."""
         self._leaving: set[AgentHost] = set()
@@ -383,11 +385,26 @@ class Sleepers(Part):
 
     def _scan(self) -> None:
         self._epoch_writer.is_urgent &= self._open > _TURNS_AT_ONCE
-        before = self._seen
-        self._seen = {}
         self._scan_timer = None
         self._open = 0
-        self._scan_batch([host for host in self._core.roster.hosts if host.on_demand], before)
+        skipped = self._skipped_by_scan()
+        hosts = [host for host in filterfalse(skipped.__contains__, self._core.roster.hosts) if host.on_demand]
+        if skipped:
+            before = {host: self._seen.pop(host) for host in hosts if host in self._seen}
+        else:
+            before = self._seen
+            self._seen = {}
+        self._scan_batch(hosts, before)
+        if skipped:
+            self.watch()  # for their next scan, even if no other agent is left
+
+    def _skipped_by_scan(self) -> set[AgentHost]:
+        """During a batch, scans are frequent. They would take half of the CPU if each visited the spared agents."""
+        now = self._core.clock.now()
+        if now < self._spared_scan_at:
+            return self._spared - self._leaving if self._leaving else self._spared
+        self._spared_scan_at = now + self._idle_ns // _SCANS_PER_PERIOD
+        return set()
 
     def _scan_batch(self, hosts: list[AgentHost], before: dict[AgentHost, tuple[object, int]]) -> None:
         """Scan one batch from the end of `hosts`, and schedule the rest."""

@@ -25,21 +25,23 @@ async def run(settings: Settings) -> list[Row]:
     """Measure both numbers of keys."""
     if not kafka_is_available(NAME):
         return []
-    count = settings.pick(200, 200_000, 200_000)
+    count, cycles = settings.pick((200, 1), (200_000, 3), (200_000, 7))
     async with systems() as started:
         servers = await started.kafka()
-        usual = await _rows(settings, servers, count, count // 20, bars={"Bytewax": 5})
-        return usual + await _rows(settings, servers, count, count // 2, bars={})
+        usual = await _rows(settings, servers, count, count // 20, cycles=cycles, bars={"Bytewax": 5})
+        return usual + await _rows(settings, servers, count, count // 2, cycles=1, bars={})  # it takes minutes
 
 
-async def _rows(settings: Settings, servers: str, count: int, keys: int, bars: dict[str, float]) -> list[Row]:
+async def _rows(
+    settings: Settings, servers: str, count: int, keys: int, *, cycles: int, bars: dict[str, float]
+) -> list[Row]:
     topic = f"keys-{keys}"
     await asyncio.to_thread(create_filled, servers, topic, count, keys)
     commands = {"Cleancut": python_program("folder_stream", "batch", servers, topic, count)}
     if peer := settings.peers.get("Bytewax"):
         commands["Bytewax"] = python_program("bytewax_stream", "batch", servers, topic, count, python=peer.python)
     measures = {name: partial(measure_program, command) for name, command in commands.items()}
-    costs = await round_robin(measures, settings.pick(1, 3, 7))
+    costs = await round_robin(measures, cycles)
     cpu = {name: [cost.microseconds for cost in cycles] for name, cycles in costs.items()}
     memory = {name: [cost.megabytes for cost in cycles] for name, cycles in costs.items()}
     return [
