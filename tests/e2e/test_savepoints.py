@@ -57,7 +57,9 @@ def test_a_savepoint_restores_by_name_after_all_coordinators_were_killed(cluster
 
     for name in ("c1", "c2", "c3"):
         cluster.end(name, signal.SIGKILL)
-    assert cluster.cleancut("epoch", "show", "before-the-migration", "--timeout", "2").returncode == 5
+    from_the_store = cluster.cleancut("epoch", "show", "before-the-migration", "--timeout", "2")
+    assert from_the_store.returncode == 0
+    assert "so this is read from" in from_the_store.stderr
     for name in ("c1", "c2", "c3"):
         cluster.start(name)
 
