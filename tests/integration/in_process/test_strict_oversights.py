@@ -28,7 +28,11 @@ from cleancut.testing import Cluster
 from participant.state.warn_once import warn_once
 
 # In a reference cycle, Python may finalize a coroutine before its proxy has closed it.
-pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+# Its warning about that fails if the collector runs in a frame without builtins, such as a named tuple's constructor.
+pytestmark = [
+    pytest.mark.filterwarnings("ignore:coroutine .* was never awaited"),
+    pytest.mark.filterwarnings("ignore:Exception ignored in. <coroutine object CallExecutor.execute"),
+]
 
 world = SimpleNamespace(body=None, done=[])
 

@@ -158,7 +158,9 @@ async def test_callers_waiting_for_the_first_worker_share_one_query(workers, mon
     from participant.clients import database_discovery
 
     asked, read = [], database_discovery.read_cluster
-    monkeypatch.setattr(database_discovery, "read_cluster", lambda pool: asked.append(1) or read(pool))
+    monkeypatch.setattr(
+        database_discovery, "read_cluster", lambda pool, **options: asked.append(1) or read(pool, **options)
+    )
     monkeypatch.setattr(database_discovery, "_FRESH_SECONDS", PATIENCE)
     monkeypatch.setenv("CLEANCUT_DATABASE", workers.url)
     async with Client(folder=tmp_path / "none") as team:

@@ -493,7 +493,9 @@ async def test_the_question_of_a_sleeping_turn_leaves_the_store(site, monkeypatc
     await site.command("epoch trigger")
     await site.command(f"agent forget {ANN}")
     epoch = (await site.command("epoch trigger --json"))["epoch"]
-    assert (await site.command(f"agent erase {ANN} --dry-run --json"))["epochs"][-1]["epoch"] == epoch
+    # The worker may ask for a further epoch meanwhile, to let its agents sleep.
+    holding = (await site.command(f"agent erase {ANN} --dry-run --json"))["epochs"]
+    assert holding[-1]["epoch"] >= epoch
 
     await site.command(f"agent erase {ANN}")
     await team.ingest(BOB, Say(PUBLIC))
