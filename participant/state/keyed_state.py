@@ -73,7 +73,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
         self.writes: dict[Any, Any] = {}
         """What the turn set, and the working copies of mutable values that it read."""
         self.key_changes: KeyChanges | None = None
-        """None while `writes` neither adds nor deletes a key."""
+        """Kept only once the turn has asked for the length or an iterator, since most turns never do."""
         self.encodings: dict[Any, Any] = {}
         """Committed forms of what the turn set."""
         self.prepared: dict[Any, Any] = {}
@@ -180,22 +180,37 @@ class KeyedState(Cell, MutableMapping[K, V]):
                     self.encodings[checked] = self.form.save(value, state.agent_id, path)
             else:
                 self.encodings[checked] = self.form.save(value, state.agent_id, path)
-        self.stage(checked, value)
+        # `stage` is inlined, because this runs on every write.
+        if self.key_changes is not None and checked not in self:
+            self.key_changes.add(checked)
+        self.writes[checked] = value
+        if not self.touched:
+            self.touched = True
+            state.touched.append(self)
 
     def stage(self, key: object, value: object) -> None:
         """Internal: add a checked value, or `DELETED`, to the turn's writes."""
-        writes = self.writes
-        was_present = writes[key] is not DELETED if key in writes else key in self.data
-        if was_present == (value is DELETED):
-            changes = self.key_changes = self.key_changes or KeyChanges(self.data)
-            if was_present:
-                changes.delete(key)
-            else:
-                changes.add(key)
-        writes[key] = value
+        if self.key_changes is not None:
+            if value is DELETED and key in self:
+                self.key_changes.delete(key)
+            elif value is not DELETED and key not in self:
+                self.key_changes.add(key)
+        self.writes[key] = value
         if not self.touched:
-            self.touched = True
-            self.state.touched.append(self)
+            self.touch()
+
+    def _key_changes(self) -> KeyChanges:
+        if (known := self.key_changes) is not None:
+            return known
+        changes = KeyChanges(self.data)
+        for key, value in self.writes.copy().items():
+            if key not in self.data:
+                changes.add(key)
+            if value is DELETED:
+                changes.delete(key)
+        if self.state.in_handler():  # another reader could miss a write of a blocking handler's thread
+            self.key_changes = changes
+        return changes
 
     def __delitem__(self, key: K) -> None:
         state = self.state
@@ -215,7 +230,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
         if not self.writes:
             return iter(self.data)
         if self.state.in_handler():
-            return iter(self.key_changes or self.data)
+            return iter(self._key_changes())
         # Other readers need a copy, because the turn may commit while they iterate.
         writes = self.writes.copy()  # a blocking handler's thread may add to it during iteration
         data = self.data
@@ -246,8 +261,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
         return order
 
     def __len__(self) -> int:
-        changes = self.key_changes
-        return len(self.data) + (0 if changes is None else changes.growth)
+        return len(self.data) + (self._key_changes().growth if self.writes else 0)
 
     def __repr__(self) -> str:
         return f"<keyed {self.name} of {self.state.agent_id}: {len(self)} keys>"
