@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from cleancut import Agent, Context, Participant, handler, keyed, value
+from cleancut import Agent, Context, Participant, Rejected, handler, keyed, value
 from participant.state import cells, keyed_state
 from participant.state.keyed_state import KeyedState
 from participant.state.long import values
@@ -152,3 +152,18 @@ async def test_a_large_array_that_changes_is_reported_once(team, monkeypatch, ca
     for number in range(3):
         await in_turn(team, lambda table, _, number=number: write(table, np.full((10, 1_000), number)))
     assert caplog.text.count("Split it into rows or blocks of a keyed field") == warnings
+
+
+async def test_a_rejected_turn_does_not_change_the_length_in_the_next(team):
+    async def add_and_reject(table, ctx):
+        table.rows.update({1: 1, 2: 2})
+        raise Rejected(f"{len(table.rows)} rows")
+
+    def add_one(table, ctx):
+        table.rows[3] = 3
+        return len(table.rows)
+
+    script.run = add_and_reject
+    with pytest.raises(Rejected, match="2 rows"):
+        await team.call("table/a", Run())
+    assert await in_turn(team, add_one) == 1

@@ -57,7 +57,7 @@ def test_an_expired_key_is_due_only_while_it_is_presented():
 
 def test_many_temporary_tokens_do_not_hide_one_that_is_due():
     grants = [grant("viewer", issued=350, days=1, name=f"guest-{number}") for number in range(2 * LISTED_MAX)]
-    records = {each.name: KeyRecord(grant=each) for each in (*grants, grant("client"))}
+    records = {issued.name: KeyRecord(grant=issued) for issued in (*grants, grant("client"))}
     rows = most_urgent(token_expiries(records, {}, ms(350)))
     assert len(rows) == LISTED_MAX
     assert rows[0]["name"] == "web"
