@@ -68,6 +68,7 @@ check: $(STAMP) ## check formatting, lint, types and import contracts
 	$(PY) -m ruff check .
 	$(PY) -m mypy
 	$(VENV)/bin/lint-imports
+	$(VENV)/bin/lint-imports importlinter-types.toml
 
 .PHONY: format
 format: $(STAMP) ## format the code and apply the linter's automatic fixes
@@ -101,7 +102,7 @@ test-lowest: $(STAMP) ## the README's example and a cluster, with the lowest ver
 	@$(PY) -m pip --python $(LOWEST)/bin/python install -qq --disable-pip-version-check --no-deps --no-build-isolation --no-index -e .
 	$(LOWEST)/bin/python -m pytest -q -p no:cacheprovider tests/smoke/test_cluster.py \
 	  tests/unit/participant/agents/messaging/test_messages.py tests/unit/participant/state/encoding/test_models.py \
-	  "tests/e2e/test_docs.py::test_the_commands_of_a_page_do_what_it_shows[README.md]"
+	  "tests/e2e/manual/test_docs.py::test_the_commands_of_a_page_do_what_it_shows[README.md]"
 
 # Its result depends on what the package index has today, so .ci/run leaves it out.
 .PHONY: test-frameworks

@@ -16,6 +16,8 @@ from compat.api.routes import ApiServer
 from compat.data import shop
 from compat.data.agency import check as agency_check
 from compat.data.agency import record as agency_record
+from compat.data.bureau import check as bureau_check
+from compat.data.bureau import record as bureau_record
 from compat.data.depot import check as depot_check
 from compat.data.depot import record as depot_record
 from compat.data.desk import check as desk_check
@@ -30,7 +32,7 @@ from compat.support.report import Report
 
 RECORDERS = {
     name: module.record_fixture
-    for module in (depot_record, desk_record, studio_record, office_record, agency_record)
+    for module in (depot_record, desk_record, studio_record, office_record, agency_record, bureau_record)
     for name in module.FIXTURES
 }
 
@@ -51,6 +53,8 @@ def _check_data(report: Report, folder: Path, name: str) -> None:
         office_check.check_fixture(report, folder, name)
     elif name.startswith("agency-"):
         agency_check.check_fixture(report, folder, name)
+    elif name.startswith("bureau-"):
+        bureau_check.check_fixture(report, folder, name)
     elif name.startswith(("alone-", "cluster-")):
         depot_check.check_fixture(report, folder, name)
     else:

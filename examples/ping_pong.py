@@ -64,11 +64,12 @@ async def tell(participant: Participant) -> None:
 
 
 async def main(folder: Path, name: str, other: str) -> None:
-    """Host one player until Ctrl-C or SIGTERM, then leave in order."""
+    """Host one player until Ctrl-C or SIGTERM, then shut down gracefully."""
     participant = Participant(
         Player(name, other=other),
         id=name,
         folder=folder,
+        strict=2,
     )
     telling = asyncio.create_task(tell(participant))
     try:

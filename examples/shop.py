@@ -118,12 +118,13 @@ async def tell(participant: Participant) -> None:
 
 
 async def main(folder: Path, host: str) -> None:
-    """Host one half of the shop until Ctrl-C or SIGTERM, then leave in order."""
+    """Host one half of the shop until Ctrl-C or SIGTERM, then shut down gracefully."""
     BANK.open(folder / "bank.db")
     participant = Participant(
         Till("main") if host == "host-1" else Books("main"),
         id=host,
         folder=folder,
+        strict=2,
         takes=[Till, Books],
         sinks=[FileSink("receipts", folder / "receipts.jsonl")],
     )

@@ -98,6 +98,11 @@ if TYPE_CHECKING:
     from participant.workflows.late import LateMessage as LateMessage
     from participant.runtime.execution.transactions.decorator import transaction as transaction
     from participant.workflows.decorator import workflow as workflow
+    from participant.clients.found_agents import (
+        BlockingFoundAgents as BlockingFoundAgents,
+        FoundAgent as FoundAgent,
+        FoundAgents as FoundAgents,
+    )
     from participant.clients.client import Client as Client
     from participant.runtime.participant import Participant as Participant
     from participant.runtime.execution.steps.settlement import (
@@ -191,6 +196,7 @@ else:
             "participant.workflows.late": ("LateMessage",),
             "participant.runtime.execution.transactions.decorator": ("transaction",),
             "participant.workflows.decorator": ("workflow",),
+            "participant.clients.found_agents": ("BlockingFoundAgents", "FoundAgent", "FoundAgents"),
             "participant.clients.client": ("Client",),
             "participant.runtime.api.calling.stream": ("Stream",),
             "participant.runtime.api.calling.task_handle": ("TaskHandle",),

@@ -73,6 +73,14 @@ IDEMPOTENT_EFFECT: Final = Check(
     otherwise="The step counts as a read, and the log warns.",
     level=2,
 )
+UNLIMITED_STEP: Final = Check(
+    "unlimited-step",
+    Action.SAVES,
+    finds="A step's function takes [a `timeout=`](steps.md#arguments-named-like-options) that is no number.",
+    remedy="None is needed: the step has a time limit too, in case the function hangs.",
+    otherwise="The step has no time limit, and the log warns.",
+    level=2,
+)
 UNDONE_FIRST: Final = Check(
     "undone-first",
     Action.SAVES,
@@ -281,12 +289,29 @@ DROPPED_STEP: Final = Check(
     remedy="Add `await`. To discard it, call its `close()`.",
     level=2,
 )
+DROPPED_COMPENSATION: Final = Check(
+    "dropped-compensation",
+    Action.FAILS_TURN,
+    finds="After a side effect, a handler sends, emits or sets a timer, and then "
+    "[raises `Rejected`](calls.md#rejections) at once. That drops the message.",
+    remedy="Await a call or a step instead, or return a reply that says no.",
+    level=2,
+)
 UNHANDLED_TIMER: Final = Check(
     "unhandled-timer",
     Action.FAILS_TURN,
     finds="An agent sets a timer or a schedule, and has no handler for its message.",
     remedy="Add the handler. To reach another agent, send from there.",
     otherwise="The log warns, and the message becomes a dead letter when it is due.",
+    level=2,
+)
+MISUSED_API: Final = Check(
+    "misused-api",
+    Action.FAILS_TURN,
+    finds="A handler fails on a name that is no string, `retry=3`, `await ctx.after(...)`, or a workflow's method "
+    "such as `ctx.receive`.",
+    remedy="Write what the error says.",
+    otherwise="The error is the same, but the message uses all its attempts.",
     level=2,
 )
 UNTYPED_ENUM: Final = Check(

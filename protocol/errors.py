@@ -35,10 +35,13 @@ Losing a race, a duplicate and a stale epoch are outcomes, not errors.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, TypeVar
 
 ABOUT_PROGRAM: Final = {"about_program": True}
 """The ``extra=`` of a logged warning about the user's code or settings. ``cleancut check`` reports those."""
+
+_E = TypeVar("_E", bound=BaseException)
+_MISUSE = "_cleancut_misuse"
 
 
 def describe(error: BaseException) -> str:
@@ -49,6 +52,22 @@ def describe(error: BaseException) -> str:
         text = "(its message is unavailable)"
     shown = f"{type(error).__name__}: {text}" if text else type(error).__name__
     return shown if len(shown) <= 500 else shown[:497] + "..."
+
+
+def misuse(error: _E) -> _E:
+    """Mark an error as a wrong use of the API, which only other code can fix. It keeps its class for ``except``."""
+    vars(error)[_MISUSE] = True
+    return error
+
+
+def is_misuse(error: BaseException) -> bool:
+    """Whether `misuse` has marked an error."""
+    return _MISUSE in vars(error)
+
+
+def not_a_string(what: str, given: object) -> TypeError:
+    """The error for a name or token that is a number, a UUID or the like."""
+    return misuse(TypeError(f"{what} must be a string, got {type(given).__name__}: convert it with str(...)"))
 
 
 class SnapshotError(Exception):

@@ -5,6 +5,8 @@ A position describes what a follower has: one checksum for the saved items, and 
 one. Any host can compute the next update from that alone, so crashes and handovers need no rules of their own.
 """
 
+# ruff: noqa: RUF012 - msgspec copies empty defaults
+
 import re
 from collections.abc import Sequence
 from typing import Any, Final, Literal
@@ -15,12 +17,13 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from protocol.calls import FOLLOW_TYPE
+from protocol.json_struct import FrozenJsonStruct
 from protocol.limits import FOLLOW_PAGE_CHARS
 
 _POSITION: Final = re.compile(r"\d{1,10}\.\d{1,10}\.\d{1,10}(~[0-9a-z]{1,64}\.\d{1,10}\.\d{1,10}\.[01])*")
 
 
-class TranscriptItem(msgspec.Struct, frozen=True, omit_defaults=True):
+class TranscriptItem(FrozenJsonStruct, frozen=True, omit_defaults=True):
     """One entry of a transcript, as ``follow`` delivers it."""
 
     id: str
@@ -56,7 +59,7 @@ class TranscriptItem(msgspec.Struct, frozen=True, omit_defaults=True):
     """``length`` or ``content-filter`` if the model's response was cut short here."""
 
 
-class TranscriptUpdate(msgspec.Struct, frozen=True, omit_defaults=True):
+class TranscriptUpdate(FrozenJsonStruct, frozen=True, omit_defaults=True):
     """What has changed in a transcript. `apply` shows how to use it."""
 
     position: str

@@ -19,7 +19,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple, NewType
 
-from protocol.errors import IllegalName
+from protocol.errors import IllegalName, misuse
 from protocol.limits import AGENT_NAME_BYTES_MAX
 
 ClusterName = NewType("ClusterName", str)
@@ -139,7 +139,7 @@ def agent_id(text: object) -> AgentId:
         IllegalName: Not a kind and an agent's name with one slash between them.
     """
     if not isinstance(text, str):
-        raise IllegalName("agent", text)
+        raise misuse(IllegalName("agent", text, 'an id is a string with a kind and a name: write f"kind/{name}"'))
     if AGENT_PATTERN.fullmatch(text) and (
         text.isascii() or len(text.partition("/")[2].encode()) <= AGENT_NAME_BYTES_MAX
     ):

@@ -11,6 +11,8 @@ class TaskSelection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     kind: str = ""
     prefix: str = ""
     tokens: list[str] | None = None
+    except_done: bool = False
+    """The filters leave out tasks that are listed as done. Such a task may still have timers."""
     dry_run: bool = False
     confirm: bool = False
     """Also retry workflows that have acted on their errors.

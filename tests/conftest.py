@@ -9,6 +9,9 @@ import signal
 import pytest
 from hypothesis import HealthCheck, settings
 
+# Without this, a failed assertion in a module that tests share would not show its values.
+pytest.register_assert_rewrite("tests.conformance", "tests.e2e", "tests.integration", "tests.property", "tests.unit")
+
 # On a busy machine the time that an example takes says nothing about the code. CI tries the same examples each time, so
 # that a failure comes from the change. Elsewhere Hypothesis tries new ones.
 settings.register_profile("desk", deadline=None, suppress_health_check=[HealthCheck.too_slow])

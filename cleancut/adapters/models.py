@@ -19,7 +19,7 @@ from cleancut.adapters.turns import Work, awaited, setting
 from cleancut.adapters.values import is_user_defined
 from participant import Backoff, Codec, Context, Rejected, Restarted, Retry, current
 from participant.agents.calls.errors import repairable
-from participant.agents.failures.policies import DEFAULT_JITTER
+from participant.agents.failures.policies import DEFAULT_JITTER, check_retry
 from participant.agents.failures.retry_after import errors_in, retry_after_ns
 from participant.agents.replay.lanes import ONE_LANE
 from participant.agents.steps.limit import Limit, limited_by
@@ -85,6 +85,7 @@ class _Request(Work):
         if isinstance(about, Identified):
             self.match_by_input(about.literal, about.identity)
         self.spec.no_files = True
+        check_retry(retry, name)
         self._given = retry
         self._attempts = 0
         # The step reads its policy after each error, so `_plan` can adjust this private copy.

@@ -7,7 +7,7 @@ tool has since been renamed, hidden or changed.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 from cleancut.adapters.tools import step_name_of
 from participant import Context
@@ -18,6 +18,7 @@ from participant.state.fields import TURN_CONTEXT
 
 if TYPE_CHECKING:
     from participant.agents.replay.history import RecordedCall
+    from participant.runtime.execution.replay.run import HandlerRun
 
 GONE: Final = "This tool does not exist any more."
 """What the model gets for an unfinished call of a tool that is no longer offered."""
@@ -50,7 +51,7 @@ class Progress(NamedTuple):
 def progress_of(tool: str, call_id: str) -> Progress:
     """Look up a call that a model request of the running handler or step has returned."""
     steps = records_ahead(Kind.STEP, step_name_of(tool), call_id)
-    run = _context().run
+    run = cast("HandlerRun | None", _context().run)
     return Progress(
         was_asked=bool(records_ahead(Kind.QUESTION, "", call_id)),
         has_started=bool(steps),

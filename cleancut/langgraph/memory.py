@@ -331,23 +331,9 @@ def add_notes(notes: Notes) -> Notes:
         elif note_type == "output" and (call := transcript.find(key)) is not None and not call.acted:
             call.mark_as_output()
         elif note_type == "result":
-            call = transcript.find(key)
-            if call is not None and call.result == WITHHELD:
-                continue  # a subgraph's parent writes its messages again
-            if call is not None and call.result not in {None, text}:  # middleware may have redacted it
-                if call.result:
-                    note_blocked(call.tool)
-                call.shown = call.shown and replace(call.shown, text="")
-            transcript.ended(key, text, *more)
-        elif note_type == "edit" and key in answers:  # for example, a guardrail redacted the text
-            if answers[key].text not in text:
-                transcript.mark_blocked(answers[key])
-            answers[key].text = text
-        elif note_type == "edit" and not key:  # a message without an id is known by its earlier text
-            for answer in [answer for answer in answers.values() if answer.text == more[0]][-1:]:
-                if answer.text not in text:
-                    transcript.mark_blocked(answer)
-                answer.text = text
+            _add_result(transcript, key, text, *more)
+        elif note_type == "edit":
+            _edit_answer(transcript, answers, key, text, *more)
         elif note_type == "answer":  # skip calls that the node has already executed and noted itself
             answered(key, text, [fields for fields in more[0] if fields[0] not in answers], *more[1:])
         elif note_type == "response" and key in answers:
@@ -368,6 +354,30 @@ def add_notes(notes: Notes) -> Notes:
         elif note_type == "call":
             answered(key, "", [(key, more[0], text)])
     return notes
+
+
+def _add_result(transcript: Transcript, call_id: str, text: str, *more: str) -> None:
+    """Set a call's result. One that differs from what the tool returned counts as blocked."""
+    call = transcript.find(call_id)
+    if call is not None and call.result == WITHHELD:
+        return  # a subgraph's parent writes its messages again
+    if call is not None and call.result not in {None, text}:  # middleware may have redacted it
+        if call.result:
+            note_blocked(call.tool)
+        call.shown = call.shown and replace(call.shown, text="")
+    transcript.ended(call_id, text, *more)
+
+
+def _edit_answer(transcript: Transcript, answers: dict[str, Answer], key: str, text: str, *earlier: str) -> None:
+    """Replace an answer's text, as when a guardrail has redacted it."""
+    edited = answers.get(key)
+    if edited is None and not key:  # a message without an id is known by its earlier text
+        edited = next((answer for answer in reversed(answers.values()) if answer.text == earlier[0]), None)
+    if edited is None:
+        return
+    if edited.text not in text:
+        transcript.mark_blocked(edited)
+    edited.text = text
 
 
 def without_answer(messages: list[Any], withdrawn: Answer) -> list[Any]:

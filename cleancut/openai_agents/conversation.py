@@ -20,6 +20,7 @@ from cleancut.adapters.limits import with_limits
 from cleancut.adapters.models import noted_failure
 from cleancut.adapters.pinned import program_of
 from cleancut.adapters.settings import Configure, forget_overridden, options_for
+from cleancut.adapters.transcript import Transcript
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
 from cleancut.openai_agents.items import message_of, output_for, waits
@@ -165,18 +166,7 @@ def kind(
     """
     FRAMEWORK.check()
     check_rejects(rejects)
-    if not isinstance(agent, agents.Agent):
-        raise TypeError(f"kind({name!r}, agent) takes an Agent of the OpenAI Agents SDK, not {agent!r}")
-    if context is not None and not callable(context):
-        raise TypeError(
-            "context= takes a function, so that each conversation has its own: "
-            f"lambda ctx: {type(context).__name__}(...)"
-        )
-    if unknown := options.keys() - set(_OPTIONS):
-        raise TypeError(
-            f"kind() takes no {min(unknown)}=: it keeps the conversation itself, "
-            f"and passes on only {', '.join(_OPTIONS)}"
-        )
+    _check_arguments(name, agent, context, options)
     rules = ToolRules(cut_off)
     check(team(agent, tools=True), rules, {})
     names = [member.name for member in team(agent)]
@@ -210,11 +200,8 @@ def kind(
             settings = options | await options_for(ctx, say, configure, (*_OPTIONS, "context"))
             if speaker is not agent and agent.input_guardrails:
                 # The runner checks only the guardrails of its starting agent.
-                config = settings.get("run_config") or {}
-                given = config.get("input_guardrails") if isinstance(config, dict) else config.input_guardrails
                 inherited = [rail for rail in agent.input_guardrails if rail not in speaker.input_guardrails]
-                more = {"input_guardrails": [*(given or ()), *inherited]}
-                settings["run_config"] = config | more if isinstance(config, dict) else replace(config, **more)
+                settings["run_config"] = _with_input_guardrails(settings.get("run_config") or {}, inherited)
             if "context" not in settings:
                 settings["context"] = context(ctx) if context else None
             sdk_context = settings["context"]
@@ -236,7 +223,6 @@ def kind(
                             speaker, cast("Any", [*self.items, user_item]), **settings
                         )
                 except Exception as error:
-                    guardrail = getattr(getattr(error, "guardrail_result", error), "guardrail", None)
                     if isinstance(error, agents.InputGuardrailTripwireTriggered):
                         # Drop both the message and any text that was streamed before the guardrail finished.
                         user_item = {"role": "user", "content": "[A guardrail has refused this message.]"}
@@ -244,22 +230,11 @@ def kind(
                     # These results have not got past their guardrails.
                     for call_id in durable.guarded.keys() & durable.open.keys():
                         note_blocked(durable.open[call_id])
-                    # The runner wraps a tool's error in `UserError`, and a retry may fix that.
-                    is_permanent = not (isinstance(error, agents.UserError) and error.__cause__)
-                    rejection = verdict(error, lasting=(agents.AgentsException,) * is_permanent, rejects=rejects)
+                    rejection = _rejection_for(error, rejects)
                     if rejection is None:
                         raise
-                    vars(rejection).setdefault("guardrail", guardrail.get_name() if guardrail else "")
-                    if guardrail:
-                        vars(rejection).pop(REPAIRABLE, None)  # a guardrail is the application's own decision
-                        rejection.args = (f"the guardrail {guardrail.get_name()} has stopped the turn",)
                     raise rejection from error if rejection is not error else error.__cause__
-                for answer in (entry for entry in transcript.entries if isinstance(entry, Answer) and entry.id):
-                    answer.text = durable.answers[int(answer.id)][1]
-                if result.new_items and (last := result.new_items[-1]).type == "message_output_item":
-                    text = agents.ItemHelpers.text_message_output(last)
-                    if not durable.answers or text not in durable.answers[-1][1]:
-                        transcript.answered(text)  # an error handler produced it
+                _complete_answers(transcript, durable, result)
             # `to_input_list` copies the whole input. Only new items are needed, unless a handoff filter changed it.
             same = len(self.items) if result.input[: len(self.items)] == self.items else 0
             rest = copy.copy(result)
@@ -288,3 +263,51 @@ def kind(
         for mistake in _unreachable_targets(name, agent):
             report_class(Kind, checks.HIDDEN_HANDOFF, mistake)
     return with_limits(Kind, limits)
+
+
+def _check_arguments(name: str, agent: object, context: object, options: Mapping[str, object]) -> None:
+    """Raise `TypeError` for an argument that `kind` does not support."""
+    if not isinstance(agent, agents.Agent):
+        raise TypeError(f"kind({name!r}, agent) takes an Agent of the OpenAI Agents SDK, not {agent!r}")
+    if context is not None and not callable(context):
+        raise TypeError(
+            "context= takes a function, so that each conversation has its own: "
+            f"lambda ctx: {type(context).__name__}(...)"
+        )
+    if unknown := options.keys() - set(_OPTIONS):
+        raise TypeError(
+            f"kind() takes no {min(unknown)}=: it keeps the conversation itself, "
+            f"and passes on only {', '.join(_OPTIONS)}"
+        )
+
+
+def _with_input_guardrails(config: Any, guardrails: list[Any]) -> Any:
+    """Return a copy of a ``run_config``, which may be a dict, with further input guardrails."""
+    given = config.get("input_guardrails") if isinstance(config, dict) else config.input_guardrails
+    more = {"input_guardrails": [*(given or ()), *guardrails]}
+    return config | more if isinstance(config, dict) else replace(config, **more)
+
+
+def _rejection_for(error: Exception, rejects: Rejects) -> Exception | None:
+    """Return the error with which a failed run rejects its message, or None if the turn is to be retried."""
+    guardrail = getattr(getattr(error, "guardrail_result", error), "guardrail", None)
+    # The runner wraps a tool's error in `UserError`, and a retry may fix that.
+    is_permanent = not (isinstance(error, agents.UserError) and error.__cause__)
+    rejection = verdict(error, lasting=(agents.AgentsException,) if is_permanent else (), rejects=rejects)
+    if rejection is None:
+        return None
+    vars(rejection).setdefault("guardrail", guardrail.get_name() if guardrail else "")
+    if guardrail:
+        vars(rejection).pop(REPAIRABLE, None)  # a guardrail is the application's own decision
+        rejection.args = (f"the guardrail {guardrail.get_name()} has stopped the turn",)
+    return rejection
+
+
+def _complete_answers(transcript: Transcript, durable: Run, result: Any) -> None:
+    """Give the transcript the final texts of a run that has succeeded."""
+    for answer in (entry for entry in transcript.entries if isinstance(entry, Answer) and entry.id):
+        answer.text = durable.answers[int(answer.id)][1]
+    if result.new_items and (last := result.new_items[-1]).type == "message_output_item":
+        text = agents.ItemHelpers.text_message_output(last)
+        if not durable.answers or text not in durable.answers[-1][1]:
+            transcript.answered(text)  # an error handler produced it

@@ -91,9 +91,9 @@ class LogSource(BaseSource, ABC):
 
     Args:
         name: Unique in the cluster. Positions are saved under it, so a new name reads everything again.
-        route: Returns a record's agent and message, or None to skip it. If it raises an `OSError`, as in an outage of a
-            service that it uses, the record waits. A plain one that affects only some records makes them dead letters
-            after five minutes. Any other error does so at once.
+        route: Returns a record's agent and message, or None to skip it. If it raises a network error, such as
+            `ConnectionError`, the record waits. An error about the record, such as `ValueError` or `FileNotFoundError`,
+            makes it a dead letter. A plain ``OSError("...")`` may mean either: see ``docs/reference/streams.md``.
         start: Where a new source starts. Splits that appear later always start at their earliest record.
         batch: Send each agent its messages of one read as one `Batch`.
         reroute: Deliver a record that is read again even if `route` now gives it to another agent or batch. Its steps

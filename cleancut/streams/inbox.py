@@ -17,8 +17,8 @@ from cleancut.streams.base import Queue, QueueSource, checked_route
 from cleancut.streams.credentials import passwords_in
 from cleancut.streams.libraries import require_library
 from cleancut.streams.records import READ_BYTES_MAX, Record, Route, to_bytes
-from participant.agents.context import Encoded
 from participant.agents.messaging.messages import MessageRegistry
+from participant.agents.messaging.outgoing import Encoded
 from participant.sinks.threads import OwnThread
 from participant.sources import SourceHost
 from protocol.errors import ConfigError, LimitExceeded

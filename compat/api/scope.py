@@ -130,6 +130,7 @@ ONLY_MEMBERS: dict[str, set[str]] = {
         "status",
         "effects",
         "deleted_timers",
+        "waits",
     },
     "AvroRecord": {"decode", "encode"},
     "BulkResult": {"dry_run", "matched", "retried", "tasks", "unanswered"},
@@ -204,6 +205,10 @@ EXCLUDED_MEMBERS = {
     "ToolRules.read_only",
     "TranscriptItem.waiting",
     "MemorySink.failures",
+    "StepDiverged.choices",
+    "StepDiverged.edit",
+    "StepUndecided.edit",
+    "Unsavable.type_name",
 }
 """Internal members whose names happen to occur in the manual."""
 
@@ -284,6 +289,7 @@ RESULT_CLASSES = {
     "TranscriptUpdate",
     "BulkResult",
     "Expiry",
+    "LateMessage",
 }
 """Result classes. Users never construct these or the events below, so they may gain required fields."""
 

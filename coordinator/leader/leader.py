@@ -130,7 +130,10 @@ from protocol.limits import TOPOLOGY_SETTLE_NS
 from protocol.restore.forks import Fork
 
 if TYPE_CHECKING:
+    from coordinator.leader.leases import Lease
     from coordinator.leader.limits.allocator import Allocator
+    from coordinator.leader.proposals import Proposal
+    from coordinator.ledger.results import Result
     from protocol.control.messages import ToCoordinator
 
 _MS: Final = 1_000_000
@@ -369,7 +372,7 @@ class Leader:
         if self._timer is None or limits.due < self._timer or len(self._context.proposals):
             self._arm_timer(now)
 
-    def _dispatch(self, event: Event, now: Instant) -> None:
+    def _dispatch(self, event: Event, now: Instant) -> None:  # noqa: C901 - a flat match
         match event:
             case BecameLeader():
                 self._stop("a new term has started")
@@ -551,6 +554,10 @@ class Leader:
             return
         if proposal.request:
             self._context.answer(proposal.request, **result)
+        self._follow_up(proposal, result, now)
+
+    def _follow_up(self, proposal: Proposal, result: Result, now: Instant) -> None:  # noqa: C901 - a flat match
+        """Act on the result of one of this leader's own commands."""
         match proposal.slot:
             case ("lead",):
                 assert result["ok"], result  # the id is new, and another term was handled above
@@ -566,14 +573,8 @@ class Leader:
                     self._dismissed(now, aborted=bool(result["aborted"]))
             case ("leave", session):
                 self._members.left_at_once(int(session))
-            case ("topology",):
-                if result["ok"]:
-                    self._members.topology_changed(list(result["left"]), now)
-                    recovers = self._ledger.policy.recovery != "off"
-                    if result["left"] and recovers and self._ledger.lineage.recovery_epoch and self._requested is None:
-                        # Take an epoch soon. The last one holds agents of those who have left, so a rollback to it
-                        # would find no host for them.
-                        self._requested = "a participant has left"
+            case ("topology",) if result["ok"]:
+                self._topology_changed(list(result["left"]), now)
             case ("commit", _) if result.get("left"):
                 self._epochs.reconcile(now)  # departing members must learn of the commit before their sessions end
                 self._members.topology_changed(list(result["left"]), now)
@@ -587,9 +588,8 @@ class Leader:
                     self._handovers.moved(now)
             case ("reports", *_):
                 self._epochs.reports_applied(result)
-            case ("start",):
-                if result["ok"]:
-                    self.schedule.begin(now)
+            case ("start",) if result["ok"]:
+                self.schedule.begin(now)
             case ("retire",):
                 self.collector.retired(result, now)
             case ("retain",) | ("savepoint", _):
@@ -605,6 +605,14 @@ class Leader:
                 self._rollbacks.answered("rollback", result, now)
             case _:
                 pass  # seal, commit, abort, forsake: reconciliation finds the result in the ledger
+
+    def _topology_changed(self, left: list[int], now: Instant) -> None:
+        self._members.topology_changed(left, now)
+        recovers = self._ledger.policy.recovery != "off"
+        if left and recovers and self._ledger.lineage.recovery_epoch and self._requested is None:
+            # Take an epoch soon. The last one holds agents of those who have left, so a rollback to it
+            # would find no host for them.
+            self._requested = "a participant has left"
 
     def _dismissed(self, now: Instant, *, aborted: bool) -> None:
         """Handle the loss of a participant without agents, so that one that flaps cannot starve epochs."""
@@ -638,18 +646,14 @@ class Leader:
             self._on_unregistered(connection, message.session)
             return
         lease.heard(now)
+        self._session_message(lease, message, now)
+
+    def _session_message(self, lease: Lease, message: ToCoordinator, now: Instant) -> None:  # noqa: C901 - a flat match
+        """Pass a registered participant's message to the part that handles it."""
+        assert not isinstance(message, Register), "a registration has no session yet"
         match message:
             case Heartbeat():
-                self.collector.bases[lease.session] = message.base
-                lease.backlogs = message.backlogs or ()
-                self._members.wrote(lease.participant, message.written)
-                self.fitness.reported(lease.session, message.alerts, now)
-                self.reachability.reported(lease.session, message.alerts, now)
-                if message.load:
-                    self.balancer.reported(lease, message.load, now)
-                if MISSING_AGENT in message.alerts.totals:
-                    self._handovers.missing(message.alerts, now)
-                self._epochs.heartbeat(lease.session, message.open_epochs)
+                self._heartbeat(lease, message, now)
             case PeerReached():
                 self.reachability.answered(lease, message)
             case RenewLease():
@@ -692,6 +696,18 @@ class Leader:
                 self._members.broken(message, now)
             case _:
                 assert_never(message)
+
+    def _heartbeat(self, lease: Lease, message: Heartbeat, now: Instant) -> None:
+        self.collector.bases[lease.session] = message.base
+        lease.backlogs = message.backlogs or ()
+        self._members.wrote(lease.participant, message.written)
+        self.fitness.reported(lease.session, message.alerts, now)
+        self.reachability.reported(lease.session, message.alerts, now)
+        if message.load:
+            self.balancer.reported(lease, message.load, now)
+        if MISSING_AGENT in message.alerts.totals:
+            self._handovers.missing(message.alerts, now)
+        self._epochs.heartbeat(lease.session, message.open_epochs)
 
     def _on_unregistered(self, connection: int, session: int) -> None:
         """A message names a session that was not registered on its connection."""

@@ -22,13 +22,13 @@ one rollback is enough for a cluster that restarts piece by piece.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec import UNSET
 
 from coordinator.leader import crash_loops
 from coordinator.leader.ages import Spacing, rollback_begun
-from coordinator.leader.placement import could_take_over, describe_missing, place, rename_hint, standby_hint
+from coordinator.leader.placement import Placement, could_take_over, describe_missing, place, rename_hint, standby_hint
 from coordinator.leader.restore_points import CAUSE_CHARS, RestorePoints
 from coordinator.leader.restoring import Restoring
 from coordinator.ledger import (
@@ -57,6 +57,20 @@ if TYPE_CHECKING:
     from coordinator.ledger import Ledger, RollbackRecord
 
 _BATCH_BYTES = COMMAND_BYTES_MAX - 1024
+
+
+class _Restored(NamedTuple):
+    """The agents that exist after a rollback."""
+
+    agents: Mapping[str, str]
+    """Those of the epoch, by their new names, with their hosts in it."""
+    last_hosts: Mapping[str, str]
+    new: set[str]
+    """Those that the epoch does not contain."""
+    names: Mapping[str, str]
+    """Old name -> new name."""
+    dropped: tuple[str, ...]
+    """Agents of the epoch that have been given up since."""
 
 
 class Rollbacks:
@@ -268,70 +282,23 @@ class Rollbacks:
         if gone := self._not_kept(self.asked_for):
             self._refuse_request(*gone)  # the epoch was retired after the request arrived
             return
-        if self._request is None and now < crash_loops.rollback_not_before(self._context):
-            self.waiting = "a pause after the last rollbacks"
+        if reason := self._reason_to_wait(now):
+            self.waiting = reason
             return
-        if self._request is None and (needed := self._code_needed()):
-            self.waiting = needed
-            return
-        suspected = context.leases.suspected()
-        if suspected:
-            # It will soon be back or lost. Wait for that, so that one rollback is enough for all that fail together.
-            self.waiting = f"{suspected} is suspected"
-            return
-        unheard = [lease.participant for lease in context.leases.all() if not lease.has_registered]
-        if unheard and self._request is None:
-            # This leader has only inherited its session, so it may have died in the same outage.
-            self.waiting = f"{min(unheard)} has not connected to this leader"
-            return
+
+        # Step 1: the epoch, and its agents.
         epoch = self.points.choose(self._request)
         if isinstance(epoch, str):
             self.waiting = epoch
             self._refuse_request("corrupt", epoch)
             return
-        last_hosts = {agent: member.id for member in ledger.state.topology.members for agent in member.agents}
-        agents: Mapping[str, str]
-        if epoch:
-            known = self.points.agents_of(epoch, now)
-            if known is None:
-                self.waiting = self.points.last_error or self.waiting
-                return
-            agents = known
-        else:
-            agents = last_hosts
-        # Apply renames, and work out which agents need a host. `new` holds those that the epoch does not contain.
-        names = self._names(epoch, agents)
-        if names is None:
+        restored = self._agents_to_restore(epoch, now)
+        if restored is None:
             return
-        new = last_hosts.keys() - self._held(epoch, agents, names) if epoch else frozenset[str]()
-        agents, undone = self._with_suspended(epoch, agents, renames=bool(names))
-        new = {*new, *undone}
-        last_hosts = {**last_hosts, **undone}
-        agents = {names.get(agent, agent): name for agent, name in agents.items()}
-        dropped = self._dropped(epoch, agents)
-        agents = {agent: name for agent, name in agents.items() if agent not in dropped}
+
+        # Step 2: a host for each agent. An operator may give up those that have none.
         live = [record for record in ledger.participants.all() if record.live]
-        shard_kinds = self._shard_kinds(epoch, renames=bool(names))
-        needed_kinds = {kind for _, kind in shard_kinds if not self._is_given_up(kind, epoch)}
-        self._update_takers(agents.keys() - ledger.state.adoptions.keys(), needed_kinds)
-        given_up = {name: self._wait_expired(name, since, now) for name, since in self._absent_since.items()}
-        adopted = ledger.state.adoptions
-        placement = place(
-            agents,
-            ledger.participants.all(),
-            given_up,
-            adopted=adopted,
-            last=last_hosts,
-            new=new - agents.keys(),
-            anybody=self._request is not None,
-        )
-        for name, kind in self._kinds_without_host(shard_kinds, given_up):
-            if self._is_given_up(kind, epoch):
-                dropped = tuple(sorted({*dropped, whole_kind(kind)}))
-            else:
-                placement.missing[name] = (*placement.missing.get(name, ()), whole_kind(kind))
-        for name in placement.missing:
-            self._waiting_since(name, now)
+        placement, dropped = self._place(epoch, restored, now)
         if placement.missing and live and self._request is not None and self._request.allow_unclaimed:
             dropped = tuple(sorted({*dropped, *(agent for names in placement.missing.values() for agent in names)}))
             placement = placement._replace(missing={})
@@ -340,7 +307,7 @@ class Rollbacks:
                     "not-placed", f"{len(dropped)} agents would be given up; the limit is {DROPPED_MAX}"
                 )
                 return
-        renames = tuple(sorted((names if epoch else self._since_the_start(names)).items()))
+        renames = tuple(sorted((restored.names if epoch else self._since_the_start(restored.names)).items()))
         if self._request is not None:
             size = command_bytes((renames, dropped, *(self._request.leave_out or ())))
             if size > RESTORE_NAMES_BYTES_MAX:
@@ -356,21 +323,97 @@ class Rollbacks:
             self.waiting += standby_hint(placement.missing, live) + rename_hint(placement.missing, live)
             self.waiting += self._recovery_workers.describe()
             return
+        if not self._settle_hosts(placement, frozenset(record.id for record in live)):
+            return
+
+        # Step 3: the proposal.
+        self.waiting = ""
+        self._propose(epoch, cause, now, renames=renames, dropped=dropped)
+
+    def _reason_to_wait(self, now: Instant) -> str:
+        """Return why a rollback would be premature, or "" if it is not."""
+        if self._request is None and now < crash_loops.rollback_not_before(self._context):
+            return "a pause after the last rollbacks"
+        if self._request is None and (needed := self._code_needed()):
+            return needed
+        suspected = self._context.leases.suspected()
+        if suspected:
+            # It will soon be back or lost. Wait for that, so that one rollback is enough for all that fail together.
+            return f"{suspected} is suspected"
+        unheard = [lease.participant for lease in self._context.leases.all() if not lease.has_registered]
+        if unheard and self._request is None:
+            # This leader has only inherited its session, so it may have died in the same outage.
+            return f"{min(unheard)} has not connected to this leader"
+        return ""
+
+    def _agents_to_restore(self, epoch: int, now: Instant) -> _Restored | None:
+        """Work out which agents need a host. None: the manifest is not read yet, or the request was refused."""
+        last_hosts = {agent: member.id for member in self._ledger.state.topology.members for agent in member.agents}
+        agents: Mapping[str, str]
+        if epoch:
+            known = self.points.agents_of(epoch, now)
+            if known is None:
+                self.waiting = self.points.last_error or self.waiting
+                return None
+            agents = known
+        else:
+            agents = last_hosts
+        names = self._names(epoch, agents)
+        if names is None:
+            return None
+        new = last_hosts.keys() - self._held(epoch, agents, names) if epoch else frozenset[str]()
+        agents, undone = self._with_suspended(epoch, agents, renames=bool(names))
+        new = {*new, *undone}
+        last_hosts = {**last_hosts, **undone}
+        agents = {names.get(agent, agent): name for agent, name in agents.items()}
+        dropped = self._dropped(epoch, agents)
+        agents = {agent: name for agent, name in agents.items() if agent not in dropped}
+        return _Restored(agents, last_hosts, new - agents.keys(), names, dropped)
+
+    def _place(self, epoch: int, restored: _Restored, now: Instant) -> tuple[Placement, tuple[str, ...]]:
+        """Find hosts, and start the wait for absent ones. Also return the agents and kinds that are given up."""
+        ledger = self._ledger
+        agents = restored.agents
+        dropped = restored.dropped
+        shard_kinds = self._shard_kinds(epoch, renames=bool(restored.names))
+        needed_kinds = {kind for _, kind in shard_kinds if not self._is_given_up(kind, epoch)}
+        self._update_takers(agents.keys() - ledger.state.adoptions.keys(), needed_kinds)
+        given_up = {name: self._wait_expired(name, since, now) for name, since in self._absent_since.items()}
+        placement = place(
+            agents,
+            ledger.participants.all(),
+            given_up,
+            adopted=ledger.state.adoptions,
+            last=restored.last_hosts,
+            new=restored.new,
+            anybody=self._request is not None,
+        )
+        for name, kind in self._kinds_without_host(shard_kinds, given_up):
+            if self._is_given_up(kind, epoch):
+                dropped = tuple(sorted({*dropped, whole_kind(kind)}))
+            else:
+                placement.missing[name] = (*placement.missing.get(name, ()), whole_kind(kind))
+        for name in placement.missing:
+            self._waiting_since(name, now)
+        return placement, dropped
+
+    def _settle_hosts(self, placement: Placement, present: frozenset[str]) -> bool:
+        """Propose the adoptions and requested moves that the ledger lacks. Return whether it has them all."""
+        ledger = self._ledger
+        adopted = ledger.state.adoptions
         moves = {} if self._request is None else dict(self._request.moves)
-        present = frozenset(record.id for record in live)
         absent = sorted(name for name in moves.values() if name not in present)
         if absent:
             self._refuse_request("not-placed", f"{absent[0]} is no longer a live participant")
-            return
+            return False
         moves = {
             agent: to for agent, to in moves.items() if (adopted.get(agent) or ledger.participants.host_of(agent)) != to
         }
         if placement.adoptions or moves:
             # Adoptions must be in the ledger first. A later pass then proposes the rollback that applies them.
             self._adopt({**placement.adoptions, **_by_target(moves)}, move=bool(moves))
-            return
-        self.waiting = ""
-        self._propose(epoch, cause, now, renames=renames, dropped=dropped)
+            return False
+        return True
 
     def _update_takers(self, agents: Collection[str], shard_kinds: Collection[str]) -> None:
         """Restart the waits for lost participants, unless the sessions that have been waiting can still take over."""

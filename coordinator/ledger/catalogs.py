@@ -7,12 +7,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from protocol.control.catalogs import Catalog, CatalogStatus
+from protocol.control.catalogs import Catalog, CatalogStatus, declared_states
 from protocol.limits import RETIRED_CATALOGS_MAX, ROLLOUT_GRACE_NS
 
 if TYPE_CHECKING:
     from coordinator.ledger.records import LedgerState, ParticipantRecord
     from protocol.epochs.suspension import SuspendedPart
+    from protocol.values.field_types import DeclaredState
 
 
 def register_catalog(state: LedgerState, record: ParticipantRecord, data: str) -> None:
@@ -45,6 +46,19 @@ def catalog_statuses(state: LedgerState) -> tuple[CatalogStatus, ...]:
         for number, catalog in state.catalogs.items()
         if not shared.isdisjoint(catalog.kinds)
     )
+
+
+def declared_kinds(state: LedgerState) -> dict[str, DeclaredState]:
+    """Return each kind's state as its current code declares it: the newest that runs, or else the last that ran."""
+    records = sorted(state.participants.values(), key=lambda record: record.session, reverse=True)
+    running = sorted(_live_numbers(state), reverse=True)
+    kinds: dict[str, DeclaredState | None] = {}
+    for number in dict.fromkeys((*running, *(record.catalog for record in records))):
+        if (catalog := state.catalogs.get(number)) is not None:
+            declared = declared_states(catalog.data)
+            for kind in catalog.kinds:
+                kinds.setdefault(kind, declared.get(kind))
+    return {kind: declared for kind, declared in kinds.items() if declared is not None}
 
 
 def is_withdrawn(state: LedgerState, part: SuspendedPart, now: int) -> bool:

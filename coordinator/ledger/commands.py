@@ -67,6 +67,8 @@ SHARES: Final = 6
 """Version of a registration whose agents others may declare, too."""
 EVEN_SHARES: Final = 7
 """Version of a topology or rollback that spreads unassigned shards evenly."""
+FULL_EPOCHS: Final = 8
+"""Version of a policy that schedules full epochs."""
 SENTENCE_CHARS_MAX: Final = 400
 """Length limit of a cause or reason. An escaped character takes up to 12 bytes, and two texts must fit a command."""
 WAITING_NOTES_MAX: Final = 16
@@ -847,6 +849,8 @@ def to_ascii_json(value: Any) -> str:  # noqa: ANN401 - any msgspec structure
 
 def version_of(command: Command) -> int:
     """What a command's ``v`` must be in the log."""
+    if isinstance(command, ConfigureCommand) and command.policy.full_every_ns:
+        return FULL_EPOCHS
     if isinstance(command, SealCommand) and command.reports:
         return SEAL_WITH_REPORTS
     if isinstance(command, TopologyCommand | RollbackCommand) and command.even:

@@ -343,7 +343,7 @@ class Ledger:
             term=state.term,
         )
 
-    def _execute(self, command: Command) -> Result:
+    def _execute(self, command: Command) -> Result:  # noqa: C901 - a flat match
         match command:
             case LeadCommand():
                 return self._lead(command)

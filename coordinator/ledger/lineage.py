@@ -11,7 +11,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from coordinator.ledger.records import COMMITTED
-from protocol.restore.ancestry import Ancestry, Named
+from protocol.limits import UNDONE_CALLS_ALERT_NS
+from protocol.restore.ancestry import Ancestry, Named, RecentRollback
 from protocol.restore.former_hosts import elsewhere
 
 if TYPE_CHECKING:
@@ -69,6 +70,16 @@ class Lineage:
             replies_unknown=self._are_replies_unknown(),
             left_out=self._state.left_out,
             last_restore=max(restores, default=0),
+            recent_rollbacks=self._recent_rollbacks(),
+        )
+
+    def _recent_rollbacks(self) -> tuple[RecentRollback, ...]:
+        records = self._state.rollbacks.values()
+        newest = max((record.started_at for record in records), default=0)
+        return tuple(
+            RecentRollback(record.incarnation, record.epoch, record.started_at)
+            for record in records
+            if record.started_at > newest - UNDONE_CALLS_ALERT_NS
         )
 
     def _are_replies_unknown(self) -> bool:

@@ -238,6 +238,8 @@ class Driver:
         self._own_threads = threads(OWN_STORE_THREADS, "store-own")
         self._collector_threads = threads(COLLECTOR_JOBS_MAX, "store-collector")
         self._history_threads = threads(COLLECTOR_JOBS_MAX, "store-history")
+        self.search_thread = threads(1, "store-search")
+        """Searches stay on one thread, because glibc keeps a page's freed memory for each thread that has read one."""
         self.collecting = CollectorRunner(
             store,
             lambda work: self.in_thread(work, threads=self._collector_threads),
@@ -756,3 +758,4 @@ class Driver:
         self._own_threads.shutdown(wait=False, cancel_futures=True)
         self._collector_threads.shutdown(wait=False, cancel_futures=True)
         self._history_threads.shutdown(wait=False, cancel_futures=True)
+        self.search_thread.shutdown(wait=False, cancel_futures=True)

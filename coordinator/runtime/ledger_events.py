@@ -131,6 +131,12 @@ class LedgerEvents:
         return record is not None and record.reason.endswith(CALLER_WAITS)
 
     def _events_of(self, command: Command, result: Result) -> Iterator[tuple[str, dict[str, Any]]]:
+        yield from self._own_events(command, result)
+        for session in result.get("left", []):
+            record = self._ledger.participants.by_session(session)
+            yield "participant-left", {"participant": record.id if record else None, "session": session}
+
+    def _own_events(self, command: Command, result: Result) -> Iterator[tuple[str, dict[str, Any]]]:  # noqa: C901 - a flat match
         match command:
             case LeadCommand():
                 yield "leader-elected", {"leader": command.coordinator, "term": command.term}
@@ -155,13 +161,7 @@ class LedgerEvents:
             case RegisterCommand():
                 yield "participant-registered", {"participant": command.participant, "session": result.get("session")}
             case MarkLostCommand():
-                participant = result.get("participant")
-                details = {"participant": participant, "session": command.session, "cause": command.cause}
-                yield "participant-left" if result.get("dismissed") else "participant-lost", details
-                if result.get("rollback_done") and (done := self._ledger.state.rollback) is not None:
-                    yield "rollback-done", {"incarnation": done.incarnation, "took_ms": done.took_ns // 1_000_000}
-                for epoch in result.get("aborted", []):
-                    yield "epoch-aborted", self._aborted(epoch)
+                yield from self._events_of_loss(command, result)
             case ForgetCommand():
                 yield "participant-forgotten", {"participant": command.participant}
             case ResumeCommand():
@@ -205,15 +205,7 @@ class LedgerEvents:
             case FenceCommand():
                 yield "fence-raised", {"incarnation": command.incarnation, "fence": command.fence}
             case RestoredCommand():
-                names = [
-                    note.participant
-                    for note, outcome in zip(command.restored, result.get("outcomes", []), strict=False)
-                    if outcome == "accepted"
-                ]
-                if names:
-                    yield "participants-restored", {"incarnation": command.incarnation, "participants": names}
-                if names and result.get("state") == "done":
-                    yield "rollback-done", {"incarnation": command.incarnation, "took_ms": command.took_ns // 1_000_000}
+                yield from self._events_of_restore(command, result)
             case RollbackFailedCommand():
                 details = {
                     "incarnation": command.incarnation,
@@ -257,9 +249,27 @@ class LedgerEvents:
                 yield "rule-forgotten", {"rule": command.rule}
             case _:
                 assert_never(command)
-        for session in result.get("left", []):
-            record = self._ledger.participants.by_session(session)
-            yield "participant-left", {"participant": record.id if record else None, "session": session}
+
+    def _events_of_loss(self, command: MarkLostCommand, result: Result) -> Iterator[tuple[str, dict[str, Any]]]:
+        participant = result.get("participant")
+        details = {"participant": participant, "session": command.session, "cause": command.cause}
+        yield "participant-left" if result.get("dismissed") else "participant-lost", details
+        if result.get("rollback_done") and (done := self._ledger.state.rollback) is not None:
+            yield "rollback-done", {"incarnation": done.incarnation, "took_ms": done.took_ns // 1_000_000}
+        for epoch in result.get("aborted", []):
+            yield "epoch-aborted", self._aborted(epoch)
+
+    @staticmethod
+    def _events_of_restore(command: RestoredCommand, result: Result) -> Iterator[tuple[str, dict[str, Any]]]:
+        names = [
+            note.participant
+            for note, outcome in zip(command.restored, result.get("outcomes", []), strict=False)
+            if outcome == "accepted"
+        ]
+        if names:
+            yield "participants-restored", {"incarnation": command.incarnation, "participants": names}
+        if names and result.get("state") == "done":
+            yield "rollback-done", {"incarnation": command.incarnation, "took_ms": command.took_ns // 1_000_000}
 
     def _aborted(self, epoch: int) -> dict[str, Any]:
         record = self._ledger.epochs.get(epoch)

@@ -32,8 +32,8 @@ NULL: Final[Schema] = {"type": "null"}
 JSON_VALUE: Final[Schema] = {
     "title": "JSON value",
     "description": "Any JSON that the application's own types encode to, such as a message or a step's result.",
-    "type": ["object", "array", "string", "number", "boolean", "null"],
 }
+"""It lists no types, because generators read ``object`` without properties as an empty object."""
 _PLAIN: Final = {bool: "boolean", int: "integer", float: "number", str: "string", NoneType: "null", dict: "object"}
 TITLES: Final = {
     "views.epoch_full": "epoch",

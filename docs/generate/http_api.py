@@ -20,7 +20,7 @@ An agent's host also serves the routes for its input, replies and streams, with 
 [Straight to the host](clients.md#straight-to-the-host). Its responses have the header `Cleancut-Host`.
 
 - **OpenAPI:** this page is generated from an OpenAPI 3.1 document. `GET /v1/openapi.json` serves it, and
-  `cleancut openapi` prints it.
+  `cleancut openapi` prints it. With `--app` it has [your own messages and replies](../other-languages.md).
 - **Access token:** `Authorization: Bearer TOKEN`. `cleancut keys token ROLE` prints one.
   [Tokens](security.md#tokens) lists what each role may do.
 - **Request and response bodies** are JSON. The suffix `_ms` means milliseconds; timestamps count from 1970.
@@ -113,7 +113,8 @@ def _route(title: str, operation: dict[str, Any]) -> str:
 def _rows(schema: Schema, prefix: str = "") -> Iterator[tuple[str, str, str]]:
     """Yield a table row for each key of an object, including the keys of inline nested objects."""
     for child in schema.get("allOf", ()):
-        yield f"`{prefix}*`", "", f"all of {_type(child)}"
+        if "$ref" in child:  # any other only says which keys are required
+            yield f"`{prefix}*`", "", f"all of {_type(child)}"
     for name, child in schema.get("properties", {}).items():
         yield f"`{prefix}{name}`", _type(child), child.get("description", "")
         yield from _rows(child, f"{prefix}{name}.")

@@ -145,7 +145,7 @@ class Scope:
             return getattr(module, node.attr, Any)
         return method if isinstance(method := attribute(self.type_of(node.value), node.attr), FunctionType) else Any
 
-    def type_of(self, node: ast.AST) -> Any:  # noqa: ANN401 - a type
+    def type_of(self, node: ast.AST) -> Any:  # noqa: ANN401, C901 - a flat match; a type
         """Infer the type of an expression, or return ``Any``."""
         match node:
             case ast.Constant(value=value):

@@ -265,11 +265,11 @@ class Route:
         for name, field in properties.items():
             if match := re.search(r"Required( without .*)?\.$", field.get("description", "")):
                 if match[1]:
-                    assert "anyOf" not in schema, f"{self.path}: only one key may be required without others"
-                    schema["anyOf"] = [{"required": [key]} for key in (name, *re.findall(r"`(\w+)`", match[1]))]
+                    assert "allOf" not in schema, f"{self.path}: only one key may be required without others"
+                    schema["allOf"] = [_requires_any([name, *re.findall(r"`(\w+)`", match[1])])]
                 else:
                     schema.setdefault("required", []).append(name)
-        required = "required" in schema or "anyOf" in schema
+        required = "required" in schema or "allOf" in schema
         return {"required": required, "content": {JSON: {"schema": schema}}} if properties else {}
 
     def _responses(self, others: dict[str, Route]) -> dict[str, dict[str, list[Schema]]]:
@@ -283,7 +283,7 @@ class Route:
             if returns.startswith("Text"):
                 forms["text/plain"] = [{"type": "string"}]
             elif not returns.startswith("A stream") and ((schema := self._schema()) or not streams):
-                forms[JSON] = [schema or {"type": "object"}]
+                forms[JSON] = [schema or {"type": "object", "additionalProperties": True}]
             if streams:
                 responses["200"] = {"text/event-stream": [{"type": "string"}]}
             for status in re.findall(r"(?:^|or )(\d{3})\b", returns) or ["200"]:
@@ -342,6 +342,12 @@ class Route:
             if schemas:
                 return any_of(*schemas)
         return {}
+
+
+def _requires_any(keys: Iterable[str]) -> Schema:
+    """A constraint for ``allOf``. Generators read ``anyOf`` beside ``properties`` as an alternative to them."""
+    value = {"$ref": f"{SCHEMAS}JsonValue"}
+    return {"anyOf": [{"type": "object", "properties": {key: value}, "required": [key]} for key in keys]}
 
 
 @cache

@@ -91,6 +91,8 @@ FOR_THE_PARTICIPANT: Final = {
     "ParticipantConfig": {"cluster_name", "hosts", "participant_id"},
 }
 """Members that have no underscore only because other parts of Cleancut use them."""
+INTERNAL: Final = "Internal:"
+"""A member whose docstring starts with this is hidden too."""
 ONLY: Final[dict[str, set[str]]] = {
     "KeyedState": {"scan"},
     "WorkflowContext": {"name", "receive", "set_status", "start", "call_workflow"},
@@ -112,6 +114,9 @@ GIVEN_TO_USERS: Final = {
     "Cut",
     "EpochReader",
     "EpochView",
+    "FoundAgent",
+    "FoundAgents",
+    "BlockingFoundAgents",
     "KeyedState",
     "Stream",
     "TaskHandle",
@@ -208,7 +213,9 @@ def _entry(module: ModuleType, name: str) -> Iterator[str]:
 
 
 def _class(name: str, cls: type, node: ast.ClassDef) -> Iterator[str]:
-    def is_shown(member: str) -> bool:
+    def is_shown(member: str, description: str) -> bool:
+        if description.startswith(INTERNAL):
+            return False
         hidden = member.startswith("_") or member in FOR_THE_PARTICIPANT.get(name, ())
         return member in ONLY[name] if name in ONLY else not hidden
 
@@ -227,14 +234,15 @@ def _class(name: str, cls: type, node: ast.ClassDef) -> Iterator[str]:
     rows = [
         (f"`{attribute}`", annotation and f"`{annotation}`", description)
         for attribute, (annotation, description) in _attributes(cls).items()
-        if is_shown(attribute)
+        if is_shown(attribute, description)
     ]
     if issubclass(cls, Enum):
         yield table(("member", "what it means"), ((member, description) for member, _, description in rows))
     else:
         yield table(("attribute", "type", "what it is"), (row for row in rows if row[1] or row[2]))
     for member, method in methods.items():
-        if is_shown(member) and ast.get_docstring(method) and not _is_property(method):
+        docstring = ast.get_docstring(method)
+        if docstring and is_shown(member, docstring) and not _is_property(method):
             yield f"#### `{name}.{member}`"
             yield _signature(member, method, cls.__module__)
             yield from _docstring(getattr(cls, member))

@@ -10,7 +10,17 @@ from threading import Lock  # noqa: TID251 - it is made for threads
 from typing import Any, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, cast, overload
 from uuid import UUID  # noqa: TID251 - only the type
 
-from participant.agents.messaging.typed import AsyncHandler, M, PlainHandler, Target, addressed
+from participant.agents.failures.misuse import WorkflowHints
+from participant.agents.messaging.typed import (
+    Arguments,
+    AsyncHandler,
+    M,
+    PlainHandler,
+    Startable,
+    Target,
+    addressed,
+    workflow_start,
+)
 from participant.agents.steps.rules import DoubtfulStep
 from protocol import checks
 from protocol.control.tasks import TaskStatus
@@ -108,7 +118,7 @@ class AsyncContext(Protocol):
     def request_epoch(self, reason: str) -> None: ...
 
 
-class BlockingContext:
+class BlockingContext(WorkflowHints):
     """A `Context` for code in a thread. `step`, `call`, `ask` and `in_doubt` return their results without ``await``.
 
     Args:
@@ -221,6 +231,18 @@ class BlockingContext:
     def send(self, target: Target, message: object, *typed: object, **options: Unpack[SendOptions]) -> Any:
         """As `Context.send`."""
         return self._send(*addressed(target, message, typed), **options)
+
+    def start(
+        self,
+        workflow: type[Startable[*Arguments]],
+        name: str,
+        /,
+        *arguments: *Arguments,
+        labels: Mapping[str, str] | None = None,
+    ) -> None:
+        """As `Context.start`."""
+        agent, message = workflow_start(workflow, name, *arguments)
+        self.send(agent, message, task=agent, labels={**self.labels, **(labels or {})})
 
     @overload
     def call(self, target: str, message: object, **settings: Any) -> Any: ...  # noqa: ANN401

@@ -3,12 +3,16 @@
 Sends, timers and outputs take effect when the turn commits, or not at all. Steps, calls and questions happen during
 the turn. They are recorded, and their results are replayed if the turn runs again after a crash, rollback or retry.
 
-The protocols in this module are the interfaces through which a context reaches the participant's runtime.
+A context is the documented API, and collects what its turn will commit. The rules behind its methods are elsewhere:
+    * `participant.agents.messaging.outgoing` builds messages and outputs.
+    * `participant.agents.scheduling` has timers and schedules.
+    * `participant.agents.steps.options` validates steps and questions.
+    * `participant.agents.ports` leads to the runtime, which does everything that waits.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta, tzinfo
 from functools import wraps
@@ -22,9 +26,21 @@ from blake3 import blake3
 
 from participant.agents.blocking import BlockingContext, SendOptions
 from participant.agents.failures import doubtful_outputs
+from participant.agents.failures.misuse import WorkflowHints
 from participant.agents.failures.policies import Retry
-from participant.agents.messaging.messages import encode_envelope, encode_payload, too_long
-from participant.agents.messaging.typed import AsyncHandler, M, PlainHandler, Target, addressed
+from participant.agents.messaging import outgoing
+from participant.agents.messaging.messages import encode_envelope
+from participant.agents.messaging.outgoing import Encoded, Placement, placement_of
+from participant.agents.messaging.typed import (
+    Arguments,
+    AsyncHandler,
+    M,
+    PlainHandler,
+    Startable,
+    Target,
+    addressed,
+    workflow_start,
+)
 from participant.agents.persistence.code_digest import start_digest
 from participant.agents.replay.lanes import LANE, Lane, Lanes
 from participant.agents.scheduling.schedules import (
@@ -36,7 +52,7 @@ from participant.agents.scheduling.schedules import (
     read_schedule,
 )
 from participant.agents.scheduling.timers import has_schedule
-from participant.agents.steps.options import ask_call, limit_ns, step_call
+from participant.agents.steps.options import StepOptions, ask_call, limit_ns, step_call
 from participant.agents.steps.rules import (
     BY_PLACE,
     DEFAULT_LIMIT,
@@ -51,7 +67,6 @@ from participant.agents.steps.rules import (
     WithSteps,
     refuse_in_step,
 )
-from participant.agents.steps.signatures import with_checked_arguments
 from participant.state.encoding.message_id import PrintedId
 from participant.state.in_step import STEP_WATCH
 from participant.state.strict import StrictError
@@ -59,51 +74,33 @@ from participant.state.warn_once import warn_once
 from protocol import checks
 from protocol.control.tasks import TaskStatus
 from protocol.envelope import BY_HANDLER, BY_START, OUTSIDE, START_TYPE, Envelope, Timer, priority_of
-from protocol.errors import ConfigError, LimitExceeded, LocalProtocolError, OutboxFull
-from protocol.headers import (
-    CLEANUP,
-    RENUMBERED,
-    TRACE,
-    Headers,
-    checked_headers,
-    labels_in,
-    visible_headers,
-    with_added,
-)
-from protocol.ids import MESSAGE_ID_BYTES, AgentId, agent_id
-from protocol.limits import CALL_SECONDS, MESSAGE_BYTES_MAX, TOKEN_CHARS_MAX
-from protocol.outputs.output import output_id
+from protocol.errors import LocalProtocolError
+from protocol.headers import CLEANUP, Headers, labels_in, visible_headers
+from protocol.ids import AgentId, agent_id
+from protocol.limits import CALL_SECONDS
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
-
     from participant.agents.exchanges.continuation import Continuation
     from participant.agents.hosting.host import AgentHost
-    from participant.agents.steps.heuristics.fresh import Now
+    from participant.agents.ports import Caller, Steps
+    from participant.agents.replay.ports import Run
     from participant.agents.steps.nested import InnerContext
-    from participant.agents.steps.rules import Call
-    from participant.agents.streaming import Streamer, TurnSource
-    from participant.effects.entries import Entry
-    from participant.runtime.execution.replay.history_store import HistoryLedger
-    from participant.runtime.execution.replay.run import HandlerRun
-    from participant.runtime.execution.turns.calls import CallEnvironment
-    from participant.runtime.execution.turns.exchanges import Exchanges
-    from protocol.epochs.journal import Position
+    from participant.agents.steps.signatures import with_checked_arguments
+    from participant.agents.streaming import TurnSource
 
     ContextHost = AgentHost
 else:
     ContextHost = object  # the host imports this module, but `typing.get_type_hints` must work on `Context`
 
+    def with_checked_arguments(step: F) -> F:
+        """Only type checkers need the overloads of `participant.agents.steps.signatures`."""
+        return step
 
-SENDS_MAX: Final = 100_000
-"""Messages that one turn may send. A handler that sends in an endless loop gets an error before memory runs out."""
-TARGETS_REMEMBERED_MAX: Final = 4_096
+
 REQUESTS_MAX: Final = 16
 REASON_LENGTH_MAX: Final = 200
 PATCH_NAME_LENGTH_MAX: Final = 200
 """The name is repeated in each page of a turn's replay history."""
-OUTPUTS_MAX: Final = 100_000
-"""Outputs that one turn may emit, for the same reason."""
 
 _NO_MESSAGE: Final = Envelope(b"", AgentId(""), AgentId(""), "", 0, b"")
 _1970: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -112,141 +109,12 @@ T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
 
 
-class Encoded(NamedTuple):
-    """A message that another process has already encoded."""
-
-    type: str
-    version: int
-    body: bytes
-
-
 class CallSettings(NamedTuple):
     answer: Any
     timeout_ns: int | None
     diverged: str
     ends_with_wait: bool = False
     """See `CallNote.ends_with_wait`."""
-
-
-class Job(Protocol):
-    """Work that a handler has started: an asyncio task, or a function in a thread pool."""
-
-    def done(self) -> bool: ...
-
-
-class Threads(Protocol):
-    """Makes calls on the event loop for other threads."""
-
-    def is_other(self) -> bool:
-        """Whether the running thread is not that of the event loop."""
-        ...
-
-    def current_job(self) -> Job | None:
-        """Return the function that the running thread executes for a handler, if any."""
-        ...
-
-    def wait(self, context: Context, call: Callable[[], Awaitable[Any]]) -> Any:  # noqa: ANN401 - the call's own
-        """Block until the call has ended."""
-        ...
-
-    def later(self, context: Context, call: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
-        """Make the call when the result is awaited, on any loop."""
-        ...
-
-
-class Caller(Protocol):
-    """The runtime services behind a context: calls to other agents, time, commits and cancellation."""
-
-    streams: Streamer | None
-    environment: CallEnvironment
-
-    @property
-    def threads(self) -> Threads:
-        """The bridge from other threads to the event loop."""
-        ...
-
-    def call(self, context: Context, target: AgentId, message: object, settings: CallSettings) -> Awaitable[Any]: ...
-
-    def now(self, context: Context) -> int:
-        """See `Context.now`; nanoseconds since 1970."""
-        ...
-
-    def patched(self, context: Context, name: str) -> bool: ...
-
-    def time_of_day(self) -> int:
-        """Nanoseconds since 1970. Unlike `now`, it is not recorded."""
-        ...
-
-    def instant(self) -> int:
-        """Driver time, in which timers are due."""
-        ...
-
-    def sleep(self, context: Context, ns: int) -> Coroutine[Any, Any, None]: ...
-
-    def wait_task(self, context: Context, token: str, timeout_ns: int | None, /) -> Coroutine[Any, Any, TaskStatus]: ...
-
-    def commit(self, context: Context) -> Coroutine[Any, Any, None]: ...
-
-    def exchanges(self) -> Exchanges:
-        """Sends and receives messages during a workflow's turn."""
-        ...
-
-    def key_lifetime(self) -> float:
-        """How many seconds an idempotency key is kept."""
-        ...
-
-    def interrupt(self, context: Context) -> None:
-        """Raise `asyncio.CancelledError` in the handler of a cancelled turn, and cancel its pending requests."""
-        ...
-
-    def turn_over(self, context: Context, *, done: bool) -> None:
-        """End the waits of a turn. `done`: its message is not handled again."""
-        ...
-
-
-class Steps(Protocol):
-    """What a context needs of its participant to make steps and questions."""
-
-    @property
-    def histories(self) -> HistoryLedger:
-        """Stores replay histories in the effect ledger."""
-        ...
-
-    async def in_doubt(self, agents: Collection[str]) -> tuple[DoubtfulStep, ...]:
-        """These agents' steps that have no recorded outcome and are not running here, oldest first."""
-        ...
-
-    def step(self, context: Context, calls: TurnSteps, call: Call) -> Awaitable[Any]:
-        """Execute a step or ask a question, or return its recorded outcome."""
-        ...
-
-    async def entry(self, token: str) -> Entry | None:
-        """Return the effect ledger's entry with this step id, if any."""
-        ...
-
-    def ledger_id(self) -> str:
-        """Identify the effect ledger among those of all clusters."""
-        ...
-
-    def now_of(self, context: Context) -> Now:
-        """Return the clocks that a handler can read without its context."""
-        ...
-
-    def token_of(self, lineage: str, turn_id: bytes, position: Position, number: int) -> str:
-        """The token of a position in an agent's turn, for a round."""
-        ...
-
-    async def wait_for_given_up(self, agent: str) -> None:
-        """Wait for the running attempts of an agent's side effects that nothing awaits."""
-        ...
-
-    async def has_begun(self, context: Context, position: Position) -> bool:
-        """Whether the function of a turn's step may have been called."""
-        ...
-
-    def turn_over(self, context: Context, calls: TurnSteps, *, done: bool) -> None:
-        """A turn that made calls has ended; `done`: its message will never be handled again."""
-        ...
 
 
 class SinkName(Protocol):
@@ -258,26 +126,11 @@ class SinkName(Protocol):
         ...
 
 
-class Placement(NamedTuple):
-    """How a message differs from the turn that sends it."""
+class _NoWait:
+    """Lets a call be written with ``await``, as in a workflow, or without, as in a plain handler."""
 
-    task: str | None
-    """The token of the task that it starts, or "" for its id. None: it stays in the turn's task."""
-    headers: Headers
-
-
-def placement_of(task: object, labels: object, headers: object) -> Placement:
-    """Check the options of `Context.send`, of which at least one is set."""
-    checked = checked_headers({} if headers is None else headers, labels)
-    if task is False:
-        return Placement(None, checked)
-    return Placement("" if task is None or task is True else _check_task_token(task), checked)
-
-
-def _check_task_token(token: object) -> str:
-    if not (isinstance(token, str) and 0 < len(token) <= TOKEN_CHARS_MAX and token.isprintable()):
-        raise ValueError(f"a task's token must be 1 to {TOKEN_CHARS_MAX} printable characters, got {token!a:.40}")
-    return token
+    def __await__(self) -> Generator[None, None, None]:
+        yield from ()
 
 
 def _from_anywhere(method: F) -> F:
@@ -293,7 +146,7 @@ def _from_anywhere(method: F) -> F:
     return cast("F", anywhere)
 
 
-class Context:
+class Context(WorkflowHints):
     """What a handler gets as ``ctx``. It cannot be used after the handler has returned."""
 
     is_workflow = False
@@ -378,7 +231,7 @@ class Context:
         self.closed = self.forgets = False
         self.calls: TurnSteps | None = None
         """Steps and questions of the turn; None: it has none."""
-        self.run: HandlerRun | None = None
+        self.run: Run | None = None
         self._lane: Lane | None = None
         self._lanes: Lanes | None = None
         self._blocking: BlockingContext | None = None
@@ -389,6 +242,13 @@ class Context:
         self.epoch_requests: list[str] | tuple[()] = ()
         """Reasons why this turn wants an epoch."""
         self._ordinal = 0
+
+    # --- the message being handled ------------------------------------------------------------------------------------
+
+    @property
+    def self_id(self) -> AgentId:
+        """This agent."""
+        return self.host.id
 
     @property
     def message_id(self) -> bytes:
@@ -412,11 +272,6 @@ class Context:
         return MappingProxyType(labels_in(self._message.headers))
 
     @property
-    def priority(self) -> int:
-        """Internal: the priority of this turn's steps and calls."""
-        return priority_of(self._message, self.host.agent.__cleancut_priority__)
-
-    @property
     def origin(self) -> str:
         """The token of this turn's task: usually that of the input which caused it, or else its id. It may be ""."""
         return self._message.origin
@@ -435,56 +290,6 @@ class Context:
         timer = self._message.timer
         return _1970 + timedelta(microseconds=timer.at // 1000) if timer is not None and timer.at else None
 
-    def __cleancut_parts__(self) -> tuple[()]:
-        """Contexts are ignored when steps are compared on replay (`participant.agents.steps.objects`)."""
-        return ()
-
-    @property
-    def outlived(self) -> bool:
-        """Internal: whether the turn has committed, and started tasks that may still be running."""
-        return self.closed and self.run is not None and not self.run.ended_uncommitted
-
-    @property
-    def enabled_checks(self) -> frozenset[checks.Check]:
-        """Internal: the checks that the participant's ``strict`` has turned on."""
-        return self.host.state.mistakes.enabled
-
-    @property
-    def is_conversation(self) -> bool:
-        """Internal: whether a framework adapter runs this turn."""
-        return hasattr(self, "transcript")
-
-    def report_mistake(self, check: checks.Check, mistake: str, about: object = None) -> None:
-        """Internal: do what the check's row says. If it fails the turn, this raises, and catching that does not help.
-
-        A check that is not enabled, or whose turn is over, warns once for each `mistake` and `about`.
-        """
-        if check.action is checks.Action.FAILS_TURN and check in self.enabled_checks and not self.closed:
-            raise self.fail_turn(check.describe(mistake))
-        warn_once(check.describe(mistake), about)
-
-    def fail_turn(self, mistake: str) -> StrictError:
-        """Internal: make sure that the running turn does not commit, and return its error."""
-        assert self.host.turn is not None, "the context is open"
-        handler_context = self.host.turn.context
-        error = StrictError(mistake)
-        calls = handler_context.calls = handler_context.calls or TurnSteps()
-        calls.broken = calls.broken or error
-        return error
-
-    @property
-    def keeps_repairable(self) -> bool:
-        """Internal: whether a wrong setting makes the message a dead letter, instead of rejecting it.
-
-        Only a dead letter keeps the finished steps of a called agent, so that its task can be retried.
-        """
-        return not self.is_call or (checks.RESUMABLE_CALL in self.enabled_checks and self.source != OUTSIDE)
-
-    @property
-    def self_id(self) -> AgentId:
-        """This agent."""
-        return self.host.id
-
     @property
     def cancelled(self) -> bool:
         """Whether somebody has cancelled this turn (`Participant.cancel`), and its wait has raised ``CancelledError``.
@@ -493,6 +298,8 @@ class Context:
         is set.
         """
         return self.run is not None and self.run.cancelled and not self.closed
+
+    # --- effects of the commit: messages, timers and outputs ----------------------------------------------------------
 
     @overload
     def send(self, target: str, message: object, **options: Unpack[SendOptions]) -> Any: ...  # noqa: ANN401
@@ -542,108 +349,278 @@ class Context:
         except TypeError:
             raise TypeError('the agent comes first, and then the message: ctx.send("kind/name", message)') from None
         if known is None:
-            known = self._check_target(target, message)
+            known = outgoing.check_target(self, target, message)
         if (task is None or task is False) and labels is None and headers is None:
             self.sends.append(self._envelope(known, host.registry.encode(message, host.id)))
             return None
         return self.send_placed(known, host.registry.encode(message, host.id), placement_of(task, labels, headers))
 
-    def _check_target(self, target: str, message: object) -> AgentId:
-        host = self.host
-        known = agent_id(target)
-        self.check_open()
-        check = host.check_target
-        if check is None or check(host.id, known, message):
-            if len(host.checked_targets) >= TARGETS_REMEMBERED_MAX:
-                host.checked_targets.clear()
-            host.checked_targets[target] = known
-        return known
+    def start(
+        self,
+        workflow: type[Startable[*Arguments]],
+        name: str,
+        /,
+        *arguments: *Arguments,
+        labels: Mapping[str, str] | None = None,
+    ) -> Awaitable[object]:
+        """Start a workflow when the turn commits, as a task of its own with this turn's labels and `labels`.
 
-    def encode_input(self, target: str, message: object) -> Encoded:
-        """Internal: check a target, and encode a message for a later `send_input`."""
-        host = self.host
-        if target not in host.checked_targets:
-            self._check_target(target, message)
-        return message if type(message) is Encoded else Encoded(*host.registry.encode(message, host.id))
-
-    def send_input(self, target: str, message: object, token: str, headers: Headers = ()) -> None:
-        """Internal: start a task with a message whose id derives only from `token`, whichever turn sends it.
-
-        Its steps and outputs are thus recognized after a rollback. The caller must send each token once.
+        `name` is an idempotency key, as in `Client.start`. ``await`` is optional, and there is no result: let the
+        workflow send one back.
         """
-        host = self.host
-        known = host.checked_targets.get(target) or self._check_target(target, message)
-        name, version, body = message if type(message) is Encoded else host.registry.encode(message, host.id)
-        hasher = host.hasher
-        hasher.reset()
-        hasher.update(b"cleancut record\0" + token.encode())
-        identity = hasher.digest(MESSAGE_ID_BYTES)
-        envelope = Envelope(
-            identity, host.id, known, name, version, body, self.taken_in, 0, 0, token, None, token, headers
-        )
-        data = encode_envelope(envelope)
-        if len(data) > MESSAGE_BYTES_MAX:
-            raise too_long(name, len(data))
-        self.sends.append((envelope, data))
+        agent, message = workflow_start(workflow, name, *arguments)
+        self.send(agent, message, task=agent, labels={**self.labels, **(labels or {})})
+        return _NoWait()
 
-    def send_placed(self, target: AgentId, content: tuple[str, int, bytes], placement: Placement) -> str | None:
-        """Internal: send a message with its own task or headers. Returns the token of the task that it starts."""
-        envelope, data = self._placed(self._envelope(target, content)[0], placement)
-        self.sends.append((envelope, data))
-        return envelope.token or None
-
-    def _placed(self, envelope: Envelope, placement: Placement) -> tuple[Envelope, bytes]:
-        if placement.task is None:
-            envelope = msgspec.structs.replace(envelope, headers=with_added(envelope.headers, placement.headers))
-        else:
-            inherited = {name: value for name, value in self.carried if name in TRACE or name == RENUMBERED}
-            token = placement.task or envelope.id.hex()
-            headers = tuple((inherited | dict(placement.headers)).items())
-            envelope = msgspec.structs.replace(envelope, token=token, begun_by=token, headers=headers)
-        data = encode_envelope(envelope)
-        if len(data) > MESSAGE_BYTES_MAX:
-            raise too_long(envelope.type, len(data))
-        return envelope, data
-
-    @_from_anywhere
-    def wait_task(
-        self, token: str, *, timeout: float | str | timedelta | None = None
-    ) -> Coroutine[Any, Any, TaskStatus]:
-        """Wait until a task has finished, as `TaskHandle.wait` does. The agent handles nothing else meanwhile.
-
-        A task that `send` starts exists once the turn has committed, so call `commit` in between.
+    def after(
+        self,
+        seconds: float | str | timedelta,
+        message: object,
+        *,
+        key: str | None = None,
+        task: bool | str = False,
+        labels: Mapping[str, str] | None = None,
+    ) -> Any:  # noqa: ANN401 - as `send`
+        """Send a message to this agent itself, later. The timer is durable: each cut records the time that is left.
 
         Args:
-            token: What `send` has returned.
-            timeout: Written as for `sleep`; None: no limit. The deadline survives restarts.
+            seconds: Counted from the end of the turn: a number, a `timedelta`, or a string such as ``"30m"``.
+            message: As for `send`.
+            key: The timer replaces this agent's timer with the same key, and `cancel_timer` can end it.
+            task: As for `send`. A timer that serves several tasks needs its own, or cancelling this one deletes it.
+            labels: The labels of the new task, or else labels to add to the inherited ones.
+
+        Returns:
+            The token of the new task, or None if the timer starts none.
 
         Raises:
-            TimeoutError: The task has not finished in time. It continues.
-            CallDeadlock: The task has a message for this agent.
-            Refused: There is no such task.
-            LocalProtocolError: The task's first message is not committed yet, or as for `sleep`.
+            ValueError: The duration is not between 0 seconds and a century.
+            Unsavable: As for `send`.
         """
-        caller = self._caller_for("wait_task()")
-        _check_task_token(token)
-        if token == self.origin:
-            raise LocalProtocolError(f"agent {self.self_id} cannot wait for its own task: start one with task=True")
-        if self.is_unsent(token):
+        delay = duration_ns("after", seconds)
+        timer = None if key is None else Timer(self._own_key(key))
+        return self._set_once(delay, message, timer, task, labels)
+
+    def at(
+        self,
+        when: datetime,
+        message: object,
+        *,
+        key: str | None = None,
+        task: bool | str = False,
+        labels: Mapping[str, str] | None = None,
+    ) -> Any:  # noqa: ANN401 - as `send`
+        """Like `after`, but at a point in time. If that time has passed, the message is delivered immediately.
+
+        Raises:
+            ValueError: `when` has no time zone, or is more than a century away.
+        """
+        timer = Timer("" if key is None else self._own_key(key), moment_ns(when, self.wall()))
+        return self._set_once(0, message, timer, task, labels)
+
+    def every(
+        self, schedule: float | str | timedelta, message: object, *, zone: str | tzinfo = "UTC", key: str | None = None
+    ) -> str:
+        """Send a message to this agent itself on a recurring schedule. Missed times are coalesced into one message.
+
+        The schedule is saved, and does not change with the code. To follow the code, declare it on the class with
+        `every`.
+
+        Args:
+            schedule: A cron expression, such as ``"0 9 * * 1-5"``, or a duration as for `after`.
+            message: As for `send`.
+            zone: The time zone of a cron expression, such as ``"Europe/Berlin"``.
+            key: As for `after`. By default it is derived from the other arguments, so repeating the call adds nothing.
+
+        Returns:
+            The key, for `cancel_timer`.
+
+        Raises:
+            ValueError: The schedule or the time zone is invalid.
+        """
+        rule = read_schedule(schedule, zone)
+        content = self.host.registry.encode(message, self.host.id)
+        self.check_timer(content)
+        if key is None:
+            key = f"every {blake3(msgspec.msgpack.encode((rule, content))).hexdigest(length=8)}"
+        if self.host.restoring and has_schedule(self.host, self.timers, self._own_key(key), rule, content):
+            # Setting it again would drop the time for which the agent has woken, or one that it has missed.
+            self._envelope(self.host.id, content)  # later messages get the same ids either way
+            return key
+        now = self.wall()
+        at_start = self._message.type == START_TYPE
+        cls: type = type(self.host.agent)
+        by = BY_START + start_digest(cls) if at_start else BY_HANDLER
+        self.set_timer(0, content, Timer(self._own_key(key), next_time(rule, now, now), rule, set_by=by))
+        return key
+
+    def cancel_timer(self, key: str) -> None:
+        """End the timer or schedule with this key, if there is one, when the turn commits.
+
+        Its message is not delivered, even if it is already due and waiting in the mailbox.
+        """
+        self.set_timer(0, (CANCEL_TIMER_TYPE, 1, b"\xc0"), Timer(self._own_key(key)))
+
+    def emit(self, sink: SinkName | str, payload: object) -> None:
+        """Send an output to an external sink. It is delivered once, when it can no longer be rolled back.
+
+        The output is part of the turn: if the turn raises, it is dropped. Otherwise it waits until the epoch that
+        contains this turn is committed (with turn durability: until the turn is logged). Crashes and rollbacks do not
+        lose it. One agent's outputs reach a sink in the order in which they were emitted.
+
+        Args:
+            sink: One of the participant's sinks, or its name.
+            payload: Plain data (None, bool, int, float, str, bytes, list, dict). Also an instance of a dataclass,
+                msgspec Struct or pydantic model, which becomes a map. It is encoded now.
+
+        Raises:
+            ConfigError: The participant has no such sink.
+            Unsavable: A part of the payload cannot be saved.
+            LimitExceeded: Too long, or too many in one turn.
+            Overloaded: Too many outputs wait already, because no epoch commits or a sink takes none. Do not catch it:
+                the turn is undone, and runs again when there is room, however long that takes.
+        """
+        if self.closed or self.calls is not None:
+            self._check_outside_step("ctx.emit")
+        name = sink if isinstance(sink, str) else sink.name
+        output = outgoing.new_output(self, name, payload)
+        outputs = self.outputs = self.outputs or []
+        outputs.append(output)
+
+    def forget(self) -> None:
+        """Delete this agent when the turn commits, with its state, timers, dead letters and messages to itself.
+
+        The turn's other messages, its outputs and its answer are still sent. The next message creates a new agent.
+
+        Raises:
+            LocalProtocolError: This is not an on-demand agent, or this is its ``on_start``.
+        """
+        self._check_outside_step("ctx.forget")
+        if why := self.host.forget_refused():
+            raise LocalProtocolError(f"agent {self.self_id} cannot be forgotten: {why}")
+        self.forgets = True
+
+    def request_epoch(self, reason: str) -> None:
+        """Ask the coordinators for an epoch once this turn has committed."""
+        self.check_open()
+        requests = self.epoch_requests = self.epoch_requests or []
+        if len(requests) < REQUESTS_MAX:
+            requests.append(str(reason)[:REASON_LENGTH_MAX])
+
+    @_from_anywhere
+    def commit(self) -> Coroutine[Any, Any, None]:
+        """End this turn and begin the next one for the same message, without leaving the handler. Await it.
+
+        State, sends, timers and outputs take effect, and the turn's finished steps are discarded. The caller keeps
+        waiting, and no other message is handled in between. After a crash, a rollback, a move or a failed attempt, the
+        handler restarts from the top with the state of the last commit. It must work out where to resume from that
+        state, or from `committed`. If it repeats a committed side effect instead, it gets the recorded result or an
+        error, as far as its records show that. The commit waits for any steps, questions, calls or `sleep` in the
+        turn's other tasks.
+
+        Raises:
+            Unsavable: A part of the state cannot be saved. Nothing has taken effect.
+            Parking: An earlier run completed a step that this run has not reached. The turn is parked.
+            LocalProtocolError: Inside a step, after `forget`, or after the turn.
+        """
+        if self.within or IN_STEP.get():
             raise LocalProtocolError(
-                f"agent {self.self_id}: task {token!r} starts only when this turn commits. "
-                "Call `await ctx.commit()` in the handler before you wait for it"
+                f"agent {self.self_id}: ctx.commit() inside of step {IN_STEP.get()} would end the step's own turn; "
+                "commit in the handler, or call the function without ctx.step"
             )
-        return caller.wait_task(self, token, None if timeout is None else limit_ns(timeout, "wait_task"))
+        return self._caller_for("commit()").commit(self)
 
-    def is_unsent(self, token: str) -> bool:
-        """Internal: whether a message of this task waits for the turn's commit."""
-        is_timer = any(message.begun_by == token for _, message, _ in self.timers)
-        return is_timer or any(message.begun_by == token for message, _ in self.sends)
+    # --- during the turn: steps, calls, questions and waits -----------------------------------------------------------
 
-    def outgoing_headers(self) -> Headers:
-        """Internal: the headers for a message that is created now."""
-        if self.cancelled and CLEANUP not in self.carried:
-            return (*self.carried, CLEANUP)
-        return self.carried
+    @with_checked_arguments
+    @_from_anywhere
+    def step(
+        self,
+        function: Callable[..., Any],
+        /,
+        *arguments: Any,  # noqa: ANN401 - as the function's
+        key: object = BY_PLACE,
+        name: str | None = None,
+        retry: Retry | None = None,
+        resolve: Callable[[str], Any] | WithSteps | None = None,
+        idempotent: bool = False,
+        repeatable: object = NOT_GIVEN,
+        codec: object = NOT_GIVEN,
+        intent: object = EVERYTHING,
+        diverged: OnDiverged = REFUSE,
+        timeout: object = DEFAULT_LIMIT,
+        **keywords: Any,  # noqa: ANN401 - as the function's
+    ) -> Awaitable[Any]:
+        """Perform an external side effect once, despite crashes and rollbacks. Await the result.
+
+        A durable claim is written before the call, and the result after it. When the turn runs again, for whatever
+        reason, the same step returns the recorded result, or raises the error that the handler caught. Steps may run
+        concurrently, race each other and have timeouts: their outcomes are replayed in the recorded order.
+
+        Args:
+            function: ``async def``, or a plain function, which runs in a thread. If it has an argument ``token``, it
+                gets the step's id: 32 hex digits that are the same on every replay. Pass it to the external service
+                as an idempotency key.
+            arguments: The function's arguments.
+            key: What this step is about, if you know it: ``key=order.id``. The step is then done once for this key, in
+                whichever turn of this agent, and in whatever order messages arrive. The token belongs to the key, too.
+                Every later step with the key returns the same result, for as long as the effect ledger keeps the entry.
+                Use a key if a turn acts on a condition such as "complete", "first" or "over the limit": after a
+                rollback, another message may trigger it. Without a key, the step is identified by its position.
+            name: The step's name; default: the function's. Renaming a step makes it a different step.
+            retry: The maximum number of attempts if the function raises, and the backoff. It needs `idempotent`
+                or `resolve`, since a call that raised may have done its work.
+            resolve: ``async def resolve(token)``. Looks up a call that was started and has no recorded outcome, or
+                that the agent may have made at a participant whose effect ledger is unreachable. It returns
+                the result, `DidNotHappen()` or `InDoubt()`. See also `cleancut.adapters.WithSteps`.
+            idempotent: The call may be repeated: the external service deduplicates by token, or the function only
+                reads. It is also required for a function that itself takes steps, calls agents or asks questions.
+            repeatable: True: the call may be repeated because its answer varies anyway, as a model's does. It implies
+                `idempotent`. A recorded result is used even if the arguments have changed. If the turn is cancelled,
+                or continues without the result, the function is cancelled too.
+            codec: A `Codec` for a result that cannot be saved as it is.
+            intent: What must be the same when the turn runs again; default: all arguments. In a workflow, a deploy
+                may edit the arguments of a finished step, so say here whom it pays.
+            diverged: What happens when the intent is not the same. ``refuse`` parks the turn with `StepDiverged`.
+                ``replay`` takes the recorded result. ``ask`` asks a question: the answer ``replay`` takes the result,
+                any other one refuses. ``again`` runs a `repeatable` function again, which finds its inner steps.
+            timeout: Seconds after which a call of the function or of `resolve` is abandoned with `TimeoutError`. It is
+                then unknown whether the step happened. It is resolved, repeated, or in doubt, as if the function had
+                raised. It may also be a `timedelta`, or a string such as ``"2h"``. Default: 15 minutes; None: no limit.
+            keywords: More arguments of the function. An argument with the name of a setting above needs
+                `functools.partial`; only ``key``, ``timeout``, ``repeatable`` and a ``codec`` that is no `Codec` are
+                passed on to a function that has such an argument itself, or ``**keywords``. The others are passed on
+                only if the function cannot be called without them.
+
+        Returns:
+            What the function returned, as it was recorded.
+
+        Raises:
+            StepFailed: The function raised it, now or when the step was first done.
+            Exception: Any other error that the function raised at its last attempt.
+            Parking: The step is in doubt, has diverged, or is new while a recorded one is unmatched. The turn is
+                parked, even if the handler catches this.
+            ValueError: The key is empty or None, or another setting is invalid.
+            Unsavable: The intent, the key or the result cannot be saved.
+            LocalProtocolError: Inside a step that must not be repeated, after the turn, or without an effect ledger.
+        """
+        calls, steps = self._calls_begun()
+        options = StepOptions(
+            key=key,
+            name=name,
+            retry=retry,
+            resolve=resolve,
+            idempotent=idempotent,
+            repeatable=repeatable,
+            codec=codec,
+            intent=intent,
+            diverged=diverged,
+            timeout=timeout,
+        )
+        call = step_call(
+            self.host.id, calls, function, arguments, keywords, options, self.host.fixtures, self.enabled_checks
+        )
+        return steps.step(self, calls, call)
 
     @overload
     def call(
@@ -736,299 +713,6 @@ class Context:
         self.calls = self.calls or TurnSteps()
         return host.caller.call(self, known, message, settings)
 
-    def after(
-        self,
-        seconds: float | str | timedelta,
-        message: object,
-        *,
-        key: str | None = None,
-        task: bool | str = False,
-        labels: Mapping[str, str] | None = None,
-    ) -> Any:  # noqa: ANN401 - as `send`
-        """Send a message to this agent itself, later. The timer is durable: each cut records the time that is left.
-
-        Args:
-            seconds: Counted from the end of the turn: a number, a `timedelta`, or a string such as ``"30m"``.
-            message: As for `send`.
-            key: The timer replaces this agent's timer with the same key, and `cancel_timer` can end it.
-            task: As for `send`. A timer that serves several tasks needs its own, or cancelling this one deletes it.
-            labels: The labels of the new task, or else labels to add to the inherited ones.
-
-        Returns:
-            The token of the new task, or None if the timer starts none.
-
-        Raises:
-            ValueError: The duration is not between 0 seconds and a century.
-            Unsavable: As for `send`.
-        """
-        delay = duration_ns("after", seconds)
-        timer = None if key is None else Timer(self._own_key(key))
-        return self._set_once(delay, message, timer, task, labels)
-
-    def at(
-        self,
-        when: datetime,
-        message: object,
-        *,
-        key: str | None = None,
-        task: bool | str = False,
-        labels: Mapping[str, str] | None = None,
-    ) -> Any:  # noqa: ANN401 - as `send`
-        """Like `after`, but at a point in time. If that time has passed, the message is delivered immediately.
-
-        Raises:
-            ValueError: `when` has no time zone, or is more than a century away.
-        """
-        timer = Timer("" if key is None else self._own_key(key), moment_ns(when, self.wall()))
-        return self._set_once(0, message, timer, task, labels)
-
-    def _set_once(self, delay: int, message: object, timer: Timer | None, task: object, labels: object) -> str | None:
-        content = self.host.registry.encode(message, self.host.id)
-        self.check_timer(content)
-        if task is False and labels is None:
-            return self.set_timer(delay, content, timer)
-        # Its metadata shows the history of a new task that the first message was a timer.
-        return self.set_timer(delay, content, timer or Timer(), placement_of(task, labels, None))
-
-    def every(
-        self, schedule: float | str | timedelta, message: object, *, zone: str | tzinfo = "UTC", key: str | None = None
-    ) -> str:
-        """Send a message to this agent itself on a recurring schedule. Missed times are coalesced into one message.
-
-        The schedule is saved, and does not change with the code. To follow the code, declare it on the class with
-        `every`.
-
-        Args:
-            schedule: A cron expression, such as ``"0 9 * * 1-5"``, or a duration as for `after`.
-            message: As for `send`.
-            zone: The time zone of a cron expression, such as ``"Europe/Berlin"``.
-            key: As for `after`. By default it is derived from the other arguments, so repeating the call adds nothing.
-
-        Returns:
-            The key, for `cancel_timer`.
-
-        Raises:
-            ValueError: The schedule or the time zone is invalid.
-        """
-        rule = read_schedule(schedule, zone)
-        content = self.host.registry.encode(message, self.host.id)
-        self.check_timer(content)
-        if key is None:
-            key = f"every {blake3(msgspec.msgpack.encode((rule, content))).hexdigest(length=8)}"
-        if self.host.restoring and has_schedule(self.host, self.timers, self._own_key(key), rule, content):
-            # Setting it again would drop the time for which the agent has woken, or one that it has missed.
-            self._envelope(self.host.id, content)  # later messages get the same ids either way
-            return key
-        now = self.wall()
-        at_start = self._message.type == START_TYPE
-        cls: type = type(self.host.agent)
-        by = BY_START + start_digest(cls) if at_start else BY_HANDLER
-        self.set_timer(0, content, Timer(self._own_key(key), next_time(rule, now, now), rule, set_by=by))
-        return key
-
-    def cancel_timer(self, key: str) -> None:
-        """End the timer or schedule with this key, if there is one, when the turn commits.
-
-        Its message is not delivered, even if it is already due and waiting in the mailbox.
-        """
-        self.set_timer(0, (CANCEL_TIMER_TYPE, 1, b"\xc0"), Timer(self._own_key(key)))
-
-    def check_timer(self, content: tuple[str, int, bytes]) -> None:
-        """Internal: report a timer's message that has no handler. Otherwise that would show only when it is due."""
-        host = self.host
-        name, version, _ = content
-        if host.has_handler(name, version):
-            return
-        if host.caller is not None and host.caller.exchanges().holds.versions.is_handled_elsewhere(
-            host.id, name, version
-        ):
-            return
-        mistake = (
-            f"kind {host.agent.kind} sets a timer for {name}, and has no handler for that. "
-            "A timer's message goes to the agent that sets it, so add a method with @handler"
-        )
-        self.report_mistake(checks.UNHANDLED_TIMER, mistake)
-
-    def _own_key(self, key: object) -> str:
-        cls = type(self.host.agent)
-        if (checked := checked_key(key)) in cls.__cleancut_schedules__:
-            raise ValueError(
-                f"{cls.__name__} declares the schedule {checked!r}, so the next start would undo any change to it: "
-                "use another key, or set the schedule with ctx.every instead of declaring it"
-            )
-        return checked
-
-    def set_timer(
-        self, delay: int, content: tuple[str, int, bytes], timer: Timer | None, placement: Placement | None = None
-    ) -> str | None:
-        """Internal: add a timer, and return the token of its new task. `content` is a type, a version and a body."""
-        delivery = self._envelope(self.host.id, content, timer)
-        if placement is not None:
-            delivery = self._placed(delivery[0], placement)
-        if self.carried and doubtful_outputs.is_renumbered(self.carried):
-            headers = doubtful_outputs.timer_headers(delivery[0].headers, timer)
-            message = msgspec.structs.replace(delivery[0], headers=headers)
-            delivery = message, encode_envelope(message)
-        timers = self.timers = self.timers or []
-        timers.append((delay, *delivery))
-        return delivery[0].token or None
-
-    def open_work(self) -> tuple[ContextHost, None]:
-        """Internal: see `participant.agents.hosting.reading.ReadRequest`."""
-        return self.host, None
-
-    def wall(self) -> int:
-        """Internal: the unrecorded wall-clock time, in nanoseconds since 1970."""
-        assert self.host.caller is not None, "turns have a scheduler"
-        return self.host.caller.time_of_day()
-
-    def emit(self, sink: SinkName | str, payload: object) -> None:
-        """Send an output to an external sink. It is delivered once, when it can no longer be rolled back.
-
-        The output is part of the turn: if the turn raises, it is dropped. Otherwise it waits until the epoch that
-        contains this turn is committed (with turn durability: until the turn is logged). Crashes and rollbacks do not
-        lose it. One agent's outputs reach a sink in the order in which they were emitted.
-
-        Args:
-            sink: One of the participant's sinks, or its name.
-            payload: Plain data (None, bool, int, float, str, bytes, list, dict). Also an instance of a dataclass,
-                msgspec Struct or pydantic model, which becomes a map. It is encoded now.
-
-        Raises:
-            ConfigError: The participant has no such sink.
-            Unsavable: A part of the payload cannot be saved.
-            LimitExceeded: Too long, or too many in one turn.
-            Overloaded: Too many outputs wait already, because no epoch commits or a sink takes none. Do not catch it:
-                the turn is undone, and runs again when there is room, however long that takes.
-        """
-        if self.closed or self.calls is not None:
-            self._check_outside_step("ctx.emit")
-        host = self.host
-        name = sink if isinstance(sink, str) else sink.name
-        if name not in host.sinks:
-            raise ConfigError(
-                "sinks",
-                f"agent {host.id} emits to {name[:80]!a}, and its participant has no such sink: add it to sinks=[...]",
-            )
-        if host.emit_refusal:
-            raise OutboxFull(f"agent {host.id} cannot emit to {name!r} now: {host.emit_refusal}")
-        data = encode_payload(payload, host.id)
-        if len(data) > MESSAGE_BYTES_MAX:
-            raise LimitExceeded(f"output of {len(data)} bytes to {name!r} exceeds the limit of {MESSAGE_BYTES_MAX}")
-        outputs = self.outputs = self.outputs or []
-        ordinal = len(outputs)
-        if ordinal >= OUTPUTS_MAX:
-            raise LimitExceeded(f"agent {host.id}: more than {OUTPUTS_MAX} outputs in one turn")
-        identity = output_id(self.turn_id, host.id_bytes, ordinal)
-        if self.carried:
-            identity = doubtful_outputs.id_under(self.carried, identity, data)
-        outputs.append((identity, name, data))
-
-    def stream(self, item: object) -> None:
-        """Stream an item immediately to the listeners of this call, or of the external call that led to it.
-
-        It never waits, and works in any thread and inside any step. Nothing is saved, and a finished step does not
-        stream again. Without such a call, and after the turn, the item is dropped.
-
-        Raises:
-            Unsavable: The item cannot be encoded. The rules are those for a handler's return value.
-        """
-        if (caller := self.host.caller) is not None and caller.streams is not None:
-            caller.streams.stream(self, item)
-
-    @with_checked_arguments
-    @_from_anywhere
-    def step(
-        self,
-        function: Callable[..., Any],
-        /,
-        *arguments: Any,  # noqa: ANN401 - as the function's
-        key: object = BY_PLACE,
-        name: str | None = None,
-        retry: Retry | None = None,
-        resolve: Callable[[str], Any] | WithSteps | None = None,
-        idempotent: bool = False,
-        repeatable: object = NOT_GIVEN,
-        codec: object = NOT_GIVEN,
-        intent: object = EVERYTHING,
-        diverged: OnDiverged = REFUSE,
-        timeout: object = DEFAULT_LIMIT,
-        **keywords: Any,  # noqa: ANN401 - as the function's
-    ) -> Awaitable[Any]:
-        """Perform an external side effect once, despite crashes and rollbacks. Await the result.
-
-        A durable claim is written before the call, and the result after it. When the turn runs again, for whatever
-        reason, the same step returns the recorded result, or raises the error that the handler caught. Steps may run
-        concurrently, race each other and have timeouts: their outcomes are replayed in the recorded order.
-
-        Args:
-            function: ``async def``, or a plain function, which runs in a thread. If it has an argument ``token``, it
-                gets the step's id: 32 hex digits that are the same on every replay. Pass it to the external service
-                as an idempotency key.
-            arguments: The function's arguments.
-            key: What this step is about, if you know it: ``key=order.id``. The step is then done once for this key, in
-                whichever turn of this agent, and in whatever order messages arrive. The token belongs to the key, too.
-                Every later step with the key returns the same result, for as long as the effect ledger keeps the entry.
-                Use a key if a turn acts on a condition such as "complete", "first" or "over the limit": after a
-                rollback, another message may trigger it. Without a key, the step is identified by its position.
-            name: The step's name; default: the function's. Renaming a step makes it a different step.
-            retry: The maximum number of attempts if the function raises, and the backoff. It needs `idempotent`
-                or `resolve`, since a call that raised may have done its work.
-            resolve: ``async def resolve(token)``. Looks up a call that was started and has no recorded outcome, or
-                that the agent may have made at a participant whose effect ledger is unreachable. It returns
-                the result, `DidNotHappen()` or `InDoubt()`. See also `cleancut.adapters.WithSteps`.
-            idempotent: The call may be repeated: the external service deduplicates by token, or the function only
-                reads. It is also required for a function that itself takes steps, calls agents or asks questions.
-            repeatable: True: the call may be repeated because its answer varies anyway, as a model's does. It implies
-                `idempotent`. A recorded result is used even if the arguments have changed. If the turn is cancelled,
-                or continues without the result, the function is cancelled too.
-            codec: A `Codec` for a result that cannot be saved as it is.
-            intent: What must be the same when the turn runs again; default: all arguments. In a workflow, a deploy
-                may edit the arguments of a finished step, so say here whom it pays.
-            diverged: What happens when the intent is not the same. ``refuse`` parks the turn with `StepDiverged`.
-                ``replay`` takes the recorded result. ``ask`` asks a question: the answer ``replay`` takes the result,
-                any other one refuses. ``again`` runs a `repeatable` function again, which finds its inner steps.
-            timeout: Seconds after which a call of the function or of `resolve` is abandoned with `TimeoutError`. It is
-                then unknown whether the step happened. It is resolved, repeated, or in doubt, as if the function had
-                raised. It may also be a `timedelta`, or a string such as ``"2h"``. Default: 15 minutes; None: no limit.
-            keywords: More arguments of the function. An argument with the name of a setting above needs
-                `functools.partial`; only ``key``, ``timeout``, ``repeatable`` and a ``codec`` that is no `Codec` are
-                passed on to a function that has such an argument itself, or ``**keywords``. The others are passed on
-                only if the function cannot be called without them.
-
-        Returns:
-            What the function returned, as it was recorded.
-
-        Raises:
-            StepFailed: The function raised it, now or when the step was first done.
-            Exception: Any other error that the function raised at its last attempt.
-            Parking: The step is in doubt, has diverged, or is new while a recorded one is unmatched. The turn is
-                parked, even if the handler catches this.
-            ValueError: The key is empty or None, or another setting is invalid.
-            Unsavable: The intent, the key or the result cannot be saved.
-            LocalProtocolError: Inside a step that must not be repeated, after the turn, or without an effect ledger.
-        """
-        calls, steps = self._calls_begun()
-        call = step_call(
-            self.host.id,
-            calls,
-            function,
-            arguments,
-            keywords,
-            key=key,
-            name=name,
-            retry=retry,
-            resolve=resolve,
-            idempotent=idempotent,
-            repeatable=repeatable,
-            codec=codec,
-            intent=intent,
-            diverged=diverged,
-            timeout=timeout,
-            fixtures=self.host.fixtures,
-        )
-        return steps.step(self, calls, call)
-
     @overload
     def ask(
         self,
@@ -1090,17 +774,86 @@ class Context:
         )
         return steps.step(self, calls, call)
 
-    def _warn_if_holding_back(self) -> None:
-        turn = self.host.turn
-        if turn is None:
-            return
-        context = turn.context
-        if context.sends or context.outputs or any(timer.type != CANCEL_TIMER_TYPE for _, timer, _ in context.timers):
-            warn_once(
-                f"{turn.handler_name} waits for a person while it has unsent messages, timers or outputs, which leave "
-                "only when the handler ends. To send them now, put them and `await ctx.commit()` under "
-                "`if not ctx.committed:`. For a reminder, give ctx.ask a timeout, or write the process as a @workflow"
+    @_from_anywhere
+    def wait_task(
+        self, token: str, *, timeout: float | str | timedelta | None = None
+    ) -> Coroutine[Any, Any, TaskStatus]:
+        """Wait until a task has finished, as `TaskHandle.wait` does. The agent handles nothing else meanwhile.
+
+        A task that `send` starts exists once the turn has committed, so call `commit` in between.
+
+        Args:
+            token: What `send` has returned.
+            timeout: Written as for `sleep`; None: no limit. The deadline survives restarts.
+
+        Raises:
+            TimeoutError: The task has not finished in time. It continues.
+            CallDeadlock: The task has a message for this agent.
+            Refused: There is no such task.
+            LocalProtocolError: The task's first message is not committed yet, or as for `sleep`.
+        """
+        caller = self._caller_for("wait_task()")
+        outgoing.check_task_token(token)
+        if token == self.origin:
+            raise LocalProtocolError(f"agent {self.self_id} cannot wait for its own task: start one with task=True")
+        if self.is_unsent(token):
+            raise LocalProtocolError(
+                f"agent {self.self_id}: task {token!r} starts only when this turn commits. "
+                "Call `await ctx.commit()` in the handler before you wait for it"
             )
+        return caller.wait_task(self, token, None if timeout is None else limit_ns(timeout, "wait_task"))
+
+    @_from_anywhere
+    def sleep(self, duration: float | str | timedelta) -> Coroutine[Any, Any, None]:
+        """Wait for a duration. The deadline survives restarts. The agent handles nothing else meanwhile.
+
+        Args:
+            duration: Seconds, a `timedelta`, or a string such as ``"2h"``.
+
+        Raises:
+            ValueError: The duration is not between 0 seconds and a century.
+            LocalProtocolError: Inside a step that must not be repeated, or after the turn.
+        """
+        ns = duration_ns("sleep", duration)
+        return self._caller_for("sleep()").sleep(self, ns)
+
+    async def in_doubt(self) -> tuple[DoubtfulStep, ...]:
+        """This agent's steps that were started and have no recorded outcome. `on_restored` can inspect them.
+
+        It need not do so: when a step's turn runs again, the step is resolved, repeated or parked, as its settings say.
+        Steps that the agent made at another participant are known here only if all participants share one effect
+        ledger.
+
+        Raises:
+            LocalProtocolError: After the turn.
+        """
+        self.check_open()
+        host = self.host
+        steps = host.steps
+        return () if steps is None else await steps.in_doubt((host.id, host.id_bytes.decode()))
+
+    def stream(self, item: object) -> None:
+        """Stream an item immediately to the listeners of this call, or of the external call that led to it.
+
+        It never waits, and works in any thread and inside any step. Nothing is saved, and a finished step does not
+        stream again. Without such a call, and after the turn, the item is dropped.
+
+        Raises:
+            Unsavable: The item cannot be encoded. The rules are those for a handler's return value.
+        """
+        if (caller := self.host.caller) is not None and caller.streams is not None:
+            caller.streams.stream(self, item)
+
+    @property
+    def blocking(self) -> BlockingContext:
+        """This context for threads that the turn starts: ``ctx.blocking.step(...)`` returns without ``await``."""
+        if self._blocking is None:
+            caller = self.host.caller
+            assert caller is not None, "turns have a scheduler"
+            self._blocking = BlockingContext(self, lambda call: caller.threads.wait(self, call), on_loop=True)
+        return self._blocking
+
+    # --- values that are the same in each replay ----------------------------------------------------------------------
 
     def now(self) -> datetime:
         """The time, in UTC. A turn that runs again gets the same time at the same place.
@@ -1158,20 +911,6 @@ class Context:
         lane = self.current_lane()
         return UUID(bytes=self._seed(f"uuid {lane.count('uuid')}", lane.name), version=4)
 
-    @_from_anywhere
-    def sleep(self, duration: float | str | timedelta) -> Coroutine[Any, Any, None]:
-        """Wait for a duration. The deadline survives restarts. The agent handles nothing else meanwhile.
-
-        Args:
-            duration: Seconds, a `timedelta`, or a string such as ``"2h"``.
-
-        Raises:
-            ValueError: The duration is not between 0 seconds and a century.
-            LocalProtocolError: Inside a step that must not be repeated, or after the turn.
-        """
-        ns = duration_ns("sleep", duration)
-        return self._caller_for("sleep()").sleep(self, ns)
-
     @contextmanager
     def lane(self, name: str) -> Iterator[None]:
         """Name the lane (branch of the turn) that runs in this ``with`` block and in the tasks that it starts.
@@ -1187,6 +926,138 @@ class Context:
             if not self.closed:  # otherwise the garbage collector may be running this, in any context
                 LANE.reset(before)
 
+    # --- internal: collecting messages and timers ---------------------------------------------------------------------
+
+    def encode_input(self, target: str, message: object) -> Encoded:
+        """Internal: check a target, and encode a message for a later `send_input`."""
+        host = self.host
+        if target not in host.checked_targets:
+            outgoing.check_target(self, target, message)
+        return message if type(message) is Encoded else Encoded(*host.registry.encode(message, host.id))
+
+    def send_input(self, target: str, message: object, token: str, headers: Headers = ()) -> None:
+        """Internal: start a task with a message whose id derives only from `token`, whichever turn sends it.
+
+        Its steps and outputs are thus recognized after a rollback. The caller must send each token once.
+        """
+        host = self.host
+        known = host.checked_targets.get(target) or outgoing.check_target(self, target, message)
+        content = message if type(message) is Encoded else host.registry.encode(message, host.id)
+        self.sends.append(outgoing.new_input(self, known, content, token, headers))
+
+    def send_placed(self, target: AgentId, content: tuple[str, int, bytes], placement: Placement) -> str | None:
+        """Internal: send a message with its own task or headers. Returns the token of the task that it starts."""
+        envelope, data = outgoing.placed(self._envelope(target, content)[0], placement, self.carried)
+        self.sends.append((envelope, data))
+        return envelope.token or None
+
+    def set_timer(
+        self, delay: int, content: tuple[str, int, bytes], timer: Timer | None, placement: Placement | None = None
+    ) -> str | None:
+        """Internal: add a timer, and return the token of its new task. `content` is a type, a version and a body."""
+        delivery = self._envelope(self.host.id, content, timer)
+        if placement is not None:
+            delivery = outgoing.placed(delivery[0], placement, self.carried)
+        if self.carried and doubtful_outputs.is_renumbered(self.carried):
+            headers = doubtful_outputs.timer_headers(delivery[0].headers, timer)
+            message = msgspec.structs.replace(delivery[0], headers=headers)
+            delivery = message, encode_envelope(message)
+        timers = self.timers = self.timers or []
+        timers.append((delay, *delivery))
+        return delivery[0].token or None
+
+    def check_timer(self, content: tuple[str, int, bytes]) -> None:
+        """Internal: report a timer's message that has no handler. Otherwise that would show only when it is due."""
+        host = self.host
+        name, version, _ = content
+        if host.handlers.accepts(name, version):
+            return
+        if host.caller is not None and host.caller.exchanges().is_handled_elsewhere(host.id, name, version):
+            return
+        mistake = (
+            f"kind {host.agent.kind} sets a timer for {name}, and has no handler for that. "
+            "A timer's message goes to the agent that sets it, so add a method with @handler"
+        )
+        self.report_mistake(checks.UNHANDLED_TIMER, mistake)
+
+    def is_unsent(self, token: str) -> bool:
+        """Internal: whether a message of this task waits for the turn's commit."""
+        is_timer = any(message.begun_by == token for _, message, _ in self.timers)
+        return is_timer or any(message.begun_by == token for message, _ in self.sends)
+
+    def outgoing_headers(self) -> Headers:
+        """Internal: the headers for a message that is created now."""
+        if self.cancelled and CLEANUP not in self.carried:
+            return (*self.carried, CLEANUP)
+        return self.carried
+
+    def _envelope(
+        self, target: AgentId, content: tuple[str, int, bytes], timer: Timer | None = None
+    ) -> tuple[Envelope, bytes]:
+        if self.closed or self.calls is not None:
+            self._check_outside_step("ctx.send or ctx.after")
+        delivery = outgoing.new_message(self, self._message, self._ordinal, target, content, timer)
+        self._ordinal += 1
+        return delivery
+
+    def _set_once(self, delay: int, message: object, timer: Timer | None, task: object, labels: object) -> str | None:
+        content = self.host.registry.encode(message, self.host.id)
+        self.check_timer(content)
+        if task is False and labels is None:
+            return self.set_timer(delay, content, timer)
+        # Its metadata shows the history of a new task that the first message was a timer.
+        return self.set_timer(delay, content, timer or Timer(), placement_of(task, labels, None))
+
+    def _own_key(self, key: object) -> str:
+        cls = type(self.host.agent)
+        if (checked := checked_key(key)) in cls.__cleancut_schedules__:
+            raise ValueError(
+                f"{cls.__name__} declares the schedule {checked!r}, so the next start would undo any change to it: "
+                "use another key, or set the schedule with ctx.every instead of declaring it"
+            )
+        return checked
+
+    # --- internal: the state of the turn ------------------------------------------------------------------------------
+
+    @property
+    def priority(self) -> int:
+        """Internal: the priority of this turn's steps and calls."""
+        return priority_of(self._message, self.host.agent.__cleancut_priority__)
+
+    @property
+    def outlived(self) -> bool:
+        """Internal: whether the turn has committed, and started tasks that may still be running."""
+        return self.closed and self.run is not None and not self.run.ended_uncommitted
+
+    @property
+    def is_conversation(self) -> bool:
+        """Internal: whether a framework adapter runs this turn."""
+        return hasattr(self, "transcript")
+
+    @property
+    def keeps_repairable(self) -> bool:
+        """Internal: whether a wrong setting makes the message a dead letter, instead of rejecting it.
+
+        Only a dead letter keeps the finished steps of a called agent, so that its task can be retried.
+        """
+        return not self.is_call or (checks.RESUMABLE_CALL in self.enabled_checks and self.source != OUTSIDE)
+
+    def open_work(self) -> tuple[ContextHost, None]:
+        """Internal: see `participant.agents.hosting.reading.ReadRequest`."""
+        return self.host, None
+
+    def wall(self) -> int:
+        """Internal: the unrecorded wall-clock time, in nanoseconds since 1970."""
+        assert self.host.caller is not None, "turns have a scheduler"
+        return self.host.caller.time_of_day()
+
+    def acting(self) -> Context:
+        """Internal: the context of the step whose function is running, or else this context."""
+        inner = self if self.within else INNER.get()
+        if inner is None or self.closed or inner.host is not self.host:
+            return self
+        return (INNER.get() or cast("InnerContext", inner)).use()
+
     def current_lane(self) -> Lane:
         """Internal: the lane of the running task."""
         lane = LANE.get() or self._lane
@@ -1196,36 +1067,6 @@ class Context:
             return lane
         lanes = self._lanes = self._lanes or Lanes()
         return lanes.like(lane)
-
-    def acting(self) -> Context:
-        """Internal: the context of the step whose function is running, or else this context."""
-        inner = self if self.within else INNER.get()
-        if inner is None or self.closed or inner.host is not self.host:
-            return self
-        return (INNER.get() or cast("InnerContext", inner)).use()
-
-    @_from_anywhere
-    def commit(self) -> Coroutine[Any, Any, None]:
-        """End this turn and begin the next one for the same message, without leaving the handler. Await it.
-
-        State, sends, timers and outputs take effect, and the turn's finished steps are discarded. The caller keeps
-        waiting, and no other message is handled in between. After a crash, a rollback, a move or a failed attempt, the
-        handler restarts from the top with the state of the last commit. It must work out where to resume from that
-        state, or from `committed`. If it repeats a committed side effect instead, it gets the recorded result or an
-        error, as far as its records show that. The commit waits for any steps, questions, calls or `sleep` in the
-        turn's other tasks.
-
-        Raises:
-            Unsavable: A part of the state cannot be saved. Nothing has taken effect.
-            Parking: An earlier run completed a step that this run has not reached. The turn is parked.
-            LocalProtocolError: Inside a step, after `forget`, or after the turn.
-        """
-        if self.within or IN_STEP.get():
-            raise LocalProtocolError(
-                f"agent {self.self_id}: ctx.commit() inside of step {IN_STEP.get()} would end the step's own turn; "
-                "commit in the handler, or call the function without ctx.step"
-            )
-        return self._caller_for("commit()").commit(self)
 
     def begin_after_commit(self, message: Envelope) -> None:
         """Internal: reset this context for the message's next turn."""
@@ -1240,15 +1081,6 @@ class Context:
         for name, random in self._lanes.randoms.items():
             random.seed(self._seed("random", name))
 
-    @property
-    def blocking(self) -> BlockingContext:
-        """This context for threads that the turn starts: ``ctx.blocking.step(...)`` returns without ``await``."""
-        if self._blocking is None:
-            caller = self.host.caller
-            assert caller is not None, "turns have a scheduler"
-            self._blocking = BlockingContext(self, lambda call: caller.threads.wait(self, call), on_loop=True)
-        return self._blocking
-
     def _seed(self, purpose: str, lane: str) -> bytes:
         parts = (
             "cleancut chance",
@@ -1259,61 +1091,34 @@ class Context:
         )
         return blake3(msgspec.msgpack.encode(parts)).digest(length=16)
 
-    def _caller_for(self, method: str, remedy: str = "use the standard library there") -> Caller:
-        self.check_open()
-        if (step := IN_STEP.get()) and INNER.get() is None:
-            raise LocalProtocolError(
-                f"agent {self.self_id}: ctx.{method} inside of step {step}, which does not run again; {remedy}"
-            )
-        assert self.host.caller is not None, "turns have a scheduler"
-        return self.host.caller
+    def __cleancut_parts__(self) -> tuple[()]:
+        """Contexts are ignored when steps are compared on replay (`participant.agents.steps.objects`)."""
+        return ()
 
-    async def in_doubt(self) -> tuple[DoubtfulStep, ...]:
-        """This agent's steps that were started and have no recorded outcome. `on_restored` can inspect them.
+    # --- internal: checks of how the context is used ------------------------------------------------------------------
 
-        It need not do so: when a step's turn runs again, the step is resolved, repeated or parked, as its settings say.
-        Steps that the agent made at another participant are known here only if all participants share one effect
-        ledger.
+    @property
+    def enabled_checks(self) -> frozenset[checks.Check]:
+        """Internal: the checks that the participant's ``strict`` has turned on."""
+        return self.host.state.mistakes.enabled
 
-        Raises:
-            LocalProtocolError: After the turn.
+    def report_mistake(self, check: checks.Check, mistake: str, about: object = None) -> None:
+        """Internal: do what the check's row says. If it fails the turn, this raises, and catching that does not help.
+
+        A check that is not enabled, or whose turn is over, warns once for each `mistake` and `about`.
         """
-        self.check_open()
-        host = self.host
-        steps = host.steps
-        return () if steps is None else await steps.in_doubt((host.id, host.id_bytes.decode()))
+        if check.action is checks.Action.FAILS_TURN and check in self.enabled_checks and not self.closed:
+            raise self.fail_turn(check.describe(mistake))
+        warn_once(check.describe(mistake), about)
 
-    def _calls_begun(self) -> tuple[TurnSteps, Steps]:
-        self.check_open()
-        steps = self.host.steps
-        if steps is None:
-            raise LocalProtocolError(
-                f"agent {self.host.id}: its participant has no effect ledger, which steps and questions need: give it "
-                "local=..., or effects=..."
-            )
-        if self.calls is None:
-            self.calls = TurnSteps()
-        return self.calls, steps
-
-    def forget(self) -> None:
-        """Delete this agent when the turn commits, with its state, timers, dead letters and messages to itself.
-
-        The turn's other messages, its outputs and its answer are still sent. The next message creates a new agent.
-
-        Raises:
-            LocalProtocolError: This is not an on-demand agent, or this is its ``on_start``.
-        """
-        self._check_outside_step("ctx.forget")
-        if why := self.host.forget_refused():
-            raise LocalProtocolError(f"agent {self.self_id} cannot be forgotten: {why}")
-        self.forgets = True
-
-    def request_epoch(self, reason: str) -> None:
-        """Ask the coordinators for an epoch once this turn has committed."""
-        self.check_open()
-        requests = self.epoch_requests = self.epoch_requests or []
-        if len(requests) < REQUESTS_MAX:
-            requests.append(str(reason)[:REASON_LENGTH_MAX])
+    def fail_turn(self, mistake: str) -> StrictError:
+        """Internal: make sure that the running turn does not commit, and return its error."""
+        assert self.host.turn is not None, "the context is open"
+        handler_context = self.host.turn.context
+        error = StrictError(mistake)
+        calls = handler_context.calls = handler_context.calls or TurnSteps()
+        calls.broken = calls.broken or error
+        return error
 
     def check_open(self) -> None:
         """Raise if the turn is over."""
@@ -1335,39 +1140,35 @@ class Context:
                 raise LocalProtocolError(checks.CHANGE_IN_STEP.describe(mistake))
             warn_once(mistake)
 
-    def _envelope(
-        self, target: AgentId, content: tuple[str, int, bytes], timer: Timer | None = None
-    ) -> tuple[Envelope, bytes]:
-        if self.closed or self.calls is not None:
-            self._check_outside_step("ctx.send or ctx.after")
-        host = self.host
-        name, version, body = content
-        ordinal = self._ordinal
-        if ordinal >= SENDS_MAX:
-            raise LimitExceeded(f"agent {host.id}: more than {SENDS_MAX} messages in one turn")
-        # Same as `child_id`, but reuses a hasher: creating one costs twice as much as using one.
-        hasher = host.hasher
-        hasher.reset()
-        hasher.update(self.turn_id + host.id_bytes + (ordinal.to_bytes(4, "big") if ordinal else b"\0\0\0\0"))
-        # A schedule's internal tick does not propagate the origin: see `Envelope.origin`.
-        origin = "" if timer is not None and timer.of_tick else self._message.begun_by or self._message.origin
-        envelope = Envelope(
-            hasher.digest(MESSAGE_ID_BYTES),
-            host.id,
-            target,
-            name,
-            version,
-            body,
-            self.taken_in,
-            0,
-            0,
-            "",
-            timer,
-            origin,
-            self.carried if self.run is None else self.outgoing_headers(),
-        )
-        data = encode_envelope(envelope)
-        if len(data) > MESSAGE_BYTES_MAX:
-            raise too_long(name, len(data))
-        self._ordinal = ordinal + 1
-        return envelope, data
+    def _caller_for(self, method: str, remedy: str = "use the standard library there") -> Caller:
+        self.check_open()
+        if (step := IN_STEP.get()) and INNER.get() is None:
+            raise LocalProtocolError(
+                f"agent {self.self_id}: ctx.{method} inside of step {step}, which does not run again; {remedy}"
+            )
+        assert self.host.caller is not None, "turns have a scheduler"
+        return self.host.caller
+
+    def _calls_begun(self) -> tuple[TurnSteps, Steps]:
+        self.check_open()
+        steps = self.host.steps
+        if steps is None:
+            raise LocalProtocolError(
+                f"agent {self.host.id}: its participant has no effect ledger, which steps and questions need: give it "
+                "local=..., or effects=..."
+            )
+        if self.calls is None:
+            self.calls = TurnSteps()
+        return self.calls, steps
+
+    def _warn_if_holding_back(self) -> None:
+        turn = self.host.turn
+        if turn is None:
+            return
+        context = turn.context
+        if context.sends or context.outputs or any(timer.type != CANCEL_TIMER_TYPE for _, timer, _ in context.timers):
+            warn_once(
+                f"{turn.handler_name} waits for a person while it has unsent messages, timers or outputs, which leave "
+                "only when the handler ends. To send them now, put them and `await ctx.commit()` under "
+                "`if not ctx.committed:`. For a reminder, give ctx.ask a timeout, or write the process as a @workflow"
+            )

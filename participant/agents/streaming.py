@@ -20,6 +20,7 @@ import msgspec
 
 from participant.agents.calls.answer_types import encode_answer, schema_of
 from protocol.errors import Unsavable
+from protocol.json_struct import FrozenJsonStruct
 from protocol.limits import STREAM_BYTES_MAX, STREAM_ITEM_BYTES_MAX
 from protocol.plain import Plain
 from protocol.streams import ITEM, MISSED, RESTARTED, START_POSITION, event_id, parse_event_id
@@ -37,7 +38,7 @@ INNER_WORDS: Final = "inner " + WORDS
 _LOST: Final = "the agent has been restored or moved"
 
 
-class Restarted(Plain, frozen=True):
+class Restarted(Plain, FrozenJsonStruct, frozen=True):
     """In a stream: discard all items so far, because a turn or a step runs again. Items still valid are sent again.
 
     A step can stream this to retract its own items.
@@ -64,7 +65,7 @@ class Words(str):  # noqa: SLOT000 - a text cannot have further slots
         return words
 
 
-class Missed(Plain, frozen=True):
+class Missed(Plain, FrozenJsonStruct, frozen=True):
     """In a stream: some items are missing here. The listener was too slow or too late, or they were lost in transit."""
 
     count: int

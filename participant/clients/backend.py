@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from participant.runtime.api.calling.task_handle import TaskHandle
     from participant.runtime.api.ingress.input_log import Taken
     from protocol.control.tasks import BulkResult, TaskAction
+    from protocol.offline.agent_search import AgentQuery, FoundPage
     from protocol.task_selection import TaskSelection
 
 
@@ -57,6 +58,9 @@ class Backend(Protocol):
 
     async def act_on_tasks(self, action: TaskAction, selection: TaskSelection) -> BulkResult:
         """Cancel or retry many tasks. The caller limits the time."""
+
+    async def find_agents(self, query: AgentQuery) -> FoundPage:
+        """Make one attempt to get a page, as ``POST /v1/agents/find`` does. The caller limits the time."""
 
     async def forget_agents(self, pattern: str, seconds: float | None, *, dry_run: bool) -> list[str]: ...
 

@@ -15,12 +15,14 @@ import threading
 import weakref
 from collections.abc import Callable, Coroutine, Generator, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, Generic, Self, Unpack, overload
+from typing import Any, ClassVar, Final, Generic, Self, Unpack, overload
 
+from participant.agents.agent import Agent
 from participant.agents.hosting.cancelling import WhenBusy
 from participant.agents.messaging.typed import AsyncHandler, M, PlainHandler, T, Target, addressed
 from participant.clients.backend import InputOptions
 from participant.clients.client import Client
+from participant.clients.found_agents import BlockingFoundAgents
 from participant.clients.workflow_handle import WorkflowHandle
 from participant.runtime.api.calling.stream import Reply_co, Stream
 from participant.runtime.api.calling.task_handle import TaskHandle
@@ -31,6 +33,7 @@ from participant.workflows.late import LateMessage
 from protocol.control.tasks import BulkResult, TaskStatus
 from protocol.errors import Refused
 from protocol.following import TranscriptUpdate
+from protocol.json_struct import JsonHandle
 from protocol.undo.report import UndoReport
 
 _JOIN_SECONDS: Final = 5.0
@@ -151,8 +154,10 @@ class BlockingStream(Generic[Reply_co]):
             raise end
 
 
-class BlockingTaskHandle:
+class BlockingTaskHandle(JsonHandle):
     """What `BlockingClient.task` returns: a `TaskHandle` without ``await``."""
+
+    _json_attributes: ClassVar[tuple[str, ...]] = ("token",)
 
     def __init__(self, handle: TaskHandle, thread: Callable[[], _LoopThread]) -> None:
         self._handle = handle
@@ -190,6 +195,8 @@ class BlockingTaskHandle:
 
 class BlockingWorkflowHandle(BlockingTaskHandle, Generic[T]):
     """What `BlockingClient.start` returns: a `WorkflowHandle` without ``await``."""
+
+    _json_attributes: ClassVar[tuple[str, ...]] = ("id", "name", "token")
 
     def __init__(self, handle: WorkflowHandle[T], thread: Callable[[], _LoopThread]) -> None:
         super().__init__(handle, thread)
@@ -537,6 +544,22 @@ class BlockingClient:
                 timeout=timeout,
             )
         )
+
+    def agents(
+        self,
+        kind: type[Agent] | str,
+        /,
+        *,
+        where: Mapping[str, object] | None = None,
+        fields: Sequence[str] = (),
+        epoch: int | str | None = None,
+        partial: bool = False,
+        timeout: float | None = 60,
+    ) -> BlockingFoundAgents:
+        """See `Client.agents`."""
+        found = self._client.agents(kind, where=where, fields=fields, epoch=epoch, partial=partial, timeout=timeout)
+        # The result must keep this client alive, because a client that is collected closes its thread.
+        return BlockingFoundAgents(found, lambda fetching: self._thread().run(fetching))
 
     def forget_agents(self, pattern: str, *, dry_run: bool = False, timeout: float | None = 600) -> list[str]:
         """See `Client.forget_agents`."""

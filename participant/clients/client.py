@@ -16,10 +16,12 @@ from typing import Any, Final, Self, Unpack, overload
 
 import msgspec
 
+from participant.agents.agent import Agent
 from participant.agents.hosting.cancelling import WhenBusy
 from participant.agents.messaging.typed import AsyncHandler, M, PlainHandler, T, Target, addressed
 from participant.agents.steps.rules import nanoseconds
 from participant.clients.backend import Backend, InputOptions
+from participant.clients.found_agents import FoundAgents
 from participant.clients.workflow_handle import WorkflowHandle
 from participant.clients.workflow_start import has_same_arguments, start_run
 from participant.logs.inputs import check_token
@@ -551,6 +553,44 @@ class Client(UndoMethods):
             if deadline.expired():
                 raise _incomplete("tasks", page["unanswered"])
             await self._backend.pause()
+
+    def agents(
+        self,
+        kind: type[Agent] | str,
+        /,
+        *,
+        where: Mapping[str, object] | None = None,
+        fields: Sequence[str] = (),
+        epoch: int | str | None = None,
+        partial: bool = False,
+        timeout: float | None = 60,
+    ) -> FoundAgents:
+        """Find agents by their state, sorted by id. All come from one epoch, and none is woken.
+
+        ::
+
+            async for found in team.agents(Subscription, where={"standing": "past due"}, fields=["owed"]):
+                print(found.name, found.fields["owed"])
+
+        It needs a viewer's or an operator's access token.
+
+        Args:
+            kind: The agents' class. With a kind's name instead, values are JSON data, and no migration runs.
+            where: A `value` field, or a path such as ``address.city`` -> a value, or a list of allowed values.
+            fields: The fields or paths to return.
+            epoch: A number, ``"latest"`` or a savepoint. By default, a new epoch is taken when the loop starts.
+            partial: Accept a result without the agents that cannot be read. `FoundAgents` counts and names them.
+            timeout: Seconds for each page; None: no limit.
+
+        Raises:
+            ConfigError: The kind or a field is unknown, or a value does not fit its field.
+            Refused: ``unreadable``, at the end of the loop. ``epoch-gone``: retention has removed the epoch.
+                ``not-reached``: the time is up.
+        """
+        from participant.clients.agent_search import SearchPages
+
+        pages = SearchPages(self._backend, kind, where=where or {}, fields=fields, epoch=epoch, timeout=timeout)
+        return FoundAgents(pages.next_page, partial=partial)
 
     async def forget_agents(self, pattern: str, *, dry_run: bool = False, timeout: float | None = 600) -> list[str]:
         """Delete the on-demand agents that match, and return their ids. It needs an operator's access token.

@@ -33,7 +33,7 @@ from participant.state.strict import Mistakes
 from protocol import checks
 from protocol.calls import CANCELLED, PENDING
 from protocol.control.tasks import BulkResult, TaskAction
-from protocol.errors import Refused
+from protocol.errors import ConfigError, Refused
 from protocol.headers import Headers
 from protocol.ids import agent_id
 from protocol.limits import BULK_TASKS_SECONDS, CONSULT_ROWS_MAX
@@ -42,6 +42,7 @@ from protocol.task_selection import TaskSelection
 
 if TYPE_CHECKING:
     from participant.clients.backend import InputOptions
+    from protocol.offline.agent_search import AgentQuery, FoundPage
 
 _FIRST_WAIT_SECONDS: Final = 1.0
 """How long a call's first request waits for the reply. It is short, so the client soon knows the call was accepted."""
@@ -183,6 +184,18 @@ class HttpBackend:
             slow_seconds=BULK_TASKS_SECONDS,
         )
         return msgspec.convert(response, BulkResult)
+
+    async def find_agents(self, query: AgentQuery) -> FoundPage:
+        from protocol.offline.agent_search import FoundPage
+
+        try:
+            response = await self.link.ask("POST", "agents/find", body=msgspec.to_builtins(query), brief=True)
+        except Refused as error:
+            if error.code == "bad-value":
+                setting, _, problem = str(error).partition(": ")
+                raise ConfigError(setting, problem) from None
+            raise
+        return msgspec.convert(response, FoundPage)
 
     async def forget_agents(self, pattern: str, seconds: float | None, *, dry_run: bool) -> list[str]:
         body = {"pattern": pattern, "dry_run": dry_run}

@@ -12,7 +12,8 @@ import asyncio
 import json
 import math
 from abc import ABC, abstractmethod
-from functools import partial
+from contextlib import asynccontextmanager
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, Unpack
 
 import msgspec
@@ -20,7 +21,8 @@ import msgspec
 from participant.agents.calls.errors import CallTimeout
 from participant.runtime.api.calling.api_link import UNKNOWN_OUTCOME, ApiLink, Endpoints
 from participant.runtime.api.calling.retry_queue import new_backoff
-from participant.runtime.base.threads import in_thread
+from participant.runtime.base.threads import SerialThread, in_thread
+from protocol.control.catalogs import declared_states
 from protocol.control.messages import Consult, Consulted
 from protocol.control.operator_requests import (
     AnswerQuestion,
@@ -33,9 +35,10 @@ from protocol.control.operator_requests import (
 from protocol.control.tasks import controlled_states
 from protocol.errors import Overloaded, Refused
 from protocol.limits import CONSULT_ROWS_MAX
+from protocol.version import OLDER_COORDINATOR
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping, Sequence
+    from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 
     from participant.clients.backend import Backend, InputOptions
     from participant.runtime.api.calling.stream import Stream
@@ -45,6 +48,8 @@ if TYPE_CHECKING:
     from participant.runtime.lifecycle.wiring import Wiring
     from protocol.control.operator_requests import ConsultRequest
     from protocol.control.tasks import BulkResult, TaskAction
+    from protocol.offline.agent_search import AgentQuery, FoundPage
+    from protocol.ports import ObjectStore
     from protocol.task_selection import TaskSelection
 
 T = TypeVar("T")
@@ -67,6 +72,7 @@ class Host(Protocol):
     async def wait_quiet(self, *, timers: bool, timeout: float | None) -> int: ...
     async def _consult(self, request: Consult) -> Consulted: ...
     async def _act_on_tasks(self, action: TaskAction, selection: TaskSelection) -> BulkResult: ...
+    async def _take_epoch(self, reason: str) -> int: ...
     def _running(self) -> Wiring: ...
     @property
     def _open_folder(self) -> OpenFolder | None: ...
@@ -155,6 +161,28 @@ class InProcessBackend(ABC):
             raise Refused("no-question", f"there is no question {token[:64]}")
         return await _consult(chosen, AnswerQuestion(token=token, answer=value, enums=enums, by="program"), seconds)
 
+    async def find_agents(self, query: AgentQuery) -> FoundPage:
+        from protocol.offline.agent_search import EPOCH_REASON, find_agents
+
+        drivers = [member._running() for member in self._members()]
+        if not drivers:
+            raise Refused("not-running", "all participants have crashed; call restore() or resume() first")
+        store = drivers[0].store
+        catalogs = (declared_states(driver.program.versions.catalog) for driver in drivers)
+        kinds = {kind: declared for catalog in catalogs for kind, declared in catalog.items()}
+        epoch = await self._take_epoch(EPOCH_REASON) if query.epoch is None else query.epoch
+        return await asyncio.get_running_loop().run_in_executor(
+            self._search_thread, lambda: find_agents(store, _number_of(store, epoch), query, kinds)
+        )
+
+    @cached_property
+    def _search_thread(self) -> SerialThread:
+        """Searches stay on one thread, because glibc keeps a page's freed memory for each thread that has read one."""
+        return SerialThread("participant-search")
+
+    async def _take_epoch(self, reason: str) -> int:
+        return await self._members()[0]._take_epoch(reason)
+
     async def forget_agents(self, pattern: str, seconds: float | None, *, dry_run: bool) -> list[str]:
         if down := self._unanswered(""):
             raise Refused("not-ready", f"{down[0]['participant']} is not running; start it again first")
@@ -196,7 +224,11 @@ class InProcessBackend(ABC):
         members = self._members()
         if not members:
             raise Refused("not-running", "all participants have crashed; call restore() or resume() first")
-        return await members[0]._act_on_tasks(action, selection)
+        result = await members[0]._act_on_tasks(action, selection)
+        # A leader of version 0.6.0 ignores the field, skips those tasks, and asks for the confirmation again.
+        if selection.confirm and any("--confirm" in reason for reason in result.unanswered):
+            result.unanswered.insert(0, f"confirm=True had no effect: {OLDER_COORDINATOR}")
+        return result
 
     async def pause(self) -> None:
         await asyncio.sleep(_PAUSE_SECONDS)
@@ -257,25 +289,54 @@ class ParticipantBackend(InProcessBackend):
             return await coordinators.forget_agents(pattern, seconds, dry_run=dry_run)
         return await super().forget_agents(pattern, seconds, dry_run=dry_run)
 
-    async def erase_agents(self, body: Mapping[str, object], seconds: float | None) -> dict[str, Any]:
-        from participant.clients.discovery import Discovery
-        from participant.clients.http_backend import HttpBackend
+    async def find_agents(self, query: AgentQuery) -> FoundPage:
+        if (coordinators := self._coordinators()) is not None:
+            return await coordinators.find_agents(query)
+        folder = self._participant._open_folder
+        if folder is None or not isinstance(query.epoch, str):
+            return await super().find_agents(query)
+        # Only the coordinator knows the names of savepoints.
+        async with _api_of(folder) as backend:
+            return await backend.find_agents(query)
 
+    async def erase_agents(self, body: Mapping[str, object], seconds: float | None) -> dict[str, Any]:
         if (coordinators := self._coordinators()) is not None:
             return await coordinators.erase_agents(body, seconds)
         if (folder := self._participant._open_folder) is None:
             return await super().erase_agents(body, seconds)
         # The leader's API runs an erasure, so a program in folder mode calls its own.
-        discovery = Discovery(folder=folder.path, database="", coordinators=(), token="", ca_file=None)
-        backend = HttpBackend(ApiLink(discovery.find, patient=True, direct=False))
-        try:
+        async with _api_of(folder) as backend:
             return await backend.erase_agents(body, seconds)
-        finally:
-            await backend.close()
 
     async def close(self) -> None:
         if self._http is not None:
             await self._http.close()
+
+
+@asynccontextmanager
+async def _api_of(folder: OpenFolder) -> AsyncIterator[Backend]:
+    from participant.clients.discovery import Discovery
+    from participant.clients.http_backend import HttpBackend
+
+    discovery = Discovery(folder=folder.path, database="", coordinators=(), token="", ca_file=None)
+    backend = HttpBackend(ApiLink(discovery.find, patient=True, direct=False))
+    try:
+        yield backend
+    finally:
+        await backend.close()
+
+
+def _number_of(store: ObjectStore, epoch: int | str) -> int:
+    """Resolve an epoch of a cluster in memory, which has no savepoints. Blocks."""
+    if isinstance(epoch, int):
+        return epoch
+    from protocol.offline.verify import newest_epoch
+
+    if epoch != "latest":
+        raise Refused("no-savepoint", f"a cluster in memory has no savepoint {epoch!r}; give an epoch's number")
+    if (newest := newest_epoch(store)) is None:
+        raise Refused("no-epoch", "no epoch has committed yet; leave out `epoch` to take one")
+    return newest
 
 
 async def _consult(member: Host, request: ConsultRequest, seconds: float | None) -> dict[str, Any]:

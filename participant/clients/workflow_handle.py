@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, ClassVar, Final, Generic, TypeVar
 
 from msgspec.structs import replace
 
@@ -31,6 +31,8 @@ _LOOKUP_SECONDS: Final = 2.0
 
 class WorkflowHandle(TaskHandle, Generic[R]):
     """A workflow and its task. Get one from `Client.start`, `Client.workflow` or `Client.workflows`."""
+
+    _json_attributes: ClassVar[tuple[str, ...]] = ("id", "name", "token")
 
     def __init__(
         self, client: Client, definition: Definition, agent: str, *, token: str = "", started_with: object = None

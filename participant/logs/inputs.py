@@ -36,7 +36,7 @@ from blake3 import blake3
 
 from protocol.envelope import OUTSIDE
 from protocol.epochs.key_runs import KEY_BIT, NO_DIGEST
-from protocol.errors import LimitExceeded, ObjectCorrupt, RecoveryError, Refused
+from protocol.errors import LimitExceeded, ObjectCorrupt, RecoveryError, Refused, not_a_string
 from protocol.ids import MESSAGE_ID_BYTES, MessageId
 from protocol.limits import TOKEN_CHARS_MAX
 
@@ -167,6 +167,8 @@ def check_token(token: str) -> str:
     Raises:
         LimitExceeded: It is empty or too long, or has characters that cannot be shown.
     """
+    if token and not isinstance(token, str):
+        raise not_a_string("a token", token)
     if not token or len(token) > TOKEN_CHARS_MAX or not token.isprintable():
         raise LimitExceeded(f"a token must be 1 to {TOKEN_CHARS_MAX} printable characters, got {token[:40]!a}")
     return token

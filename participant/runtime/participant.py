@@ -27,7 +27,7 @@ from participant.events import ParticipantEvent
 from participant.hooks import Hook
 from participant.rules.rule import Rule
 from participant.runtime.api.calling.api_link import UNKNOWN_OUTCOME
-from participant.runtime.api.calling.quiet import check_for_work, until_quiet
+from participant.runtime.api.calling.quiet import check_for_work, take_epoch, until_quiet
 from participant.runtime.api.calling.stream import Stream
 from participant.runtime.api.calling.task_handle import TaskHandle
 from participant.runtime.api.calling.undo_methods import UndoMethods
@@ -394,6 +394,12 @@ class Participant(Lifecycle, UndoMethods):
         driver = self._running()
         await driver.lifetime.wait(driver.lifetime.member)
         return await driver.local_tasks().requests.send_bulk(action, selection)
+
+    @on_own_loop
+    @retry_after_restart
+    async def _take_epoch(self, reason: str) -> int:
+        driver = self._running()
+        return await take_epoch(driver.core, driver.events, reason)
 
     @on_own_loop
     @retry_after_restart

@@ -31,6 +31,34 @@ def is_small(state: AgentState) -> bool:
     return True
 
 
+class AttributeSizes:
+    """Checks the attributes that are not fields. Their size is unknown, unless they are short scalars.
+
+    An object that the previous agent of the class has too is shared, like one client for all, and costs nothing more.
+    """
+
+    def __init__(self) -> None:
+        self._previous: dict[type, tuple[int, dict[str, object]]] = {}
+        """Class -> the `id` of the last agent that was checked, and its objects."""
+
+    def are_small(self, agent: object) -> bool:
+        """Whether the agent has no object of its own, such as a connection or a cache."""
+        objects = {
+            name: held for name, held in vars(agent).items() if not name.startswith("_cc_") and _may_be_large(held)
+        }
+        if not objects:
+            return True
+        owner, previous = self._previous.get(type(agent), (0, {}))
+        self._previous[type(agent)] = (id(agent), objects)
+        return owner != id(agent) and all(previous.get(name) is held for name, held in objects.items())
+
+
+def _may_be_large(held: object) -> bool:
+    if isinstance(held, bytes | str):
+        return len(held) > _SMALL_BYTES_MAX
+    return not isinstance(held, int | float | None)
+
+
 def _stored_values(state: AgentState) -> Iterator[object]:
     for cell in state.cells.values():
         if isinstance(cell, KeyedState):

@@ -73,6 +73,12 @@ class ClusterBackend(InProcessBackend):
     async def act_on_tasks(self, action: TaskAction, selection: TaskSelection) -> BulkResult:
         return await self._cluster._while_time_passes(super().act_on_tasks(action, selection))
 
+    async def _take_epoch(self, reason: str) -> int:
+        if down := self._unanswered(""):
+            problem = f"no epoch can be taken, because {down[0]['participant']} has crashed"
+            raise Refused("not-running", f'{problem}; call restore() or resume() first, or pass epoch="latest"')
+        return await self._cluster._while_time_passes(super()._take_epoch(reason))
+
     def task(self, token: str) -> TaskHandle:
         return self._cluster.task(token)
 

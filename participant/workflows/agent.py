@@ -16,7 +16,7 @@ from __future__ import annotations
 import logging
 from asyncio import CancelledError  # noqa: TID251 - a handler, like those of users
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 from zoneinfo import ZoneInfo
 
 from msgspec.structs import replace
@@ -66,6 +66,7 @@ if TYPE_CHECKING:
 
     from participant.agents.hosting.host import AgentHost
     from participant.agents.hosting.reading import ReadContext
+    from participant.runtime.execution.turns.exchanges import Exchanges
     from participant.runtime.execution.turns.receiving import Receiver
     from protocol.envelope import Envelope
 
@@ -107,7 +108,7 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
         if arguments or not isinstance(name, str):
             raise TypeError(
                 f'{self.kind} is a workflow. Start it with team.start({self.kind}, "name", ...), '
-                "or in another workflow with ctx.start or ctx.call_workflow"
+                "in an agent with ctx.start, or in another workflow with ctx.start or ctx.call_workflow"
             )
         super().__init__(name)
 
@@ -132,7 +133,8 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
         while ctx.committed < self.turns_used and self._is_keyed_by_name(ctx):
             await Context.commit(ctx)  # each commit gives the turn a new id
         assert ctx.host.caller is not None, "turns have a scheduler"
-        sender, receiver, running = await ctx.host.caller.exchanges().open(
+        exchanges = cast("Exchanges", ctx.host.caller.exchanges())
+        sender, receiver, running = await exchanges.open(
             ctx, [*map(decode_envelope, self.early)], waits_on_cancel=self.definition.waits_on_cancel
         )
         try:

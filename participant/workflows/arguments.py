@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import contextmanager
 from datetime import timedelta
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar, cast
 
 from participant.agents.steps.rules import IN_STEP, is_async
 from protocol.errors import ConfigError, LimitExceeded, LocalProtocolError, Unsavable
@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from participant.agents.context import Context
+    from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.turns.workflow_run import WorkflowRun
 
 T = TypeVar("T")
@@ -35,14 +36,16 @@ def running_workflow(context: Context, method: str) -> WorkflowRun:
             f"workflow {context.self_id}: {method} was called in a step or a thread, which a replay may skip. "
             "Return what is needed, and call it in the workflow"
         )
-    assert context.run is not None and context.run.workflow is not None, "it has started"  # noqa: PT018
-    return context.run.workflow
+    run = cast("HandlerRun | None", context.run)
+    assert run is not None and run.workflow is not None, "it has started"  # noqa: PT018
+    return run.workflow
 
 
 def note_mistake(context: Context, error: Exception) -> None:
     """Have the workflow skip its remaining attempts if this error ends it."""
-    if context.run is not None and context.run.workflow is not None:
-        context.run.workflow.mistake = error
+    run = cast("HandlerRun | None", context.run)
+    if run is not None and run.workflow is not None:
+        run.workflow.mistake = error
 
 
 @contextmanager

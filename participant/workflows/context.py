@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from participant.agents.context import CallSettings, Context, SinkName
 from participant.agents.messaging.message_types import is_message_type
+from participant.agents.messaging.outgoing import check_target
 from participant.agents.scheduling.schedules import duration_ns
 from participant.agents.steps.rules import IN_STEP, REFUSE
 from participant.workflows.arguments import (
@@ -44,6 +45,7 @@ from protocol.headers import labels_in
 from protocol.ids import agent_id
 
 if TYPE_CHECKING:
+    from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.turns.receiving import Receiver
     from participant.runtime.execution.turns.sending import Sender
 
@@ -82,7 +84,7 @@ def _checked(method: F) -> F:
         except MISTAKES as error:
             note_mistake(self, error)
             raise
-        workflow = None if self.run is None else self.run.workflow
+        workflow = None if self.run is None else cast("HandlerRun", self.run).workflow
         # Steps and calls return a proxy that watches itself.
         if workflow is not None and type(result) is types.CoroutineType:
             return workflow.watch(result, description)
@@ -227,12 +229,12 @@ class WorkflowContext(Context):
         caller = self._caller_for("call_workflow()", remedy="call it in the workflow")
         if IN_STEP.get() or caller.threads.is_other():
             return self.call(agent, message, timeout=None)
-        self._check_target(agent, message)
+        check_target(self, agent, message)
         reply = caller.call(self, agent, message, CallSettings(None, None, REFUSE, ends_with_wait=True))
         return cast("Coroutine[Any, Any, R]", reply)
 
     @_checked
-    async def start(
+    async def start(  # type: ignore[override]  # `Workflow` is the only `Startable`
         self,
         workflow: type[Workflow[R, *Arguments]],
         name: str,
@@ -254,6 +256,6 @@ class WorkflowContext(Context):
 
     def _exchange(self, method: str) -> tuple[Sender, Receiver]:
         running_workflow(self, f"ctx.{method}")
-        run = self.run
+        run = cast("HandlerRun | None", self.run)
         assert run is not None and run.sender is not None and run.receiver is not None, "it has started"  # noqa: PT018
         return run.sender, run.receiver

@@ -18,6 +18,7 @@ from participant.agents.messaging.message_types import class_of, is_message_type
 from participant.effects.entries import intent_digest
 from participant.state.encoding.canonical import canonical_encoding
 from participant.workflows.messages import DONE, Outcome, SetSchedule
+from protocol.errors import not_a_string
 from protocol.ids import agent_id
 
 R = TypeVar("R")
@@ -81,7 +82,7 @@ class Definition:
     def agent_id(self, name: str) -> str:
         """Return ``kind/name``. A full id is accepted too."""
         if not isinstance(name, str):
-            raise TypeError(f'the name comes before the arguments, and is a string: start({self.kind}, "name", ...)')
+            raise not_a_string(f'the name comes before the arguments: start({self.kind}, "name", ...). It', name)
         return agent_id(f"{self.kind}/{name.removeprefix(f'{self.kind}/')}")
 
     def input_message(self, arguments: tuple[object, ...]) -> object:
@@ -127,6 +128,11 @@ class Workflow(Agent, Generic[R, *Arguments]):
 
     definition: ClassVar[Definition]
     """Internal."""
+
+    @classmethod
+    def __cleancut_start__(cls, name: str, /, *arguments: *Arguments) -> tuple[str, object]:
+        """See `participant.agents.messaging.typed.Startable`."""
+        return cls.definition.agent_id(name), cls.definition.input_message(arguments)
 
 
 def definition_of(workflow: object) -> Definition:

@@ -9,12 +9,13 @@ import msgspec
 from participant.agents.hosting.host import decode_envelope
 from participant.agents.messaging.messages import JSON_PREFIX
 from protocol.envelope import POSTED_JSON
+from protocol.json_struct import FrozenJsonStruct
 
 LATE_BYTES_MAX: Final = 512 * 1024
 """Bounds a workflow's state. More than a few thousand late messages point to a sender's mistake."""
 
 
-class LateMessage(msgspec.Struct, frozen=True, kw_only=True):
+class LateMessage(FrozenJsonStruct, frozen=True, kw_only=True):
     """A message or a second start that a workflow has ended without receiving."""
 
     type: str

@@ -6,17 +6,21 @@ forward them to all workers. `participant.agents.versions` builds and interprets
 
 import binascii
 import zlib
+from contextlib import suppress
 from typing import Final, TypeVar
 
 import msgspec
 
 from protocol.limits import CATALOG_DECODED_BYTES_MAX
+from protocol.values.field_types import DeclaredState
 
 _Entry = TypeVar("_Entry")
 
 LEVEL_ENTRY: Final = "cleancut.strict"
 """The name of an entry without a kind, whose version is the program's level of ``strict``. It is here because data
 format 7 has only a boolean in the registration, and is left out if that boolean suffices."""
+FIELDS_ENTRY: Final = "cleancut.fields"
+"""The name of another entry without a kind. The one value of its one node is msgpack: kind -> `DeclaredState`."""
 
 
 class Catalog(msgspec.Struct, frozen=True):
@@ -48,6 +52,16 @@ def recorded_level(data: str) -> int:
     """Return the level in the `LEVEL_ENTRY` of `Catalog.data`, or 0 if it has none."""
     entries = decode_entries(data, list[tuple[tuple[str, str, int], msgspec.Raw]])
     return next((version for (_, name, version), _ in entries if name == LEVEL_ENTRY), 0)
+
+
+def declared_states(data: str) -> dict[str, DeclaredState]:
+    """Return the `FIELDS_ENTRY` of `Catalog.data`. It is empty for release 0.6.0 and earlier."""
+    for (_, name, _), shape in decode_entries(data, list[tuple[tuple[str, str, int], msgspec.Raw]]):
+        if name == FIELDS_ENTRY:
+            with suppress(ValueError, LookupError, TypeError, RecursionError, msgspec.MsgspecError):
+                encoded = msgspec.msgpack.decode(shape)[0]["values"][0]
+                return msgspec.msgpack.decode(encoded, type=dict[str, DeclaredState])
+    return {}
 
 
 def kind_structures(data: str) -> dict[str, frozenset[object]]:

@@ -136,6 +136,8 @@ class ProbeTasks(msgspec.Struct, frozen=True, kw_only=True, tag="probe-tasks"):
     """Tasks of whose cancellation all participants know."""
     wake: tuple[str, ...] = ()
     """Agents that have a timer of a cancelled task."""
+    maybe_asleep: tuple[str, ...] = ()
+    """See `TaskReport.asleep`."""
     resuming: bool = False
     """The tasks are about to be resumed. Until then, no message may overtake a paused one."""
     retry: RetryPhase | None = None
@@ -261,6 +263,8 @@ class ReadAgent(msgspec.Struct, frozen=True, kw_only=True, tag="read-agent"):
     key: str | None = None
     offset: int = 0
     limit: int = 100
+    message_types: bool = False
+    """Instead, list the messages that its class accepts."""
 
 
 class ReadReply(msgspec.Struct, frozen=True, kw_only=True, tag="read-reply"):

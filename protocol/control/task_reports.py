@@ -69,6 +69,8 @@ class TaskReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     """Messages of any task may be in flight from this participant."""
     settled: bool = False
     """`ProbeTasks.agent` is here, has no message of the tasks, and its turns are durable."""
+    asleep: list[str] = []
+    """Those of `ProbeTasks.maybe_asleep` that sleep here. Their timers are not in this report."""
     failed_requests: list[bytes] = []
     """The ids of dead letters that are calls from other agents."""
     failed_tasks: list[str] = []

@@ -64,6 +64,17 @@ def controlled_states(controls: Mapping[str, TaskControl]) -> dict[str, str]:
     return cancelled | {token: PAUSED for token, control in controls.items() if control.pauses_any}
 
 
+class DeletedTimer(JsonStruct):
+    """A timer that the cancellation of its task deletes."""
+
+    agent: str
+    """The agent that had set it."""
+    type: str
+    """The type of its message."""
+    key: str
+    """Its key; empty if it has none."""
+
+
 class BulkResult(JsonStruct, kw_only=True):
     """What cancelling or retrying many tasks has done, or would do."""
 
@@ -79,6 +90,10 @@ class BulkResult(JsonStruct, kw_only=True):
     """Why tasks may have been missed. It includes the texts of `skipped`. For any other, repeat the request."""
     skipped: dict[str, str] = {}
     """The tasks whose retry needs ``confirm``, by token. Each text says what the workflow has done after its error."""
+    timers: list[DeletedTimer] = []
+    """In the preview of a cancellation: up to 100 of the timers that it would delete."""
+    timer_count: int | None = None
+    """How many it would delete in all; null if this is no such preview, or no epoch could show them."""
 
 
 class TaskRequest(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -143,17 +158,6 @@ class TaskEffect(JsonStruct):
     """What the step was called with."""
     state: str
     """``done``, or ``started`` if it has no recorded result and may have happened."""
-
-
-class DeletedTimer(JsonStruct):
-    """A timer that the cancellation of its task deletes."""
-
-    agent: str
-    """The agent that had set it."""
-    type: str
-    """The type of its message."""
-    key: str
-    """Its key; empty if it has none."""
 
 
 class UnsettledStep(JsonStruct):

@@ -299,6 +299,8 @@ Each thread that wakes agents has its own reader, and decoding an index costs fa
 class PackReader:
     """Reads single chunks of one pack.
 
+    With `only`, the pack seems to have just the chunks with these raw digests. That saves decoding a large index.
+
     Raises from every method: `ObjectCorrupt` for bytes that do not fit, any `StoreError` of the store.
     """
 
@@ -313,7 +315,7 @@ class PackReader:
         "key",
     )
 
-    def __init__(self, source: BytesSource | StoreSource) -> None:
+    def __init__(self, source: BytesSource | StoreSource, only: Container[bytes] | None = None) -> None:
         self._source = source
         self.key = source.key
         self._decompressor_options: dict[int, int] = {zstd.DecompressionParameter.window_log_max: _WINDOW_LOG_MAX}
@@ -323,10 +325,10 @@ class PackReader:
         self._window = memoryview(b"")
         """What was read last, from `_window_start` on."""
         self._window_start = 0
-        self._entries = self._read_index()
+        self._entries = self._read_index(only)
 
     @classmethod
-    def open(cls, store: ObjectStore, pack: str) -> PackReader:
+    def open(cls, store: ObjectStore, pack: str, only: Container[bytes] | None = None) -> PackReader:
         """The pack with this digest."""
         key = pack_key(pack)
         try:
@@ -340,12 +342,12 @@ class PackReader:
                 raise
             size = store.size(key)
         else:
-            return cls(source)
+            return cls(source, only)
         if size > READ_AHEAD_BYTES and distant(store):
             with suppress(ObjectCorrupt):
                 end = store.get_range(key, size - READ_AHEAD_BYTES, READ_AHEAD_BYTES)
-                return cls(StoreSource(store, pack, size, end))
-        return cls(StoreSource(store, pack, size))
+                return cls(StoreSource(store, pack, size, end), only)
+        return cls(StoreSource(store, pack, size), only)
 
     @classmethod
     def from_bytes(cls, data: bytes, *, key: str = "pack") -> PackReader:
@@ -444,7 +446,7 @@ class PackReader:
             raise self._corrupt(f"chunk {entry.digest}: its {entry.stored} stored bytes are not one zstd frame")
         return data
 
-    def _read_index(self) -> dict[Digest, PackEntry]:
+    def _read_index(self, only: Container[bytes] | None) -> dict[Digest, PackEntry]:
         size = self._source.size()
         if not _HEADER.size + _FOOTER.size <= size <= PACK_BYTES_MAX + _CHUNKS_MAX * _ENTRY.size:
             raise self._corrupt(f"{size} bytes is not a valid size for a pack")
@@ -467,10 +469,13 @@ class PackReader:
             return shared
         entries = _Index()
         for raw, offset, stored, length, method in _ENTRY.iter_unpack(index):
+            if only is not None and raw not in only:
+                continue
             entry = PackEntry(Digest(DIGEST_PREFIX + raw.hex()), offset, stored, length, method)
             self._check_entry(entry, start)
             entries[entry.digest] = entry
-        _open_indexes[check, start] = entries
+        if only is None:
+            _open_indexes[check, start] = entries
         return entries
 
     def _check_entry(self, entry: PackEntry, payloads_end: int) -> None:
@@ -539,9 +544,13 @@ def _stamp(name: str, body: bytearray | memoryview) -> bytes:
 class ChunkReader:
     """Reads chunks by reference over many packs, keeping the indexes that were used last. Not thread safe."""
 
-    __slots__ = ("_expected", "_fetched", "_local_packs", "_readers", "_store")
+    __slots__ = ("_expected", "_fetched", "_local_packs", "_only", "_readers", "_store")
 
-    def __init__(self, store: ObjectStore, local_packs: dict[str, bytes] | None = None) -> None:
+    def __init__(
+        self, store: ObjectStore, local_packs: dict[str, bytes] | None = None, *, only: Iterable[ChunkRef] | None = None
+    ) -> None:
+        self._only = None if only is None else {bytes.fromhex(ref.digest.removeprefix(DIGEST_PREFIX)) for ref in only}
+        """If set, no other chunks will be read; see `PackReader`."""
         self._local_packs = local_packs or {}
         """Packs that are not in the store, by digest."""
         self._store = store
@@ -576,7 +585,7 @@ class ChunkReader:
             self._readers.move_to_end(name)
             return reader
         data = self._local_packs.get(name)
-        reader = PackReader.open(self._store, name) if data is None else PackReader.from_bytes(data)
+        reader = PackReader.open(self._store, name, self._only) if data is None else PackReader.from_bytes(data)
         self._keep(name, reader)
         return reader
 

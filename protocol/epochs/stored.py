@@ -230,8 +230,9 @@ class StoredEpoch:
     def views(self, participant: str) -> tuple[View, ...]:
         """A member's sleeper files, the oldest first."""
         sleepers = self.without_sleepers(participant).sleepers
-        chunks = ChunkReader(self._store)
-        return tuple(stored_view(chunks, ref) for ref in sleepers.files) if sleepers else ()
+        files = sleepers.files if sleepers else ()
+        chunks = ChunkReader(self._store, only=(chunk for file in files for chunk in file.chunks))
+        return tuple(stored_view(chunks, file) for file in files)
 
     def filed(self, participant: str, after: str, *, records: bool = False) -> Iterator[FiledAgent]:
         """Yield the agents in sleeper files with ids above `after`, sorted. Without `records`, records load lazily."""

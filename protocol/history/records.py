@@ -164,6 +164,11 @@ def note_of(turn: Turn, outcome: str, number: int, steps: list[Step]) -> Turn:
     return replace(turn, number=number, took=took, message=message, outcome=outcome, steps=steps)
 
 
+def blocked_by_stop(agent: str) -> str:
+    """Return the reason for the ``open`` record of a message whose agent has stopped."""
+    return f"queued: {agent} has stopped; `cleancut status` shows the cause and the remedy"
+
+
 def as_note(turn: Turn) -> Turn:
     """Convert an ``open`` record to a note, numbered by the turn's start time so that the number is stable."""
     open_steps = (step for step in turn.steps if step.state == "open")

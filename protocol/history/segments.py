@@ -75,7 +75,7 @@ class Block(NamedTuple):
     """See `Summary.states`."""
 
 
-class _Head(msgspec.Struct):
+class _Head(msgspec.Struct, omit_defaults=True):
     blocks: list[tuple[int, int, int]]
     """Bytes, first and last number of each."""
     pages: list[tuple[int, int]]
@@ -86,6 +86,8 @@ class _Head(msgspec.Struct):
     """Size in bytes of each block's summary."""
     states: list[int] = []
     """Each block's `Summary.states`, so that a search for one state can skip most summaries."""
+    kept_at: int = 0
+    """If it has only expired records of open tasks: the number below which records had expired at that time."""
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -166,7 +168,7 @@ def turns_in(data: bytes, key: str = "history") -> list[Turn]:
     return _decoded(decode_turns, data, key)
 
 
-def encode_segment(prefix: str, blocks: Sequence[Block], links: Links) -> tuple[str, bytes]:
+def encode_segment(prefix: str, blocks: Sequence[Block], links: Links, kept_at: int = 0) -> tuple[str, bytes]:
     """The key and the bytes of a segment."""
     entries = sorted([hashed << 32 | number for number, block in enumerate(blocks) for hashed in block.hashes])
     pages = {
@@ -182,6 +184,7 @@ def encode_segment(prefix: str, blocks: Sequence[Block], links: Links) -> tuple[
         [(*edge, count) for edge, count in sorted(edges.items()) if count > 0],
         [len(block.summary) for block in blocks],
         [block.states for block in blocks],
+        kept_at,
     )
     start = _frame(_encode(head))
     parts = *pages.values(), *(block.data for block in blocks), *(block.summary for block in blocks)
@@ -216,6 +219,7 @@ class Segment:
             )
         head = _decoded(_decode_head, self._read(_START.size, size), self.key)
         self.links = head.links
+        self.kept_at = head.kept_at
         self.edges = Edges({(source, target): count for source, target, count in head.edges})
         self.spans = [(first, last) for _, first, last in head.blocks]
         """The first and last record number of each block."""

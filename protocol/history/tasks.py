@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from protocol.envelope import OUTSIDE, starts_task
+from protocol.epochs.journal import SEND
 from protocol.headers import RETRY_OF
 from protocol.history.names import ListedSegment
 from protocol.history.reader import HistoryReader, hidden_by, is_hidden
@@ -42,13 +43,14 @@ from protocol.history.summaries import (
     decode_marks,
     decode_tasks,
     encode,
+    is_child,
     summary_of,
 )
 from protocol.history.totals import spreads
 
 NO_END: Final = 1 << 63
 OPEN: Final = "open"
-"""A filter for the tasks that still have work."""
+"""A filter for the tasks that still have work. Such a task may be shown as failed."""
 _OPEN_STATES: Final = frozenset({WAITING, RUNNING, "paused"})
 _LOOKED_UP_MAX: Final = 1_000
 """Above this many tasks, an index lookup would read the whole index and match most blocks anyway."""
@@ -174,17 +176,72 @@ class TaskReader(HistoryReader):
 
         return self._retried(search)
 
-    def children(self, parents: dict[str, int], present: Sequence[Turn]) -> dict[str, dict[str, str]]:
-        """Return the children of some workflows with their states. `parents` has the time at which each began."""
-        return self._retried(lambda: self._children(parents, _block_of([*present])))
+    def children(self, parent: str, began: int, present: Sequence[Turn]) -> dict[str, str]:
+        """Return the states of all children of an agent. Those from long before `began` may be missing."""
+        live = _block_of([*present])
 
-    def _children(self, parents: dict[str, int], present: _Block) -> dict[str, dict[str, str]]:
+        def search() -> dict[str, str]:
+            unstored = self._start()
+            children = self._children_of(parent, began, unstored, live)
+            return self._states(dict.fromkeys(children, began), unstored, live)
+
+        return self._retried(search)
+
+    def children_by_task(self, firsts: Sequence[Turn], present: Sequence[Turn]) -> dict[str, dict[str, str]]:
+        """Return the states of the children that each task has started at the agent of its first record."""
+        return self._retried(lambda: self._children_by_task(firsts, _block_of([*present])))
+
+    def _children_by_task(self, firsts: Sequence[Turn], present: _Block) -> dict[str, dict[str, str]]:
         unstored = self._start()
-        children = {parent: self._children_of(parent, began, unstored, present) for parent, began in parents.items()}
-        starts = {child: parents[parent] - _SKEW_US for parent, tasks in children.items() for child in tasks}
-        marks = _marks([unstored, *self._blocks_since(starts)], present) if starts else []
-        states = {mark.task: STATES[mark.state] for mark in sorted(marks, key=lambda mark: -mark.state)}
-        return {parent: {child: states.get(child, DONE) for child in tasks} for parent, tasks in children.items()}
+        by_task: dict[str, set[str]] = {}
+        starts: dict[str, int] = {}
+        for first in sorted(firsts, key=lambda first: -first.began):
+            children = by_task[first.message.origin] = self._started_by(first, unstored, present)
+            starts |= dict.fromkeys(children, first.began // 1000)
+        states = self._states(starts, unstored, present)
+        return {task: {child: states[child] for child in children} for task, children in by_task.items()}
+
+    def _states(self, starts: dict[str, int], unstored: _Block, present: _Block) -> dict[str, str]:
+        """Return the states of some tasks. `starts` has the earliest time at which each may have begun."""
+        if not starts:
+            return {}
+        blocks = self._blocks_since({task: start - _SKEW_US for task, start in starts.items()})
+        marks = sorted(_marks([unstored, *blocks], present), key=lambda mark: -mark.state)
+        states = {mark.task: STATES[mark.state] for mark in marks}
+        return {task: states.get(task, DONE) for task in starts}
+
+    def _started_by(self, first: Turn, unstored: _Block, present: _Block) -> set[str]:
+        """Return one task's children. The index has them by agent, and an agent takes part in many tasks."""
+        task = first.message.origin
+        agent = first.message.target
+        began = first.began // 1000
+        of_agent = self._children_of(agent, began, unstored, present)
+        if not of_agent:
+            return set()
+
+        def records_at(target: str, token: str, since: int) -> Iterator[Turn]:
+            kind = target.partition("/")[0]
+            for block in (unstored, present, *self._blocks_since({token: since})):
+                if token in block.having(kind):
+                    of_task = (turn for turn in block.turns() if turn.message.origin == token)
+                    yield from (turn for turn in of_task if turn.message.target == target)
+
+        turns = list(records_at(agent, task, began - _SKEW_US))
+        # Only a workflow has sends among its steps, and all its children come from its one run.
+        if any(step.kind == SEND for turn in turns for step in turn.steps):
+            return of_agent
+        child = min(of_agent)
+        is_workflow = any(turn.message.is_child_start for turn in records_at(child, child, began - _SKEW_US))
+        if not is_workflow:
+            if any(map(_may_lack_sends, turns)):
+                return of_agent
+            return of_agent & {sent.target for turn in turns for sent in turn.sends if is_child(sent)}
+        # The record of an open run has no steps. A message that waits for that workflow looks the same, so the run is
+        # recognised by its token, if it was started under its own name.
+        if task == agent:
+            return of_agent
+        has_all_steps = any(turn.outcome == COMMITTED and not turn.left_out for turn in turns)
+        return set() if has_all_steps or any(records_at(agent, agent, 0)) else of_agent
 
     def _children_of(self, parent: str, began: int, unstored: _Block, present: _Block) -> set[str]:
         facet = PARENT_FACET + parent
@@ -299,6 +356,9 @@ class TaskReader(HistoryReader):
             never = {mark.task for mark in marks if mark.state < rank}
         if wanted.state and wanted.state != DONE:
             only = {mark.task for mark in marks if STATES[mark.state] in wanted.states}
+            if wanted.state == OPEN:
+                # A message that has stopped its agent is marked as failed. Unlike a dead letter, it is still present.
+                only |= {mark.task for mark in decode_marks(present.summary.marks).values()}
         if wanted.state:
             overridden = {task for task, state in wanted.overrides.items() if state in wanted.states}
             never = never.union(wanted.overrides) - overridden
@@ -392,6 +452,12 @@ class TaskReader(HistoryReader):
                     TaskMatch(task, sort_keys[task], STATES[mark.state] if mark else DONE, first, cause, status)
                 )
         return rows
+
+
+def _may_lack_sends(turn: Turn) -> bool:
+    """A record that is too long has all its lists cut to the same maximum length."""
+    longest_other = max(len(turn.steps), len(turn.timers), len(turn.outputs))
+    return turn.left_out > 0 and len(turn.sends) >= longest_other
 
 
 def _facets(wanted: TaskQuery) -> list[str]:

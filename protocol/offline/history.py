@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -25,6 +25,11 @@ from protocol.history.withheld import has_mark, is_framework_step, without_block
 from protocol.offline.reader import shown, shown_timer
 from protocol.ports import ObjectStore
 from protocol.task_counts import TaskCounts
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Mapping
+
+    from protocol.offline.task_census import TaskCensus
 
 _MS: Final = 1_000_000
 _CANCEL_TIMER: Final = "cleancut.cancel-timer"
@@ -286,6 +291,8 @@ class Lookup:
         self.unanswered: list[Unanswered] = []
         self.overrides: dict[str, str] = {}
         """The states of paused and cancelled tasks, from the ledger."""
+        self.count_timers: Callable[[TaskCensus, Collection[str]], Mapping[tuple[str, str], int]] | None = None
+        """If the program is stopped: counts the timers of some tasks, by task and agent."""
         self._edges = Edges()
         self._cut: list[int] = []
         """The last record number of each participant response that was truncated."""

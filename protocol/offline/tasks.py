@@ -174,30 +174,30 @@ def list_tasks(lookup: Lookup, wanted: TaskQuery, *, progress: bool = False) -> 
     rows = [row for row in rows if wanted.status in {"", row.status}]
     # The index also has the labels that a send has added within its task.
     rows = [row for row in rows if wanted.labels.items() <= row.labels.items()]
-    parents = {wanted.parent: wanted.since} if wanted.parent else {}
-    starts = {task.token: task.first for task in tasks if progress and _may_have_children(task.first)}
-    parents |= {first.message.target: first.began // 1000 for first in starts.values()}
-    children = {
-        parent: dict(Counter(wanted.overrides.get(child, state) for child, state in sorted(states.items())))
-        for parent, states in (reader.children(parents, present) if parents else {}).items()
-    }
+
+    def count_states(children: Mapping[str, str]) -> dict[str, int]:
+        return dict(Counter(wanted.overrides.get(child, state) for child, state in sorted(children.items())))
+
+    of_parent = reader.children(wanted.parent, wanted.since, present) if wanted.parent else {}
     if progress and rows:
         totals = lookup.totals_by_task([row.token for row in rows])
+        firsts = [task.first for task in tasks if _may_have_children(task.first)]
+        children = reader.children_by_task(firsts, present) if firsts else {}
         for row in rows:
             row.kinds = totals[row.token].counts_by_kind()
             row.began_ms = min(totals[row.token].began_ms or row.began_ms, row.began_ms)  # as on the task's own page
-            row.children = children[row.agent] if row.token in starts else {}
+            row.children = count_states(children.get(row.token, {}))
     return TaskList(
         tasks=rows,
         more=before is not None,
         before=before,
         unanswered=lookup.missing(reader),
-        children=children.get(wanted.parent, {}),
+        children=count_states(of_parent),
     )
 
 
 def _may_have_children(first: Turn) -> bool:
-    """Children are found by their parent's id, which a message to that workflow has too."""
+    """A cheap test that spares most tasks the search for their children."""
     return first.outcome in NOTES or spreads(first)
 
 

@@ -44,6 +44,16 @@ class LeftOut(msgspec.Struct, frozen=True, array_like=True):
     """
 
 
+class RecentRollback(msgspec.Struct, frozen=True, array_like=True):
+    """A rollback whose undone side effects may still have to be reported."""
+
+    incarnation: int
+    """The incarnation that it started."""
+    epoch: int
+    started_at: int
+    """Wall clock, ns."""
+
+
 class Ancestry(msgspec.Struct, frozen=True, kw_only=True):
     """What one incarnation began from, as far as the ledger remembers."""
 
@@ -62,6 +72,8 @@ class Ancestry(msgspec.Struct, frozen=True, kw_only=True):
     left_out: tuple[LeftOut, ...] = ()
     last_restore: int = 0
     """The newest incarnation that an operator's restore has begun, as opposed to crash recovery; 0 if none is known."""
+    recent_rollbacks: tuple[RecentRollback, ...] = ()
+    """The last rollback, and those of the hour before it. Coordinators of version 0.6.0 send none."""
 
     def undone(self, incarnation: int, epoch: int) -> bool:
         """Whether rollbacks have undone a membership as a whole; False also if that is not known.
@@ -73,6 +85,16 @@ class Ancestry(msgspec.Struct, frozen=True, kw_only=True):
         if not self.known_from <= incarnation < self.incarnation:
             return False
         return next((until for ancestor, until in self.through if ancestor == incarnation), 0) <= epoch
+
+    def undone_at(self, incarnation: int, epoch: int) -> int | None:
+        """The wall time of the newest recent rollback that went back past a turn, if there is one.
+
+        Args:
+            incarnation: The incarnation in which the turn ran.
+            epoch: Newest epoch that had been started by then.
+        """
+        past = (one for one in self.recent_rollbacks if one.incarnation > incarnation and one.epoch <= epoch)
+        return max((rollback.started_at for rollback in past), default=None)
 
     def links(self) -> dict[int, tuple[int, int]]:
         """`through` in the form in which the history keeps it (`protocol.history.records.Links`)."""

@@ -304,7 +304,7 @@ class Journal:
         return decision
 
     def _ran_to_end(self, place: bytes, running_at: int, recorded: Container[bytes]) -> bool:
-        """Whether the call of a step that was running at a change's number went on to return or raise."""
+        """Whether the call of a step that was running at a change's number later returned or raised."""
         end = self._step_ends.get(place)
         if end is None or not end.since < running_at < end.number:
             return False  # that call has no end; one from another call does not count

@@ -1,9 +1,13 @@
 """The report that undo, redo and copy return: what changed at each agent, or would change in a preview."""
 
+# ruff: noqa: RUF012 - msgspec copies empty defaults
+
 from collections.abc import Iterator
 from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
+
+from protocol.json_struct import JsonStruct
 
 ConflictReason: TypeAlias = Literal["changed", "last-copy", "committed"]
 _REASONS: Final = {
@@ -13,7 +17,7 @@ _REASONS: Final = {
 }
 
 
-class TakenBack(msgspec.Struct):
+class TakenBack(JsonStruct):
     """A message whose work is undone or redone."""
 
     id: str
@@ -28,7 +32,7 @@ class TakenBack(msgspec.Struct):
     """When it was handled."""
 
 
-class InTheWorld(msgspec.Struct):
+class InTheWorld(JsonStruct):
     """An external effect, which an undo does not revert."""
 
     kind: str
@@ -43,7 +47,7 @@ class InTheWorld(msgspec.Struct):
     """False: the step has raised, was given up or still runs, so it may have happened."""
 
 
-class FileConflict(msgspec.Struct):
+class FileConflict(JsonStruct):
     """A path that the agent has changed, and that is left alone."""
 
     workspace: str
@@ -55,7 +59,7 @@ class FileConflict(msgspec.Struct):
     restored. ``committed``: it belongs to a git commit that stays."""
 
 
-class ChangedFile(msgspec.Struct):
+class ChangedFile(JsonStruct):
     """A path that a command has written or deleted."""
 
     workspace: str
@@ -63,7 +67,7 @@ class ChangedFile(msgspec.Struct):
     change: Literal["added", "changed", "removed"]
 
 
-class FileReport(msgspec.Struct):
+class FileReport(JsonStruct):
     """What a chat's edit has done to files. It goes to the browser, so it has no file content."""
 
     id: str = ""
@@ -76,7 +80,7 @@ class FileReport(msgspec.Struct):
     """Number of rows omitted from these lists."""
 
 
-class AgentChange(msgspec.Struct):
+class AgentChange(JsonStruct):
     """What changes at one agent."""
 
     agent: str
@@ -99,7 +103,7 @@ class AgentChange(msgspec.Struct):
     """Files that are not reverted. ``overwrite`` reverts them too, except for a ``.git`` that has changed since."""
 
 
-class Tie(msgspec.Struct):
+class Tie(JsonStruct):
     """Why an agent cannot be included in an undo or redo."""
 
     agent: str
@@ -114,7 +118,7 @@ class Tie(msgspec.Struct):
     """The obstacle may clear by itself once a message has been handled."""
 
 
-class UndoReport(msgspec.Struct):
+class UndoReport(JsonStruct):
     """The result or preview of `Participant.undo`, `Participant.redo` or `Participant.copy`. It prints as text."""
 
     done: bool

@@ -546,7 +546,7 @@ def _choose_goal(fault: Fault, options: Options, random: Prng, who: str) -> None
         fault.nth = log_uniform(random, 1, 8)
 
 
-def _generate_fault(kind: str, options: Options, random: Prng) -> Fault:
+def _generate_fault(kind: str, options: Options, random: Prng) -> Fault:  # noqa: C901 - a flat match
     names = names_of(options)
     coordinators = [f"c{number + 1}" for number in range(options.coordinators)]
     who = random.pick(names)
@@ -554,93 +554,96 @@ def _generate_fault(kind: str, options: Options, random: Prng) -> Fault:
     fault = Fault(kind=kind, at_ns=random.between(SECOND // 2, options.faults_ns))
     fault.for_ns = log_uniform(random, 20 * MS, 8 * SECOND)
     fault.rate = log_uniform(random, 5, 500)
-    if kind == "takeover":
-        # Early and short, so that the effects come when all are members again.
-        fault.who = who
-        fault.at_ns = random.between(SECOND // 2, max(SECOND, options.faults_ns // 3))
-        fault.for_ns = log_uniform(random, 20 * MS, SECOND)
-    elif kind in {"store-rot-upload", "store-rot-manifest", "store-rot-read"}:
-        fault.for_ns = log_uniform(random, 500 * MS, 10 * SECOND)
-        fault.rate = log_uniform(random, 10, 400)
-    elif kind == "store-stale-list":
-        fault.rate = random.below(2)
-    elif kind == "partition-halves":
-        fault.other = random.pick(("", "out"))
-    elif kind == "abort":
-        fault.point = random.pick(_ABORT_AT)
-        fault.nth = log_uniform(random, 1, 6)
-        fault.at_ns = random.between(SECOND // 2, max(SECOND, options.faults_ns // 2))
-    elif kind == "queued-orders":
-        fault.for_ns = log_uniform(random, SECOND, 20 * SECOND)
-        fault.rate = random.pick((300, 1000))
-    elif kind in LIKELIHOODS:
-        fault.for_ns = log_uniform(random, 500 * MS, 10 * SECOND)
-        fault.rate = log_uniform(random, 20, 600)
-    elif kind == "store-rot-sealed":
-        fault.other, fault.nth = random.pick(("", "operator", "asleep")), log_uniform(random, 1, 6)
-        fault.for_ns = log_uniform(
-            random, *((SECOND, 12 * SECOND) if fault.other == "asleep" else (20 * MS, 2 * SECOND))
-        )
-    elif kind == "epoch-spoilt":
-        fault.who = who
-        fault.at_ns = random.between(options.faults_ns // 2, options.faults_ns)
-    elif kind == "twin":
-        # Usually long enough for its successor to have begun.
-        fault.who = who
-        fault.for_ns = options.lease_ns + random.below(6 * SECOND)
-    elif kind in {"crash", "pause", "block-loop", "leave", "deploy", "cut-control"}:
-        fault.who = who
-    elif kind in ELSEWHERE_ONLY:
-        _choose_goal(fault, options, random, who)
-    elif kind in {"cut", "half-open", "block", "replay", "forge"}:
-        fault.who = who
-        fault.other = other
-    elif kind == "slow":
-        fault.who = who
-        fault.other = other
-        fault.rate = log_uniform(random, 10, 2000)
-    elif kind == "partition":
-        fault.who, fault.other = who, random.pick(("", "out"))
-    elif kind == "block-control":
-        fault.who, fault.other = who, random.pick(("", *coordinators))
-    elif kind in {"crash-coordinator", "isolate-coordinator", "log-install"}:
-        fault.who = random.pick(coordinators)
-    elif kind == "pause-coordinator":
-        fault.who = random.pick(("", *coordinators))
-    elif kind == "crash-at":
-        fault.point = random.pick(points_of(options))
-        fault.nth = log_uniform(random, 1, 20)
-    elif kind == "split-leader":
-        fault.for_ns = log_uniform(random, SECOND, 8 * SECOND)
-    elif kind in {"local-lost", "local-rot", "local-fails"}:
-        fault.who, fault.rate = who, random.below(4)
-        fault.for_ns = log_uniform(random, 20 * MS, 2 * SECOND)
-    elif kind == "disk-lost":
-        fault.who = who
-        fault.for_ns = log_uniform(random, 20 * MS, 2 * SECOND)
-        fault.rate = stream(fault.for_ns, "older copy").below(2)
-    elif kind == "crash-together":
-        fault.for_ns = log_uniform(random, 20 * MS, SECOND)
-    elif kind in {"stop", "half-open-control", "stranger"}:
-        fault.who = who
-    elif kind == "stop-coordinator":
-        fault.who = random.pick(("", *coordinators))
-    elif kind == "store-stuck":
-        fault.who = random.pick(("", *names, *coordinators))
-        fault.for_ns = log_uniform(random, 500 * MS, 10 * SECOND)
-        if random.chance(1, 2):
-            fault.who, fault.point, fault.nth = "", random.pick(STUCK_AT), log_uniform(random, 1, 8)
-    elif kind == "disk-died":
-        fault.rate = log_uniform(random, 5, 80)
-    elif kind == "log-lag":
-        fault.rate = log_uniform(random, 10, 3000)
-    elif kind == "store-down":
-        fault.who = random.pick(("", *names, *coordinators))
-    elif kind == "clock":
-        # The wall clock of a participant counts only where turns are logged.
-        fault.who = random.pick((*coordinators, *names) if options.turns else coordinators)
-        fault.rate = random.below(2)
-        fault.for_ns = log_uniform(random, SECOND, _CLOCK_NS_MAX)
+    match kind:
+        case "takeover":
+            # Early and short, so that the effects come when all are members again.
+            fault.who = who
+            fault.at_ns = random.between(SECOND // 2, max(SECOND, options.faults_ns // 3))
+            fault.for_ns = log_uniform(random, 20 * MS, SECOND)
+        case "store-rot-upload" | "store-rot-manifest" | "store-rot-read":
+            fault.for_ns = log_uniform(random, 500 * MS, 10 * SECOND)
+            fault.rate = log_uniform(random, 10, 400)
+        case "store-stale-list":
+            fault.rate = random.below(2)
+        case "partition-halves":
+            fault.other = random.pick(("", "out"))
+        case "abort":
+            fault.point = random.pick(_ABORT_AT)
+            fault.nth = log_uniform(random, 1, 6)
+            fault.at_ns = random.between(SECOND // 2, max(SECOND, options.faults_ns // 2))
+        case "queued-orders":
+            fault.for_ns = log_uniform(random, SECOND, 20 * SECOND)
+            fault.rate = random.pick((300, 1000))
+        case _ if kind in LIKELIHOODS:
+            fault.for_ns = log_uniform(random, 500 * MS, 10 * SECOND)
+            fault.rate = log_uniform(random, 20, 600)
+        case "store-rot-sealed":
+            fault.other, fault.nth = random.pick(("", "operator", "asleep")), log_uniform(random, 1, 6)
+            fault.for_ns = log_uniform(
+                random, *((SECOND, 12 * SECOND) if fault.other == "asleep" else (20 * MS, 2 * SECOND))
+            )
+        case "epoch-spoilt":
+            fault.who = who
+            fault.at_ns = random.between(options.faults_ns // 2, options.faults_ns)
+        case "twin":
+            # Usually long enough for its successor to have begun.
+            fault.who = who
+            fault.for_ns = options.lease_ns + random.below(6 * SECOND)
+        case "crash" | "pause" | "block-loop" | "leave" | "deploy" | "cut-control":
+            fault.who = who
+        case _ if kind in ELSEWHERE_ONLY:
+            _choose_goal(fault, options, random, who)
+        case "cut" | "half-open" | "block" | "replay" | "forge":
+            fault.who = who
+            fault.other = other
+        case "slow":
+            fault.who = who
+            fault.other = other
+            fault.rate = log_uniform(random, 10, 2000)
+        case "partition":
+            fault.who, fault.other = who, random.pick(("", "out"))
+        case "block-control":
+            fault.who, fault.other = who, random.pick(("", *coordinators))
+        case "crash-coordinator" | "isolate-coordinator" | "log-install":
+            fault.who = random.pick(coordinators)
+        case "pause-coordinator":
+            fault.who = random.pick(("", *coordinators))
+        case "crash-at":
+            fault.point = random.pick(points_of(options))
+            fault.nth = log_uniform(random, 1, 20)
+        case "split-leader":
+            fault.for_ns = log_uniform(random, SECOND, 8 * SECOND)
+        case "local-lost" | "local-rot" | "local-fails":
+            fault.who, fault.rate = who, random.below(4)
+            fault.for_ns = log_uniform(random, 20 * MS, 2 * SECOND)
+        case "disk-lost":
+            fault.who = who
+            fault.for_ns = log_uniform(random, 20 * MS, 2 * SECOND)
+            fault.rate = stream(fault.for_ns, "older copy").below(2)
+        case "crash-together":
+            fault.for_ns = log_uniform(random, 20 * MS, SECOND)
+        case "stop" | "half-open-control" | "stranger":
+            fault.who = who
+        case "stop-coordinator":
+            fault.who = random.pick(("", *coordinators))
+        case "store-stuck":
+            fault.who = random.pick(("", *names, *coordinators))
+            fault.for_ns = log_uniform(random, 500 * MS, 10 * SECOND)
+            if random.chance(1, 2):
+                fault.who, fault.point, fault.nth = "", random.pick(STUCK_AT), log_uniform(random, 1, 8)
+        case "disk-died":
+            fault.rate = log_uniform(random, 5, 80)
+        case "log-lag":
+            fault.rate = log_uniform(random, 10, 3000)
+        case "store-down":
+            fault.who = random.pick(("", *names, *coordinators))
+        case "clock":
+            # The wall clock of a participant counts only where turns are logged.
+            fault.who = random.pick((*coordinators, *names) if options.turns else coordinators)
+            fault.rate = random.below(2)
+            fault.for_ns = log_uniform(random, SECOND, _CLOCK_NS_MAX)
+        case _:
+            pass  # the defaults fit
     return fault
 
 

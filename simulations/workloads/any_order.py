@@ -42,6 +42,8 @@ _VARIANTS: Final = (
     "direct",  # like "unpaid", but the node pays without asking a model
     "tools",  # each attempt offers one more tool
 )
+_CONCURRENT: Final = frozenset({"together", "objects", "tokens"})
+_MOVING_PAID: Final = frozenset({"unpaid", "direct"})
 
 
 def _identity(topic: str, reading: str) -> Identity:
@@ -117,7 +119,7 @@ class AnyOrder(Cancels):
 
     async def book_and_wait(self, ctx: Context, work: Work, run: JobRun) -> None:
         variant = _VARIANTS[ctx.message_id[2] % len(_VARIANTS)]
-        moves_paid = variant in {"unpaid", "direct"}
+        moves_paid = variant in _MOVING_PAID
         needs_retry = moves_paid or variant in {"tools", "reworded"}
         if needs_retry:
             # It needs a retry and perhaps operator decisions, and few jobs last that long without being cancelled.
@@ -186,18 +188,9 @@ class AnyOrder(Cancels):
                 raise ConnectionError("the node fails halfway")
 
         async def node() -> None:
-            people = [*_PEOPLE]
-            together = variant in {"together", "objects", "tokens"}
-            if together and (job, "ann") in self._answers:
-                people.append("eve")  # she has no record, and may come first
-            if together or variant == "shuffled":
-                people.sort(key=lambda _: self._random.between(0, 10**9))
-            skips_paid = moves_paid or variant == "system"
-            skipped = []
-            # With one prompt for all, the next person must come first, or the changed order alone would park the turn.
-            lookahead = 0 if variant == "system" else 1
-            while skips_paid and people[1:] and (job, people[lookahead]) in self._answers:
-                skipped.append(people.pop(0))
+            together = variant in _CONCURRENT
+            people, skipped = self._people_to_pay(job, variant)
+            if skipped:
                 self._changed.add(message_id)
             if together:
                 await asyncio.gather(*map(ask_and_pay, people))
@@ -211,3 +204,18 @@ class AnyOrder(Cancels):
 
         await ctx.step(Part(node).run, job, name="node", repeatable=True, timeout=None)
         await super().book_and_wait(ctx, work, run)
+
+    def _people_to_pay(self, job: str, variant: str) -> tuple[list[str], list[str]]:
+        """Return the people of one run of the node, in order, and those whom it skips because they are paid."""
+        people = [*_PEOPLE]
+        if variant in _CONCURRENT and (job, "ann") in self._answers:
+            people.append("eve")  # she has no record, and may come first
+        if variant in _CONCURRENT or variant == "shuffled":
+            people.sort(key=lambda _: self._random.between(0, 10**9))
+        skips_paid = variant in _MOVING_PAID or variant == "system"
+        skipped = []
+        # With one prompt for all, the next person must come first, or the changed order alone would park the turn.
+        lookahead = 0 if variant == "system" else 1
+        while skips_paid and people[1:] and (job, people[lookahead]) in self._answers:
+            skipped.append(people.pop(0))
+        return people, skipped

@@ -122,7 +122,9 @@ def test_a_benchmark_that_fails_is_reported_and_the_command_exits_with_1(monkeyp
 
 def test_a_row_reports_median_spread_and_whether_the_target_is_met():
     row = row_of("b", "c", "m", [(1.0, 2.0), (3.0, 2.0), (2.0, 2.0)], bar=0.9)
-    assert (row.low, row.ratio, row.high) == (0.5, 1.0, 1.5)
+    assert row.low == 0.5
+    assert row.ratio == 1.0
+    assert row.high == 1.5
     assert row.met is False
     assert row_of("b", "c", "m", [(1.0, 1.0)], bar=0.9, at_least=True).met is True
     assert row_of("b", "c", "m", [(1.0, 1.0)]).met is None

@@ -74,7 +74,8 @@ def test_writing_updates_one_table_and_the_readme_names_the_fastest_system():
     rows = peer_comparison_rows("call-http", "wait", "ms", figures, peers, bars={"Fast": 2})
     rows += peer_comparison_rows("call-http", "rate", "a second", figures, peers, bars={"Fast": 2}, at_least=True)
     table.write("call-http", table.table(rows, MACHINE))
-    readme, page = table.README.read_text(), table.PERFORMANCE.read_text()
+    readme = table.README.read_text()
+    page = table.PERFORMANCE.read_text()
     assert "| wait | 3 ms (2 to 4) | Fast 2: 1 ms<br>Slow 2: 8 ms | Fast |\n" in readme
     assert "| rate |" not in readme
     assert "| wait | 3 ms (2 to 4) | **Fast 2: 1 ms** | 3 (2 to 4) |\n" in page
@@ -171,7 +172,8 @@ def test_a_run_that_cannot_satisfy_its_options_does_not_start(words, problem):
 
 def test_pause_latency_counts_for_all_messages_due_in_it_except_during_warm_up():
     handled = [number / 1000 + 0.001 for number in range(5000)]
-    handled[:900], handled[2000:2100] = [0.9] * 900, [2.1] * 100
+    handled[:900] = [0.9] * 900
+    handled[2000:2100] = [2.1] * 100
     assert p99_of("it", handled, [2, 4], LOAD) == pytest.approx(0.061)
 
 

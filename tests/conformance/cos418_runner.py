@@ -2,7 +2,7 @@
 
 A `.top` file has servers with their tokens, and one-way channels; an `.events` file has what happens:
 ``send``, ``snapshot`` and ``tick``, which lets one unit of time go by; a `.snap` file has what a snapshot must hold.
-Each item is delayed by a drawn number of ticks, and a server's channels deliver at most one item a tick.
+Each item is delayed by a random number of ticks, and a server's channels deliver at most one item a tick.
 """
 
 from __future__ import annotations

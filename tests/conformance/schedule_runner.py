@@ -78,7 +78,8 @@ def run(case: dict[str, Any], machine: Callable[..., SnapshotMachine], world_typ
             if snapshot not in complete_after and world.complete(snapshot + 1):
                 complete_after[snapshot] = place
     for text, expected in case["expected"].items():
-        snapshot, epoch = int(text), int(text) + 1
+        snapshot = int(text)
+        epoch = int(text) + 1
         assert complete_after.get(snapshot) == expected["complete_after_op"]
         if expected["states"] is not None:
             states = world.states(epoch) if numeric else {name: recorded[name, epoch] for name in names}

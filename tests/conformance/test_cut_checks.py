@@ -92,7 +92,8 @@ def test_check_recorded_reports_exactly_the_expected_violations(case: dict[str, 
     kinds = set()
     for source, target in case["channels"]:
         name = f"{source}->{target}"
-        sender, receiver = case["reports"].get(source), case["reports"].get(target)
+        sender = case["reports"].get(source)
+        receiver = case["reports"].get(target)
         recorded = receiver["recorded"][name] if receiver else None
         found = check_recorded(
             None if recorded is None else [number for number, _id, _amount in recorded],

@@ -1,4 +1,4 @@
-"""The same tests for each effect ledger. Those for Redis run in integration/with_servers/test_redis_ledger.py."""
+"""The same tests for each effect ledger. integration/with_servers/effects runs them on Redis and PostgreSQL."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from participant.agents.steps.courses import at_end
 from participant.effects.backend import EffectBackend, MemoryEffects
-from participant.effects.entries import Entry, Kind, Place, State, effect_token, intent_digest
+from participant.effects.entries import Kind, Place, State
 from participant.effects.ledger import Claimed, Known
 from participant.runtime.persistence.disk.folder import LocalFolder
 from participant.runtime.persistence.ledgers.backend_extras import BackendExtras
@@ -17,12 +17,7 @@ from participant.sinks.dry_run import DryRunEffects
 from protocol.epochs.course import SETTLED, Course
 from protocol.errors import FencedError, Refused
 from protocol.outputs.output import FencingToken
-
-FENCE = FencingToken("p1", 1, 3)
-LATER = FencingToken("p1", 1, 4)
-"""The same participant, started again."""
-NEWER = FencingToken("p2", 2, 5)
-"""Another participant, after a rollback."""
+from tests.conformance.effect_entries import FENCE, LATER, NEWER, entry
 
 Reopen = Callable[[], Awaitable[EffectBackend]]
 
@@ -65,26 +60,6 @@ async def effects(reopen: Reopen) -> EffectBackend:
     return backend
 
 
-def entry(ordinal: int = 0, *, fence: FencingToken = FENCE, kind: Kind = Kind.STEP, claim_id: bytes = b"one") -> Entry:
-    return Entry(
-        token=effect_token("shop", "buyer/main", b"m" * 16, kind, "charge", ordinal),
-        kind=kind,
-        agent="buyer/main",
-        message_id=b"m" * 16,
-        name="charge",
-        ordinal=ordinal,
-        intent=intent_digest(b"500"),
-        shown="(500,) \N{EURO SIGN}",
-        payload=b"\xff\x00" if kind is Kind.QUESTION else b"",
-        participant=fence.participant,
-        incarnation=fence.incarnation,
-        session=fence.session,
-        claim_id=claim_id,
-        claimed_at=1_700_000_000_000_000_000 + ordinal,
-        key=b"\xffk",
-    )
-
-
 async def test_a_new_position_is_claimed_once(effects: EffectBackend):
     mine = entry()
     assert await effects.claim(mine, FENCE) == Claimed(mine)
@@ -103,7 +78,9 @@ async def test_a_result_is_recorded_once_and_visible_to_later_processes(effects:
     await effects.claim(entry(), FENCE)
     ended = await effects.end(token, FENCE, b"one", State.DONE, result=b"\x00receipt")
     assert isinstance(ended, Claimed)
-    assert (ended.entry.state, ended.entry.result, ended.entry.settled) == (State.DONE, b"\x00receipt", False)
+    assert ended.entry.state == State.DONE
+    assert ended.entry.result == b"\x00receipt"
+    assert ended.entry.settled is False
     again = await effects.end(token, FENCE, b"one", State.DONE, result=b"another")
     assert isinstance(again, Known)
     assert again.entry.result == b"\x00receipt"
@@ -128,7 +105,8 @@ async def test_a_new_process_takes_over_a_claim_and_fences_the_former_holder(eff
     assert isinstance(taken, Claimed)
     assert await effects.take(token, LATER, b"two", before=b"one") == taken, "the answer may have been lost"
     assert isinstance(await effects.take(token, LATER, b"three", before=b"one"), Known), "of two one gets it"
-    assert (taken.entry.session, taken.entry.claim_id) == (4, b"two")
+    assert taken.entry.session == 4
+    assert taken.entry.claim_id == b"two"
     with pytest.raises(FencedError):
         await effects.end(token, FENCE, b"one", State.DONE, result=b"late")
     assert isinstance(await effects.end(token, LATER, b"one", State.DONE, result=b"late"), Known)
@@ -171,7 +149,9 @@ async def test_a_step_that_did_not_happen_can_be_claimed_again(effects: EffectBa
     await effects.end(token, FENCE, b"one", State.RELEASED)
     again = await effects.claim(entry(claim_id=b"two"), FENCE)
     assert isinstance(again, Claimed)
-    assert (again.entry.state, again.entry.claim_id, again.entry.ended_at) == (State.CLAIMED, b"two", 0)
+    assert again.entry.state == State.CLAIMED
+    assert again.entry.claim_id == b"two"
+    assert again.entry.ended_at == 0
 
 
 @pytest.mark.parametrize("state", [State.DONE, State.RELEASED])
@@ -211,7 +191,8 @@ async def test_a_changed_intent_can_be_accepted_only_for_a_finished_step(effects
         await effects.accept(token, FENCE, b"intent")
     await effects.end(token, FENCE, b"one", State.FAILED, reason="declined \N{EURO SIGN}")
     accepted = await effects.accept(token, FENCE, b"intent")
-    assert (accepted.entry.accepted, accepted.entry.reason) == (b"intent", "declined \N{EURO SIGN}")
+    assert accepted.entry.accepted == b"intent"
+    assert accepted.entry.reason == "declined \N{EURO SIGN}"
 
 
 async def test_an_unknown_step_cannot_be_finished(effects: EffectBackend):
@@ -231,7 +212,8 @@ async def test_the_first_answer_to_a_question_wins(effects: EffectBackend):
     assert isinstance(await effects.end(question.token, LATER, b"", State.DONE, result=b"yes"), Claimed)
     late = await effects.end(question.token, LATER, b"", State.EXPIRED)
     assert isinstance(late, Known)
-    assert (late.entry.result, late.entry.payload) == (b"yes", b"\xff\x00")
+    assert late.entry.result == b"yes"
+    assert late.entry.payload == b"\xff\x00"
 
 
 async def test_entries_are_listed_by_state_and_time(effects: EffectBackend):
@@ -331,6 +313,10 @@ async def test_one_process_may_continue_under_a_later_session(effects: EffectBac
 
 
 async def test_step_positions_survive_later_updates(reopen: Reopen):
+    """A newer participant adds a position to a claimed step, then settles it and accepts other arguments for it.
+
+    Neither update may drop a position, because a replay finds its step by them.
+    """
     effects = await reopen()
     await effects.open(FENCE)
     first = entry()
@@ -348,7 +334,9 @@ async def test_step_positions_survive_later_updates(reopen: Reopen):
     await effects.open(NEWER)
     found = await effects.entry(first.token)
     assert found is not None
-    assert (found.places, found.accepted, found.result) == ((*first.assignments, place), b"other", b"receipt")
+    assert found.places == (*first.assignments, place)
+    assert found.accepted == b"other"
+    assert found.result == b"receipt"
 
 
 async def test_a_claim_that_is_taken_over_keeps_its_position(effects: EffectBackend):
@@ -358,7 +346,8 @@ async def test_a_claim_that_is_taken_over_keeps_its_position(effects: EffectBack
     same = await effects.take(first.token, FENCE, b"second", before=first.claim_id)
     assert same.entry.places == ()
     later = await effects.take(first.token, NEWER, b"third", before=b"second")
-    assert (later.entry.claimed_by, later.entry.assignments) == (NEWER, first.assignments)
+    assert later.entry.claimed_by == NEWER
+    assert later.entry.assignments == first.assignments
 
 
 async def test_loose_lists_open_and_relocated_claims(effects: EffectBackend):

@@ -5,7 +5,7 @@ A case has `inputs`, the number of channels that lead to the participant, and `o
 
 - ``["data", channel]``: a message arrives; its place in `ops` is its name.
 - ``["marker", channel, epoch]``
-- ``["close", channel]``: the channel has ended for good.
+- ``["close", channel]``: the channel has ended permanently.
 - ``["cancel", channel, epoch]``: this epoch, and each older one that is still open, is given up.
 """
 

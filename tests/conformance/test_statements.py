@@ -1,16 +1,13 @@
-"""The product's log and effect ledger over the simulator's rows in memory, with drawn operations and connections that
+"""The product's log and effect ledger over the simulator's rows in memory, with random operations and connections that
 break.
 
-integration/with_servers/test_real_statements.py runs the same test with a real server beside those rows. There each
-answer and each row of the two must be equal.
+integration/with_servers/database/test_real_statements.py runs the same test with a real server beside those rows.
+There each answer and each row of the two must be equal.
 """
 
 import ast
-import inspect
-from contextlib import ExitStack, closing
 from functools import cache
 from pathlib import Path
-from random import Random
 
 import msgspec
 import pytest
@@ -21,67 +18,19 @@ from participant.effects.entries import Kind, Place, State
 from participant.effects.ledger import EffectLedger
 from participant.logs.inputs import MarkRecord, encode_record
 from participant.logs.parts import PartName, RecordRun, WriterId
-from participant.runtime.persistence.disk.cluster_ownership import ClusterOwnership
 from participant.runtime.persistence.disk.log import Log
 from participant.runtime.persistence.ledgers import postgres_ledger
-from participant.runtime.persistence.postgres import database, erasure, log_rows, step_rows
-from participant.runtime.persistence.postgres.folder import DatabaseFolder
+from participant.runtime.persistence.postgres import database, erasure, step_rows
 from protocol.errors import FencedError, Refused, StoreError
 from protocol.outputs.output import FencingToken
 from protocol.restore.ancestry import Ancestry
-from simulations.cluster import database as connections
 from simulations.world.storage import step_tables, tables
-from tests.conformance.test_effect_backends import entry
+from tests.conformance.effect_entries import entry
+from tests.conformance.statement_rig import NOW, rig
 
-NOW = 77
+__all__ = ["rig"]  # Imported fixtures.
+
 ERASURE_STATEMENTS = {"REPLACE_INPUTS", "EMPTY_TURNS"}
-
-
-class Rig:
-    """Is the connection of all processes. `beside` gets each statement too, and compares."""
-
-    error, where, explain = step_tables.Failed, "postgresql://both", connections.Connection.explain
-
-    def __init__(self, seed, beside, stack):
-        self.random, self._breaks = Random(seed), Random(-seed - 1)
-        self.tables, self.beside, self.stack = tables.Tables(), beside, stack
-        self.is_open = self._has_broken = False
-        self.statements, self.lines = set(), set()
-
-    def open(self):
-        self.is_open = True
-
-    def close(self):
-        self.is_open = False
-
-    def note_callers(self):
-        frame = inspect.currentframe()
-        while (frame := frame.f_back) is not None:
-            self.lines.add((frame.f_code.co_filename, frame.f_lineno))
-
-    def execute(self, statement, values):
-        self.note_callers()
-        self.statements.add(statement)
-        # A new connection that breaks would be an outage, for which a process that starts does not wait.
-        may_break = not self._has_broken and bool(values)
-        breaks = self._breaks.choice(["before", "after", *[""] * 14]) if may_break else ""
-        self._has_broken = bool(breaks) or (self._has_broken and not values)
-        if breaks != "before":
-            rows = self.beside.execute(self.tables, statement, values)
-        if breaks:
-            raise connections.Broken("cut")
-        return rows
-
-    def folder(self, name):
-        made = DatabaseFolder(
-            "",
-            None,
-            cluster="shop",
-            participant=name,
-            belonging=ClusterOwnership("shop", "one", reported=lambda: "one"),
-        )
-        made.space.may_wait = True
-        return self.stack.enter_context(closing(made))
 
 
 class Alone:
@@ -99,23 +48,9 @@ def beside():
     return Alone()
 
 
-@pytest.fixture(params=range(2))
-def rig(request, beside, monkeypatch):
-    with ExitStack() as stack:
-        made, search = Rig(request.param, beside, stack), step_rows.StepRows._search
-        monkeypatch.setattr(database, "connection_to", lambda _: made.open() or made)
-        monkeypatch.setattr(database, "_RETRY_SECONDS", 0)
-        monkeypatch.setattr(step_rows.StepRows, "_search", lambda *how, **by: made.note_callers() or search(*how, **by))
-        monkeypatch.setattr(step_rows, "PAGE_ROWS", 2)
-        monkeypatch.setattr(log_rows, "PAGE_ROWS", 3)
-        monkeypatch.setattr(log_rows, "_PAGE_BYTES", 5)
-        monkeypatch.setattr("participant.effects.backend.time_ns", lambda: NOW)
-        monkeypatch.setattr(postgres_ledger, "SHORT_STEP_SECONDS", 1e9)
-        yield made
-
-
 def change_a_file(random, folder, files):
-    name, data = random.choice(["a", "b/1", "b/2"]), random.randbytes(random.randrange(3))
+    name = random.choice(["a", "b/1", "b/2"])
+    data = random.randbytes(random.randrange(3))
     match random.choice(["replace", "create", "remove"]):
         case "replace":
             folder.replace(name, data)
@@ -139,7 +74,8 @@ def change_records(random, home, records):
     """`records` has those of each part that must be there, by number."""
     runs = {}
     for part in random.sample(list(PartName), random.randint(1, 3)):
-        first, values = home.extent(part).next, [random.randrange(100) for _ in range(random.randint(1, 4))]
+        first = home.extent(part).next
+        values = [random.randrange(100) for _ in range(random.randint(1, 4))]
         runs[part] = RecordRun(first, len(values), bytes(values), resets=random.random() < 0.15)
         records[part] = ({} if runs[part].resets else records[part]) | dict(enumerate(values, first))
     home.write(runs, sync=True)
@@ -151,14 +87,18 @@ def change_records(random, home, records):
 
 
 def draw_logs(rig):
-    random, life, files, records = rig.random, WriterId(1, 1), {}, {part: {} for part in PartName}
+    random = rig.random
+    life = WriterId(1, 1)
+    files = {}
+    records = {part: {} for part in PartName}
     writer = rig.folder("log")
     writer.home.begin(life)
     for _ in range(12):
         for _ in range(6):
             change_records(random, writer.home, records)
             change_a_file(random, writer, files)
-        old, writer = writer, rig.folder("log")
+        old = writer
+        writer = rig.folder("log")
         change_a_file(random, writer, files)
         assert writer.highest() == life
         with pytest.raises(FencedError):
@@ -181,7 +121,8 @@ class Host:
     @classmethod
     async def start(cls, rig, fence, **options):
         self = cls()
-        self.fence, self.folder = fence, rig.folder(fence.participant)
+        self.fence = fence
+        self.folder = rig.folder(fence.participant)
         self.log = Log(self.folder.home)
         self.log.has_turns = rig.random.random() < 0.5
         self.effects = postgres_ledger.PostgresEffects(self.folder, self.log, identity=lambda: "one", **options)
@@ -190,7 +131,7 @@ class Host:
         return self
 
 
-def drawn_entry(random, fence):
+def random_entry(random, fence):
     number = random.randrange(16)
     made = entry(number, fence=fence, kind=Kind.QUESTION if number < 2 else Kind.STEP, claim_id=random.randbytes(4))
     return replace(
@@ -200,11 +141,15 @@ def drawn_entry(random, fence):
 
 async def change_a_step(random, host, model):
     """Do the same to the ledger in the database and to the rules alone."""
-    fence, effects, new = host.fence, host.effects, drawn_entry(random, host.fence)
-    token, epoch, known = new.token, random.randrange(6), model.entries.get(new.token)
+    fence = host.fence
+    effects = host.effects
+    new = random_entry(random, host.fence)
+    token = new.token
+    epoch = random.randrange(6)
+    known = model.entries.get(new.token)
     # Only the holder of a claim ends it here. `what_is_refused` has the other case.
     held = known.claim_id if known and known.session == fence.session and known.state is State.CLAIMED else b""
-    tokens = [drawn_entry(random, fence).token for _ in range(6)]
+    tokens = [random_entry(random, fence).token for _ in range(6)]
     places = (Place(token, new.agent, new.message_id, epoch, "p1", 1, 1),)
     end = random.choice([State.DONE, State.FAILED, State.RELEASED])
     name, rule, arguments, keywords = random.choice(
@@ -241,7 +186,8 @@ async def compare_searches(host, model):
     def essence(entries):
         return {ledger_entry.token: replace(ledger_entry, closed_in=0) for ledger_entry in entries}
 
-    rows, entries = host.effects._rows(), list(model.entries.values())
+    rows = host.effects._rows()
+    entries = list(model.entries.values())
     assert essence(await host.effects.entries(tuple(State))) == essence(entries)
     assert tokens_of(await host.effects.entries()) == tokens_of(x for x in entries if x.state is State.CLAIMED)
     assert tokens_of(await host.effects.loose()) == tokens_of(model.loose())
@@ -254,10 +200,12 @@ async def compare_searches(host, model):
 
 
 async def draw_steps(rig):
-    random, model = rig.random, EffectLedger()
+    random = rig.random
+    model = EffectLedger()
     for incarnation in range(1, 5):
         hosts = [await Host.start(rig, FencingToken(f"p{n}", incarnation, 2 * incarnation + n)) for n in (1, 2)]
-        hosts[0].others, hosts[1].others = hosts[1], hosts[0]
+        hosts[0].others = hosts[1]
+        hosts[1].others = hosts[0]
         base = random.randrange(4)
         model.reopen(base, hosts[0].fence)
         await hosts[0].effects.reopen(base, hosts[0].fence)
@@ -274,7 +222,8 @@ async def what_is_refused(rig):
     """The end of a step that was settled, and all of an older incarnation."""
     settled, undone, other = [await Host.start(rig, FencingToken(f"p{n}", 9, 20 + n)) for n in (1, 2, 3)]
     for number, host in enumerate((settled, undone), 100):
-        host.log.has_turns, step = True, entry(number, fence=host.fence)
+        host.log.has_turns = True
+        step = entry(number, fence=host.fence)
         await host.effects.claim(step, host.fence)
         if host is settled:
             await other.effects.settle(step.token, other.fence, State.RELEASED)
@@ -291,10 +240,12 @@ async def what_is_refused(rig):
 
 async def move_and_gap(rig):
     """Steps come from another ledger, and then the database loses commits."""
-    random, host = rig.random, await Host.start(rig, fence := FencingToken("p1", 10, 31))
-    rows, server = host.effects._rows(), host.folder.database
+    random = rig.random
+    host = await Host.start(rig, fence := FencingToken("p1", 10, 31))
+    rows = host.effects._rows()
+    server = host.folder.database
     for _ in range(4):
-        drawn = {(each := drawn_entry(random, fence)).token: each for _ in range(9)}.values()
+        drawn = {(each := random_entry(random, fence)).token: each for _ in range(9)}.values()
         moved = [
             replace(original, state=random.choice(list(State)), closed_after=random.randint(-1, 2), closed_in=3)
             for original in drawn
@@ -356,7 +307,8 @@ def places_that_send():
     for path in Path(participant.__file__).parent.rglob("*.py"):
         if path.parent.name == "offline" or path.name == "erasure.py":
             continue  # Their tests use a real server. The simulator needs only what `read_departed_log` runs.
-        text, inside = path.read_text(encoding="utf-8"), path.parent.name == "postgres"
+        text = path.read_text(encoding="utf-8")
+        inside = path.parent.name == "postgres"
         for node in ast.walk(ast.parse(text)) if path.name != "connection.py" and "database" in text else ():
             if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.args:
                 if ast.unparse(node.args[0]) in ERASURE_STATEMENTS:

@@ -8,7 +8,8 @@ PACKAGES = ("cleancut", "protocol", "participant", "coordinator", "simulations")
 
 
 def test_a_method_without_a_docstring_has_a_documented_counterpart_or_a_base_class():
-    described, bare = set(), []
+    described = set()
+    bare = []
     for path in (path for package in PACKAGES for path in (ROOT / package).rglob("*.py")):
         for top in ast.parse(path.read_bytes()).body:
             is_class = isinstance(top, ast.ClassDef)

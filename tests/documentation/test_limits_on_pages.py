@@ -7,8 +7,8 @@ import pytest
 from coordinator.config import COORDINATORS_MAX
 from coordinator.policy import PolicySettings
 from coordinator.runtime.participants.inputs import WAITING_BYTES_MAX, WAITING_MAX
-from participant.agents.context import OUTPUTS_MAX, SENDS_MAX
 from participant.agents.failures.deaths import CRASHED, KILLED, UNKNOWN
+from participant.agents.messaging.outgoing import OUTPUTS_MAX, SENDS_MAX
 from participant.logs.inputs import MARKS_KEPT, TOKENS_KEPT
 from protocol import limits
 from protocol.limits import MIB, TOKEN_CHARS_MAX
@@ -78,7 +78,6 @@ NAMED = [
     ("reference/failures.md", f"more than {limits.DECISION_SECONDS:g} seconds"),
     ("reference/steps.md", f"The default is {limits.STEP_SECONDS // 60} minutes"),
     ("reference/steps.md", f"{limits.STEP_THREADS_MAX} threads for steps"),
-    ("outside.md", f"`TimeoutError` after {limits.STEP_SECONDS // 60} minutes"),
     *(
         ("reference/failures.md", f"| {cause.isolate_after} | {cause.poison_after} |")
         for cause in (CRASHED, UNKNOWN, KILLED)

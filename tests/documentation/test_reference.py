@@ -31,6 +31,10 @@ def test_the_python_api_has_an_entry_for_every_public_name() -> None:
     assert "#### `Context.step`\n\n```py\ndef step(\n" in page
 
 
+def test_the_python_api_hides_internal_members() -> None:
+    assert "Internal:" not in (FOLDER / "python.md").read_text(encoding="utf-8")
+
+
 def test_the_openapi_document_matches_the_code() -> None:
     assert OPENAPI.read_text(encoding="utf-8") == openapi.text(), "the code has changed: run `make docs`"
 
@@ -87,12 +91,14 @@ def test_a_new_route_is_described_from_its_handler() -> None:
         ("limit", "integer"),
     ]
     body = operation["requestBody"]["content"]["application/json"]["schema"]
-    assert (body["properties"]["to"]["type"], body["required"]) == ("string", ["to"])
+    assert body["properties"]["to"]["type"] == "string"
+    assert body["required"] == ["to"]
     answer = operation["responses"]["201"]["content"]["application/json"]["schema"]
     assert answer["properties"]["parcels"]["items"] == {"$ref": "#/components/schemas/Parcel"}
     grams = document["components"]["schemas"]["Parcel"]["properties"]["grams"]
     assert grams["anyOf"] == [{"type": "integer"}, {"type": "null"}]
-    assert ("418" in operation["responses"], operation["x-errors"]) == (True, ["nowhere"])
+    assert "418" in operation["responses"]
+    assert operation["x-errors"] == ["nowhere"]
 
 
 @pytest.mark.parametrize(("handler", "says"), [(silent, "no section `Returns:`"), (secretive, "under `Query:`")])

@@ -24,7 +24,7 @@ from protocol.storage import open_store
 from protocol.system.failpoints import EXIT_CODE, PERMISSION, VARIABLE
 from simulations.processes.demo import agents, children, summary
 from simulations.processes.demo.cluster import Coordinator, LocalCluster
-from tests.e2e.process import ME, OddSpec
+from tests.e2e.programs.process import ME, OddSpec
 from tests.support.waiting import until
 
 if TYPE_CHECKING:
@@ -127,7 +127,7 @@ class RealCluster(LocalCluster):
 
     async def join(self, name: str) -> None:
         """Start (again) a participant and wait until it is a member."""
-        await self.start_participant(self.specs[name], module="tests.e2e.process")
+        await self.start_participant(self.specs[name], module="tests.e2e.programs.process")
 
     async def start_without_waiting(self, spec: OddSpec) -> children.Child:
         """Start a participant process without waiting for it to become a member."""
@@ -136,7 +136,7 @@ class RealCluster(LocalCluster):
         path.write_bytes(msgspec.json.encode(spec))
         child = await children.start(
             path.stem,
-            [sys.executable, "-m", "tests.e2e.process", str(path)],
+            [sys.executable, "-m", "tests.e2e.programs.process", str(path)],
             log=path.with_suffix(".log"),
             variables=self.variables,
         )
@@ -283,7 +283,8 @@ class RealCluster(LocalCluster):
                 (sums.total, sums.orders_made - sums.orders_found)
             )
             if self.conserved_through is None or number <= self.conserved_through:
-                assert (sums.total, sums.orders_found) == (sums.expected, sums.orders_made), sums
+                assert sums.total == sums.expected, sums
+                assert sums.orders_found == sums.orders_made, sums
         for version, found in totals_by_topology.items():
             assert len(found) == 1, f"money or orders came and went in topology {version}: {found}"
 

@@ -1,4 +1,4 @@
-"""A real coordinator, and processes of `tests.e2e.service_process`."""
+"""A real coordinator, and processes of `tests.e2e.programs.service_process`."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Services:
     async def start(self, name, manner="run", *, version=1, under=(), **settings):
         """Start a process, and wait until it is a member."""
         arguments = [manner, str(version), json.dumps({"id": name, **self.settings, **settings})]
-        program = [*under, sys.executable, "-m", "tests.e2e.service_process", *arguments]
+        program = [*under, sys.executable, "-m", "tests.e2e.programs.service_process", *arguments]
         child = await children.start(name, program, log=self.made.folder / f"{name}.log")
         self.children.append(child)
         assert await said(child) == "member", child.last_lines(30)

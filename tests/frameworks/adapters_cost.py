@@ -28,7 +28,8 @@ from cleancut import Participant
 from cleancut.testing import StandInModel
 from simulations.processes.bench.supervisor import supervised
 
-TEXT, WORDS = "Tell me more about the order that I have made. " * 2, ["word "] * 50
+TEXT = "Tell me more about the order that I have made. " * 2
+WORDS = ["word "] * 50
 BARS = {"request": 1.6, "conversation": 1.3}
 LANGGRAPH_BARS = BARS | {"request": 2}
 TURNS_OF_A_CYCLE = {"request": 10, "conversation": 3}
@@ -117,10 +118,8 @@ def openai_agents(seen, shape=None):
 
         async def stream_response(self, system_instructions, input, *_, **__):  # noqa: A002 - the SDK's name
             seen[:] = shape(input) if shape else input
-            key, text = (
-                f"{len(input)}",
-                responses.ResponseOutputText(type="output_text", text="".join(WORDS), annotations=[]),
-            )
+            key = f"{len(input)}"
+            text = responses.ResponseOutputText(type="output_text", text="".join(WORDS), annotations=[])
             message = responses.ResponseOutputMessage(
                 id=f"msg_{key}", type="message", role="assistant", status="completed", content=[text]
             )
@@ -177,7 +176,8 @@ async def grow(adapter, turns, folder):
 
     def shape(messages):
         if len(aside) + len(messages) == 2 * turns - 1:
-            messages, aside[:] = [*aside, *messages], []
+            messages = [*aside, *messages]
+            aside[:] = []
         elif len(messages) > 20:
             aside.extend(messages[:-1])
             return messages[-1:]
@@ -193,7 +193,9 @@ async def side(adapter, row, given, pipe, past):
 
     It sends the messages that the bare side needs, and then its CPU for each cycle.
     """
-    seen, hosted, number = [] if row == "conversation" else None, past is None, 0
+    seen = [] if row == "conversation" else None
+    hosted = past is None
+    number = 0
     kind, bare = ADAPTERS[adapter](seen)
     async with AsyncExitStack() as stack:
         if hosted:
@@ -223,7 +225,8 @@ async def side(adapter, row, given, pipe, past):
         gc.freeze()  # one collection of all that is imported would outweigh many turns, of whichever side it hits
         assert seen is None or len(seen) == 2 * given.turns + 1, f"the model has got {len(seen)} messages"
         pipe.send(seen[:-1] if seen and hosted else [])
-        before, profile = None, cProfile.Profile(time.thread_time) if given.profile else nullcontext()
+        before = None
+        profile = cProfile.Profile(time.thread_time) if given.profile else nullcontext()
         while await asyncio.to_thread(pipe.recv):
             before = before or time.process_time()
             with profile:
@@ -237,7 +240,10 @@ async def side(adapter, row, given, pipe, past):
 
 def measure(adapter, row, given):
     """Seconds of CPU in each cycle, under Cleancut and bare."""
-    forking, pipes, processes, past = multiprocessing.get_context("spawn"), [], [], None
+    forking = multiprocessing.get_context("spawn")
+    pipes = []
+    processes = []
+    past = None
     for _ in range(2):
         ours, theirs = forking.Pipe()
         processes.append(forking.Process(target=_run, args=(adapter, row, given, theirs, past), daemon=True))
@@ -269,7 +275,8 @@ def main():
         os.environ.update(model.environment, LANGSMITH_TRACING="false", PYDANTIC_AI_NO_BANNER="1")
         for row in [given.only] if given.only else BARS:
             for adapter in given.adapters or ADAPTERS:
-                cycles, count = measure(adapter, row, given), TURNS_OF_A_CYCLE[row] * (3 if row == "request" else 1)
+                cycles = measure(adapter, row, given)
+                count = TURNS_OF_A_CYCLE[row] * (3 if row == "request" else 1)
                 hosted, bare = (sum(samples) / given.cycles / count * 1e3 for samples in zip(*cycles, strict=True))
                 ratios = sorted(one / two for one, two in cycles)
                 ratio = statistics.median(ratios)

@@ -1,6 +1,6 @@
 """Differential tests: runs a framework's program alone, under Cleancut, and with a kill in each call.
 
-    python -m tests.frameworks.compare tests.frameworks.compared_langgraph [PROGRAM ...] [--no-kills] [--no-strict]
+    python -m tests.frameworks.compare tests.frameworks.programs.compared_NAME [PROGRAM ...] [--no-kills] [--no-strict]
 
 A *program* is a function marked `@program` that returns a `Scenario`: an agent of the framework, the user's messages,
 and the model's responses. Any module can define programs, even outside the repository.
@@ -37,10 +37,13 @@ from cleancut.testing import ModelCall, StandInModel
 from tests.frameworks.rig import Rig, act_blocking, follow_plan
 from tests.support.waiting import block_until
 
-ALONE, HOSTED, KILLED = "alone", "under Cleancut", "with kills"
+ALONE = "alone"
+HOSTED = "under Cleancut"
+KILLED = "with kills"
 PATIENCE = int(os.environ.get("RIG_PATIENCE", "40"))
 """Seconds to wait for an answer. Without a timeout, a failing turn would be retried for minutes."""
-BREAK, OVERFLOW = {"raise": "ConnectionError"}, {"raise": "context_length_exceeded"}
+BREAK = {"raise": "ConnectionError"}
+OVERFLOW = {"raise": "context_length_exceeded"}
 """Special model responses: a broken connection, and a full context window."""
 _RANDOM_ID = re.compile(
     r"(?<![0-9a-f])(?:[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{32}|[0-9a-f]{16})(?![0-9a-f])"
@@ -80,8 +83,14 @@ class Scenario:
     """
 
     def __init__(self, agent, *texts, plans=None, script=None, person=None, repeated=(), fails=None, **options):
-        self.agent, self.texts, self.plans, self.script = agent, texts, plans or {}, script or (lambda _: None)
-        self.person, self.repeated, self.fails, self.options = person or (lambda _: True), repeated, fails, options
+        self.agent = agent
+        self.texts = texts
+        self.plans = plans or {}
+        self.script = script or (lambda _: None)
+        self.person = person or (lambda _: True)
+        self.repeated = repeated
+        self.fails = fails
+        self.options = options
 
     def alone(self):
         """An async function that takes the user's next message, and returns the answer."""
@@ -157,12 +166,14 @@ def answer(messages, tools, body, before):
 
 
 def _error(error):
-    status, cause = getattr(error, "status_code", None), error.__cause__ or error
+    status = getattr(error, "status_code", None)
+    cause = error.__cause__ or error
     return {"error": type(error).__name__, "cause": type(cause).__name__, "status": status, "text": str(error)}
 
 
 async def _alone(scenario):
-    say, answers = scenario.alone(), []
+    say = scenario.alone()
+    answers = []
     for text in scenario.texts:
         try:
             answers.append({"answer": plain(await say(text))})
@@ -253,15 +264,19 @@ class Comparison:
 
     def __init__(self, rig, module, name, beside=None, *, strict=True):
         self.strict = strict
-        self.rig, self._module, self._work = rig, beside or module, rig.folder / "work"
+        self.rig = rig
+        self._module = beside or module
+        self._work = rig.folder / "work"
         self._work.mkdir()
         self._prepared = rig.ask(f"{self._module}:tests.frameworks.compare:prepare", module, name, str(self._work))
         if self._prepared.get("unavailable"):
             raise Unavailable(self._prepared["error"])
         assert "error" not in self._prepared, self._prepared["error"]
         shutil.copytree(self._work, rig.folder / "work-at-first")
-        rig.model.script, rig.world.script = self._model, self._world
-        self.runs, self.logs = {}, {}
+        rig.model.script = self._model
+        rig.world.script = self._world
+        self.runs = {}
+        self.logs = {}
 
     def _name(self, call):
         """A key that is unique within the run, and stays the same when the call is retried after a kill."""
@@ -291,7 +306,9 @@ class Comparison:
         return f"did {call.said}{' again' * self._name(call)[1]}"
 
     def run(self, mode, only=None):
-        rig, spared, outputs = self.rig, set(), []
+        rig = self.rig
+        spared = set()
+        outputs = []
         rig.model.calls.clear()
         rig.world.calls.clear()
         (rig.folder / "books").write_text("")
@@ -318,7 +335,8 @@ class Comparison:
         return self.runs[mode]
 
     def _read(self, answers):
-        rig, observations = self.rig, {"tool calls": [], "questions": [], "doubts": []}
+        rig = self.rig
+        observations = {"tool calls": [], "questions": [], "doubts": []}
         notes = [json.loads(line) for line in (rig.folder / "books").read_text().splitlines()]
         for category, what, _ in {
             token or number: (category, what, token) for number, (category, what, token) in enumerate(notes)
@@ -370,9 +388,10 @@ def differences(alone, other, repeated):
     for number, (one, two) in enumerate(zip(alone["answers"], other["answers"], strict=True)):
         if not _same_outcome(one, two):
             found.append(f"answers: to message {number}, {_first_difference(normalized(one), normalized(two))}")
-    wanted, doubts = set(other["cut"]) - set(repeated), set(other["doubts"])
+    wanted = set(other["cut"]) - set(repeated)
+    doubts = set(other["doubts"])
     found += [f"doubts: {tool} waits for a person" for tool in sorted(doubts - wanted)]
-    return found + [f"doubts: {tool} was cut off, and nobody was asked" for tool in sorted(wanted - doubts)]
+    return found + [f"doubts: {tool} was interrupted, and nobody was asked" for tool in sorted(wanted - doubts)]
 
 
 def _same_outcome(alone, hosted):
@@ -435,9 +454,11 @@ def main():
     parser.add_argument("--no-strict", action="store_true", help="run the participant without strict=True")
     parser.add_argument("--skip-unavailable", action="store_true", help="skip programs that fail without Cleancut")
     parser.add_argument("--verbose", action="store_true", help="show each run's log, tool calls and answers")
-    given, failed = parser.parse_args(), False
+    given = parser.parse_args()
+    failed = False
     for name in given.programs or programs_of(given.module):
-        begun, comparison = time.monotonic(), None
+        begun = time.monotonic()
+        comparison = None
         with tempfile.TemporaryDirectory() as folder, Rig(folder) as rig:
             try:
                 comparison = Comparison(rig, given.module, name, strict=not given.no_strict)

@@ -68,7 +68,9 @@ def written():
 
 
 async def converse(way, folder, turns, together):
-    before, cpu, tenth = written(), [], turns // 10
+    before = written()
+    cpu = []
+    tenth = turns // 10
     async with way(folder) as turn:
         for number in range(turns):
             if number >= turns - tenth:  # so that whatever else the machine does slows all ways alike
@@ -81,8 +83,10 @@ async def converse(way, folder, turns, together):
 
 def measure(parent=None, turns=200):
     """For each way: the bytes written, and the seconds of CPU for a superstep of the first and of the last tenth."""
-    ways, forking = {"SqliteSaver": sqlite, "kind": as_kind, "Saver": as_saver}, multiprocessing.get_context("fork")
-    together, results = forking.Barrier(len(ways)), forking.SimpleQueue()
+    ways = {"SqliteSaver": sqlite, "kind": as_kind, "Saver": as_saver}
+    forking = multiprocessing.get_context("fork")
+    together = forking.Barrier(len(ways))
+    results = forking.SimpleQueue()
     gc.freeze()  # one collection of all that is imported would outweigh many supersteps, of whichever way it hits
 
     def run(name):

@@ -51,7 +51,8 @@ def environment(folder, name):
     """The interpreter of an environment that has the recipe's packages and Cleancut. uv takes seconds where pip takes
     minutes.
     """
-    uv, python = folder / "uv/bin/uv", folder / name / "bin/python"
+    uv = folder / "uv/bin/uv"
+    python = folder / name / "bin/python"
     commands = [[sys.executable, "-m", "venv", "--without-pip", folder / venv_name] for venv_name in ("uv", name)]
     if not uv.exists():
         commands.append(
@@ -69,10 +70,13 @@ def works(name, python):
     with tempfile.TemporaryDirectory() as folder, RecipeRig(folder, python) as rig:
         rig.model.script = script
         try:
-            reply = rig.run_with_kills("tests.frameworks.recipe_programs:main", "Buy tea and milk, and then jam.")
+            reply = rig.run_with_kills(
+                "tests.frameworks.programs.recipe_programs:main", "Buy tea and milk, and then jam."
+            )
         except AssertionError as error:
             reply = str(error)
-        answered, cut = rig.model_calls() + rig.tool_calls(), rig.model_calls("cut") + rig.tool_calls("cut")
+        answered = rig.model_calls() + rig.tool_calls()
+        cut = rig.model_calls("cut") + rig.tool_calls("cut")
     print(
         f"{name}: {rig.kills} kills cut {cut.total()} calls; answered: {rig.model_calls().total()} model calls, "
         f"{rig.tool_calls().total()} tool calls; twice: {[label for label in answered if answered[label] > 1]}; "

@@ -4,12 +4,12 @@ A *program* is a function at the top of a module, async or not. It gets the rig'
 returns JSON. The test names it as ``"module:function"``, and so need not import the framework. One process imports the
 module, calls its ``warm_up()`` if it has one (for late imports; it must start no thread), and forks for each start::
 
-    async def chat(folder, text):                       # in tests/frameworks/desk_programs.py
+    async def chat(folder, text):                       # in tests/frameworks/programs/desk_programs.py
         async with Participant(hosts=[Desk], folder=folder) as host, auto_answering(host):
             return await host.call("desk/ann", Say(text), token="1", timeout=None)
 
     def test_...(rig):                                  # the fixture is in conftest.py
-        reply = rig.run_with_kills("tests.frameworks.desk_programs:chat", "DO buy(tea) buy(milk) | pay()")
+        reply = rig.run_with_kills("tests.frameworks.programs.desk_programs:chat", "DO buy(tea) buy(milk) | pay()")
         assert rig.model_calls() == {"DO buy(tea) buy(milk) | pay() #0": 1, ...}
         assert rig.tool_calls() == {"buy tea": 1, "buy milk": 1, "pay": 1}
 
@@ -106,7 +106,9 @@ class Rig:
     """Two fake servers and the processes that call them: `model` answers prompts, `world` receives side effects."""
 
     def __init__(self, folder, python=sys.executable):
-        self.folder, self.python, self.kills = Path(folder), python, 0
+        self.folder = Path(folder)
+        self.python = python
+        self.kills = 0
         self.model = StandInModel(follow_plan)
         self.world = StandInModel(lambda call: f"did {call.said}")
         self._processes = []
@@ -207,13 +209,15 @@ class Rig:
 
         An earlier kill could lose a response that is not durable yet, and its call would rightly be repeated.
         """
-        idle_polls, before = 0, None
+        idle_polls = 0
+        before = None
 
         def is_idle():
             nonlocal idle_polls, before
             states = [call.state for call in (*self.model.calls, *self.world.calls)]
             if states != before or "running" in states:
-                idle_polls, before = 0, states
+                idle_polls = 0
+                before = states
             idle_polls += all(process.sleeps() for process in processes)
             return idle_polls >= IDLE_POLLS
 
@@ -230,7 +234,9 @@ class Process:
     """A child of the fork server. It writes its output to ``STEM.log`` and its result to ``STEM.json``."""
 
     def __init__(self, parent, request, stem):
-        self._fork_server, self._stem, self._status = parent, stem, None
+        self._fork_server = parent
+        self._stem = stem
+        self._status = None
         self.pid = _ask(parent, "start", *request)
 
     @property
@@ -315,7 +321,8 @@ def _child(module, function, arguments, environment, stem, log):
 
 
 def _serve(name):
-    requests, answers = os.fdopen(os.dup(0)), os.fdopen(os.dup(1), "w")
+    requests = os.fdopen(os.dup(0))
+    answers = os.fdopen(os.dup(1), "w")
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)
     # A client that is made at the import must never fall back on a real service.
@@ -323,7 +330,8 @@ def _serve(name):
     gc.disable()
     for module_name in ("participant.runtime.participant", "coordinator.runtime.embedded.service"):
         importlib.import_module(module_name)
-    module, running = importlib.import_module(name), set()
+    module = importlib.import_module(name)
+    running = set()
     getattr(module, "warm_up", lambda: None)()
     gc.freeze()
     gc.enable()

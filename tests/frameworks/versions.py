@@ -57,7 +57,7 @@ def compare(folder: Path, age: str, framework: str, kills: str) -> bool:
     package = Requirement(requirement_of(framework)).name
     show_version = f"from importlib.metadata import version; print('=== {age}: {package}', version('{package}'))"
     subprocess.run([python, "-c", show_version], check=True)
-    module = f"tests.frameworks.compared_{framework.replace('-', '_')}"
+    module = f"tests.frameworks.programs.compared_{framework.replace('-', '_')}"
     command = [python, "-m", "tests.frameworks.compare", "--kills", kills, module]
     if age == "oldest":
         for name in programs_of(module):

@@ -14,10 +14,11 @@ from protocol.data_format import DATA_FORMAT
 from protocol.errors import ConfigError, ObjectCorrupt
 from protocol.offline.archive import Archive
 from protocol.storage import moving
-from tests.golden.test_three_logs import GOLDEN, own, take_over  # noqa: F401 - a fixture
+from tests.golden.three_logs import GOLDEN, own, take_over
 from tests.golden.till import Till
 
-# ruff: noqa: F811 - the fixture
+__all__ = ["own"]  # Imported fixtures.
+
 
 MARKS = "store/three-logs/format.json", "local/main/owner.json"
 
@@ -79,7 +80,8 @@ def test_files_left_by_a_refused_release_are_removed(own):
 
 
 def test_coordinator_folder_keeps_its_format_until_upgraded_and_a_newer_format_is_refused(tmp_path):
-    mark, mine = tmp_path / "identity.json", {"cluster": "shop", "id": "c1"}
+    mark = tmp_path / "identity.json"
+    mine = {"cluster": "shop", "id": "c1"}
     mark.write_text(json.dumps(mine))
     with DataDir(tmp_path, cluster="shop", coordinator="c1") as folder:
         assert json.loads(mark.read_text()) == mine

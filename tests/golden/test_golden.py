@@ -40,14 +40,17 @@ def opened(name, **more):
 
 
 def restored(store, cls):
-    reader, agent = EpochReader.open(store, 2), scratch_agent(cls, f"{cls.kind}/a")
+    reader = EpochReader.open(store, 2)
+    agent = scratch_agent(cls, f"{cls.kind}/a")
     load_fields(agent, read_fields(reader.agent_snapshot(agent.id), reader.read), 1, None)
     assert dict(agent.orders) == {n: Order(n, Decimal("2.50" if n == 1 else "1.10")) for n in range(1, 9)}
-    assert (agent.log, agent.blob) == ([f"line {n} é" for n in range(70)], b"\x00\xff")
+    assert agent.log == [f"line {n} é" for n in range(70)]
+    assert agent.blob == b"\x00\xff"
     shown = reader.document(agent.id)
     assert [shown[name][0]["body"]["number"] for name in ("mailbox", "timers")] == [2, 99]
     assert shown["outputs"][0]["payload"] == 1
-    assert (shown["steps"][0]["result"], shown["questions"][0]["question"]) == ("receipt 2", "Really?")
+    assert shown["steps"][0]["result"] == "receipt 2"
+    assert shown["questions"][0]["question"] == "Really?"
     return agent
 
 
@@ -68,13 +71,18 @@ def test_sleeper_files_are_read_with_their_timers_and_without_the_forgotten():
     reader = EpochReader.open(store, max(report.epoch for report in reports))
     assert reader.state("buyer/c").fields["orders"][1]["price"] == "2.50"
     assert [round(left / 1e11) for left, _ in reader.timers("buyer/c")] == [32]
-    assert (reader.agents(), len(reader.snapshot("p1").sleepers.files)) == (("buyer/a", "buyer/c"), 1)
+    assert reader.agents() == ("buyer/a", "buyer/c")
+    assert len(reader.snapshot("p1").sleepers.files) == 1
 
 
 def test_json_times_arrays_and_protobuf_come_back():
     agent = restored(opened("format-2"), rich_agent())
-    assert (agent.noon, agent.noon.tzinfo, agent.took.seconds, agent.odd) == (NOON, NOON.tzinfo, 3, {1: float("inf")})
-    assert (agent.grid.tolist(), agent.waves.tolist()) == ([[1, 0], [0, 1]], [1j])
+    assert agent.noon == NOON
+    assert agent.noon.tzinfo == NOON.tzinfo
+    assert agent.took.seconds == 3
+    assert agent.odd == {1: float("inf")}
+    assert agent.grid.tolist() == [[1, 0], [0, 1]]
+    assert agent.waves.tolist() == [1j]
 
 
 @pytest.mark.parametrize("name", ["format-1", "format-2"])
@@ -88,17 +96,20 @@ def test_an_archive_still_verifies_and_is_reproduced_byte_for_byte(name):
 
 
 def test_the_format_page_suffices_to_verify_and_decode_a_value():
-    root, decode = HERE / "format-2/test", msgspec.msgpack.decode
+    root = HERE / "format-2/test"
+    decode = msgspec.msgpack.decode
     document = json.loads((root / f"epochs/{2:020}.json").read_bytes())
     signature = base64.b64decode(document.pop("ed25519"))
     signed = json.dumps(document, sort_keys=True, separators=(",", ":")).encode()
     read_public_key(HERE / "test.pub").verify(signature, b"cleancut manifest\0" + signed)
 
     def records_of(digest):
-        data, frames = (root / "snapshots" / digest[3:]).read_bytes().removeprefix(b"CLSN\2\0\0\0"), []
+        data = (root / "snapshots" / digest[3:]).read_bytes().removeprefix(b"CLSN\2\0\0\0")
+        frames = []
         while data:
             end = 8 + int.from_bytes(data[:4])
-            frames, data = [*frames, decode(zstd.decompress(data[8:end]))], data[end:]
+            frames = [*frames, decode(zstd.decompress(data[8:end]))]
+            data = data[end:]
         records = records_of(frames[0][2]) if frames[0][2] else {}
         for agent, steps in (entry for frame in frames[1:] for entry in frame.items()):
             for step in steps:
@@ -118,7 +129,8 @@ def test_the_format_page_suffices_to_verify_and_decode_a_value():
 
 def test_the_format_page_suffices_to_decrypt():
     path = min((HERE / "encrypted/test/snapshots").iterdir())
-    data, name = path.read_bytes(), f"snapshots/{path.name}"
+    data = path.read_bytes()
+    name = f"snapshots/{path.name}"
     cipher = AESGCM(blake3(data[:48] + name.encode(), key=KEY).digest())
     assert cipher.decrypt(bytes(12), data[48:], None) == (HERE / "format-1/test" / name).read_bytes()
 
@@ -133,7 +145,8 @@ def test_the_page_names_every_field_of_a_local_snapshot():
 
 
 def test_live_import_puts_steps_in_doubt_only_for_agents_that_were_mid_turn(tmp_path):
-    file, key = str(HERE / "format-2.cleancut"), str(HERE / "test.pub")
+    file = str(HERE / "format-2.cleancut")
+    key = str(HERE / "test.pub")
     assert run(["epoch", "import", file, "--key", key, "--into", str(tmp_path), "--live"]) == 0
     reader = EpochReader.open(open_store(str(tmp_path / "store"), "test"), 2)
     assert [agent for agent in reader.agents() if reader.agent_snapshot(agent).ledgers] == ["buyer/a", "rich/a"]

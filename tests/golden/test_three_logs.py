@@ -5,35 +5,20 @@ import os
 import shutil
 from contextlib import closing
 from itertools import count
-from pathlib import Path
 
 import pytest
 
 from cleancut import Happened, Participant
 from participant.logs.parts import PartName
-from participant.logs.recovery import LogIdentity
 from participant.logs.segment import CorruptLog
 from participant.runtime.offline import folder_reader
 from participant.runtime.persistence.disk.folder import LocalFolder
-from participant.runtime.persistence.disk.old_logs import take_over_old_logs
 from protocol.errors import FencedError, StoreError
 from simulations.world.storage.log_disk import ProcessDied
+from tests.golden.three_logs import GOLDEN, own, take_over
 from tests.golden.till import CHARGED, Sale, Till
 
-GOLDEN = Path(__file__).with_name("three-logs")
-
-
-@pytest.fixture
-def own(tmp_path):
-    """The participant's folder in a copy."""
-    shutil.copytree(GOLDEN, tmp_path / "shop")
-    (tmp_path / "shop/cluster.secret").chmod(0o600)
-    return tmp_path / "shop/local/main"
-
-
-def take_over(own, cluster="three-logs"):
-    folder = LocalFolder(own.parent, own.name)
-    take_over_old_logs(folder, LogIdentity(cluster, "main"), input_bytes_max=1 << 20, turn_base="turns.json")
+__all__ = ["own"]  # Imported fixtures.
 
 
 def records(own, parts=PartName):
@@ -58,14 +43,17 @@ async def test_migration_keeps_tokens_turns_and_a_step_in_doubt(own):
         await participant.settle(doubt["token"], Happened("found"))
         calls = (participant.call("till/a", Sale(number), token=f"sale-{number}") for number in (2, 4, 5))
         assert await asyncio.gather(*calls) == ["receipt 2", "found", "receipt 5"]
-        assert (CHARGED, participant.incarnation) == ([5], 1)
+        assert CHARGED == [5]
+        assert participant.incarnation == 1
     assert [path.name for path in own.iterdir() if path.is_dir()] == ["log"]
     assert (own / "input").is_file(), "so an earlier version cannot make its folder, and does not start"
 
 
 def test_a_kill_at_each_system_call_of_the_takeover_loses_nothing(own, tmp_path, monkeypatch):
     (own / "effects/archive.sqlite").write_bytes(b"old steps")
-    wanted, name, left = records(own), (own / "effects/name.json").read_bytes(), 0
+    wanted = records(own)
+    name = (own / "effects/name.json").read_bytes()
+    left = 0
 
     def dying(call):
         def counted(*arguments, **keywords):

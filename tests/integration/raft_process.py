@@ -245,7 +245,8 @@ async def _child(settings: dict) -> None:
         compact_entries=settings["compact_entries"],
         rejoin=settings["rejoin"],
     )
-    ledger, seen = Ledger(), Ledger()
+    ledger = Ledger()
+    seen = Ledger()
 
     def applied(command: str, _result: str) -> None:
         seen.apply(command)

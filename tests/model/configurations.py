@@ -151,7 +151,7 @@ MUTANTS = (
         name="M_TWOSEALS",
         switches="LINE FAILOVERS=1 AGAIN=1",
         invariant="I9",
-        about="reports count after the seal, and a new leader assembles and seals anew",
+        about="reports count after the seal, and a new leader assembles and seals again",
     ),
     Mutant(
         name="M_OWNTERM",

@@ -7,11 +7,11 @@
  * What may happen at any moment, each as often as its budget allows: a token is sent; an epoch starts; a started epoch is
  * aborted (deadline); a participant crashes (memory, what was on its way to it and its incarnation number are lost, its
  * orders are not: they reach its next session); a rollback is ordered while everybody is alive (false suspicion: the old
- * incarnation goes on as a zombie until its restore order arrives); a further fault during a restore; a change of leader
+ * incarnation continues as a zombie until its restore order arrives); a further fault during a restore; a change of leader
  * (reports on their way are lost, the deposed leader may still write a manifest that it had under way); a participant
  * reports an epoch again with other bytes; a participant joins.
  *
- * Every budget is finite, so that each maximal run ends; process Quiescence judges that last state, which turns the
+ * Every budget is finite, so that each maximal run ends; process Quiescence checks that last state, which turns the
  * liveness claims (L1: no epoch hangs, L3: everybody is restored) into assertions.
  *
  * Assertions carry the names of the invariants: HOLDS(I9, ...) fails as "assertion violated (I9||...)".
@@ -350,7 +350,7 @@ end:
 #endif
         }
 #if FAILOVERS > 0
-    /* A new leader: what was on its way to the old one is lost, what is open is gone on with from the ledger. */
+    /* A new leader: what was on its way to the old one is lost, and what is open continues from the ledger. */
     :: atomic { failovers < FAILOVERS && (phase == STARTED || phase == SEALED || phase == RESTORING) -> failovers++;
         do :: nempty(reports) -> reports?w,ri,re,rv :: empty(reports) -> break od; w = 0; ri = 0; re = 0; rv = 0;
         if
@@ -423,7 +423,7 @@ end:
         HOLDS(I5, sum == TOTAL);
         x = 0; sum = 0; phase = SEALED; sealed = MADE }
     :: atomic { phase == SEALED && manifest[gEpoch] == 0 ->
-#ifdef M_TWOSEALS                      /* whoever finishes assembles and seals anew */
+#ifdef M_TWOSEALS                      /* whoever finishes assembles and seals again */
         sealed = MADE;
 #endif
         HOLDS(I9, MADE == sealed);

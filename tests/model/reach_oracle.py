@@ -162,7 +162,8 @@ def _play(
 ) -> str | None:
     """Apply events to `states` and `channels`; a sentence for the first receive that is not possible."""
     for event in events:
-        channel, message = event.channel, event.message
+        channel = event.channel
+        message = event.message
         if channel is not None and message is not None:
             items = channels.setdefault(channel, deque())
             if event.kind is Kind.SEND:

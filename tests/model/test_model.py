@@ -1,4 +1,4 @@
-"""The Promela model: complete searches without error, planted bugs that are caught, rare states that are reached."""
+"""The Promela model: complete searches without error, mutants that are caught, rare states that are reached."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The theorem of 1985 as an oracle: right snapshots pass, each planted bug is found, each demand has its
+"""The theorem of 1985 as an oracle: right snapshots pass, each mutant is found, each demand has its
 own verdict.
 """
 
@@ -23,7 +23,7 @@ CUT: RecordedCut[int, Transfer] = RecordedCut(states={"a": 4, "b": 5}, channels=
 FINAL = {"a": 2, "b": 8}
 
 
-def judge(history=HISTORY, cut=CUT, final=FINAL, initial=None, channels=None):
+def verdict_of(history=HISTORY, cut=CUT, final=FINAL, initial=None, channels=None):
     return check_reachability(
         initial=initial or {"a": 5, "b": 5}, history=history, cut=cut, final=final, step=step, initial_channels=channels
     )
@@ -45,19 +45,19 @@ def test_a_mutant_is_caught_in_more_than_a_third_of_the_runs(bug):
 
 
 def test_a_message_that_crosses_the_cut_belongs_to_the_recorded_channel():
-    assert judge() is None
+    assert verdict_of() is None
 
 
 def test_an_orphan_makes_the_prefix_impossible():
     received = replace(GOT_2, recorded=False)
-    verdict = judge(history=[replace(SENT_1, recorded=True), SENT_2, replace(GOT_1, recorded=False), received])
+    verdict = verdict_of(history=[replace(SENT_1, recorded=True), SENT_2, replace(GOT_1, recorded=False), received])
     assert verdict is not None
     assert verdict.fault is Fault.PREFIX
     assert "b receives (1, 1) on a->b, whose head is nothing" in str(verdict)
 
 
 def test_a_state_that_was_not_recorded_at_the_cut_is_reported():
-    verdict = judge(cut=replace(CUT, states={"a": 2, "b": 5}))
+    verdict = verdict_of(cut=replace(CUT, states={"a": 2, "b": 5}))
     assert verdict is not None
     assert verdict.fault is Fault.STATES
     assert verdict.detail == "a recorded 2, it was 4"
@@ -65,20 +65,20 @@ def test_a_state_that_was_not_recorded_at_the_cut_is_reported():
 
 @pytest.mark.parametrize("recorded", [[], [(1, 1), (2, 2)], [(2, 2)], [(1, 1), (1, 1)]])
 def test_a_channel_state_that_lacks_or_adds_a_message_is_reported(recorded):
-    verdict = judge(cut=replace(CUT, channels={AB: recorded}))
+    verdict = verdict_of(cut=replace(CUT, channels={AB: recorded}))
     assert verdict is not None
     assert verdict.fault is Fault.CHANNELS
     assert verdict.detail == f"a->b recorded {recorded!r}, in flight [(1, 1)]"
 
 
 def test_a_swap_after_the_cut_makes_the_suffix_impossible():
-    verdict = judge(history=[SENT_1, SENT_2, GOT_2, GOT_1])
+    verdict = verdict_of(history=[SENT_1, SENT_2, GOT_2, GOT_1])
     assert verdict is not None
     assert verdict.fault is Fault.SUFFIX
 
 
 def test_a_run_that_ends_elsewhere_is_reported():
-    verdict = judge(final={"a": 2, "b": 7})
+    verdict = verdict_of(final={"a": 2, "b": 7})
     assert verdict is not None
     assert verdict.fault is Fault.FINAL
     assert verdict.detail == "b ends as 7, played again 8"
@@ -88,7 +88,7 @@ def test_what_was_in_flight_before_the_first_event_is_received_first():
     before = {AB: [(0, 3)]}
     got = replace(GOT_1, message=(0, 3), recorded=False)
     cut: RecordedCut[int, Transfer] = RecordedCut(states={"a": 5, "b": 8}, channels={})
-    assert judge(history=[got], cut=cut, final={"a": 5, "b": 8}, channels=before) is None
+    assert verdict_of(history=[got], cut=cut, final={"a": 5, "b": 8}, channels=before) is None
     assert before == {AB: [(0, 3)]}, "arguments are left as they were"
 
 
@@ -105,9 +105,9 @@ def test_what_was_in_flight_before_the_first_event_is_received_first():
 )
 def test_an_invalid_history_is_refused(event, words):
     with pytest.raises(ValueError, match=words):
-        judge(history=[event])
+        verdict_of(history=[event])
 
 
 def test_event_after_a_recording_cannot_be_marked_as_before_it():
     with pytest.raises(ValueError, match="which was earlier"):
-        judge(history=[SENT_2, SENT_1])
+        verdict_of(history=[SENT_2, SENT_1])

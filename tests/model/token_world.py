@@ -90,7 +90,8 @@ class TokenWorld:
         if self.balance[source] < amount:
             return
         self._number += 1
-        transfer, channel = (self._number, amount), (source, target)
+        transfer = (self._number, amount)
+        channel = (source, target)
         self.balance[source] -= amount
         self._note(source, Kind.SEND, channel, transfer)
         self._later(self.random.expovariate(1), lambda: self._receive(channel, transfer), channel)

@@ -37,8 +37,8 @@ from protocol.ids import ChannelId, agent_id
 from protocol.separate_keys import keys_in, secret_file
 from protocol.streams import take_complete_events
 from protocol.values import arrays, exact_json
+from tests.property.decoder_samples import DECODERS, KEYS, SAMPLES, TEXT_DECODERS
 from tests.property.stored_parsers import STORED
-from tests.property.test_decoders import DECODERS, KEYS, SAMPLES, TEXT_DECODERS
 
 
 class Parser(NamedTuple):
@@ -70,7 +70,8 @@ def frames(data, *, masked):
     """How the bytes were cut on their way changes nothing."""
 
     def read(pieces):
-        parser, found = framing.Parser(masked=masked, bytes_max=300), []
+        parser = framing.Parser(masked=masked, bytes_max=300)
+        found = []
         try:
             for piece in pieces:
                 for frame in parser.feed(piece):
@@ -170,7 +171,8 @@ def schedule(text):
     schedules.next_time(schedules.read_schedule(text, "UTC"), 10**18, 10**18)
 
 
-CHANNEL, NONCE = ChannelId("p1", "p2"), bytes(handshake.NONCE_BYTES)
+CHANNEL = ChannelId("p1", "p2")
+NONCE = bytes(handshake.NONCE_BYTES)
 HELLO = handshake.encode_hello(cluster="demo", source="p1", target="p2", nonce=NONCE)
 CHALLENGE = handshake.answer_hello(KEYS, CHANNEL, HELLO, NONCE)
 PROOF = handshake.answer_challenge(KEYS, CHANNEL, HELLO, CHALLENGE)
@@ -193,7 +195,9 @@ def proof(data):
 
 def sealed_frames():
     """No frame is opened but the one that was sealed."""
-    keys, wire, frame = sealed.PairKeys("p1"), [], bytes(HEADER_BYTES - 2) + b"\2\2p1p2 items"
+    keys = sealed.PairKeys("p1")
+    wire = []
+    frame = bytes(HEADER_BYTES - 2) + b"\2\2p1p2 items"
     keys.leaving["p2"] = keys.arriving[b"\2\2p1p2"] = sealed.AESGCM(bytes(32))
     transport = sealed.SealedTransport(SimpleNamespace(send=lambda _, data: wire.append(data)), keys)
     transport.send("p2", frame)

@@ -88,7 +88,8 @@ def play(
         obeyed.append((name, epoch))
 
     for choice in schedule.choices:
-        kind, rest = choice % 10, choice // 10
+        kind = choice % 10
+        rest = choice // 10
         if kind < 4 and open_channels:
             c = open_channels[rest % len(open_channels)]
             messages += 1
@@ -121,7 +122,8 @@ def check_epochs(world: World, epochs: int) -> None:
     """
     for epoch in range(1, epochs + 1):
         assert world.complete(epoch), f"epoch {epoch} never ends"
-        states, channels = world.states(epoch), world.in_flight(epoch)
+        states = world.states(epoch)
+        channels = world.in_flight(epoch)
         moving = sum(payload[-1] for payloads in channels.values() for payload in payloads)
         assert sum(states.values()) + moving == world.total, f"epoch {epoch} does not conserve the total"
         assert (states, channels) == world.expected_cut(epoch), f"epoch {epoch} is not the cut by its definition"

@@ -6,8 +6,8 @@ from hypothesis import strategies as st
 from coordinator.leader.assembler import Assembled, Refusal, assemble, request_for
 from coordinator.ledger import Report, ReportsCommand
 from tests.support.fakes.coordinator_world import KEYS
-from tests.unit.coordinator.leader.test_assembler import MEMBERS, objects, request
-from tests.unit.coordinator.ledger.test_ledger import Log, cluster
+from tests.unit.coordinator.leader.sample_cut import MEMBERS, objects, request
+from tests.unit.coordinator.ledger.ledger_rig import Log, cluster
 
 
 @settings(deadline=None)

@@ -14,6 +14,10 @@ from tests.property.snapshot_schedules import Schedule, play, schedules
 @settings(max_examples=150)
 @given(schedules(), st.data())
 def test_one_changed_count_or_digest_is_refused_and_its_channel_is_reported(schedule: Schedule, data):
+    """One count or digest is changed at one end of one channel of a consistent cut.
+
+    The check must find exactly that violation, or a manifest could contain a fact that nothing verifies.
+    """
     world = play(schedule)
     snapshots = world.snapshots(1)
     assert check_cut(world.topology, snapshots) is None
@@ -50,7 +54,8 @@ def test_report_of_another_epoch_is_refused(schedule: Schedule, data):
     mixed = {**world.snapshots(1), name: world.snapshots(2)[name]}
     found = check_cut(world.topology, mixed)
     assert found is not None
-    assert (found.kind, found.participant) == ("foreign", name)
+    assert found.kind == "foreign"
+    assert found.participant == name
 
 
 @settings(max_examples=60)

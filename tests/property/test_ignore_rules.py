@@ -1,4 +1,4 @@
-"""What is left out of a workspace, with git itself as the judge."""
+"""What is left out of a workspace, with git itself as the oracle."""
 
 import itertools
 import os
@@ -27,7 +27,8 @@ def test_generated_nested_files_leave_out_what_git_leaves_out(tmp_path):
     subprocess.run([*git, "init", "-q"], check=True)
     places = ["".join(path) for depth in range(3) for path in itertools.product(["a/", "b/"], repeat=depth)]
     write(tmp_path, {place + name: b"" for place in places for name in NAMES})
-    blobs, draw = Blobs(), random.Random(0)
+    blobs = Blobs()
+    draw = random.Random(0)
     folder = Folder(tmp_path, blobs, ignore=[".git"])
     for _ in range(150):
         rules = {

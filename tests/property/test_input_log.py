@@ -209,7 +209,7 @@ async def run(seed: int, steps) -> None:
                 world.disk.fail_next_sync = errno.EIO
         seen = world.state
         assert len(set(seen)) == len(seen), f"twice: {seen}"
-    # Every client goes on until it is told; then a last crash, power and all.
+    # Every client continues until it is told; then a last crash, power and all.
     for number in range(1, world.sent + 1):
         while number not in world.acknowledged:
             await world.send(number)

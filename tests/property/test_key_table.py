@@ -154,7 +154,8 @@ def test_it_matches_a_dict_while_compaction_runs_between_all_other_operations(se
         if next(background[host], "finished"):
             background[host] = host.sweeping() if generator.random() < seed / 24 else host.merging()
         for call, reply in replies.items():
-            assert (host.table.digest(key(call)), host.reply(call, agent)) == (DIGEST, reply)
+            assert host.table.digest(key(call)) == DIGEST
+            assert host.reply(call, agent) == reply
             assert other.reply(call, agent) is None
 
 
@@ -177,7 +178,8 @@ def test_a_cut_includes_replies_but_not_keys_added_between_cut_and_freeze():
     host.table.add(key(2), ANN, DIGEST)
     host.answer(1, ANN, b"in time")
     host.table = host.loader(host.epoch(cut=cut)).load()
-    assert (host.reply(1), host.table.digest(key(2))) == (b"in time", None)
+    assert host.reply(1) == b"in time"
+    assert host.table.digest(key(2)) is None
 
 
 def test_a_sweep_erases_a_forgotten_agents_replies_but_not_its_keys_or_its_successors_replies():
@@ -216,7 +218,8 @@ def test_a_former_hosts_deletion_does_not_hide_the_replies_of_a_recreated_agent(
     current.call(3, ANN, b"new")
     move(BOB, former, current)
     current.table = current.loader(current.epoch()).load()
-    assert (current.reply(1), current.reply(3)) == (None, b"new")
+    assert current.reply(1) is None
+    assert current.reply(3) == b"new"
 
 
 def test_a_late_reply_is_kept_for_the_full_time():
@@ -227,7 +230,8 @@ def test_a_late_reply_is_kept_for_the_full_time():
     host.answer(2, ANN, b"late")
     host.epoch(now=100)
     run_to_completion(host.sweeping(retention.by_age(100)))
-    assert (host.table.digest(key(1)), host.table.digest(key(2))) == (None, DIGEST)
+    assert host.table.digest(key(1)) is None
+    assert host.table.digest(key(2)) == DIGEST
     assert host.stored_values() == [b"late"]
 
 
@@ -299,7 +303,9 @@ def test_replies_follow_agents_that_swap_names():
     host.call(2, BOB, b"second")
     share = Share((ANN, BOB), NO_SHARDS, is_own=True, renames={ANN: BOB, BOB: ANN})
     host.table = host.loader(host.epoch(), share).load()
-    assert (host.reply(1, BOB), host.reply(2, ANN), host.reply(1, ANN)) == (b"first", b"second", None)
+    assert host.reply(1, BOB) == b"first"
+    assert host.reply(2, ANN) == b"second"
+    assert host.reply(1, ANN) is None
     assert host.table.digest(key(1)) == NO_DIGEST
 
 

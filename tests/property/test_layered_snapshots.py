@@ -75,7 +75,8 @@ def seen(host):
 
 
 def disturb(world, resting, chance):
-    name, draw = f"shelf/s{chance.randrange(8)}", chance.random()
+    name = f"shelf/s{chance.randrange(8)}"
+    draw = chance.random()
     if name in resting:
         load_agent(world.add(name), world.capturer.record(name), world.read, now=0)
         assert seen(world.hosts[name]) == resting.pop(name)
@@ -96,9 +97,17 @@ def disturb(world, resting, chance):
 @pytest.mark.thorough(but=["0", "1"])
 @pytest.mark.parametrize("seed", range(6))
 def test_each_snapshot_matches_its_cut_and_references_only_base_or_new_objects(seed):
-    chance, world = random.Random(seed), World(6)
-    resting, cuts, named = {}, [], set()
-    walked, yielded = Seen(), set()
+    """Agents change at random while up to three epochs overlap, and a fifth of the epochs abort.
+
+    The objects of an aborted epoch may be deleted, so a later snapshot must not depend on them.
+    """
+    chance = random.Random(seed)
+    world = World(6)
+    resting = {}
+    cuts = []
+    named = set()
+    walked = Seen()
+    yielded = set()
     for _ in range(300):
         if chance.random() < 0.5:
             disturb(world, resting, chance)
@@ -130,7 +139,8 @@ def test_each_snapshot_matches_its_cut_and_references_only_base_or_new_objects(s
 
 
 def test_layers_stay_few_and_small_and_yield_the_same_records():
-    chance, world = random.Random(1), World(100)
+    chance = random.Random(1)
+    world = World(100)
     whole = sum(map(len, world.commit().new.values()))
     written = 0
     for number in range(600):

@@ -158,7 +158,8 @@ def test_replicas_agree_and_invariants_hold_for_any_interleaving_and_repetition(
     first = Ledger("shop")
     log = [encode_command(LeadCommand(id=("c0", 1), term=1, coordinator="c1"), at=1)]
     watch = Watch()
-    dump, dump_index = first.dump(), 0
+    dump = first.dump()
+    dump_index = 0
     for i, ((kind, fields), term, guide, repeat) in enumerate(script):
         chosen = guided(first, kind, fields) if guide else fields
         log.append(encode_command(kind(id=("c1", i + 1), term=term, **chosen), at=1000 - i))
@@ -168,14 +169,16 @@ def test_replicas_agree_and_invariants_hold_for_any_interleaving_and_repetition(
             before = first.dump()
             result = parse_result(first.apply(log[dump_index]))
             if not result["ok"]:
-                after, earlier = json.loads(first.dump()), json.loads(before)
+                after = json.loads(first.dump())
+                earlier = json.loads(before)
                 assert after["state"] == earlier["state"], "a refused command changes nothing but the table of ids"
             watch.look(first)
             dump_index += 1
             if dump_index == dump_at:
                 dump = first.dump()
     if dump_at > dump_index or dump_at == 0:
-        dump, taken = Ledger("shop").dump(), 0
+        dump = Ledger("shop").dump()
+        taken = 0
     else:
         taken = dump_at
 

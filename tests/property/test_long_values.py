@@ -55,7 +55,9 @@ class Held:
         self.state.adopt(CutClock())
         self.state.logged = True
         self.cell = self.state.cells["it"]
-        self.saved, self.since, self.chunks = None, 0, {}
+        self.saved = None
+        self.since = 0
+        self.chunks = {}
 
     def turn(self, change):
         self.state.begin()
@@ -71,7 +73,8 @@ class Held:
 
     def epoch(self):
         """The value's bytes in an epoch, and how many of them are new."""
-        clock, writer = self.state.clock, Kept(self.chunks)
+        clock = self.state.clock
+        writer = Kept(self.chunks)
         cut = clock.cut()
         clock.marks = (cut,)
 
@@ -97,7 +100,7 @@ ITEMS = {
 }
 
 
-def drawn_change(it, seed, make, grow):
+def random_change(it, seed, make, grow):
     draw = random.Random(seed)
     is_map = type(it) is dict
     for _ in range(draw.randrange(4)):
@@ -131,18 +134,22 @@ def drawn_change(it, seed, make, grow):
 def test_after_random_changes_turns_log_and_epochs_match_a_plain_value(kind, container):
     item, make, grow = ITEMS[kind]
     declared = list[item] if container is list else dict[str, item]
-    schema, draw = Schema(declared), random.Random(f"{kind}{container}")
+    schema = Schema(declared)
+    draw = random.Random(f"{kind}{container}")
     first = {str(n): make(str(n)) for n in range(500)}
     plain = first if container is dict else list(first.values())
-    held, replayed = Held(declared, plain), Held(declared, plain)
+    held = Held(declared, plain)
+    replayed = Held(declared, plain)
     for _ in range(25):
-        seed, fails, seen = draw.random(), draw.random() < 0.15, []
+        seed = draw.random()
+        fails = draw.random() < 0.15
+        seen = []
 
         def change(it, seed=seed, fails=fails, seen=seen, plain=plain):
             assert type(it) is container
             assert schema.write(it) == schema.write(plain)
             seen.append(it)
-            result = drawn_change(it, seed, make, grow)
+            result = random_change(it, seed, make, grow)
             if fails:
                 raise ZeroDivisionError
             return result
@@ -153,9 +160,9 @@ def test_after_random_changes_turns_log_and_epochs_match_a_plain_value(kind, con
         else:
             for payload in held.turn(change):
                 replayed.cell.replay(*payload, None)
-            result = drawn_change(plain, seed, make, grow)
+            result = random_change(plain, seed, make, grow)
             plain = schema.decode(schema.write(plain if result is None else result))
-        drawn_change(seen[0], draw.random(), make, grow)  # by a task that outlives its turn
+        random_change(seen[0], draw.random(), make, grow)  # by a task that outlives its turn
         assert schema.write(replayed.cell.current) == schema.write(plain)
         if draw.random() < 0.3:
             data, _ = held.epoch()
@@ -182,7 +189,8 @@ def test_a_small_change_to_a_megabyte_is_cheap_to_encode_log_and_write(container
     first = {n: said(n) for n in range(5000)}
     held = Held(container, first if container is dict else list(first.values()))
     held.epoch()
-    encoded, encode = [], Schema.encode
+    encoded = []
+    encode = Schema.encode
     monkeypatch.setattr(Schema, "encode", lambda self, it, *where: encoded.append(len(it)) or encode(self, it, *where))
     monkeypatch.setattr("participant.state.forms.encoding_of", None)
     for _ in range(3):
@@ -277,9 +285,11 @@ def chat(cls, count):
     return cls(about=about, said=[said(n) for n in range(count)])
 
 
-def drawn_inside(it, seed):
-    draw, about = random.Random(seed), inside(it, "about")
-    way, name = draw.randrange(9), draw.choice(["seen", "more", "other"])
+def random_inside(it, seed):
+    draw = random.Random(seed)
+    about = inside(it, "about")
+    way = draw.randrange(9)
+    name = draw.choice(["seen", "more", "other"])
     if way == 0:
         about[name] = draw.choice([None, 1, [], [said(n) for n in range(200)], inside(it, "said")])
     elif way == 1:
@@ -287,23 +297,28 @@ def drawn_inside(it, seed):
     elif way == 2:
         return type(it)(about=draw.choice([{}, about]), said=[said(1)] * draw.choice([1, 300]))
     elif type(part := about.get(name) if way < 6 else inside(it, "said")) in {list, dict}:
-        drawn_change(part, seed, said, lambda item: item.update(role="other"))
+        random_change(part, seed, said, lambda item: item.update(role="other"))
     return None
 
 
 @pytest.mark.parametrize("as_json", [False, True])
 @pytest.mark.parametrize("cls", HOLDERS)
 def test_nested_long_lists_are_added_and_removed_like_plain_lists(cls, as_json):
-    schema, draw, plain = Schema(cls), random.Random(f"{cls.__name__}{as_json}"), chat(cls, 150)
-    held, replayed = Held(cls, plain), Held(cls, plain)
+    schema = Schema(cls)
+    draw = random.Random(f"{cls.__name__}{as_json}")
+    plain = chat(cls, 150)
+    held = Held(cls, plain)
+    replayed = Held(cls, plain)
     held.state.as_json = as_json
     for _ in range(30):
-        seed, fails, seen = draw.random(), draw.random() < 0.15, []
+        seed = draw.random()
+        fails = draw.random() < 0.15
+        seen = []
 
         def change(it, seed=seed, fails=fails, seen=seen, plain=plain):
             assert it == plain
             seen.append(it)
-            result = drawn_inside(it, seed)
+            result = random_inside(it, seed)
             return 1 / 0 if fails else result
 
         if fails:
@@ -312,8 +327,8 @@ def test_nested_long_lists_are_added_and_removed_like_plain_lists(cls, as_json):
         else:
             for payload in held.turn(change):
                 replayed.cell.replay(*payload, None)
-            plain = schema.decode(schema.write(drawn_inside(plain, seed) or plain))
-        drawn_inside(seen[0], draw.random())  # by a task that outlives its turn
+            plain = schema.decode(schema.write(random_inside(plain, seed) or plain))
+        random_inside(seen[0], draw.random())  # by a task that outlives its turn
         assert schema.write(replayed.cell.current) == schema.write(plain)
         if (dice := draw.random()) < 0.3:
             data = from_json(held.epoch()[0], "it") if as_json else held.epoch()[0]
@@ -328,7 +343,8 @@ def test_a_nested_long_list_is_cheap_to_encode_log_and_write(cls, monkeypatch):
     held = Held(cls, chat(cls, 1))
     held.turn(lambda it: inside(it, "said").extend(map(said, range(5000))))
     held.epoch()
-    encoded, encode = [], Schema.encode
+    encoded = []
+    encode = Schema.encode
     monkeypatch.setattr(Schema, "encode", lambda *given: encoded.append(encode(*given)) or encoded[-1])
     ((logged, _),) = held.turn(lambda it: inside(it, "said").append(said(-1)))
     assert sum(map(len, encoded)) < 60_000
@@ -350,7 +366,8 @@ class Limited:
 
 
 def test_code_and_limits_of_a_class_see_its_whole_list():
-    texts, seen = ["some words"] * 2000, []
+    texts = ["some words"] * 2000
+    seen = []
     Held(Counted, Counted(texts)).turn(lambda it: seen.append(it._count))
     assert seen == [2000]
     with pytest.raises(Unsavable, match="2000"):

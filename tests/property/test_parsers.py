@@ -4,8 +4,8 @@ import random
 
 import pytest
 
+from tests.property.decoder_samples import HOSTILE
 from tests.property.parsers import FURTHER
-from tests.property.test_decoders import HOSTILE
 
 INPUTS = 300
 PIECES = [b"\0", b"\xff", b"-", b".", b"/", b":", b'"', b"[", b"\\ud800", b"1e999999", b"9" * 30, "²".encode(), b"\r\n"]
@@ -15,7 +15,8 @@ PIECES += [b"\x91" * 3000]  # arrays of msgpack, nested deeper than Python's sta
 def changed(draw, samples):
     data = bytearray(draw.choice(samples))
     for _ in range(draw.randint(1, 3)):
-        at, other = draw.randint(0, len(data)), draw.choice(samples)
+        at = draw.randint(0, len(data))
+        other = draw.choice(samples)
         piece = draw.choice((b"", draw.randbytes(1), draw.choice(PIECES), other[draw.randrange(len(other)) :][:20]))
         data[at : at + draw.choice((0, 1, 1, 8))] = piece
     return bytes(data)
@@ -23,7 +24,8 @@ def changed(draw, samples):
 
 @pytest.mark.parametrize("name", FURTHER)
 def test_parsers_raise_only_expected_errors(name):
-    parser, draw = FURTHER[name], random.Random(name)
+    parser = FURTHER[name]
+    draw = random.Random(name)
     assert all(map(parser.takes, parser.samples))
     for data in (
         *(hostile_input[:20_000] for hostile_input in HOSTILE),

@@ -46,7 +46,8 @@ class History:
         self.states = [start.state for _ in ALL]
         self.checkpoints = [[start] for _ in ALL]
         self.channels = defaultdict(deque)
-        self.sent, self.handled = {}, {}
+        self.sent = {}
+        self.handled = {}
         self.oracle = Oracle(3)
         for job, (move, who, other) in enumerate(moves):
             target = None if move == "take" or other == who else other

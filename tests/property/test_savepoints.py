@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from coordinator.ledger import Ledger, PinCommand, UnpinCommand
 from protocol.epochs.digests import digest
-from tests.unit.coordinator.ledger.test_ledger import cluster
-from tests.unit.coordinator.ledger.test_rollbacks import commit, fence, restored, roll_back
+from tests.unit.coordinator.ledger.ledger_rig import cluster
+from tests.unit.coordinator.ledger.rollback_rig import commit, fence, restored, roll_back
 
 NAMES = st.sampled_from(["a", "b", "c", "d"])
 STEPS = st.one_of(

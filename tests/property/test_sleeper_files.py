@@ -38,8 +38,10 @@ class Host:
 
     def __init__(self, page_bytes=700):
         self.capturer = Capturer(CutClock(), EncodingLimits(page_bytes=page_bytes, piece_bytes=200))
-        self.store, self.epoch = MemoryStore("c"), 0
-        self.agents, self.waiting = {}, {}
+        self.store = MemoryStore("c")
+        self.epoch = 0
+        self.agents = {}
+        self.waiting = {}
 
     @property
     def filed(self):
@@ -72,7 +74,8 @@ class Host:
     def file(self):
         if self.waiting:
             self.capturer.file([*self.waiting.values()], ScratchFile)
-        self.waiting, self.filed.tombstones = {}, 0
+        self.waiting = {}
+        self.filed.tombstones = 0
 
     def merge(self, *, purge=False):
         views = self.filed.begin_merge(purge=purge)
@@ -111,16 +114,21 @@ class Host:
 
     def read_all(self, name):
         """The agents of a snapshot. All their chunks must be there."""
-        agents, reader = read_snapshot(self.store, name).agents, ChunkReader(self.store)
+        agents = read_snapshot(self.store, name).agents
+        reader = ChunkReader(self.store)
         assert all(reader.read(ref) for agent in agents for ref in agent_refs(agent))
         return {agent.id: agent for agent in agents}
 
 
 @pytest.mark.parametrize("seed", range(3))
 def test_host_store_walks_and_collector_agree_with_a_dict(seed):
-    chance, host = random.Random(seed), Host()
+    chance = random.Random(seed)
+    host = Host()
     names = [f"{kind}/{number}" for kind in "ab" for number in range(25)]
-    merges, kept, walked, yielded = [], {}, Seen(), set()
+    merges = []
+    kept = {}
+    walked = Seen()
+    yielded = set()
     for _ in range(200):
         draw = chance.random()
         if draw < 0.3:
@@ -154,10 +162,8 @@ def test_host_store_walks_and_collector_agree_with_a_dict(seed):
             assert {kept_epoch: host.read_all(kept_epoch) for kept_epoch in kept} == kept
         filed = sorted(host.agents.keys() - host.waiting.keys())
         start = chance.choice(names)
-        assert (len(host.filed), [*host.filed.after(start)]) == (
-            len(filed),
-            [filed_id for filed_id in filed if filed_id > start],
-        )
+        assert len(host.filed) == len(filed)
+        assert [*host.filed.after(start)] == [filed_id for filed_id in filed if filed_id > start]
         assert host.filed.get(start) == (host.agents[start] if start in filed else None)
     host.file()
     for now in range(99):
@@ -175,7 +181,8 @@ def test_a_restore_changes_clock_ledgers_and_shards_without_writing_a_record():
     half = ALL.first("a", 512)
     stored = read_snapshot(host.store, host.commit(), sleepers=False).sleepers
     taker = Host()
-    taker.store, taker.epoch = host.store, 5
+    taker.store = host.store
+    taker.epoch = 5
     taker.capturer.filed = SleeperIndex.copy_of(stored, half, host.store, ScratchFile)
     taker.filed.restored(-300, lambda _: False)
     taker.filed.add_ledger("lost", ALL)
@@ -185,8 +192,10 @@ def test_a_restore_changes_clock_ledgers_and_shards_without_writing_a_record():
         if agent in half
     }
     packs = {*host.store.list("packs/")}
-    assert (taker.read_all(taker.commit()), {*host.store.list("packs/")}) == (expected, packs)
-    assert (len(taker.filed), taker.filed.next_due()) == (len(expected), 700)
+    assert taker.read_all(taker.commit()) == expected
+    assert {*host.store.list("packs/")} == packs
+    assert len(taker.filed) == len(expected)
+    assert taker.filed.next_due() == 700
     assert taker.filed.needs_purge
     list(taker.merge(purge=True))
     assert taker.read_all(taker.commit()) == expected
@@ -195,18 +204,21 @@ def test_a_restore_changes_clock_ledgers_and_shards_without_writing_a_record():
 
 
 def test_the_collector_reads_records_only_to_repack_and_keeps_what_they_name(monkeypatch):
-    host, pages = Host(page_bytes=10_000), []
+    host = Host(page_bytes=10_000)
+    pages = []
     names = [f"a/{number}" for number in range(300)]
     host.write(dict.fromkeys(names))
     host.file()
     (pack,) = {pack_key(ref.pack) for agent in host.agents.values() for ref in agent_refs(agent)}
     records = SleeperFile.records
     monkeypatch.setattr(SleeperFile, "records", lambda self, page: pages.append(page) or records(self, page))
-    assert (host.collect(host.commit()).repacks, pages) == ((), [])
+    assert host.collect(host.commit()).repacks == ()
+    assert pages == []
     host.write(dict.fromkeys(names[30:]))
     host.file()
     list(host.merge(purge=True))
-    name, size = host.commit(), host.store.size(pack)
+    name = host.commit()
+    size = host.store.size(pack)
     host.collect(name)
     assert host.store.size(pack) < size / 8
     assert host.read_all(name) == host.agents
@@ -247,13 +259,15 @@ def test_each_damaged_byte_of_a_local_copy_is_noticed_or_harmless():
 @pytest.mark.parametrize("how", ["plain", "encrypted", "no folder"])
 def test_a_scratch_file_gives_its_bytes_back_and_leaves_nothing(how, tmp_path, caplog):
     scratch = ScratchFile(tmp_path / "gone" if how == "no folder" else tmp_path, encrypted=how == "encrypted")
-    chance, whole = random.Random(1), b""
+    chance = random.Random(1)
+    whole = b""
     for number in range(60):
         whole += (data := b"secret %d " % number * chance.randrange(1000))
         scratch.append(data)
         start, end = sorted(map(partial(chance.randrange, 0), [len(whole) + 1] * 2))
         assert scratch.read(start, end) == whole[start:end]
-    assert (scratch.read(0, len(whole) + 9), [*tmp_path.iterdir()]) == (whole, [])
+    assert scratch.read(0, len(whole) + 9) == whole
+    assert [*tmp_path.iterdir()] == []
     assert caplog.text.count("stays in memory") == (how == "no folder")
     if how != "no folder":
         assert (b"secret" in os.pread(scratch._descriptor, 1 << 20, 0)) == (how == "plain")

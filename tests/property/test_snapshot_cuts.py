@@ -39,7 +39,8 @@ def test_repeated_markers_and_start_commands_change_nothing(schedule: Schedule):
 @given(schedules())
 def test_epochs_do_not_disturb_the_run(schedule: Schedule):
     """The application's history is the same; the same run twice is the same to the byte."""
-    one, two = play(schedule), play(schedule)
+    one = play(schedule)
+    two = play(schedule)
     assert one.log == two.log
     for process in one.processes.values():
         assert not process.machine.recording

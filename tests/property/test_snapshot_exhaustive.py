@@ -14,7 +14,8 @@ from tests.support.fakes.snapshot_world import World, channel
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-PQ, QP = channel("p", "q"), channel("q", "p")
+PQ = channel("p", "q")
+QP = channel("q", "p")
 Act = tuple[str, ...]
 
 

@@ -85,7 +85,7 @@ class SendsNoMarkersAfterAMarker(SnapshotMachine):
 
 
 class RecordsAfterTheMarkerToo(SnapshotMachine):
-    """Goes on recording a closed channel until all are closed."""
+    """Keeps recording a closed channel until all are closed."""
 
     def _marker_received(self, event: MarkerReceived) -> tuple[Effect, ...]:
         part = self._parts.get(event.epoch)
@@ -198,7 +198,7 @@ def schedule_item(payload: bytes) -> bytes:
     return b"\x01" + len(payload).to_bytes(4, "big") + payload
 
 
-# --- judges ---------------------------------------------------------------------------------------------------------
+# --- oracles --------------------------------------------------------------------------------------------------------
 
 REFUSALS = (AssertionError, SnapshotError, KeyError, IndexError)
 """How a wrong machine shows: a check fails, a driver's number is refused, or there is nothing where something

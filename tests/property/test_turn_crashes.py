@@ -325,12 +325,12 @@ class World:
         envelope = Envelope(identity, "outside/ingest", target, "Note", 1, encode(Note(number, hops)))
         self.parts[name].inputs.append((envelope, encode_envelope(envelope)))
 
-    def judge(self, given: int) -> None:
+    def check_invariants(self, given: int) -> None:
         for name, part in self.parts.items():
             assert part.host.agent.got.get("outside/ingest", []) == list(range(1, given + 1)), f"input of {name}"
-        self.judge_channels()
+        self.check_channels()
 
-    def judge_channels(self) -> None:
+    def check_channels(self) -> None:
         for name, part in self.parts.items():
             agent = part.host.agent
             for other, theirs in self.parts.items():
@@ -339,10 +339,8 @@ class World:
                 sender = theirs.host.agent
                 expected = list(range(1, sender.sent.get(agent.id, 0) + 1))
                 assert agent.got.get(sender.id, []) == expected, f"{other} to {name}"
-                sending, receiving = (
-                    theirs.machine._streams.peers[name].sending,
-                    part.machine._streams.peers[other].receiving,
-                )
+                sending = theirs.machine._streams.peers[name].sending
+                receiving = part.machine._streams.peers[other].receiving
                 assert sending is not None
                 assert receiving is not None
                 assert sending.digest() == receiving.digest(), f"digests of {other} to {name}"
@@ -366,7 +364,7 @@ def test_crashes_at_any_moment_leave_each_message_once_and_each_channel_in_order
             world.any_step()
         world.come_back()
     world.drain()
-    world.judge(given)
+    world.check_invariants(given)
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -407,7 +405,7 @@ def test_session_without_a_logged_peer_takes_its_base_from_that_peer() -> None:
     world.come_back()
     assert world.members["b"].session > world.members["a"].session
     world.drain()
-    world.judge_channels()
+    world.check_channels()
 
 
 @pytest.mark.parametrize("victims", [("a",), ("a", "b"), NAMES])
@@ -423,4 +421,4 @@ def test_crash_after_each_step_of_one_schedule(victims: tuple[str, ...], step: i
         world.crash(name)
     world.come_back()
     world.drain()
-    world.judge(1)
+    world.check_invariants(1)

@@ -77,7 +77,8 @@ def test_replaying_the_log_onto_an_epoch_gives_the_final_state(before, behind):
     play(world, before)
     world.flush()
     position = world.next - 1
-    received, sent = world.arrived, world.sent
+    received = world.arrived
+    sent = world.sent
     packs: dict[str, bytes] = {}
     capturer = Capturer(world.clock)
     frozen = capturer.freeze(1, world.hosts.values(), now=world.now)

@@ -82,7 +82,8 @@ class Agent:
         self.session += 1
         before = self.begun.get(base)
         self.through[self.incarnation] = () if before is None else ((before, base), *self.through[before])
-        self.parts, self.back_to = list(self.had[base]), base
+        self.parts = list(self.had[base])
+        self.back_to = base
         self.ledger.reopen(base, self.fence)
         self.learn()
 
@@ -119,13 +120,16 @@ class Agent:
 
     def step(self, part: Part, crash: str) -> bool:
         place = effect_token("shop", AGENT, part.message_id, Kind.STEP, "act", 0)
-        intent, token, unclear = intent_digest(part.what.encode()), place, ""
+        intent = intent_digest(part.what.encode())
+        token = place
+        unclear = ""
         at = Place(place, AGENT, part.message_id, self.epoch, "p1", self.incarnation, self.session)
         if self.undone is not None:
             again = self.taken_in[part] < self.incarnation
             wanted = StepRequest(place, part.message_id, Kind.STEP, "act", b"", intent, b"", True, again, False)
             found = self.undone.find(wanted, known=place in self.ledger.entries)
-            token, unclear = found.token, found.unclear
+            token = found.token
+            unclear = found.unclear
             if found.entry is not None:
                 event("given")
                 assert found.entry.intent == intent
@@ -180,7 +184,7 @@ class Agent:
 
 
 class Life(NamedTuple):
-    """One history: so many parts in this order, with cuts, then a turn that dies, and a rollback; or it goes on from a
+    """One history: these parts in this order, with cuts, then a turn that dies, and a rollback; or it continues from a
     log.
     """
 
@@ -198,8 +202,10 @@ def worlds(draw: st.DrawFn) -> tuple[list[Part], list[Life]]:
     lives = draw(st.integers(1, 4))
     parts = []
     for group in range(draw(st.integers(1, 4))):
-        acts, size = draw(st.sampled_from(["first", "last", "each"])), draw(st.integers(1, 3))
-        what, life = draw(st.sampled_from(["five", "seven"])), draw(st.integers(1, lives))
+        acts = draw(st.sampled_from(["first", "last", "each"]))
+        size = draw(st.integers(1, 3))
+        what = draw(st.sampled_from(["five", "seven"]))
+        life = draw(st.integers(1, lives))
         parts += [Part(group, number, acts, size, what, life) for number in range(size)]
     count = st.integers(0, len(parts))
     made = st.builds(
@@ -217,6 +223,10 @@ def worlds(draw: st.DrawFn) -> tuple[list[Part], list[Life]]:
 @settings(max_examples=300, deadline=None)
 @given(worlds())
 def test_the_number_of_effects_matches_the_final_history(world: tuple[list[Part], list[Life]]) -> None:
+    """An agent lives through generated crashes and rollbacks, and gets its messages in another order each time.
+
+    In the end each effect must have happened as often as one run without faults would do it.
+    """
     parts, lives = world
     agent = Agent()
     for number, life in enumerate(lives, 1):

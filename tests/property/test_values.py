@@ -209,7 +209,8 @@ def refused_or_the_same(schema: Schema, value: Any) -> None:
     except Unsavable as error:
         refusal = error
     if refusal is not None:
-        assert (refusal.agent, "x" in refusal.path) == ("a/b", True)
+        assert refusal.agent == "a/b"
+        assert "x" in refusal.path
         return
     if "float" in str(schema.declared) and copy == value:
         return  # an int where a float is declared becomes that float

@@ -39,7 +39,8 @@ def changed(files, how, path, text):
     """The model: every path, also of each folder, with its kind and its bytes."""
     kind, data = files.get(path, FOLDER)
     if how not in {"append", "flip"} or kind in {"folder", "link"}:
-        kind, data = "file", b""
+        kind = "file"
+        data = b""
     if how == "flip":
         kind = "file" if kind == "executable" else "executable"
     files = {name: what for name, what in files.items() if not PurePath(name).is_relative_to(path)}
@@ -57,11 +58,15 @@ def on_disk(root):
 
 class Play:
     def __init__(self, root, seed, capsys):
-        self.draw, self.capsys, self.moves = random.Random(seed), capsys, []
+        self.draw = random.Random(seed)
+        self.capsys = capsys
+        self.moves = []
         self.program = Program(root, "epoch" if seed % 3 == 2 else "turn")
         self.files = {}
         self.outside = {}
-        self.inputs, self.undone, self.epochs = [], [], []
+        self.inputs = []
+        self.undone = []
+        self.epochs = []
 
     def order(self, *order, kills=0.25):
         fuses = [self.draw.randint(1, 9) for _ in range(self.draw.randint(1, 2))] if self.draw.random() < kills else []
@@ -80,9 +85,11 @@ class Play:
 
     def task(self, *, empty=False):
         changes = [(self.draw.random() < 0.7, *self.change()) for _ in range(0 if empty else self.draw.randint(1, 4))]
-        token, fails = f"m{len(self.moves)}", not empty and self.draw.random() < 0.15
+        token = f"m{len(self.moves)}"
+        fails = not empty and self.draw.random() < 0.15
         assert self.order("task", token, {"changes": changes, "fails": fails}) == ("rejected" if fails else "done")
-        self.inputs, self.undone = [*self.inputs, (token, self.files)], []
+        self.inputs = [*self.inputs, (token, self.files)]
+        self.undone = []
         if not fails:
             for _, *what in changes:
                 self.files = changed(self.files, *what)

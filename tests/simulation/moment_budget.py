@@ -81,4 +81,5 @@ def answer(asked):
     return True
 
 
-agents, stand_ins = [Budget, Reviewer], {"file_away": "filed"}
+agents = [Budget, Reviewer]
+stand_ins = {"file_away": "filed"}

@@ -125,7 +125,8 @@ def test_command_of_an_earlier_term_is_refused_whatever_it_is():
     late = StartCommand(id=("c1.1", 99), term=1, topology=1, reason="late", deadline_ns=SECOND)
     before = world.ledger.digest()
     result = parse_result(world.ledger.apply(encode_command(late, at=1)))
-    assert (result["ok"], result["code"]) == (False, "stale-term")
+    assert result["ok"] is False
+    assert result["code"] == "stale-term"
     assert world.ledger.digest() == before
     # A retried command that was applied in its day gets its answer of that day, and changes nothing.
     assert parse_result(world.ledger.apply(text))["ok"]

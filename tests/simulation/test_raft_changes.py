@@ -246,6 +246,11 @@ def test_settings_cannot_change_a_group_and_do_not_matter_once_the_log_has():
 
 
 def test_the_pieces_of_a_snapshot_commit_none_of_a_deposed_leaders_own_entries(monkeypatch):
+    """A partitioned leader appends entries that never commit, while the others commit different ones and compact their
+    log.
+
+    It catches up through a snapshot in many pieces. Between them it must not apply its own stale entries.
+    """
     monkeypatch.setattr("coordinator.runtime.raft.snapshot_file.PIECE_BYTES", 100)
     with group(3) as world:
         a, b, c = leader_and_others(world)

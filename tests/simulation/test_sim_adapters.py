@@ -27,16 +27,22 @@ PAUSE = 1.5
 class ModelError(Exception):
     def __init__(self, status):
         super().__init__(f"status {status}")
-        self.status_code, self.headers = status, {"Retry-After": str(PAUSE)} if status == 429 else {}
+        self.status_code = status
+        self.headers = {"Retry-After": str(PAUSE)} if status == 429 else {}
 
 
 class World:
     def begin(self, seed, crashes):
         draw = random.Random(seed)
-        tools, ends = [only_asks, pays_first, pays_last, pays_last] * 2, [200, 429, 400, 401] * 2
+        tools = [only_asks, pays_first, pays_last, pays_last] * 2
+        ends = [200, 429, 400, 401] * 2
         self.tools = dict(zip(ORDERS, draw.sample(tools, 8), strict=True))
         self.ends = dict(zip(ORDERS, draw.sample(ends, 8), strict=True))
-        self.crashes, self.paid, self.wrong, self.asked_at, self.researched = crashes, Counter(), [], {}, Counter()
+        self.crashes = crashes
+        self.paid = Counter()
+        self.wrong = []
+        self.asked_at = {}
+        self.researched = Counter()
 
     def expect(self, holds, otherwise):
         self.wrong += [] if holds else [otherwise]
@@ -51,7 +57,9 @@ class World:
         await asyncio.sleep(0.2)
 
     async def answer(self, order, memory):
-        status, before, now = self.ends[order], self.asked_at.get(order), asyncio.get_running_loop().time()
+        status = self.ends[order]
+        before = self.asked_at.get(order)
+        now = asyncio.get_running_loop().time()
         self.asked_at[order] = now
         self.expect({paid for paid in self.paid if paid < order} <= {*memory}, f"at {order}, a payment is forgotten")
         if before is not None and not self.crashes:
@@ -113,7 +121,9 @@ class Desk(Conversation, kind="desk"):
 
     @handler
     async def on_say(self, ctx: Context, say: Say) -> None:
-        order, tool, memory = say.text, world.tools[say.text], [*self.memory]
+        order = say.text
+        tool = world.tools[say.text]
+        memory = [*self.memory]
         async with self.exchange(ctx, say, self.remember) as written:
             try:
                 with calling(order, order, "{}") as call:

@@ -14,7 +14,8 @@ pytestmark = pytest.mark.simulation
 
 
 def test_calls_and_streams_use_both_routes_deterministically_over_failing_connections():
-    connector, world = aiohttp.TCPConnector, generate_run(990)
+    connector = aiohttp.TCPConnector
+    world = generate_run(990)
     world.options.api = world.options.listens = True
     outcome = run(world)
     assert outcome.ok, outcome.text
@@ -26,7 +27,8 @@ def test_calls_and_streams_use_both_routes_deterministically_over_failing_connec
 
 @pytest.mark.parametrize("last", [[7, 0], [7, 2], [8, 1]], ids=["again", "after a gap", "of another run"])
 def test_the_stream_oracle_accepts_an_irregular_item_only_if_the_listener_was_notified(last):
-    told, untold = StreamOracle("told"), StreamOracle("untold")
+    told = StreamOracle("told")
+    untold = StreamOracle("untold")
     for item in ([7, 0], Restarted(), Missed(2), last):
         told.got(item)
     untold.got([7, 0])

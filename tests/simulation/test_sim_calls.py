@@ -1,4 +1,4 @@
-"""Calls under drawn faults, in the workload `calls` and in users' own simulations."""
+"""Calls under random faults, in the workload `calls` and in users' own simulations."""
 
 import pytest
 

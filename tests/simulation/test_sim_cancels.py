@@ -16,7 +16,8 @@ pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 @pytest.mark.thorough(but=["cancels", "any-order"])
 @pytest.mark.parametrize("workload", ["cancels", "sub-agents", "any-order", "token-retries"])
 def test_turns_are_cancelled_in_every_kind_of_wait_with_both_durabilities(workload):
-    reached, worlds = Counter(), set()
+    reached = Counter()
+    worlds = set()
     for seed in range(15):
         what = generate_run(seed, workload=workload)
         outcome = run(what)

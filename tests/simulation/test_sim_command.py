@@ -143,7 +143,8 @@ def test_a_trace_is_a_replay_file_as_well(cli, tmp_path):
 
 def test_a_file_of_another_build_is_run_with_a_warning(cli, file, tmp_path):
     stored = small()
-    stored.build, stored.digest = "0123456789abcdef", "00" * 16
+    stored.build = "0123456789abcdef"
+    stored.digest = "00" * 16
     file.write_bytes(encode_run(stored))
     code, _, err = cli("replay", file)
     assert code == 0
@@ -327,8 +328,10 @@ def test_seed_generates_the_same_world_as_in_a_sweep(cli, ends_with, tmp_path, a
     for seed in range(20):
         path = tmp_path / f"{seed}.json"
         cli("run", "--seed", seed, *arguments, "--save", path)
-        found, wanted = decode_run(path.read_bytes()), generate_run(seed, mutant)
-        assert (found.options, found.faults) == (wanted.options, wanted.faults)
+        found = decode_run(path.read_bytes())
+        wanted = generate_run(seed, mutant)
+        assert found.options == wanted.options
+        assert found.faults == wanted.faults
 
 
 @pytest.mark.parametrize("kind", ["deploy", "block-loop"])

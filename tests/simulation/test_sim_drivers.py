@@ -1,4 +1,4 @@
-"""The asyncio drivers in seeded worlds: they get the drawn limits, and survive the faults that aim at them."""
+"""The asyncio drivers in seeded worlds: they get the random limits, and survive the faults that aim at them."""
 
 import asyncio
 import io
@@ -52,7 +52,8 @@ def test_a_manifest_whose_put_hangs_forever_is_written_by_another_attempt():
     assert outcome.ok, outcome.text
     assert outcome.probes["driver.thread_lost"]
     caught = run(hangs_at("seal.applied", mutant="store-awaited"))
-    assert (caught.kind, caught.invariant) == ("liveness", "L1"), caught.text
+    assert caught.kind == "liveness", caught.text
+    assert caught.invariant == "L1", caught.text
 
 
 def test_an_upload_that_hangs_costs_its_epoch_and_no_later_one():
@@ -93,8 +94,10 @@ def test_a_participant_that_reads_no_commands_loses_its_connection_and_comes_bac
     """It is stopped while an operator starts and aborts epochs; what waits for it is bounded (`WAITING_BYTES_MAX`)."""
     options = Options(seed=4, nodes=2, coordinators=1, faults_ns=8 * SECOND, deadline_ns=8 * SECOND)
     limits = Limits(options)
-    assert (limits.waiting_bytes, limits.window) == (4096, 256), "a seed with little room"
-    begin, step = 3 * SECOND, 45 * MS
+    assert limits.waiting_bytes == 4096, "a seed with little room"
+    assert limits.window == 256, "a seed with little room"
+    begin = 3 * SECOND
+    step = 45 * MS
     faults = [Fault(kind="pause", at_ns=begin, for_ns=2800 * MS, who="p1")]
     faults += [Fault(kind="trigger", at_ns=begin + at * step) for at in range(60)]
     faults += [Fault(kind="abort", at_ns=begin + at * step + 30 * MS) for at in range(60)]

@@ -21,9 +21,11 @@ def test_ordinary_seeds_generate_each_edge():
 @pytest.mark.parametrize("broker", [False, True])
 def test_a_sealed_world_with_reader_and_transport_checks_passes_deterministically(broker):
     what = generate_run(0, "any-key-opens")
-    what.options.mutant, what.options.broker = "", broker
+    what.options.mutant = ""
+    what.options.broker = broker
     what.options.reader = what.options.transports = True
-    first, second = run(what), run(what)
+    first = run(what)
+    second = run(what)
     assert first.ok, first.text
     assert first.digest == second.digest
     assert first.probes["sealed.in_the_name_of_another"]

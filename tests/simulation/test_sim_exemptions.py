@@ -12,6 +12,7 @@ from coordinator.leader import rollbacks
 from participant.machine.events import LogSynced
 from participant.runtime.execution import history as recording
 from participant.runtime.persistence.disk.folder import WriterId
+from protocol.calls import NO_REPLY
 from protocol.epochs.digests import pack_key
 from protocol.epochs.documents import agent_refs
 from protocol.offline.reader import EpochReader
@@ -31,7 +32,7 @@ from simulations.world.probes import Probes
 from simulations.world.storage.local_disk import LocalDisk, SimulatedFolder
 from simulations.world.trace import Trace
 from simulations.world.violations import Violation
-from tests.simulation.regress.test_false_alarms import running
+from tests.simulation.small_cluster import running
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
@@ -47,7 +48,8 @@ def replay(name, *, other_seed=0):
 
 def test_early_disk_failure_does_not_reset_the_wait():
     with running(recovery=True, turns=True) as cluster:
-        disk, start = cluster.disk_of("p1").files(LOG_NAME), cluster.world.now
+        disk = cluster.disk_of("p1").files(LOG_NAME)
+        start = cluster.world.now
         disk.fail_next_sync = 5
         assert not _holds_within(cluster, 2 * SECOND, lambda: cluster.world.now > start + 3 * SECOND)
         assert not disk.fail_next_sync, "the fault has fired"
@@ -98,9 +100,12 @@ def test_a_participant_that_has_left_excuses_only_its_own_agents():
     ],
 )
 def test_a_result_may_change_only_if_it_never_became_durable_and_nothing_outside_depends_on_it(events, may_change):
-    trace, disk = Trace(), LocalDisk("p1", stream(0, "disk"), lambda *_: None)
+    trace = Trace()
+    disk = LocalDisk("p1", stream(0, "disk"), lambda *_: None)
     options = SimpleNamespace(seed=0, turns=True, elsewhere=False, database=False)
-    world, folder, log = World(trace, steps_max=100), SimulatedFolder(disk), disk.files(LOG_NAME)
+    world = World(trace, steps_max=100)
+    folder = SimulatedFolder(disk)
+    log = disk.files(LOG_NAME)
     cluster = SimpleNamespace(world=world, trace=trace, probes=Probes(), options=options, disk_of=lambda _: disk)
     process = SimpleNamespace(cluster=cluster, name="p1", now=0, alive=True, folder=folder)
     folder.take_over(WriterId(1, 1))
@@ -216,7 +221,6 @@ def test_a_crash_may_take_records_only_if_their_epoch_has_waited_for_the_store(m
         ("unfit-process-beside-a-stand-in", MixedOracle, "_cancellation_may_be_late", "after its cancellation"),
         ("cancelled-during-a-handover", MixedOracle, "_cancellation_follows_handover", "after its cancellation"),
         ("damaged-pack-of-old-replies", keys, "_only_copy_is_damaged", "lacks the reply"),
-        ("repeated-call-whose-reply-is-damaged", keys, "_only_copy_is_damaged", "is gone"),
     ],
 )
 def test_a_saved_run_fails_without_its_exemption(monkeypatch, saved_run, owner, exemption, violation):
@@ -246,6 +250,15 @@ def test_a_reply_may_be_lost_only_if_a_fault_destroyed_its_only_copy(injected, r
         if not readable:
             store.objects.delete(pack)
         assert keys._only_copy_is_damaged(cluster, block) == excused
+
+        # Few seeds have a caller that repeats its key after the damage, so this caller is written out.
+        oracle = keys.KeyOracle(lifetime_ns=60 * SECOND)
+        call = cluster.world.now
+        oracle._served[call] = (b"message", b"reply")
+        oracle._blocks[oracle._served[call]] = block
+        oracle.replied(cluster, call, SimpleNamespace(state=NO_REPLY, answer=None), incarnation=1, now=call)
+        with nullcontext() if excused else pytest.raises(Violation, match="is gone"):
+            oracle.raise_deferred()
 
 
 @pytest.mark.parametrize(

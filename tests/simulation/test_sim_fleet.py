@@ -20,7 +20,8 @@ pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 @pytest.mark.thorough
 def test_nothing_is_lost_or_undone_in_any_kind_of_world():
-    reached, worlds = Counter(), set()
+    reached = Counter()
+    worlds = set()
     for seed in range(25, 37):
         what = generate_run(seed, workload="fleet")
         outcome = run(what)
@@ -57,7 +58,8 @@ def test_a_run_fails_if_finishing_an_unsettled_step_stops_a_host(monkeypatch):
 
 
 def test_only_logs_of_departed_hosts_are_deleted(monkeypatch):
-    deleted, delete = [], tables._CLUSTER_STATEMENTS[obsolete_logs._DELETE]
+    deleted = []
+    delete = tables._CLUSTER_STATEMENTS[obsolete_logs._DELETE]
 
     def noting_too_early(self, process, take_over=DatabaseFolder.take_over):
         take_over(self, process)

@@ -81,7 +81,8 @@ class World:
         stored = [[line[name] for name in FIELDS] for line in lines]
         for page in self.pages:
             shown = [[getattr(item, name) for name in FIELDS] for item in page.items]
-            assert (shown, page.pending) == (stored, ()), "a page has another transcript"
+            assert shown == stored, "a page has another transcript"
+            assert page.pending == (), "a page has another transcript"
         return True
 
 

@@ -16,7 +16,8 @@ pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 @pytest.mark.thorough
 def test_handlers_continue_from_their_last_commit_in_every_kind_of_world():
-    reached, worlds = Counter(), set()
+    reached = Counter()
+    worlds = set()
     for seed in range(14):
         what = generate_run(seed, workload="long-turns")
         outcome = run(what)

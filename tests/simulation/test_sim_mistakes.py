@@ -2,7 +2,7 @@
 
 import pytest
 
-from simulations.workloads.mistakes.agents import MISTAKES
+from simulations.workloads.mistakes.agents import LEVEL_2_MISTAKES, MISTAKES
 from tests.simulation.reaching import run_until_reached
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
@@ -10,3 +10,7 @@ pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 def test_each_mistake_is_refused_and_then_corrected():
     run_until_reached("mistakes", {f"mistakes.{mistake.name}" for mistake in MISTAKES}, seeds=range(40))
+
+
+def test_each_mistake_of_level_2_is_refused_and_then_corrected():
+    run_until_reached("mistakes", {f"mistakes.{mistake.name}" for mistake in LEVEL_2_MISTAKES}, seeds=range(7, 80, 8))

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import pytest
 from click.testing import CliRunner
 
-from cleancut import Agent, ConfigError, Context, Participant, RecoveryError, handler, keyed, simulate, value
+from cleancut import Agent, ConfigError, Context, Participant, RecoveryError, handler, keyed, simulate
 from cleancut.sinks import FileSink, MemorySink
 from cleancut.testing import RUN, Cluster, Moment
 from participant.effects.backend import MemoryEffects
@@ -17,6 +17,7 @@ from participant.testing.redaction import redacted
 from protocol.offline.rows import rows_of
 from simulations.commands.simulate import simulate as command
 from tests.simulation import moment_shop as shop
+from tests.simulation.moment_agents import Buy, Patient, answered
 from tests.simulation.moment_shop import KEY, WORLD, Buyer, Diary, Note, Order, Seller
 from tests.support.waiting import until
 
@@ -94,27 +95,6 @@ async def test_a_cluster_resumes_from_a_moment_and_writes_to_no_real_sink(moment
         async with Cluster.at(moment, *shop.agents) as cluster:
             await cluster.advance(3)
     assert not WORLD
-
-
-@dataclass(frozen=True)
-class Buy:
-    pass
-
-
-class Patient(Agent, kind="patient"):
-    got = value(str, default="")
-
-    @handler
-    async def on_buy(self, ctx: Context, buy: Buy) -> None:
-        await ctx.ask("Now?", answer=bool)
-        self.got = await ctx.step(shop.reserve, "lamp")
-
-
-async def answered(moment, **more):
-    async with Cluster.at(moment, Patient, **more) as cluster:
-        await cluster.answer(cluster.questions()[0].token, True)
-        await cluster.idle()
-        return cluster["patient/main"].got
 
 
 async def test_a_folder_gives_the_results_of_later_steps_and_is_only_read(tmp_path):
@@ -205,7 +185,8 @@ async def test_a_secret_under_a_key_that_is_a_tuple_is_redacted():
     async with Cluster(slow) as cluster:
         await cluster.epoch()
         clean, secrets = redacted(Moment(cluster.store), [Slow])
-    assert (secrets, KEY in repr([*rows_of(clean.reader())])) == (1, False)
+    assert secrets == 1
+    assert KEY not in repr([*rows_of(clean.reader())])
 
 
 class Framed(Agent, kind="framed"):
@@ -274,7 +255,9 @@ def test_the_command_writes_a_test_that_fails_until_the_code_is_fixed(moment, tm
     done = CliRunner().invoke(command, [*words.split(), "--shrink", "2", "--out", "test_night.py", "--json"])
     assert done.exit_code == 4, done.output
     found = json.loads(done.stdout)
-    assert (found["broken"], found["redacted"], found["faults"]) == ("never_bought", 3, 0)
+    assert found["broken"] == "never_bought"
+    assert found["redacted"] == 3
+    assert found["faults"] == 0
     written = "".join(path.read_text() for path in tmp_path.glob("test_night.*") if path.suffix != ".moment")
     assert "<svg" in written
     for secret in SECRETS:

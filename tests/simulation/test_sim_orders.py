@@ -68,7 +68,7 @@ def test_a_participant_that_dies_at_this_point_of_a_step_an_output_or_an_input_d
 @pytest.mark.thorough(but=["True"])
 @pytest.mark.parametrize("turns", [False, True])
 def test_a_participant_that_is_unavailable_while_all_roll_back_to_an_epoch_without_it_loses_no_input(turns):
-    """It comes after the first epoch, takes input, and is away when all go back there; who has a log of turns is not
+    """It comes after the first epoch, takes input, and is down when all go back there; who has a log of turns is not
     waited for when an operator says so.
     """
     away = [Fault(kind="crash", at_ns=350 * MS, for_ns=4200 * MS, who="p3")]
@@ -123,7 +123,8 @@ def test_a_run_with_orders_is_the_same_each_time():
 def test_a_simulated_folder_belongs_to_the_later_process_only():
     taken: list[tuple[str, int]] = []
     disk = LocalDisk("p1", stream(1, "disk"), lambda name, incarnation: taken.append((name, incarnation)))
-    first, second = SimulatedFolder(disk), SimulatedFolder(disk)
+    first = SimulatedFolder(disk)
+    second = SimulatedFolder(disk)
     first.take_over(WriterId(1, 1))
     first.check()
     second.take_over(WriterId(1, 2))
@@ -177,7 +178,8 @@ def test_the_idempotent_service_accepts_a_repeated_charge_only_with_its_token():
     bank = Bank()
     result = bank.charge("o1", 5, "t1", sent=1, at=2, forgiving=True)
     assert bank.charge("o1", 5, "t1", sent=3, at=4, forgiving=True) == result
-    assert (bank.repeated, len(bank.charges)) == (1, 1)
+    assert bank.repeated == 1
+    assert len(bank.charges) == 1
     with pytest.raises(Violation, match="token t1 charges o1, and now o2"):
         bank.charge("o2", 5, "t1", sent=5, at=6, forgiving=True)
 

@@ -1,4 +1,4 @@
-"""Hosts that are cut off, still reach the bank, and are replaced meanwhile."""
+"""Hosts that are partitioned, still reach the bank, and are replaced meanwhile."""
 
 import pytest
 

@@ -67,7 +67,8 @@ def test_a_restore_that_another_entry_overtakes_is_done(point, at_ns):
     for seed in range(10):  # the seed says which of the two entries reaches the log first
         outcome = asking(point, at_ns, seed)
         assert outcome.ok, outcome.text
-        assert (outcome.fired["ask"], outcome.probes["request.done"]) == (1, 1)
+        assert outcome.fired["ask"] == 1
+        assert outcome.probes["request.done"] == 1
         if "operator.overtaken" in outcome.probes:
             return
     pytest.fail("no restore was overtaken")
@@ -77,4 +78,5 @@ def test_a_request_that_is_never_answered_fails_the_run(monkeypatch):
     monkeypatch.setattr(Rollbacks, "requested", lambda self, event: None)
     monkeypatch.setattr("simulations.oracles.refusals.ANSWER_NS", SECOND)
     outcome = asking("seal.before_propose")
-    assert (outcome.invariant, "neither done nor refused" in outcome.text) == ("I56", True)
+    assert outcome.invariant == "I56"
+    assert "neither done nor refused" in outcome.text

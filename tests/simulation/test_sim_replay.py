@@ -23,7 +23,8 @@ pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 @pytest.mark.thorough
 def test_generated_handlers_of_every_form_replay_deterministically_in_every_kind_of_world():
-    reached, worlds = Counter(), set()
+    reached = Counter()
+    worlds = set()
     for seed in range(40):
         what = generate_replay(seed)
         outcome = run(what)

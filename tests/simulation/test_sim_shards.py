@@ -1,4 +1,4 @@
-"""Agents on demand under drawn faults, in the workload `customers`."""
+"""Agents on demand under random faults, in the workload `customers`."""
 
 import pytest
 

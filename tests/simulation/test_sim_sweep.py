@@ -69,7 +69,8 @@ def test_a_process_that_is_killed_is_reported_with_its_seed_and_the_others_conti
     found = {outcome.seed: outcome for outcome in outcomes(range(8), jobs=jobs, run_one=killed_at_three)}
     assert sorted(found) == list(range(8))
     lost = found.pop(3)
-    assert (lost.kind, lost.invariant) == ("crash", LOST)
+    assert lost.kind == "crash"
+    assert lost.invariant == LOST
     assert lost.text == "ProcessLost: the process that ran it was killed by SIGKILL (out of memory?)"
     assert all(outcome.ok for outcome in found.values())
 
@@ -120,7 +121,8 @@ def test_stopping_a_sweep_early_leaks_no_process():
 
 @pytest.mark.thorough
 def test_two_processes_give_the_same_results_as_one():
-    one, two = Totals(), Totals()
+    one = Totals()
+    two = Totals()
     for outcome in outcomes(range(2, 6), jobs=2, run_one=run_seed):
         two.add(outcome)
     for seed in range(2, 6):

@@ -126,7 +126,8 @@ def test_a_damaged_newest_epoch_is_skipped_only_when_an_operator_names_an_older_
 @pytest.mark.thorough
 def test_a_fork_runs_in_parallel_without_external_effects():
     what = generate_swarm_run(9, recovery=True, workload="orders", elsewhere=False)
-    what.options.interval_ns, what.options.faults_ns = 400 * MS, 4 * SECOND
+    what.options.interval_ns = 400 * MS
+    what.options.faults_ns = 4 * SECOND
     what.faults = [fault("fork", 3.5)]
     assert carried_out(what)["fork.run"] == 1
 
@@ -148,7 +149,8 @@ def test_takeover_faults_are_not_generated_when_disabled():
 def test_renames_are_tracked_across_incarnations():
     names = Names()
     names.began(2, 1, {"a/x": "a/y", "a/y": "a/x"})
-    assert (names.now("a/x"), names.now("a/y")) == ("a/y", "a/x")
+    assert names.now("a/x") == "a/y"
+    assert names.now("a/y") == "a/x"
     names.began(3, 2, {"a/y": "a/z"})
     assert names.now("a/x") == "a/z"
     names.began(4, 1, {})
@@ -159,7 +161,8 @@ def test_renames_are_tracked_across_incarnations():
 def test_an_epoch_that_was_named_once_excuses_only_the_rollback_that_it_was_named_for(cause, excused):
     cluster = SimulatedCluster(Options(seed=1, recovery=True, elsewhere=True), Trace())
     history = cluster.oracles.history
-    history.incarnation, history.recoverable = 1, 2
+    history.incarnation = 1
+    history.recoverable = 2
     history.states.update({1: "committed", 2: "committed"})
     cluster.operator.asked_for[1] = None
     with nullcontext() if excused else pytest.raises(Violation, match="2 is committed"):

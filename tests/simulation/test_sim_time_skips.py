@@ -75,4 +75,5 @@ def test_a_missing_answer_is_reported_and_no_test_is_written(futures, monkeypatc
 @pytest.mark.timeout(600)
 def test_time_skips_break_no_invariant_and_omit_nothing(futures):
     code, said = futures("--seeds 0..39", message=app.Pay(7200.0))
-    assert (code, "never occurred" in said) == (0, False), said
+    assert code == 0, said
+    assert "never occurred" not in said, said

@@ -189,7 +189,8 @@ def test_a_failure_shrinks_and_the_result_replays(failed):
     assert after.invariant == before.invariant
     assert [fault.kind for fault in after.faults] == ["crash"]
     assert len(before.faults) > 1
-    assert (before.options.nodes, after.options.nodes) == (3, 2)
+    assert before.options.nodes == 3
+    assert after.options.nodes == 2
     assert after.options.faults_ns < before.options.faults_ns
     assert f"{len(before.faults)} faults became 1" in shrunk.stdout
     assert "crash for_ns=" in shrunk.stdout
@@ -203,7 +204,8 @@ def test_environment_variables_work_like_the_command(failed, tmp_path):
     shell, ran = failed
     said = re.search(r"(SIM_SEED=\d+) pytest (\S.*)$", ran.stdout, re.MULTILINE)
     assert said is not None, ran.stdout
-    picture, trace = tmp_path / "small.svg", tmp_path / "trace.txt"
+    picture = tmp_path / "small.svg"
+    trace = tmp_path / "trace.txt"
     once = shell(f"SIM_SHRINK=1 SIM_EXPLAIN={picture} SIM_TRACE={trace} SIM_DIR={tmp_path} {said[0]}")
     assert once.returncode == 1
     assert re.search(r"smaller, after \d+ runs: \d+ faults became 1, 3 participants 2", once.stdout), once.stdout

@@ -110,7 +110,8 @@ def happened(found):
 
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
 def test_tools_in_parallel_are_done_once_and_their_outputs_come_once_through_crashes(durability):
-    services, resolved = Services(), []
+    services = Services()
+    resolved = []
 
     def find(token):
         resolved.append(token)
@@ -125,7 +126,8 @@ def test_tools_in_parallel_are_done_once_and_their_outputs_come_once_through_cra
         ]
     tokens = dict(services.booked)
     for city, flight, hotel, *_ in found.outputs[2]["tickets"]:
-        assert (flight, hotel) == (tokens[f"flight {city}"], tokens[f"hotel {city}"])
+        assert flight == tokens[f"flight {city}"]
+        assert hotel == tokens[f"hotel {city}"]
 
 
 def test_an_effect_that_is_no_step_is_found_to_happen_twice():
@@ -137,7 +139,8 @@ def test_an_effect_that_is_no_step_is_found_to_happen_twice():
 
 @pytest.mark.thorough
 def test_a_step_in_doubt_waits_for_the_function_that_settles_it_and_is_reported_without_one():
-    services, settled = Services(), []
+    services = Services()
+    settled = []
 
     def settle(turn):
         settled.append(turn.step)

@@ -1,4 +1,4 @@
-"""Timers with keys, and schedules, under drawn failures."""
+"""Timers with keys, and schedules, under random failures."""
 
 from dataclasses import dataclass
 

@@ -117,7 +117,8 @@ def test_two_agents_that_wait_for_each_other_are_both_named():
     """A queue between two agents of one participant, which neither fills."""
 
     def couple():
-        one, other = asyncio.Queue(), asyncio.Queue()
+        one = asyncio.Queue()
+        other = asyncio.Queue()
 
         async def first(agent, ctx):
             await one.get()

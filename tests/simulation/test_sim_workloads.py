@@ -168,7 +168,8 @@ def test_mailboxes_that_are_not_part_of_a_cut_break_transcripts(patcher):
     patcher.method(oracles, "check_reachable", lambda _: lambda *_args: None)
     patcher.method(oracles, "check_verified", lambda _: lambda *_args, **_more: None)
     outcome = caught(world("conversation"))
-    assert (outcome.invariant, "talk" in outcome.text) == ("I5", True), outcome.text
+    assert outcome.invariant == "I5", outcome.text
+    assert "talk" in outcome.text, outcome.text
 
 
 def test_restarted_agent_that_reuses_ids_repeats_its_effects(patcher):

@@ -91,10 +91,12 @@ def test_metrics_of_a_small_run_match_a_manual_calculation(name, turns, recovery
     hops = (Hop(0, 1, 0), Hop(1, 1, 0))
     script = Script([Job(0, hops), Job(6, hops)], [(10, 0)], [[5], [9]])
     overhead, losses = World(Setup(workload("pipeline", 2), costs=FREE), script, STRATEGIES[name]).run()
-    assert (losses.turns.quantile(1), losses.recovery.quantile(1), losses.seconds) == pytest.approx(
-        (turns, recovery, seconds)
-    )
-    assert (overhead.written_bytes, overhead.messages, overhead.forced) == (written, messages, forced)
+    assert losses.turns.quantile(1) == pytest.approx(turns)
+    assert losses.recovery.quantile(1) == pytest.approx(recovery)
+    assert losses.seconds == pytest.approx(seconds)
+    assert overhead.written_bytes == written
+    assert overhead.messages == messages
+    assert overhead.forced == forced
     assert overhead.latency.counts == {2: 2}
 
 

@@ -102,7 +102,8 @@ def test_table_plot_and_report_show_the_same(cli, tmp_path):
 
 def test_a_store_gives_its_pattern_and_sizes(cli, store):
     code, out, err = cli(*QUICK, "--store", store, "--json")
-    assert (code, err) == (0, "")
+    assert code == 0
+    assert err == ""
     found = json.loads(out)
     assert found["workload"] == "epochs 1 to 5"
     assert found["interval_seconds"] == pytest.approx(100, rel=0.2)
@@ -146,7 +147,8 @@ def test_epochs_without_usable_data_are_refused(cli, store, epoch, code, words):
 )
 def test_invalid_options_are_reported_before_anything_runs(cli, arguments, words):
     code, out, err = cli("strategies", *arguments.split())
-    assert (code, out) == (2, "")
+    assert code == 2
+    assert out == ""
     assert words in err
 
 

@@ -27,7 +27,8 @@ async def test_a_cluster_loses_a_participant_and_its_leader_but_no_money(tmp_pat
             return last if last and last["state"] == "done" else None
 
         rollback = await until(rolled_back, "everybody is back at an epoch")
-        assert (rollback["epoch"], rollback["restored_count"]) == (before["epoch"], 3)
+        assert rollback["epoch"] == before["epoch"]
+        assert rollback["restored_count"] == 3
 
         leader = await cluster.leader()
         leader.child.kill()
@@ -37,4 +38,5 @@ async def test_a_cluster_loses_a_participant_and_its_leader_but_no_money(tmp_pat
         await cluster.check_invariants()
 
         code, shown, errors = await cleancut("epoch", "show", "latest", "--dir", str(tmp_path))
-        assert (code, shown.get("epoch")) == (0, after["epoch"]), errors
+        assert code == 0, errors
+        assert shown.get("epoch") == after["epoch"], errors

@@ -44,7 +44,8 @@ async def main() -> None:
             print(n, echo.count, flush=True)
             await asyncio.sleep(0.02)
 
-    counter, echo = Counter("a"), Echo("a")
+    counter = Counter("a")
+    echo = Echo("a")
     async with Participant(counter, echo, folder=sys.argv[1], durability=sys.argv[2]) as participant:
         await participant.wait_idle()
         print(counter.last, echo.count, flush=True)

@@ -106,7 +106,8 @@ async def crash(folder, job, number, told):
         await participant.call("shelf/a", Book(6))
         if job == "publish":
             kill_at(number)
-        told.write_text(str(await publish(folder)))
+        # Another thread's call can kill the child at any moment. Unlike a file, a link is never half written.
+        told.symlink_to(str(await publish(folder)))
         if job == "collect":
             kill_at(number)
             await cleancut(folder, "policy", "set", *KEEP_TWO)
@@ -117,10 +118,12 @@ async def crash(folder, job, number, told):
 async def recover(folder, job, told):
     whole = (await cleancut(folder, "store", "check"))["whole"]
     assert len(whole) >= 2
-    assert not told.exists() or int(told.read_text()) in whole
-    one, other = Shelf("a"), Shelf("b")
+    assert not told.is_symlink() or int(told.readlink().name) in whole
+    one = Shelf("a")
+    other = Shelf("b")
     async with Participant(one, other, folder=folder):
-        assert (sorted(one.books), sorted(other.books)) == ([1, 2, 3, 4, 5, 6], [0])
+        assert sorted(one.books) == [1, 2, 3, 4, 5, 6]
+        assert sorted(other.books) == [0]
         assert await publish(folder) > whole[-1]
         await cleancut(folder, "store", "gc")
         found = await cleancut(folder, "store", "check")
@@ -140,7 +143,8 @@ def in_child(work, *arguments):
 
 
 def main(place, job, step):
-    base, told = place / "base.img", place / "told"
+    base = place / "base.img"
+    told = place / "told"
     subprocess.run(
         ["mkfs.ext4", "-q", "-E", "lazy_itable_init=0,lazy_journal_init=0", base, "6M"], check=True, capture_output=True
     )

@@ -82,8 +82,11 @@ HARMS = ("flipped", "truncated", "emptied", "old", "foreign", "swapped", "remove
 def damage(store, prefix, harm, foreign):
     """Harm an object of the newest epoch; its key. "swapped" harms the epoch before as well."""
     last = newest_epoch(store)
-    key, older, objects = new_in(store, last, prefix), new_in(store, last - 1, prefix), contents(store)
-    data, middle = objects[key], len(objects[key]) // 2
+    key = new_in(store, last, prefix)
+    older = new_in(store, last - 1, prefix)
+    objects = contents(store)
+    data = objects[key]
+    middle = len(objects[key]) // 2
     if harm == "removed":
         store.delete(key)
         return key

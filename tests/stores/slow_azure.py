@@ -17,7 +17,8 @@ from tests.support.prerequisites import leave_out
 from tests.support.servers.s3_server import FAULTS, ask, faulty_proxy
 
 pytestmark = pytest.mark.timeout(300)
-KEY, URL = b"the key of the tests", "az://epochs/tests"
+KEY = b"the key of the tests"
+URL = "az://epochs/tests"
 RIGHTS = {
     "sp": "rwdlc",
     "ss": "b",

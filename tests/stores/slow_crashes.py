@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.stores.test_crashes import crashes
+from tests.stores.crash_runner import crashes
 
 
 @pytest.mark.timeout(900)

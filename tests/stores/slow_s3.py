@@ -14,9 +14,9 @@ from coordinator.cli.commands.operations.store_doctor import probed
 from protocol.limits import PACK_TARGET_BYTES
 from protocol.storage import connect
 from tests.e2e.real_cluster import cleancut, real_cluster
-from tests.e2e.test_store_trouble import turns
+from tests.e2e.storage.full_disk import turns
+from tests.stores.disk_faults import epochs, rest
 from tests.stores.shelves import KEEP_TWO
-from tests.stores.test_disk_faults import epochs, rest
 from tests.support.servers.s3_server import FAULTS
 from tests.support.waiting import until
 
@@ -74,7 +74,9 @@ async def test_checks_and_copies_find_no_damage_while_the_collector_works(url, p
         await cluster.commit_one()
         assert (await cleancut("store", "gc", *where))[0] == 0
         _, found, _ = await cleancut("store", "check", *where)
-        assert (found["ok"], len(found["whole"]), found["orphans"]) == (True, 2, {})
+        assert found["ok"] is True
+        assert len(found["whole"]) == 2
+        assert found["orphans"] == {}
         assert (await cleancut("store", "check", "--store", str(tmp_path / "copy")))[0] == 0
 
 
@@ -100,7 +102,8 @@ async def test_a_cluster_moves_from_a_folder_to_a_bucket(url, tmp_path):
 
 
 def test_a_listing_of_several_pages_and_a_pack_of_full_size(url):
-    store, keys = connect(url, "shop", writable=True), sorted(f"packs/{n % 7}/{n}" for n in range(2_100))
+    store = connect(url, "shop", writable=True)
+    keys = sorted(f"packs/{n % 7}/{n}" for n in range(2_100))
     with ThreadPoolExecutor(4) as threads:
         list(threads.map(store.put, keys, [b"x"] * len(keys)))
     assert list(store.list("")) == keys

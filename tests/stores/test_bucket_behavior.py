@@ -26,7 +26,8 @@ def heard(proxy, monkeypatch):
     """The headers of each request. A client that looked for a machine's role would come here, too, and nowhere else."""
     for name in ("AWS_METADATA_ENDPOINT", "AZURE_MSI_ENDPOINT", "AZURE_STORAGE_ENDPOINT"):
         monkeypatch.setenv(name, f"http://127.0.0.1:{proxy.server_port}")
-    found, real = [], proxy.ask
+    found = []
+    real = proxy.ask
 
     def listen(method, path, body, headers):
         found.append({name.lower(): value for name, value in headers.items()} | {"path": path})
@@ -67,7 +68,8 @@ def test_a_profile_gives_its_keys_and_its_region(url, heard, tmp_path, monkeypat
 
 
 def test_credentials_that_are_not_read_are_reported_with_the_remedy(tmp_path):
-    config, google = tmp_path / "config", tmp_path / "google.json"
+    config = tmp_path / "config"
+    google = tmp_path / "google.json"
     config.write_text(
         "[profile sso]\nsso_session = work\n[profile role]\nrole_arn = r\n"
         "[default]\naws_access_key_id = a\naws_secret_access_key = b\nendpoint_url = http://127.0.0.1:1\ns3 =\n "
@@ -107,7 +109,7 @@ def test_an_archived_object_is_not_reported_as_a_credentials_error(url, proxy):
 
 @pytest.mark.parametrize("name", ["/note", "a/./b", "a/../b", "bell&#x7;"])
 def test_an_object_with_a_name_that_obstore_cannot_read_is_skipped(url, proxy, name):
-    """SeaweedFS tidies such names, so the proxy adds one to each page.
+    """SeaweedFS normalizes such names, so the proxy adds one to each page.
 
     The server still checks signatures, and makes the pages.
     """
@@ -172,7 +174,8 @@ def test_encrypting_says_that_a_bucket_with_versions_keeps_the_plain_state(cli, 
     as_admin(s3_port, "PUT", "versioned", "versioning=", body=enabled)
     assert cli("store", "copy", filled.url, "s3://versioned").code == 0
     ended = cli("keys", "encrypt", "--store", "s3://versioned")
-    assert (ended.code, "remove its earlier versions" in ended.err) == (0, True)
+    assert ended.code == 0
+    assert "remove its earlier versions" in ended.err
     key, plain = next((key, data) for key, data in contents(filled).items() if key.startswith("packs/"))
     versions = re.findall(
         rb"<VersionId>(.*?)<", as_admin(s3_port, "GET", "versioned", f"versions=&prefix={CLUSTER}/{key}")

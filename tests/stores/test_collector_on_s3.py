@@ -17,7 +17,8 @@ async def test_a_bucket_ends_with_the_kept_epochs_and_nothing_else(url, proxy, t
             faults.pop() if faults and method == "DELETE" and "/probes/" not in path else None
         )
         await cluster.call("PUT", "/v1/policy", {"keep_last": 3, "keep_hourly": 0, "keep_daily": 0})
-        store, kept = cluster.open_store(), epochs[-3:]
+        store = cluster.open_store()
+        kept = epochs[-3:]
         named = {stored_object.key for epoch in kept for stored_object in walk_epoch(store, epoch)}
         await until(
             lambda: named == {key for prefix in ("epochs/", "snapshots/", "packs/") for key in store.list(prefix)},

@@ -33,7 +33,8 @@ def test_orphans_leftovers_and_tombstones_are_no_damage(cli, filled):
     filled.put(manifest_key(4), tombstone(CLUSTER, 4, digest(b"")))
     Path(filled.path("epochs/.tmp-1-2")).write_bytes(b"half")
     ended = cli("store", "check", "--store", filled.url, "--json")
-    assert (ended.code, ended.document["whole"]) == (0, [1, 2, 3])
+    assert ended.code == 0
+    assert ended.document["whole"] == [1, 2, 3]
     assert ended.document["orphans"] == {ORPHAN: 6, "epochs/.tmp-1-2": 4}
     assert (
         "whole: 3 epochs, the newest is 3\norphans: 2 objects, 10 B" in cli("store", "check", "--store", filled.url).out
@@ -52,7 +53,8 @@ def test_damage_is_reported_is_not_copied_and_is_fixed_from_a_backup(
     assert key in ended.out
     assert f"the newest is {whole[-1]}" in ended.out
     ended = cli("store", "copy", filled.url, tmp_path / "copy", "--json")
-    assert (ended.code, ended.document["epochs"]) == (4, whole)
+    assert ended.code == 4
+    assert ended.document["epochs"] == whole
     assert cli("store", "check", "--store", tmp_path / "copy").code == 0
     assert cli("store", "copy", original, filled.url, "--repair").code == 0
     assert contents(filled) == before
@@ -79,7 +81,8 @@ def crashed(tmp_path_factory):
 @pytest.mark.parametrize("prefix", KINDS)
 @pytest.mark.parametrize("harm", HARMS)
 async def test_a_rollback_skips_damage_and_the_next_epoch_is_whole(crashed, caplog, foreign, tmp_path, prefix, harm):
-    folder, shelf = shutil.copytree(crashed, tmp_path / "shop"), Shelf("a")
+    folder = shutil.copytree(crashed, tmp_path / "shop")
+    shelf = Shelf("a")
     store = connect(str(folder / "store"), *clusters_in(str(folder / "store")), writable=False)
     before = contents(store)
     damage(store, prefix, harm, foreign)
@@ -94,7 +97,8 @@ async def test_a_rollback_skips_damage_and_the_next_epoch_is_whole(crashed, capl
 def test_usage_adds_up_and_own_bytes_are_what_removing_an_epoch_frees(cli, filled):
     filled.put(ORPHAN, b"orphan")
     found = cli("store", "usage", "--store", filled.url, "--json").document
-    assert (found["bytes"], found["orphan_bytes"]) == (sum(map(len, contents(filled).values())), 6)
+    assert found["bytes"] == sum(map(len, contents(filled).values()))
+    assert found["orphan_bytes"] == 6
     assert 0 < found["other_bytes"] < 2_000
     assert found["epochs"][0]["shared_bytes"] >= BOOK_BYTES
     newest = cli("store", "usage", "--store", filled.url, "--epoch", "latest", "--json").document
@@ -112,7 +116,9 @@ def test_usage_adds_up_and_own_bytes_are_what_removing_an_epoch_frees(cli, fille
 
 
 def test_an_epoch_that_is_collected_meanwhile_is_not_damage(filled):
-    sizes, pack, objects = dict(list_sizes(filled, "")), new_in(filled, 3, "packs/"), contents(filled)
+    sizes = dict(list_sizes(filled, ""))
+    pack = new_in(filled, 3, "packs/")
+    objects = contents(filled)
 
     def collected_on_the_way():
         store = MemoryStore(CLUSTER)
@@ -128,14 +134,17 @@ def test_an_epoch_that_is_collected_meanwhile_is_not_damage(filled):
         return store
 
     checked = check_store(collected_on_the_way(), sizes, None, deep=True, sealed={}, progress=quiet)
-    assert (checked.whole, checked.findings) == ([1, 2], {})
+    assert checked.whole == [1, 2]
+    assert checked.findings == {}
     assert not measure_usage(collected_on_the_way(), sizes, only=None, progress=quiet).damaged
     copied = Copier(collected_on_the_way(), MemoryStore(CLUSTER), None, repair=False).run(sizes, quiet)
-    assert (copied.epochs, copied.damaged) == ([1, 2], {})
+    assert copied.epochs == [1, 2]
+    assert copied.damaged == {}
 
 
 def test_a_copy_that_fails_at_any_object_has_whole_epochs_and_continues(filled):
-    sizes, objects = dict(list_sizes(filled, "")), contents(filled)
+    sizes = dict(list_sizes(filled, ""))
+    objects = contents(filled)
     for failing in sizes.keys() - {"format.json"}:
         target = MemoryStore(CLUSTER)
         target.put("format.json", objects["format.json"])
@@ -160,7 +169,9 @@ def test_a_copy_never_overwrites_another_cluster_or_history(cli, filled, foreign
     shutil.copy(foreign.path("format.json"), filled.path("format.json"))
     before = contents(filled)
     ended = cli("store", "copy", foreign.url, filled.url, "--repair")
-    assert (ended.code, "a different epoch 1" in ended.err, contents(filled)) == (6, True, before)
+    assert ended.code == 6
+    assert "a different epoch 1" in ended.err
+    assert contents(filled) == before
 
 
 def test_the_copy_of_an_encrypted_store_is_encrypted(cli, filled, tmp_path):

@@ -1,27 +1,10 @@
 """SIGKILL and a power cut at every seventh system call of a publish and of a collection. slow_crashes.py tries each."""
 
-import os
-import subprocess
-import sys
-
 import pytest
 
-from tests.support.prerequisites import ROOT, leave_out, program
+from tests.stores.crash_runner import crashes
 
 pytestmark = pytest.mark.timeout(600)
-
-
-def crashes(folder, *arguments):
-    if os.geteuid() or not os.path.exists("/dev/loop-control"):
-        leave_out("this test mounts an image file; run it as root on Linux")
-    program("mkfs.ext4")
-    # With a mount namespace of its own no mount stays, however it ends.
-    command = [program("unshare"), "--mount", sys.executable, "-m", "tests.stores.crashes", folder, *arguments]
-    try:
-        return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    finally:
-        for image in folder.glob("*.img"):
-            image.unlink()
 
 
 @pytest.mark.thorough(but=["publish"])

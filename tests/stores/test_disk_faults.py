@@ -11,30 +11,12 @@ import pytest
 from protocol.epochs.digests import manifest_key
 from simulations.processes.demo import children
 from tests.e2e.real_cluster import cleancut, real_cluster
-from tests.e2e.test_store_trouble import fill, turns
+from tests.e2e.storage.full_disk import turns
+from tests.stores.disk_faults import epochs, no_inodes, no_space, remounted, rest
 from tests.support.prerequisites import program, small_disk
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(300)
-
-
-@contextmanager
-def no_space(disk, cluster):
-    ballast = fill(disk)
-    yield
-    ballast.unlink()
-
-
-@contextmanager
-def remounted(disk, options, afterwards):
-    subprocess.run(["mount", "-o", f"remount,{options}", disk], check=True)
-    yield
-    subprocess.run(["mount", "-o", f"remount,{afterwards}", disk], check=True)
-
-
-def no_inodes(disk, cluster):
-    found = os.statvfs(disk)
-    return remounted(disk, f"nr_inodes={found.f_files - found.f_ffree}", f"nr_inodes={found.f_files}")
 
 
 def read_only(disk, cluster):
@@ -64,20 +46,6 @@ def failing_fsync(disk, cluster):
 FAULTS = {no_space: "ENOSPC", no_inodes: "ENOSPC", read_only: "EROFS", no_access: "EACCES", failing_fsync: "EIO"}
 
 
-async def epochs(cluster):
-    return (await cluster.call("GET", "/v1/epochs?fresh=1"))["epochs"]
-
-
-async def rest(cluster):
-    """Take no more epochs."""
-
-    async def ended():
-        return all(epoch["state"] in {"committed", "aborted"} for epoch in await epochs(cluster))
-
-    await cluster.call("PUT", "/v1/policy", {"kind": "manual", "deadline_ms": 15_000})
-    await until(ended, "the open epoch ends")
-
-
 async def outlast(cluster, fault, cause):
     async def newer(number, test):
         return next((epoch["epoch"] for epoch in await epochs(cluster) if epoch["epoch"] > number and test(epoch)), 0)
@@ -100,10 +68,8 @@ async def outlast(cluster, fault, cause):
 
 async def test_each_fault_is_reported_and_heals_by_itself(tmp_path, monkeypatch):
     # Root's processes obey modes only without these capabilities.
-    start, plain = (
-        children.start,
-        [program("setpriv"), "--inh-caps=-all", "--bounding-set=-dac_override,-dac_read_search"],
-    )
+    start = children.start
+    plain = [program("setpriv"), "--inh-caps=-all", "--bounding-set=-dac_override,-dac_read_search"]
     monkeypatch.setattr(children, "start", lambda name, command, **more: start(name, [*plain, *command], **more))
     with small_disk(tmp_path / "disk", "8m") as disk:
         async with real_cluster(tmp_path, participants=2, store=disk / "store") as cluster:
@@ -114,4 +80,5 @@ async def test_each_fault_is_reported_and_heals_by_itself(tmp_path, monkeypatch)
             lost = (await cluster.commit_one())["epoch"]
             cluster.open_store().delete(manifest_key(lost))
             code, found, _ = await cleancut("store", "check", "--dir", str(tmp_path))
-            assert (code, found["damaged"]) == (4, [lost]), "only the ledger knows of a lost manifest"
+            assert code == 4, "only the ledger knows of a lost manifest"
+            assert found["damaged"] == [lost], "only the ledger knows of a lost manifest"

@@ -19,7 +19,7 @@ from protocol.system import mounts
 from protocol.system.fsync import sync_data, sync_file
 from tests.stores.shelves import Book, Shelf
 from tests.support.prerequisites import ROOT, leave_out, program
-from tests.unit.protocol.storage.test_filesystem import DATA, files
+from tests.unit.protocol.storage.sample_files import DATA, files
 
 
 def failing(code):

@@ -21,7 +21,8 @@ DATE = [("ETag", '"1"'), ("Last-Modified", "Thu, 01 Jan 2026 00:00:00 GMT")]
 
 class Model:
     def __init__(self):
-        self.objects, self.lock = {}, threading.Lock()
+        self.objects = {}
+        self.lock = threading.Lock()
 
     def __call__(self, method, path, body, headers):
         assert headers["authorization"].startswith("Bearer ey")
@@ -29,7 +30,8 @@ class Model:
             return self.answer(method, urlsplit(path), body, headers)
 
     def answer(self, method, url, body, headers):
-        name, objects = unquote(url.path).removeprefix("/epochs").lstrip("/"), self.objects
+        name = unquote(url.path).removeprefix("/epochs").lstrip("/")
+        objects = self.objects
         if not name:
             row = "<Contents><Key>{}</Key><Size>{}</Size><LastModified>2026-01-01T00:00:00Z</LastModified></Contents>"
             rows = [

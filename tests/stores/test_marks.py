@@ -5,7 +5,7 @@ import pytest
 from participant.agents.failures.deaths import CrashMark, State
 from participant.runtime.persistence.disk import marks
 from participant.runtime.persistence.disk.marks import Marks
-from tests.e2e.test_store_trouble import fill
+from tests.e2e.storage.full_disk import fill
 from tests.support.prerequisites import small_disk
 
 

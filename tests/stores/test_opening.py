@@ -76,7 +76,8 @@ def test_a_folder_needs_no_obstore_and_a_bucket_names_the_extra(tmp_path):
 @pytest.fixture
 def example(tmp_path, monkeypatch):
     """examples/stores, as pip would install it."""
-    folder, installed = ROOT / "examples" / "stores", tmp_path / "site" / "more_stores-1.dist-info"
+    folder = ROOT / "examples" / "stores"
+    installed = tmp_path / "site" / "more_stores-1.dist-info"
     points = tomllib.loads((folder / "pyproject.toml").read_text())["project"]["entry-points"]["cleancut.stores"]
     installed.mkdir(parents=True)
     lines = [

@@ -1,4 +1,4 @@
-"""The disk under a process's own files is full: it waits, says so, can be ended, and goes on when there is room."""
+"""The disk under a process's own files is full: it waits, says so, can be ended, and continues when there is room."""
 
 import asyncio
 import errno
@@ -21,16 +21,16 @@ from participant.effects.entries import State
 from protocol.errors import ConfigError
 from protocol.system.disk_space import DiskSpace
 from tests.e2e import real_cluster as real
-from tests.e2e.test_folder_mode import cleancut, start  # noqa: F401 - fixtures
-from tests.e2e.test_retention import FEW, work
-from tests.e2e.test_store_trouble import fill
-from tests.stores.test_disk_faults import no_inodes, no_space, rest
+from tests.e2e.storage.folder_rig import FEW, cleancut, start, work
+from tests.e2e.storage.full_disk import fill
+from tests.stores.disk_faults import no_inodes, no_space, rest
 from tests.support.prerequisites import program as program_path
 from tests.support.prerequisites import small_disk
 from tests.support.waiting import block_until, until
 
+__all__ = ["cleancut", "start"]  # Imported fixtures.
+
 pytestmark = pytest.mark.timeout(180)
-# ruff: noqa: F811
 
 
 @pytest.fixture
@@ -56,7 +56,9 @@ def status(disk, capsys):
 @pytest.mark.thorough(but=["turn"])
 @pytest.mark.parametrize("durability", ["turn", "epoch"])
 def test_full_disk_pauses_the_program_and_loses_nothing_acknowledged(tmp_path, disk, status, cleancut, durability):
-    out, log, folder = tmp_path / "out", tmp_path / "log", str(disk / "shop")
+    out = tmp_path / "out"
+    log = tmp_path / "log"
+    folder = str(disk / "shop")
 
     def counts():
         """Rows of acknowledged and handled input."""
@@ -84,7 +86,8 @@ def test_full_disk_pauses_the_program_and_loses_nothing_acknowledged(tmp_path, d
         cleancut("policy set --interval 100ms --deadline 300ms --tolerable-failures 100", folder)
         with no_space(disk, None):
             block_until(both_wait)
-            taken, epoch = counts()[-1][0], status()["epochs"]["newest"]
+            taken = counts()[-1][0]
+            epoch = status()["epochs"]["newest"]
             assert "the disk is full" in log.read_text()
         block_until(lambda: counts()[-1][1] > taken + 5 and (status()["epochs"]["newest_committed"] or 0) > epoch)
         block_until(lambda: not full(status()) & {"journal", "disk-full"})
@@ -113,7 +116,8 @@ def test_a_program_that_waits_can_free_its_own_store(disk, start, status, cleanc
     work(program, cleancut, "abcdefghijkl", "disk/shop")
     fill(disk)
     reserve = disk / "shop/coordinator/reserve"
-    size, keep = reserve.stat().st_size, 100
+    size = reserve.stat().st_size
+    keep = 100
     while reserve.stat().st_size == size:  # until the journal's last block is used up
         cleancut(f"policy set --keep-last {(keep := keep + 1)}", "disk/shop")
     print(*range(20), file=program.stdin, flush=True)
@@ -168,7 +172,9 @@ async def test_what_a_failed_fsync_has_dropped_is_written_to_a_new_file(tmp_path
     """I18. The first fdatasync in the log and in the journal fails, and so does the first fsync of its folder after
     that.
     """
-    sizes, failed, folders = {}, set(), set()
+    sizes = {}
+    failed = set()
+    folders = set()
 
     def sync(descriptor, *, appended=False):
         path = Path(os.readlink(f"/proc/self/fd/{descriptor}"))
@@ -197,7 +203,8 @@ async def test_what_a_failed_fsync_has_dropped_is_written_to_a_new_file(tmp_path
 
 
 def test_a_program_that_starts_on_a_full_disk_waits_and_lets_its_store_be_cleaned(tmp_path, disk, cleancut):
-    folder, log = str(disk / "shop"), tmp_path / "log"
+    folder = str(disk / "shop")
+    log = tmp_path / "log"
 
     @contextmanager
     def running():
@@ -228,7 +235,8 @@ async def test_sigterm_ends_a_start_that_waits(disk, caplog):
 
 
 def test_a_quota_is_waited_for_and_another_error_is_not(tmp_path):
-    codes, seen = [errno.EIO, errno.EDQUOT], []
+    codes = [errno.EIO, errno.EDQUOT]
+    seen = []
 
     def fail():
         raise OSError(codes[-1], os.strerror(codes.pop()))
@@ -237,7 +245,8 @@ def test_a_quota_is_waited_for_and_another_error_is_not(tmp_path):
     space.may_wait = True
     with pytest.raises(OSError, match="Input/output"):
         space.call(tmp_path, fail)
-    assert (seen, space.wait_reason) == (["EDQUOT"], "")
+    assert seen == ["EDQUOT"]
+    assert space.wait_reason == ""
 
 
 BUSY = {"kind": "periodic", "interval_ms": 100, "deadline_ms": 1_000, "keep_last": 1_000}
@@ -258,7 +267,8 @@ async def sessions(cluster):
 async def test_participants_and_a_single_coordinator_wait_for_disk_space(tmp_path, disk):
     policy = {"durability": "turn"}
     async with real.real_cluster(disk, participants=2, store=tmp_path / "store", policy=policy) as cluster:
-        before, leader = await sessions(cluster), await cluster.leader()
+        before = await sessions(cluster)
+        leader = await cluster.leader()
         await cluster.call("PUT", "/v1/policy", BUSY)
         with no_space(disk, cluster):
             await says(cluster, leader, "disk-full")
@@ -274,7 +284,8 @@ async def test_a_leader_that_waits_hands_its_participants_over_and_comes_back(tm
     with ExitStack() as stack:
         disks = {name: stack.enter_context(small_disk(tmp_path / name, "2m")) for name in ("c1", "c2", "c3")}
         async with real.real_cluster(tmp_path, coordinators=3, participants=2) as cluster:
-            before, first = await sessions(cluster), await cluster.leader()
+            before = await sessions(cluster)
+            first = await cluster.leader()
             await cluster.call("PUT", "/v1/policy", BUSY)
             with no_space(disks[first.id], cluster):
                 await says(cluster, first, "journal")
@@ -322,7 +333,8 @@ async def test_io_errors_at_each_fsync_end_neither_a_participant_nor_the_coordin
         "trace=fsync,fdatasync",
     ]
     async with real.real_cluster(tmp_path, participants=2, policy={"durability": "turn"}) as cluster:
-        before, leader = await sessions(cluster), await cluster.leader()
+        before = await sessions(cluster)
+        leader = await cluster.leader()
         await cluster.call("PUT", "/v1/policy", BUSY | {"deadline_ms": 60_000})
         for child, problem in ((cluster.participants["bank-1"], "disk-full"), (leader.child, "journal")):
             with subprocess.Popen([*command, "-p", str(child.pid)], stderr=subprocess.DEVNULL) as tracer:  # noqa: ASYNC220

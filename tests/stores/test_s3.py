@@ -86,7 +86,8 @@ def test_a_delete_that_may_still_arrive_is_not_reported_as_done(store, proxy):
     proxy.next("DELETE", 503, "cut request")
     with pytest.raises(StoreError) as caught:
         store.delete("a")
-    assert (caught.value.definite, proxy.requests["DELETE"]) == (False, 2)
+    assert caught.value.definite is False
+    assert proxy.requests["DELETE"] == 2
 
 
 @pytest.mark.parametrize("gone", ["bucket", "route"])
@@ -144,7 +145,8 @@ def test_a_private_certificate_is_trusted_only_with_its_authority(url, s3_port, 
 
 
 def test_clusters_in_one_bucket_are_found_and_kept_apart(url):
-    shop, other = open_store(url, "shop"), open_store(url + "/", "shop-2")
+    shop = open_store(url, "shop")
+    other = open_store(url + "/", "shop-2")
     other.put("a", b"x")
     connect(url, "no-cluster", writable=True).put("a", b"x")
     assert list(shop.list("")) == ["format.json"]
@@ -163,7 +165,8 @@ def test_a_folder_is_copied_to_a_bucket_and_back_and_corruption_there_is_found(
     assert cli("store", "check", "--store", url).code == 0
     key = damage(open_store(url, CLUSTER), "packs/", "flipped", foreign)
     ended = cli("store", "check", "--store", url)
-    assert (ended.code, key in ended.out) == (4, True)
+    assert ended.code == 4
+    assert key in ended.out
     proxy.choose = lambda method, path: 403 if "/packs/" in path else None
     assert cli("store", "check", "--store", url).code == 1, "what cannot be read is no rot"
 

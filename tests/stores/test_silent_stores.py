@@ -29,7 +29,8 @@ def test_a_store_that_is_slow_to_open_is_named_and_still_opens(monkeypatch, capl
 
     threads = threading.active_count()
     storage.open_store(str(tmp_path), "shop")
-    assert (caplog.text, threading.active_count()) == ("", threads)
+    assert caplog.text == ""
+    assert threading.active_count() == threads
     monkeypatch.setattr(timeouts, "SILENCE_SECONDS", 0.01)
     monkeypatch.setattr(storage, "probe", slow_probe)
     assert storage.open_store(str(tmp_path), "shop").put("a", b"1")

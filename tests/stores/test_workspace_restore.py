@@ -52,7 +52,9 @@ os._exit(0)
 
 class Scene:
     def __init__(self, root):
-        self.root, self.work, self.blobs = root, root / "work", Blobs()
+        self.root = root
+        self.work = root / "work"
+        self.blobs = Blobs()
         write(root / "outside", {"a": b"theirs"})
         write(self.work, WANTED)
         self.tree = Folder(self.work, self.blobs).save()
@@ -65,7 +67,7 @@ class Scene:
         write(self.work, PRESENT)
         (self.root / "saved").unlink(missing_ok=True)
 
-    def judge(self):
+    def check_invariants(self):
         found = read(self.work)
         self.states.add(frozenset(found.items()))
         saved = [os.readlink(self.root / "saved")] if (self.root / "saved").is_symlink() else []
@@ -105,7 +107,7 @@ def test_a_restore_interrupted_at_any_system_call_is_completed(scene):
         write(scene.work, dict(files))
         if told:
             (scene.root / "saved").symlink_to(saved[0])
-        scene.judge()
+        scene.check_invariants()
     assert len(scene.states) > 20
 
 
@@ -119,12 +121,13 @@ def test_a_restore_survives_sigkill_at_each_system_call(scene):
         return subprocess.run([*command, scene.root, scene.tree], cwd=Path(__file__).parents[2], check=False).returncode
 
     assert run("-e", "trace=%file,%desc") == 0
-    scene.judge()
-    counts, begun = Counter(), False
+    scene.check_invariants()
+    counts = Counter()
+    begun = False
     for name, rest in re.findall(r"^(\w+)\((.*)", (scene.root / "calls").read_text(), re.MULTILINE):
         counts[name] += 1
         begun = begun or '/saved"' in rest
         if begun and name != "mmap":
             assert run("-e", f"trace={name}", "-e", f"inject={name}:signal=KILL:when={counts[name]}") == -signal.SIGKILL
-            scene.judge()
+            scene.check_invariants()
     assert len(scene.states) > 20

@@ -12,3 +12,7 @@ def contents(folder):
             if path.is_file():
                 found[path] = path.read_bytes()
     return found
+
+
+def holding(text, folder):
+    return [str(path) for path, data in contents(folder).items() if text.encode() in data]

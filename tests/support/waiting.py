@@ -52,3 +52,10 @@ def _timeout_error(condition: Callable[[], Any], what: str, seconds: float) -> A
     code = getattr(condition, "__code__", None)
     location = f"the condition at {code.co_filename}:{code.co_firstlineno}" if code else repr(condition)
     return AssertionError(f"not within {seconds:g} s: {what or location}")
+
+
+async def open_question(team, agent):
+    async with asyncio.timeout(30):
+        while not (questions := await team.questions(agent)):  # noqa: ASYNC110 - it polls as a web page would
+            await asyncio.sleep(0.02)
+    return questions[0]

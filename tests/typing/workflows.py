@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import assert_type
 
-from cleancut import BlockingClient, Client, Participant, WorkflowContext, transaction, workflow
+from cleancut import BlockingClient, Client, Context, Participant, WorkflowContext, transaction, workflow
 
 
 @dataclass
@@ -51,3 +51,9 @@ async def follow(team: Client, blocking: BlockingClient) -> None:
 
 
 Participant(hosts=[settle, nightly])
+
+
+async def in_an_agent(ctx: Context) -> None:
+    await ctx.start(settle, "1", 5)
+    ctx.blocking.start(settle, "1", 5)
+    await ctx.start(settle, "1", "five")  # type: ignore[misc]

@@ -84,7 +84,8 @@ def test_public_names_are_those_of_the_list(package: str) -> None:
     assert len(exported) == len(set(exported)), f"{package}.__all__ names something twice"
     missing = sorted(set(listed(package)) - set(exported))
     added = sorted(set(exported) - set(listed(package)))
-    assert (missing, added) == ([], []), f"{package}: gone {missing}, new {added}; if that is meant, edit {LIST.name}"
+    assert missing == [], f"{package}: gone {missing}, new {added}; if that is meant, edit {LIST.name}"
+    assert added == [], f"{package}: gone {missing}, new {added}; if that is meant, edit {LIST.name}"
 
 
 @pytest.mark.parametrize("package", PACKAGES)

@@ -22,7 +22,9 @@ LOADED_BY_NAME = {
     "participant/runtime/lifecycle/database_mode/open_database.py": {"coordinator.runtime.database.worker"},
     "participant/runtime/api/ingress/host_api.py": {"coordinator.runtime.api.at_host"},
     "participant/testing/coordinator.py": {"coordinator.runtime.embedded.in_memory"},
+    "coordinator/cli/commands/agents/search.py": {"participant.clients.app_search"},
     "coordinator/cli/commands/development/check.py": {"participant.testing.check.run"},
+    "coordinator/cli/commands/development/openapi.py": {"participant.clients.openapi"},
     "coordinator/cli/commands/epochs/rules.py": {"participant.rules.rule"},
     "coordinator/cli/sources/local.py": {"participant.runtime.offline"},
     "coordinator/runtime/api/history.py": {

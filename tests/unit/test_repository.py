@@ -129,6 +129,12 @@ def test_no_quick_test_and_none_in_process_needs_another_program_or_root() -> No
     assert [file.name for file in files if needs.search(file.read_text(encoding="utf-8"))] == ["test_prerequisites.py"]
 
 
+def test_shared_code_is_not_imported_from_test_files() -> None:
+    imports_a_helper = re.compile(r"^ *from tests\.[.\w]+\.test_\w+ import (?![\s(]*(test_|\*))", re.MULTILINE)
+    files = (ROOT / "tests").rglob("*.py")
+    assert [file.name for file in files if imports_a_helper.search(file.read_text(encoding="utf-8"))] == []
+
+
 def test_every_dependency_has_a_lower_bound_to_be_tested_at() -> None:
     assert at_lower_bound("aiohttp>=3.14,<4") == "aiohttp==3.14"
     assert at_lower_bound("zstd>=1; python_version<'3.14'") == 'zstd==1; python_version < "3.14"'

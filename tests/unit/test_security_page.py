@@ -2,7 +2,7 @@
 
 import re
 
-from tests.unit.test_table_of_scenarios import NAMED, TESTS, names_in
+from tests.unit.named_tests import NAMED, TESTS, names_in
 
 
 def test_each_promise_has_a_test_that_exists():

@@ -16,6 +16,7 @@ from tests.support.accounts import Account
 ROOT = Path(__file__).resolve().parents[2]
 SETTINGS = {"strict", "strict_await"}
 OTHER_READERS = {
+    "coordinator/cli/commands/development/dev.py": "passes the level to its worker on the command line",
     "protocol/checks.py": "turns the setting into checks",
     "coordinator/cli/sources/client.py": "its `strict` means fresh reads",
     "coordinator/cli/commands/development/check.py": "passes on which kinds are strict",

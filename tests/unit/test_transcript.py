@@ -152,7 +152,10 @@ def test_only_the_model_gets_a_shorter_result_and_only_if_it_has_not_read_it():
         written.answered("", [("0", "fetch", "{}")])
         written.ended("0", "x" * 9000)
     read, unread = (answer.calls[0] for answer in written.closed())
-    assert (len(read.result), read.reworded, len(unread.result) < 2100, unread.reworded) == (9000, False, True, True)
+    assert len(read.result) == 9000
+    assert read.reworded is False
+    assert len(unread.result) < 2100
+    assert unread.reworded is True
     assert len(written.lines(closed=True)[-1].text) == 9000
 
 

@@ -15,7 +15,7 @@ from cleancut.adapters.identity.parts import MISSING, Parts, Shape, is_same, par
 from cleancut.adapters.identity.watches import Watch, hiding_changes
 from cleancut.adapters.values import Changes
 from participant import Context
-from participant.agents.context import Job
+from participant.agents.ports import Job
 from participant.agents.steps.nested import InnerContext
 from participant.agents.steps.rules import INNER
 from participant.state.fields import TURN_CONTEXT

@@ -199,20 +199,8 @@ def _in_thread(
     return thread
 
 
-def _patch_httpx(httpx: Any) -> None:
-    def recorded(request: Any) -> tuple[Context, Request, set[str]] | None:
-        if request.method != "POST" or _in_step():
-            return None
-        # A JSON body is already in memory. A streamed upload must not be consumed here.
-        return _recorded(request, request.read() if isinstance(request.stream, httpx.ByteStream) else None)
-
-    def response_of(request: Any, head: Head, body: object) -> Any:
-        if head.status >= 300:  # The client's error quotes the address.
-            url = without_keys(str(request.url), set())
-            request = httpx.Request("POST", url, headers=request.headers, content=request.content)
-        response = httpx.Response(head.status, headers=head.headers, stream=body, request=request)
-        response.elapsed = timedelta()
-        return response
+def _httpx_body_type(httpx: Any) -> Any:
+    """Return the class of a body that a step feeds. Its bases exist only once the program has imported httpx."""
 
     class Body(httpx.SyncByteStream, httpx.AsyncByteStream):  # type: ignore[misc]
         def __init__(self, items: Any, step: Any) -> None:
@@ -232,6 +220,26 @@ def _patch_httpx(httpx: Any) -> None:
         async def aclose(self) -> None:
             await _close(self._step)
 
+    return Body
+
+
+def _patch_httpx(httpx: Any) -> None:
+    body_type = _httpx_body_type(httpx)
+
+    def recorded(request: Any) -> tuple[Context, Request, set[str]] | None:
+        if request.method != "POST" or _in_step():
+            return None
+        # A JSON body is already in memory. A streamed upload must not be consumed here.
+        return _recorded(request, request.read() if isinstance(request.stream, httpx.ByteStream) else None)
+
+    def response_of(request: Any, head: Head, body: object) -> Any:
+        if head.status >= 300:  # The client's error quotes the address.
+            url = without_keys(str(request.url), set())
+            request = httpx.Request("POST", url, headers=request.headers, content=request.content)
+        response = httpx.Response(head.status, headers=head.headers, stream=body, request=request)
+        response.elapsed = timedelta()
+        return response
+
     def blocking(send: Any, client: Any, request: Any, *, stream: bool = False, **options: Any) -> Any:
         if (recording := recorded(request)) is None:
             return send(client, request, stream=stream, **options)
@@ -244,7 +252,7 @@ def _patch_httpx(httpx: Any) -> None:
 
         items = queue.SimpleQueue[Item]()
         step = _in_thread(*recording, fetch, items.put)
-        response = response_of(request, _checked(items.get()), Body(items, step))
+        response = response_of(request, _checked(items.get()), body_type(items, step))
         if not stream:
             response.read()
         return response
@@ -261,7 +269,7 @@ def _patch_httpx(httpx: Any) -> None:
 
         items = asyncio.Queue[Item]()
         step = _in_task(*recording, fetch, items.put_nowait)
-        response = response_of(request, await _next(items.get(), step), Body(items, step))
+        response = response_of(request, await _next(items.get(), step), body_type(items, step))
         if not stream:
             await response.aread()
         return response

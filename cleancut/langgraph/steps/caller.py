@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from cleancut import adapters
 from cleancut.adapters.resumable_tools import record, record_blocking, run_has_ended, run_has_ended_blocking
@@ -20,6 +20,9 @@ from cleancut.langgraph.values import Values
 from participant import current
 from participant.agents.steps.interrupted import GRAPH_BEGINS
 from participant.agents.steps.nested import top_of
+
+if TYPE_CHECKING:
+    from participant.runtime.execution.replay.run import HandlerRun
 
 
 class Caller:
@@ -60,7 +63,7 @@ class Caller:
         is_legacy = self.run.stored
         if is_legacy is None:
             # Records without the marker step come from an old release.
-            turn = top_of(current()).run
+            turn = cast("HandlerRun | None", top_of(current()).run)
             recorded = turn.nested.inside_any_step() if turn else set()
             is_legacy = bool(recorded) and GRAPH_BEGINS not in recorded
             if not is_legacy:

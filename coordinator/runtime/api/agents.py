@@ -271,6 +271,23 @@ class AgentRequests:
         record = self._asking.host_of(query.agent)
         return json_answer(document_of(record, await self._asking.ask(record, query)))
 
+    async def message_types(self, request: web.Request) -> web.Response:
+        """List the messages that an agent accepts, with their schemas. A sleeping agent is not woken.
+
+        Returns:
+            ``types``: a list of `participant.agents.messaging.interface.message_form`.
+        """
+        query = ReadAgent(agent=checked_agent(request.match_info["agent"]), limit=1, message_types=True)
+        if not self._service.leads:
+            return await self._asking.passed_on(request)
+        record = self._asking.host_of(query.agent)
+        answer = await self._asking.ask(record, query)
+        # A host of version 0.6.0 takes the request for a read of the state.
+        document = {} if answer.code == "not-in-memory" else document_of(record, answer)
+        if "types" not in document:
+            raise ApiError(409, "not-ready", f"{record.id} cannot describe its messages", "upgrade Cleancut there")
+        return json_answer(document)
+
     async def forget(self, request: web.Request) -> web.Response:
         """Delete an on-demand agent, with its state, timers, mailbox and dead letters.
 
@@ -367,6 +384,7 @@ def add_agent_routes(
     app.router.add_get("/v1/agents", requests.listed)
     app.router.add_get("/v1/timers", requests.timers)
     app.router.add_get("/v1/agents/{agent:.+}/state", requests.now)
+    app.router.add_get("/v1/agents/{agent:.+}/message-types", requests.message_types)
     app.router.add_post("/v1/agents/{agent:.+}/forget", requests.forget)
     app.router.add_post("/v1/agents/{agent:.+}/erase", erasure.erase)
     app.router.add_post("/v1/agents/forget", requests.forget_matching)

@@ -23,6 +23,7 @@ from aiohttp import web
 from coordinator.leader.blame import why
 from coordinator.runtime.api import views
 from coordinator.runtime.api.agent_messages import add_ingest_routes
+from coordinator.runtime.api.agent_search import AgentSearch
 from coordinator.runtime.api.agents import add_agent_routes
 from coordinator.runtime.api.alerts import ClusterAlerts, add_alert_metrics
 from coordinator.runtime.api.balancing import add_balancing_routes
@@ -433,6 +434,7 @@ def build_app(service: RunningCoordinator) -> web.Application:
     add_history_routes(app, service, asking)
     add_task_routes(app, service)
     add_agent_routes(app, service, reader, asking)
+    app.router.add_post("/v1/agents/find", AgentSearch(service, reader).find)
     add_dead_letter_routes(app, service, asking)
     add_key_routes(app, keys)
     app.router.add_post("/v1/gaps/close", GapRequests(service).close)

@@ -177,7 +177,7 @@ class AgentErasure:
             kept = self._retained()
             progress.holders = (await self._search(replace(query, phase="search", retained=kept))).holders
             if not order.dry_run:
-                await asyncio.to_thread(put_reminders, service.store, list(kept), progress.holders)
+                await asyncio.to_thread(put_reminders, service.store, list(kept), progress.holders, progress.agents)
                 await self._save(run, progress)
         problems = progress.problems()
         if not order.dry_run:

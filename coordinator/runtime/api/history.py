@@ -7,6 +7,8 @@ leader, any coordinator answers from the store, and from the logs in a program's
 from __future__ import annotations
 
 import importlib
+import threading
+from itertools import islice
 from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
@@ -18,20 +20,25 @@ from coordinator.runtime.http.errors import ApiError, json_answer, query_number
 from coordinator.runtime.http.named_tokens import may_reach
 from protocol.control.operator_requests import ProbeTasks, ReadHistory, ReadRecords
 from protocol.control.tasks import controlled_states
+from protocol.errors import StoreError
 from protocol.limits import CONSULT_ROWS_MAX
 from protocol.system.folder import COORDINATOR_NAME, LOCAL_NAME, local_root
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
     from aiohttp import web
 
     from coordinator.runtime.api.operator_requests import OperatorRequests
     from coordinator.runtime.api.running import RunningCoordinator
-    from protocol.offline.history import Lookup
+    from protocol.offline.history import Lookup, Unanswered
+    from protocol.offline.task_census import TaskCensus
     from protocol.offline.tasks import TaskList
+    from protocol.task_counts import TaskCounts
 
 READ_SECONDS_MAX: Final = 20.0
+_TIMERS_SECONDS: Final = 3.0
+"""The first census of a large program takes longer. It continues, and later requests use its cache."""
 _TURN_ON: Final = "`cleancut policy set --keep-history 30d` turns it on"
 _T = TypeVar("_T")
 
@@ -42,6 +49,8 @@ class HistoryRoutes:
     def __init__(self, service: RunningCoordinator, asking: OperatorRequests) -> None:
         self._service = service
         self._asking = asking
+        self._census: TaskCensus | None = None
+        self._census_lock = threading.Lock()
 
     async def history(self, request: web.Request) -> web.Response:
         """Turns of one agent, oldest first. Without a [history](docs/history.md) they come from its turn log.
@@ -87,6 +96,7 @@ class HistoryRoutes:
         Query:
             limit: Page size, up to 2,000, which is the default. The totals always cover the whole task.
             after: The cursor from the previous page.
+            progress: ``1``: if the program is stopped, and so has no task status, also count the timers in ``kinds``.
 
         Returns:
             `protocol.offline.history.Task`.
@@ -104,9 +114,13 @@ class HistoryRoutes:
             return passed
         if not self._service.ledger.policy.keep_history_ns:
             raise ApiError(409, "no-history", "this cluster keeps no history", _TURN_ON)
-        task = await self._read(ReadRecords(origin=token), lambda lookup: lookup.task(token, after=after, limit=limit))
+        lookup, task = await self._read(
+            ReadRecords(origin=token), lambda lookup: (lookup, lookup.task(token, after=after, limit=limit))
+        )
         if not (task.turns or task.turn_count):
             raise ApiError(404, "no-task", *task.why_empty())
+        if request.query.get("progress") in {"1", "true"}:
+            task.unanswered += await self._add_stored_timers(lookup, {token: task.kinds})
         return json_answer(msgspec.to_builtins(task))
 
     async def tasks(self, request: web.Request) -> web.Response:
@@ -117,7 +131,7 @@ class HistoryRoutes:
 
         Query:
             state: ``running``, ``waiting`` for a person or a message, ``paused``, ``failed``, ``cancelled`` or
-                ``done``. ``open`` stands for the first three.
+                ``done``. ``open`` stands for the first three, and for failed tasks that still have work.
             parent: Only the children of this workflow, such as ``batch/7``.
             kind: Only those that have reached an agent of this kind.
             workflow_status: Only workflows whose latest status is this text.
@@ -143,7 +157,9 @@ class HistoryRoutes:
         if not self._service.ledger.policy.keep_history_ns:
             raise ApiError(409, "no-history", "this cluster keeps no history", _TURN_ON)
         progress = request.query.get("progress") in {"1", "true"}
-        tasks = await self._read(ReadRecords(tasks=True), lambda lookup: list_tasks(lookup, wanted, progress=progress))
+        lookup, tasks = await self._read(
+            ReadRecords(tasks=True), lambda lookup: (lookup, list_tasks(lookup, wanted, progress=progress))
+        )
         tasks.tasks = [task for task in tasks.tasks if may_reach(request, task.agent)]
         if wanted.parent and not may_reach(request, wanted.parent):
             tasks.children = {}
@@ -152,20 +168,66 @@ class HistoryRoutes:
                 task.at = task.reason = ""
         if progress and self._service.leads:
             await self._add_pending(tasks)
+        elif progress:
+            # Queued messages are not counted here, so any other task would seem to have only timers left.
+            done = {task.token: task.kinds for task in tasks.tasks if task.state == "done"}
+            tasks.unanswered += await self._add_stored_timers(lookup, done)
         return json_answer(msgspec.to_builtins(tasks))
+
+    async def _add_stored_timers(self, lookup: Lookup, tasks: Mapping[str, dict[str, TaskCounts]]) -> list[Unanswered]:
+        """Add a stopped program's timers to each task's counts by kind. Returns what could not be read."""
+        from protocol.offline.history import Unanswered
+        from protocol.offline.task_census import TaskCensus
+        from protocol.task_counts import TaskCounts
+
+        count_timers = lookup.count_timers
+        if count_timers is None or not tasks:
+            return []
+
+        def count() -> Mapping[tuple[str, str], int]:
+            if not self._census_lock.acquire(timeout=_TIMERS_SECONDS):
+                raise TimeoutError
+            try:
+                self._census = self._census or TaskCensus(self._service.store)
+                return count_timers(self._census, tasks)
+            finally:
+                self._census_lock.release()
+
+        try:
+            timers = await self._service.driver.in_thread(count, _TIMERS_SECONDS)
+        except TimeoutError:
+            return [Unanswered("progress", "the timers have not been counted yet")]
+        except StoreError as error:
+            return [Unanswered("progress", f"the timers cannot be read: {error}")]
+        for (token, agent), number in timers.items():
+            tasks[token].setdefault(agent.partition("/")[0], TaskCounts()).timers += number
+        return []
 
     async def _add_pending(self, page: TaskList) -> None:
         """Add the messages that participants hold to the counts from the history."""
         from coordinator.runtime.tasks.members import probe, work_of
         from protocol.control.task_reports import counts_by_kind
         from protocol.offline.history import Unanswered
+        from protocol.task_counts import TaskCounts
 
         tokens = tuple(task.token for task in page.tasks)
-        answers = await probe(self._service.driver, ProbeTasks(tokens=tokens, details=True, counts_only=True))
+        timers = await self._service.driver.task_service().timers.in_last_epoch(tokens)
+        if timers is None:
+            page.unanswered.append(Unanswered("progress", "the timers of sleeping agents have not been counted yet"))
+            timers = {}
+        # A probe is small, so it names a bounded number of agents, with a share for each task.
+        share = max(1, CONSULT_ROWS_MAX // max(1, len(timers)))
+        owners = tuple(agent for by_agent in timers.values() for agent in islice(by_agent, share))
+        query = ProbeTasks(tokens=tokens, details=True, counts_only=True, maybe_asleep=owners)
+        answers = await probe(self._service.driver, query)
+        asleep = {agent for report in answers.reports for agent in report.asleep}
         page.unanswered += [Unanswered("progress", why) for why in answers.unanswered]
         for task in page.tasks:
             parts = work_of(answers, task.token)
             task.kinds = counts_by_kind(task.kinds, parts)
+            for agent, count in timers.get(task.token, {}).items():
+                if agent in asleep:  # the epoch may be out of date for any other
+                    task.kinds.setdefault(agent.partition("/")[0], TaskCounts()).timers += count
             task.retrying = sum(part.retrying for part in parts)
             task.retryable = sum(part.counts.failed for part in parts)
 

@@ -71,8 +71,11 @@ class LedgerReader:
 
     def record(self, request: web.Request, part: str = "epoch") -> EpochRecord:
         """The epoch that the path names: a number, ``latest`` for the newest committed one, or a savepoint's name."""
+        return self.epoch_named(request.match_info[part])
+
+    def epoch_named(self, text: str) -> EpochRecord:
+        """As `record`, for a name from elsewhere in a request."""
         ledger = self._service.ledger
-        text = request.match_info[part]
         if text == "latest":
             record = ledger.epochs.newest_committed()
             if record is None:

@@ -127,6 +127,7 @@ class TaskRoutes:
             prefix: Only tasks whose token starts with this.
             tokens: A list of tasks, instead of these filters. Required without ``labels``, ``state``, ``kind`` or
                 ``prefix``.
+            except_done: true: the filters leave out tasks that are listed as done, so their timers stay.
             dry_run: true: only report what would happen.
             confirm: true: a retry includes the workflows that have [acted on their errors](docs/workflows.md#errors).
 
@@ -151,6 +152,7 @@ class TaskRoutes:
                 "kind": str,
                 "prefix": str,
                 "tokens": list,
+                "except_done": bool,
                 "dry_run": bool,
                 "confirm": bool,
             },

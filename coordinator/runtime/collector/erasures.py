@@ -7,25 +7,25 @@ so an interrupted round is repeated.
 
 from __future__ import annotations
 
-import re
 from itertools import groupby
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
+
+from protocol.offline.erased_agents import REMINDER_KEY, REMINDERS_PREFIX, put_erased
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
     from protocol.ports import ObjectStore
 
-REMINDERS_PREFIX: Final = "erasures/"
-REMINDER_KEY: Final = re.compile(rf"{REMINDERS_PREFIX}(\d+)-(\d+)")
 
-
-def put_reminders(store: ObjectStore, kept: list[int], holders: Iterable[int]) -> None:
+def put_reminders(store: ObjectStore, kept: list[int], holders: Iterable[int], agents: Collection[str]) -> None:
     """Store a reminder for each unbroken range of `holders` among the sorted `kept` epochs. Blocks."""
     for holds, group in groupby(kept, set(holders).__contains__):
         if holds:
             epochs = list(group)
-            store.put(f"{REMINDERS_PREFIX}{epochs[0]}-{epochs[-1]}", b"{}")
+            reminder = f"{REMINDERS_PREFIX}{epochs[0]}-{epochs[-1]}"
+            put_erased(store, reminder, agents)
+            store.put(reminder, b"{}")
 
 
 def due_reminders(keys: Iterable[str], kept: Collection[int]) -> tuple[str, ...]:

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from coordinator.leader.collector_jobs import Delete, Done, Failed, Garbage, Listed, ListStore, Mark, Repack
 from coordinator.retention import possibly_retained, wanted
-from coordinator.runtime.collector.erasures import REMINDER_KEY, REMINDERS_PREFIX, due_reminders
+from coordinator.runtime.collector.erasures import due_reminders
 from protocol.epochs.digests import (
     EPOCHS_PREFIX,
     FENCES_PREFIX,
@@ -42,6 +42,8 @@ from protocol.epochs.walk import Seen, walk_epoch, walk_snapshot
 from protocol.errors import ObjectCorrupt, ObjectMissing, SnapshotError, UnsupportedVersion
 from protocol.history.compaction import CompactionJob, compact
 from protocol.limits import MIB, PACK_OBJECT_BYTES_MAX, REPACK_BYTES_MIN, ROLLBACKS_REMEMBERED_MAX
+from protocol.offline.erased_agents import REMINDER_KEY, REMINDERS_PREFIX
+from protocol.offline.open_work import read_open_work
 from protocol.storage.listing import list_sizes
 from protocol.storage.probe import PROBES_PREFIX
 from protocol.system.failpoints import fp_store
@@ -96,7 +98,7 @@ class StoreWork:
                 case Repack():
                     yield from self._repack(job)
                 case CompactionJob():
-                    yield from compact(self._store, list_sizes, job)
+                    yield from compact(self._store, list_sizes, job, read_open_work)
                 case _:
                     assert_never(job)
         except SnapshotError as error:

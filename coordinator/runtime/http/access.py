@@ -83,8 +83,9 @@ def allowed_roles(request: web.Request) -> frozenset[str]:
         return ANSWER
     if request.method in {"GET", "HEAD"} and path in {"/v1/questions", "/metrics"}:
         return READ | {"metrics" if path == "/metrics" else "client"}
-    # Verifications and checks are asked for with POST because they are work, but they change nothing.
-    if request.method in {"GET", "HEAD"} or (path.startswith("/v1/epochs/") and path.endswith(("/verify", "/check"))):
+    # Verifications, checks and searches are asked for with POST because they are work, but they change no state.
+    is_check = path.startswith("/v1/epochs/") and path.endswith(("/verify", "/check"))
+    if request.method in {"GET", "HEAD"} or is_check or path == "/v1/agents/find":
         return READ
     return WRITE
 

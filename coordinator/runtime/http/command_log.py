@@ -92,7 +92,9 @@ class CommandLog:
         status = 0 if response is None else response.status
         roles = allowed_roles(request)
         denied = status in {401, 403} or (bool(roles) and ROLE_KEY not in request) or REFUSAL_KEY in request
-        if not denied and request.method in {"GET", "HEAD"}:
+        # A search is a read too, and its body may have personal data.
+        is_read = request.method in {"GET", "HEAD"} or request.path == "/v1/agents/find"
+        if is_read and not denied:
             return
         is_command = not denied and bool(roles) and roles != INPUT and request.get(ROLE_KEY) != "participant"
         if not is_command and not denied and (status < 400 or status == 421):  # callers learn of a move by a 421

@@ -260,7 +260,7 @@ _TEXTS: Final = {
         "agents are held by a half-done turn",
         "its other messages wait until a retry succeeds, by default within a minute of the fix. `cleancut agent "
         "cancel {agent}` gives the turn up, and the state then lacks its side effects. "
-        "If its messages are independent of each other, declare `failure = Retry(overtake=True)`",
+        "If its messages are independent of each other, declare `failure = Retry(attempts=20, overtake=True)`",
     ),
     STEP_IN_DOUBT: AlertText(
         "step in doubt that no turn waits for",

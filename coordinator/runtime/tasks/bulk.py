@@ -15,6 +15,7 @@ from coordinator.runtime.tasks.members import NO_MEMBERS, ask_members, has_pendi
 from protocol.control.operator_requests import ProbeTasks, ReadRecords, RetryPhase
 from protocol.control.tasks import CANCELLED, BulkResult, controlled_states
 from protocol.errors import Refused, SnapshotError, describe
+from protocol.history.summaries import DONE
 from protocol.limits import TASKS_PER_PROBE_MAX
 from protocol.offline.history import Lookup
 from protocol.offline.tasks import list_tasks, query_of
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
     from coordinator.runtime.tasks.controls import Controls
     from coordinator.runtime.tasks.detector import Detector
     from coordinator.runtime.tasks.members import Coordinator
+    from coordinator.runtime.tasks.timers import TaskTimers
     from protocol.control.tasks import TaskAction
     from protocol.offline.tasks import TaskList
     from protocol.ports import ObjectStore
@@ -42,12 +44,15 @@ _POLL_SECONDS: Final = 0.2
 class BulkActions:
     """The bulk actions of one coordinator."""
 
-    def __init__(self, coordinator: Coordinator, store: ObjectStore, detector: Detector, controls: Controls) -> None:
+    def __init__(
+        self, coordinator: Coordinator, store: ObjectStore, detector: Detector, controls: Controls, timers: TaskTimers
+    ) -> None:
         self._coordinator = coordinator
         self._ledger = coordinator.leader.ledger
         self._store = store
         self._detector = detector
         self._controls = controls
+        self._timers = timers
 
     async def run(self, action: TaskAction, selection: TaskSelection, by: str) -> BulkResult:
         """Cancel the selected tasks that are unfinished, or retry those that have something to retry."""
@@ -71,6 +76,8 @@ class BulkActions:
                 result.unanswered += answers.unanswered or [NO_MEMBERS]
         await self._cancel(await self._unfinished(quiet, result), by, result)
         result.tasks.sort()
+        if action == "cancel" and selection.dry_run:
+            await self._timers.add_to_preview(result)
         result.unanswered += result.skipped.values()  # programs of version 0.6.0 look only there
         result.unanswered = list(dict.fromkeys(result.unanswered))
         return result
@@ -105,8 +112,9 @@ class BulkActions:
         result.unanswered += (f"{source.participant}: {source.why}" for source in page.unanswered)
         if page.more:
             result.unanswered.append(f"only the newest {_SELECTED_MAX:,} matches were examined; filter by state too")
+        tasks = [task for task in page.tasks if task.state != DONE] if selection.except_done else page.tasks
         # A child fails before the parent that waits for it, and must not be retried after it.
-        return [task.token for task in reversed(page.tasks)]
+        return [task.token for task in reversed(tasks)]
 
     async def _unfinished(self, quiet: list[str], result: BulkResult) -> list[str]:
         """Find the tasks whose work only an epoch shows: messages in flight, and timers of sleeping agents."""

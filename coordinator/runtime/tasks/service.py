@@ -19,6 +19,7 @@ from coordinator.runtime.tasks.detector import Detector, Verdict
 from coordinator.runtime.tasks.members import NO_MEMBERS, has_pending, probe
 from coordinator.runtime.tasks.recorded import read_recorded
 from coordinator.runtime.tasks.resumes import Resumes
+from coordinator.runtime.tasks.timers import TaskTimers
 from coordinator.runtime.tasks.view import TaskView
 from protocol.control.messages import TaskAnswered
 from protocol.control.operator_requests import ProbeTasks
@@ -64,7 +65,8 @@ class TaskService:
         """Requests of participants, by connection and number."""
         self._open = 0
         self._controls = Controls(coordinator, self._detector, spawn)
-        self.bulk = BulkActions(coordinator, store, self._detector, self._controls)
+        self.timers = TaskTimers(coordinator, store, self._detector)
+        self.bulk = BulkActions(coordinator, store, self._detector, self._controls, self.timers)
         self._committed = 0
 
     async def handle(

@@ -1,4 +1,4 @@
-"""An agent of Google's ADK that goes on after every crash: ``GOOGLE_API_KEY=... python recipe.py "Buy tea and milk"``.
+"""An agent of Google's ADK that survives every crash: ``GOOGLE_API_KEY=... python recipe.py "Buy tea and milk"``.
 
 Make tools ``async``: ADK calls a plain one on the event loop, where it cannot wait for a step.
 """
@@ -40,7 +40,7 @@ class Buyer(Agent, kind="buyer"):
 
 
 async def main(folder: str, text: str) -> str:
-    async with Participant(hosts=[Buyer], folder=folder) as host:
+    async with Participant(hosts=[Buyer], folder=folder, strict=2) as host:
         # After a crash, the same token waits for the same turn.
         return await host.call("buyer/ann", Say(text), token=text[:100], timeout=None, answer=str)
 

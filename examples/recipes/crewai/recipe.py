@@ -1,4 +1,4 @@
-"""A crew of CrewAI that goes on after every crash: ``OPENAI_API_KEY=... python recipe.py "Buy tea and milk"``.
+"""A crew of CrewAI that survives every crash: ``OPENAI_API_KEY=... python recipe.py "Buy tea and milk"``.
 
 ``kickoff`` blocks, so it runs in a thread.
 """
@@ -40,7 +40,7 @@ class Buyer(Agent, kind="buyer"):
 
 
 async def main(folder: str, text: str) -> str:
-    async with Participant(hosts=[Buyer], folder=folder) as host:
+    async with Participant(hosts=[Buyer], folder=folder, strict=2) as host:
         # After a crash, the same token waits for the same turn.
         return await host.call("buyer/ann", Say(text), token=text[:100], timeout=None, answer=str)
 

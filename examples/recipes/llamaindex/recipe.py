@@ -1,4 +1,4 @@
-"""An agent of LlamaIndex that goes on after every crash: ``OPENAI_API_KEY=... python recipe.py "Buy tea and milk"``.
+"""An agent of LlamaIndex that survives every crash: ``OPENAI_API_KEY=... python recipe.py "Buy tea and milk"``.
 
 LlamaIndex streams the model's answers, and calls plain tools in threads.
 """
@@ -38,7 +38,7 @@ class Buyer(Agent, kind="buyer"):
 
 
 async def main(folder: str, text: str) -> str:
-    async with Participant(hosts=[Buyer], folder=folder) as host:
+    async with Participant(hosts=[Buyer], folder=folder, strict=2) as host:
         # After a crash, the same token waits for the same turn.
         return await host.call("buyer/ann", Say(text), token=text[:100], timeout=None, answer=str)
 

@@ -27,7 +27,7 @@ _LOOK_AHEAD: Final = 64
 
 
 class CallEdits:
-    """Judges the changed calls of one run."""
+    """Assesses the changed calls of one run."""
 
     def __init__(self, ids: RequestIds, is_between_same_waits: Callable[[Position, Identity, Identity], bool]) -> None:
         self._ids = ids

@@ -13,7 +13,7 @@ Rules:
     * Once the open waits are reached, the records describe the new code. The next deploy is compared with that.
     * A wait behind the open ones is new. It passes over the number of a removed wait, and so over its outcome.
 
-``tests/integration/in_process/wait_scenarios`` has examples. Times and lengths are in nanoseconds.
+``tests/integration/in_process/deploys/wait_scenarios`` has examples. Times and lengths are in nanoseconds.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ from participant.agents.failures.retry_after import retry_after_ns
 from protocol.control.alerts import one_line
 from protocol.envelope import Envelope
 from protocol.epochs.journal import FinishedStep
-from protocol.errors import NoHost, OutboxFull, SnapshotError, describe
+from protocol.errors import NoHost, OutboxFull, SnapshotError, describe, misuse
 from protocol.limits import REASON_CHARS_MAX
 from protocol.plain import Plain
 
@@ -87,6 +87,15 @@ class Retry(Plain, frozen=True, kw_only=True):
             raise ValueError(f"Retry: order= must be 'agent' or 'sender', got {self.order!r}")
         if type(self.overtake) is not bool:
             raise ValueError(f"Retry: overtake= must be True or False, got {self.overtake!r}")
+
+
+def check_retry(retry: object, step: str) -> None:
+    """Raise `TypeError` unless this can be the ``retry=`` of a step."""
+    if retry is not None and not hasattr(retry, "attempts"):
+        attempts = retry if type(retry) is int and retry > 0 else 3
+        raise misuse(
+            TypeError(f"step {step}: retry={retry!r:.40} is no policy; write retry=Retry(attempts={attempts})")
+        )
 
 
 DEFAULT_RETRY: Final = Retry(attempts=20, backoff=Backoff(maximum=60.0, jitter=DEFAULT_JITTER), order="sender")

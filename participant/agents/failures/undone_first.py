@@ -50,13 +50,17 @@ class SetAside(Parking):
 
 
 class UndoneWork:
-    """The side effects of one agent that a rollback has undone. `entries` are those of its undone turns."""
+    """The side effects of one agent that a rollback has undone.
+
+    `entries` are those of its undone turns. `age` is the time since the rollback, if they are loaded again later.
+    """
 
     def __init__(
-        self, undone: UndoneEffects, entries: Iterable[Entry], enabled: frozenset[checks.Check], now: int
+        self, undone: UndoneEffects, entries: Iterable[Entry], enabled: frozenset[checks.Check], now: int, age: int = 0
     ) -> None:
         self.undone = undone
-        self.since = now
+        self.loaded_at = now
+        self.since = now - age
         self._covers_all = checks.UNDONE_FIRST in enabled
         self._deadline: int | None = None
         self._steps: dict[str, Entry] = {}
@@ -123,11 +127,11 @@ class UndoneWork:
             host.set_timer(now, timer[2], timer[3])
 
     def unreached(self, host: AgentHost | None) -> list[Entry]:
-        """The side effects that no turn has reached again, or is about to. `host` is None while it sleeps."""
+        """The side effects that no turn has reached again or is about to, oldest first. A sleeper has no `host`."""
         # An unfinished step counts too: it may have paid, and no turn is left to find out.
         left = [entry for entry in self._steps.values() if self.undone.is_unassigned(entry)]
         pending = _pending_turns(host) if left and host is not None else set()
-        return [entry for entry in left if _owner(entry) not in pending]
+        return sorted((entry for entry in left if _owner(entry) not in pending), key=lambda entry: entry.claimed_at)
 
 
 def _may_be_set_aside(turn: Turn) -> bool:

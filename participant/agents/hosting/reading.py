@@ -15,6 +15,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from participant.agents.context import Context
+from participant.agents.failures.misuse import WorkflowHints
 from participant.agents.hosting.in_threads import call_hooked, renew_for_async
 from participant.state.committed import CommittedState
 from participant.state.encoding.message_id import PrintedId
@@ -72,6 +73,8 @@ class ReadContext:
         self.open_work = asked.open_work
 
     def __getattr__(self, name: str) -> NoReturn:
+        if not name.startswith("_") and name in vars(WorkflowHints):
+            getattr(WorkflowHints, name)  # raises, with the remedy
         if name.startswith("_") or not hasattr(Context, name):
             raise AttributeError(f"a context has no {name}")
         raise LocalProtocolError(

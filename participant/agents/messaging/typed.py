@@ -9,10 +9,13 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from functools import update_wrapper
 from types import FunctionType
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, Protocol, TypeAlias, TypeVar, TypeVarTuple
+
+from protocol.errors import misuse, not_a_string
 
 M = TypeVar("M")
 T = TypeVar("T")
+Arguments = TypeVarTuple("Arguments")
 
 AsyncHandler: TypeAlias = Callable[[Any, Any, M], Awaitable[T]]
 PlainHandler: TypeAlias = Callable[[Any, Any, M], T]
@@ -20,6 +23,15 @@ Target: TypeAlias = str | Callable[..., Any]
 """``kind/name``, or a handler."""
 
 _KINDS: Final = "__cleancut_kinds__"
+
+
+class Startable(Protocol[*Arguments]):
+    """A workflow, as far as an agent is concerned."""
+
+    @classmethod
+    def __cleancut_start__(cls, name: str, /, *arguments: *Arguments) -> tuple[str, object]:
+        """Return the agent id of a run, and the message that starts it."""
+        ...
 
 
 class SharedHandler:
@@ -73,13 +85,27 @@ def addressed(target: Target, second: object, rest: tuple[object, ...]) -> tuple
     """Return the agent id and message for ``("kind/name", message)`` or ``(handler, "name", message)``."""
     if not rest and not callable(target):
         return target, second
+    if hasattr(target, "__cleancut_start__"):
+        raise misuse(TypeError('start a workflow with start(workflow, "name", ...). Its messages go to "kind/name"'))
     kinds = getattr(target, _KINDS, ()) if type(target) is FunctionType else ()
-    if not kinds or len(rest) != 1 or not isinstance(second, str):
+    if not kinds or len(rest) != 1:
         raise TypeError(
             'expected ("kind/name", message) or (AgentClass.handler, "name", message), with options as keywords. '
             "The handler must have @handler, and be taken from its class"
         )
+    if not isinstance(second, str):
+        raise not_a_string('the name in (AgentClass.handler, "name", message)', second)
     # As in `Agent(name)`, a full id is accepted too: that of `ctx.source`, or of an agent of a former kind.
     kind, slash, _ = second.partition("/")
     agent = second if slash and kind in kinds else f"{kinds[0]}/{second}"
     return agent, rest[0]
+
+
+def workflow_start(workflow: type[Startable[*Arguments]], name: str, *arguments: *Arguments) -> tuple[str, object]:
+    """Return the agent id and message for `Context.start`."""
+    if not hasattr(workflow, "__cleancut_start__"):
+        raise misuse(TypeError(f"ctx.start takes a function with @workflow, not {workflow!r:.80}"))
+    try:
+        return workflow.__cleancut_start__(name, *arguments)
+    except TypeError as error:
+        raise misuse(error) from None

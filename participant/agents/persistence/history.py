@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
     from participant.agents.hosting.turn import Turn as RunningTurn
     from participant.agents.hosting.turn import TurnResult
-    from participant.runtime.execution.replay.run import HandlerRun
+    from participant.agents.replay.ports import Run
     from protocol.envelope import Envelope
     from protocol.epochs.journal import FinishedStep
 
@@ -38,7 +38,7 @@ class TurnRecorder(Protocol):
     Each `host` is an `AgentHost`, whose module imports this one.
     """
 
-    def closing(self, host: AgentHost, run: HandlerRun) -> None:
+    def closing(self, host: AgentHost, run: Run) -> None:
         """A message's last run is over. `turn_committed` or `ended` comes next."""
         ...
 

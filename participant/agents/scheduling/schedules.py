@@ -17,7 +17,7 @@ from blake3 import blake3
 from participant.agents.messaging.messages import MessageRegistry
 from protocol import checks
 from protocol.envelope import BY_CLASS, Schedule
-from protocol.errors import ConfigError
+from protocol.errors import ConfigError, misuse
 from protocol.settings import bare, read_duration_ms, warn_ambiguous
 
 NS_PER_SECOND: Final = 1_000_000_000
@@ -185,7 +185,9 @@ def _ns(moment: datetime) -> int:
 
 def checked_key(key: object) -> str:
     """Raise `ValueError` unless this can be the key of a timer."""
-    if not isinstance(key, str) or not 0 < len(key) <= KEY_CHARS_MAX:
+    if not isinstance(key, str):
+        raise misuse(ValueError(f"the key of a timer must be a string, got {key!r:.60}: convert it with str(...)"))
+    if not 0 < len(key) <= KEY_CHARS_MAX:
         raise ValueError(f"the key of a timer must be a string of 1 to {KEY_CHARS_MAX} characters, got {key!r:.60}")
     return key
 

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Protocol
 
 from participant.agents.steps import verdicts
 from participant.agents.steps.arguments import encoded_intent
+from participant.agents.steps.comparison import match_of
 from participant.agents.steps.identity import NOTHING, UNREADABLE, Match
-from participant.agents.steps.matching import match_of
 from participant.agents.steps.rules import REFUSE, StepCall
 from participant.agents.steps.verdicts import Difference, Evidence, Verdict, difference_of
 from participant.effects.entries import intent_digest

@@ -17,7 +17,8 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
 
 import msgspec
 
-from participant.agents.context import Context, Placement, placement_of
+from participant.agents.context import Context
+from participant.agents.messaging.outgoing import Placement, placement_of
 from participant.agents.messaging.typed import Target, addressed
 from protocol.envelope import Timer
 from protocol.errors import LocalProtocolError
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
     from concurrent.futures import Executor
 
     from participant.agents.context import SinkName
-    from participant.runtime.execution.permits.permit import Permit
+    from participant.agents.ports import StepPermit
 
 Held: TypeAlias = list[list[Any]]
 """Messages, timers and outputs as plain data, which a step can return."""
@@ -98,7 +99,7 @@ class InnerContext(Context):
         """See `hold_sends`."""
         self.release_thread: Callable[[], None] | None = None
         """Frees the step's thread slot, if it has one. See `release_threads`."""
-        self.permit: Permit | None = None
+        self.permit: StepPermit | None = None
         """The permit of a step that has a limit."""
         self.pool: Executor | None = None
         """Serves ``asyncio.to_thread`` for an async step that has reserved a thread."""

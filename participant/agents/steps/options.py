@@ -3,8 +3,6 @@
 A keyword may be both an option of the step and a parameter of its function. ``key``, ``timeout``, ``repeatable`` and
 ``codec`` go to the function if it accepts them. The others go to the step, unless the function requires them. If the
 author may have meant the opposite, a warning is logged once.
-
-A new option must be of the first sort, because programs may already pass a keyword of its name to their functions.
 """
 
 from __future__ import annotations
@@ -19,7 +17,9 @@ from inspect import Parameter
 from types import FunctionType, MappingProxyType, MethodType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from participant.agents.failures.policies import Retry
+import msgspec
+
+from participant.agents.failures.policies import Retry, check_retry
 from participant.agents.scheduling.schedules import NS_PER_SECOND, duration_ns
 from participant.agents.steps.arguments import encoded_intent, encoded_key, is_distinctive
 from participant.agents.steps.codec import Codec
@@ -48,8 +48,9 @@ from participant.agents.steps.spec import NO_SPEC, StepSpec, spec_of
 from participant.effects.entries import Kind, intent_digest, shown_arguments
 from participant.state.encoding.lenient import encode_equal
 from participant.state.encoding.schema import Schema, type_name
+from participant.state.warn_once import warn_once
 from protocol import checks
-from protocol.errors import LimitExceeded
+from protocol.errors import LimitExceeded, not_a_string
 from protocol.limits import QUESTION_BYTES_MAX, STEP_SECONDS
 
 if TYPE_CHECKING:
@@ -60,8 +61,26 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.participant.steps")
 
-_FUNCTION_FIRST: Final = ("key", "timeout", "repeatable", "codec")
-OPTIONS: Final = (*_FUNCTION_FIRST, "name", "retry", "resolve", "idempotent", "intent", "diverged")
+
+class StepOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """The options of `Context.step`, which documents them. One that is its default counts as not given."""
+
+    key: object = BY_PLACE
+    timeout: object = DEFAULT_LIMIT
+    repeatable: object = NOT_GIVEN
+    codec: object = NOT_GIVEN
+    name: str | None = None
+    retry: Retry | None = None
+    resolve: Callable[[str], Any] | WithSteps | None = None
+    idempotent: bool = False
+    intent: object = EVERYTHING
+    diverged: OnDiverged = REFUSE
+
+
+_DEFAULTS: Final = msgspec.structs.asdict(StepOptions())
+_STEP_FIRST: Final = frozenset({"name", "retry", "resolve", "idempotent", "intent", "diverged"})
+"""Never add to these: programs may already pass a keyword with a new option's name to their functions."""
+_ONCE: Final = Retry(attempts=1)
 _ANY_NUMBER: Final = 1 << 30
 
 
@@ -80,8 +99,11 @@ def accepted_options(parameters: Mapping[str, Parameter], bound: Container[str])
     accepted: dict[str, AcceptedKeyword] = {}
     for index, parameter in enumerate(parameters.values()):
         if parameter.kind is Parameter.VAR_KEYWORD:
-            accepted = dict.fromkeys(OPTIONS, AcceptedKeyword(_ANY_NUMBER, named=False, needed=False)) | accepted
-        elif parameter.name in OPTIONS and parameter.kind in {Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY}:
+            accepted = dict.fromkeys(_DEFAULTS, AcceptedKeyword(_ANY_NUMBER, named=False, needed=False)) | accepted
+        elif parameter.name in _DEFAULTS and parameter.kind in {
+            Parameter.POSITIONAL_OR_KEYWORD,
+            Parameter.KEYWORD_ONLY,
+        }:
             after = _ANY_NUMBER if parameter.kind is Parameter.KEYWORD_ONLY else index
             accepted[parameter.name] = AcceptedKeyword(after, named=True, needed=parameter.default is Parameter.empty)
     return {name: taken for name, taken in accepted.items() if name not in bound}
@@ -89,7 +111,7 @@ def accepted_options(parameters: Mapping[str, Parameter], bound: Container[str])
 
 def goes_to_function(function: str, option: str, taken: AcceptedKeyword) -> bool:
     """Whether the function gets an option that was given, and that it could take."""
-    if option in _FUNCTION_FIRST:
+    if option not in _STEP_FIRST:
         if option in {"key", "repeatable"} and not taken.named:
             _warn_once(
                 function,
@@ -129,18 +151,9 @@ def step_call(
     function: Callable[..., Any],
     arguments: tuple[Any, ...],
     keywords: dict[str, Any],
-    *,
-    name: str | None,
-    retry: Retry | None,
-    resolve: Callable[[str], Any] | WithSteps | None,
-    idempotent: bool,
-    intent: object,
-    diverged: OnDiverged,
-    key: object = BY_PLACE,
-    timeout: object = DEFAULT_LIMIT,
-    repeatable: object = NOT_GIVEN,
-    codec: object = NOT_GIVEN,
+    options: StepOptions,
     fixtures: Fixtures | None = None,
+    enabled: frozenset[checks.Check] = checks.NONE,
 ) -> StepCall:
     """Validate a step before it has any effect, and assign its position in the turn.
 
@@ -155,116 +168,197 @@ def step_call(
     if not callable(function):
         raise TypeError(f"step({function!r}): specify a function and its arguments, not what it returned")
     signature = _signature(function)
-    default_seconds: float | None = STEP_SECONDS if timeout is DEFAULT_LIMIT else None
+    default_seconds: float | None = STEP_SECONDS if options.timeout is DEFAULT_LIMIT else None
     if signature.takes:
-        given = dict(
-            zip(
-                OPTIONS,
-                (key, timeout, repeatable, codec, name, retry, resolve, idempotent, intent, diverged),
-                strict=True,
-            )
-        )
-        for_function = {
-            option: given[option]
-            for option, taken in signature.takes.items()
-            if given[option] is not _DEFAULTS[option]
-            and len(arguments) <= taken.after
-            and not isinstance(given[option], Codec)
-            and goes_to_function(signature.name, option, taken)
-        }
-        if "timeout" in for_function and isinstance(timeout, int | float) and 0 < timeout < TIMEOUT_SECONDS_MAX:
-            # Let the function's own timeout expire first. The default is a backstop in case it does not.
-            default_seconds = STEP_SECONDS + timeout
+        options, for_function = _divide_options(options, signature, len(arguments))
         keywords = {**keywords, **for_function}
-        for_step: list[Any] = [_DEFAULTS[option] if option in for_function else given[option] for option in OPTIONS]
-        key, timeout, repeatable, codec, name, retry, resolve, idempotent, intent, diverged = for_step
-    shown_name = signature.name if name is None else name
-    if not shown_name or len(shown_name) > STEP_NAME_CHARS_MAX or not shown_name.isprintable():
-        raise ValueError(f"step: {ascii(shown_name)[:80]} is not a valid name for a step; specify one with name=...")
-    with_steps = None
-    if isinstance(resolve, WithSteps):
-        with_steps = resolve
-        resolve = resolve.resolve
-    repeats = repeatable is not NOT_GIVEN and bool(repeatable)
-    if diverged not in {"refuse", "replay", "ask"} and not (repeats and diverged == "again"):
-        raise ValueError(
-            f"step {shown_name}: diverged= must be 'refuse', 'replay' or 'ask', "
-            f"or 'again' for a repeatable step, got {diverged!r}"
-        )
-    idempotent = idempotent or repeats
-    resolve = resolve or signature.look_up
-    if repeats and diverged is REFUSE and intent is EVERYTHING:
-        diverged = "replay"  # keep a model's recorded answer, because later steps depend on it
-    if not isinstance(codec, Codec):
-        if codec is not NOT_GIVEN and codec is not None:
-            raise TypeError(f"step {shown_name}: its codec is a {type_name(codec)}; write codec=Codec(encode, decode)")
-        codec = None
-    result = signature.result if codec is None else _signature(codec.encode).result
-    if isinstance(result, str):
-        raise TypeError(
-            f"step {shown_name}: what it returns cannot be recorded: {result}; or pass codec=Codec(encode, decode)"
-        )
-    if retry is not None and retry.attempts > 1 and resolve is None and not idempotent:
-        raise ValueError(
-            f"step {shown_name}: a call that raised may have been done. To retry it, pass idempotent=True (the service "
-            "deduplicates by token), repeatable=True (a second call does no harm), or resolve=... to look it up"
-        )
-    limit = None if timeout is DEFAULT_LIMIT or timeout is None else limit_ns(timeout, f"step {shown_name}")
-    key_bytes = b"" if key is BY_PLACE else encoded_key(agent, f"step {shown_name}", key)
-    intent_values: Any = (arguments, keywords) if intent is EVERYTHING else intent
-    declared = encoded_intent(agent, shown_name, intent_values)
-    digests = compared(function, arguments, keywords, declared=intent is not EVERYTHING, fixtures=fixtures)
-    wants_token = signature.wants_token and "token" not in keywords
-    spec = NO_SPEC if name is None else spec_of(function)
+        if "timeout" in for_function:
+            default_seconds = _backstop_seconds(signature.name, for_function["timeout"], enabled)
+    settings = _checked_settings(options, signature)
+    name = settings.name
+    is_named = options.name is not None
+
+    # Identify the step, so that a replay can find its record and notice a change.
+    key = b"" if options.key is BY_PLACE else encoded_key(agent, f"step {name}", options.key)
+    declares_intent = options.intent is not EVERYTHING
+    intent_values = options.intent if declares_intent else (arguments, keywords)
+    intent = encoded_intent(agent, name, intent_values)
+    is_distinct = is_distinctive(intent) if declares_intent else bool(arguments or keywords)
+    digests = compared(function, arguments, keywords, declared=declares_intent, fixtures=fixtures)
+    spec = spec_of(function) if is_named else NO_SPEC
     shown = spec.shown
     if shown is None:
-        shown = shown_arguments((*arguments, *keywords.values()) if intent is EVERYTHING else intent)
-    equal_by = b""
-    if not repeats and spec.equal_by is not None:
-        equal_by = intent_digest(encoded_intent(agent, shown_name, spec.equal_by))
-    elif not repeats and intent is not EVERYTHING and is_distinctive(declared):
-        equal_by = intent_digest(declared)
+        shown = shown_arguments(options.intent if declares_intent else (*arguments, *keywords.values()))
+    undo_identity = b""
+    if not settings.repeatable:
+        if spec.equal_by is not None:
+            undo_identity = intent_digest(encoded_intent(agent, name, spec.equal_by))
+        elif declares_intent and is_distinct:
+            undo_identity = intent_digest(intent)
+
+    wants_token = signature.wants_token and "token" not in keywords
+    # With a token, an idempotent function is safe to repeat only under the same step id.
+    is_safe_under_any_id = settings.idempotent and not wants_token
     limited = spec.limit or signature.limited
     demand = None if limited is None else limited.demand(function, arguments, keywords)
     return StepCall(
-        name=shown_name,
-        ordinal=calls.place(Kind.STEP, shown_name, key_bytes),
-        key=key_bytes,
+        name=name,
+        ordinal=calls.place(Kind.STEP, name, key),  # after the checks, so that an invalid step takes no position
+        key=key,
+        shown=shown,
+        # How it runs.
         function=function,
         arguments=arguments,
         keywords=keywords,
         wants_token=wants_token,
         is_async=signature.is_async,
-        result=result,
-        codec=codec,
-        retry=retry or _ONCE,
-        resolve=resolve,
-        with_steps=with_steps,
         needs_thread=not signature.is_async or spec.needs_thread,
         demand=demand,
-        idempotent=idempotent,
-        is_atomic=signature.look_up is not None,
-        timeout_ns=limit,
+        timeout_ns=settings.timeout_ns,
         default_seconds=default_seconds,
-        intent=intent_digest(declared),
-        declares_intent=intent is not EVERYTHING,
-        encoded_intent=declared,
+        result=settings.result,
+        codec=settings.codec,
+        # What follows an attempt without an outcome.
+        retry=options.retry or _ONCE,
+        resolve=settings.resolve,
+        with_steps=settings.with_steps,
+        idempotent=settings.idempotent,
+        repeatable=settings.repeatable,
+        harmless=settings.repeatable or is_safe_under_any_id,
+        is_atomic=signature.look_up is not None,
+        # How a replay recognizes it.
+        intent=intent_digest(intent),
+        declares_intent=declares_intent,
+        encoded_intent=intent,
         intent_values=intent_values,
-        runs_if_different=idempotent and not wants_token and diverged is REFUSE and intent is EVERYTHING,
         arguments_digest=digests.arguments,
         bound_values_digest=digests.arguments + digests.defaults,
         objects_digest=digests.objects,
-        owner=signature.owner if name is None else "",
-        named_function="" if name is None else _function_behind(spec, signature),
-        undo_identity=equal_by,
-        repeatable=repeats,
-        harmless=repeats or (idempotent and not wants_token),
-        has_distinct_arguments=bool(arguments or keywords) if intent is EVERYTHING else is_distinctive(declared),
-        shown=shown,
-        diverged="replay" if diverged == "again" else diverged,
-        reruns_if_outdated=diverged == "again",
-        matches_by_input=repeats and spec.by_input,
+        owner="" if is_named else signature.owner,
+        named_function=_function_behind(spec, signature) if is_named else "",
+        undo_identity=undo_identity,
+        has_distinct_arguments=is_distinct,
+        matches_by_input=settings.repeatable and spec.by_input,
+        # What a replay does if it differs from its record.
+        diverged="replay" if settings.diverged == "again" else settings.diverged,
+        reruns_if_outdated=settings.diverged == "again",
+        runs_if_different=is_safe_under_any_id and settings.diverged is REFUSE and not declares_intent,
     )
+
+
+def _divide_options(
+    options: StepOptions, signature: _Signature, positional: int
+) -> tuple[StepOptions, dict[str, object]]:
+    """Return the step's own options, and the keywords for a function that gets this many positional arguments."""
+    for_function = {}
+    for option, taken in signature.takes.items():
+        value = getattr(options, option)
+        if value is _DEFAULTS[option] or isinstance(value, Codec):
+            continue
+        if positional <= taken.after and goes_to_function(signature.name, option, taken):
+            for_function[option] = value
+    return msgspec.structs.replace(options, **{option: _DEFAULTS[option] for option in for_function}), for_function
+
+
+def _backstop_seconds(function: str, timeout: object, enabled: frozenset[checks.Check]) -> float | None:
+    """Return the time limit of a step whose ``timeout`` goes to its function. It lets that timeout expire first."""
+    if timeout is None:
+        return None
+    if isinstance(timeout, int | float):
+        # By convention, zero, a negative number and infinity ask for no limit.
+        return STEP_SECONDS + timeout if 0 < timeout < TIMEOUT_SECONDS_MAX else None
+    if checks.UNLIMITED_STEP not in enabled:
+        # The timeout may apply to each of many requests, so a limit could stop a released program's long step.
+        warn_once(
+            checks.UNLIMITED_STEP.describe(
+                f"step {function}: timeout=... goes to the function and is no number, so the step has no time limit. "
+                "To give it one, set strict=2, or pass a number of seconds"
+            )
+        )
+        return None
+    try:
+        seconds = duration_ns(function, timeout) / NS_PER_SECOND
+    except ValueError:
+        return STEP_SECONDS  # only the function understands it, such as a pair of connect and read timeouts
+    return STEP_SECONDS + seconds if seconds else None
+
+
+class _Settings(msgspec.Struct, kw_only=True):
+    """Valid options, completed with what they imply and with what the function declares."""
+
+    name: str
+    repeatable: bool
+    idempotent: bool
+    diverged: OnDiverged
+    resolve: Callable[[str], Any] | None
+    with_steps: WithSteps | None
+    codec: Codec | None
+    result: Schema
+    timeout_ns: int | None
+
+
+def _checked_settings(options: StepOptions, signature: _Signature) -> _Settings:
+    """Raise `ValueError` or `TypeError` for an invalid option, or for options that contradict each other."""
+    name = signature.name if options.name is None else options.name
+    if options.name and not isinstance(name, str):
+        raise not_a_string("the name of a step", name)
+    if not name or len(name) > STEP_NAME_CHARS_MAX or not name.isprintable():
+        raise ValueError(f"step: {ascii(name)[:80]} is not a valid name for a step; specify one with name=...")
+
+    repeatable = options.repeatable is not NOT_GIVEN and bool(options.repeatable)
+    diverged = options.diverged
+    if diverged not in {"refuse", "replay", "ask"} and not (repeatable and diverged == "again"):
+        raise ValueError(
+            f"step {name}: diverged= must be 'refuse', 'replay' or 'ask', "
+            f"or 'again' for a repeatable step, got {diverged!r}"
+        )
+    if repeatable and diverged is REFUSE and options.intent is EVERYTHING:
+        diverged = "replay"  # keep a model's recorded answer, because later steps depend on it
+
+    codec, result = _result_encoding(name, options.codec, signature)
+
+    resolve = options.resolve
+    with_steps = None
+    if isinstance(resolve, WithSteps):
+        with_steps = resolve
+        resolve = resolve.resolve
+    resolve = resolve or signature.look_up
+    idempotent = options.idempotent or repeatable
+    if options.retry is not None:
+        check_retry(options.retry, name)
+    wants_retry = options.retry is not None and options.retry.attempts > 1
+    if wants_retry and resolve is None and not idempotent:
+        raise ValueError(
+            f"step {name}: a call that raised may have been done. To retry it, pass idempotent=True (the service "
+            "deduplicates by token), repeatable=True (a second call does no harm), or resolve=... to look it up"
+        )
+
+    has_timeout = options.timeout is not DEFAULT_LIMIT and options.timeout is not None
+    return _Settings(
+        name=name,
+        repeatable=repeatable,
+        idempotent=idempotent,
+        diverged=diverged,
+        resolve=resolve,
+        with_steps=with_steps,
+        codec=codec,
+        result=result,
+        timeout_ns=limit_ns(options.timeout, f"step {name}") if has_timeout else None,
+    )
+
+
+def _result_encoding(name: str, codec: object, signature: _Signature) -> tuple[Codec | None, Schema]:
+    """Return the step's codec, and the schema of what is recorded. Raises `TypeError` if there is none."""
+    if not isinstance(codec, Codec):
+        if codec is not NOT_GIVEN and codec is not None:
+            raise TypeError(f"step {name}: its codec is a {type_name(codec)}; write codec=Codec(encode, decode)")
+        codec = None
+    result = signature.result if codec is None else _signature(codec.encode).result
+    if isinstance(result, str):
+        raise TypeError(
+            f"step {name}: what it returns cannot be recorded: {result}; or pass codec=Codec(encode, decode)"
+        )
+    return codec, result
 
 
 def ask_call(
@@ -315,16 +409,6 @@ def ask_call(
         has_distinct_arguments=True,
         diverged=diverged,
     )
-
-
-_DEFAULTS: Final[dict[str, object]] = dict(
-    zip(
-        OPTIONS,
-        (BY_PLACE, DEFAULT_LIMIT, NOT_GIVEN, NOT_GIVEN, None, None, None, False, EVERYTHING, REFUSE),
-        strict=True,
-    )
-)
-_ONCE: Final = Retry(attempts=1)
 
 
 def _name_of(function: Callable[..., Any]) -> str:

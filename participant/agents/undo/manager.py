@@ -266,7 +266,7 @@ class UndoManager:
         """Add a turn that has not committed."""
         if message.type.startswith(UNDO_PREFIX):
             past.stamp(message.id)
-        elif not self._host.only_reads(message):
+        elif not self._host.handlers.only_reads(message):
             ids = bytes(message.id), bytes(message.turn_id)
             trees = None if self._host.files is None else Trees("", 0, {}, {}, uncommitted=ids)
             record = self._record(message, steps, unended=unended, calls=calls)
@@ -277,7 +277,7 @@ class UndoManager:
         host = self._host
         message = turn.envelope
         context = turn.context
-        if timing.is_tick(message) or message.type == MIGRATION_TYPE or host.only_reads(message):
+        if timing.is_tick(message) or message.type == MIGRATION_TYPE or host.handlers.only_reads(message):
             return
         if context.timers:
             context.timers = [(delay, keyed := with_key(timer), encode(keyed)) for delay, timer, _ in context.timers]

@@ -53,7 +53,7 @@ async def answer(agent: str, keeps: int, host: AgentHost | None, query: Look) ->
 async def _run_query(host: AgentHost, query: Look) -> object:
     assert host.undo is not None, "its kind has undo="
     past = host.undo.past()
-    work = [message for message in cancellable_messages(host) if not host.only_reads(message)]
+    work = [message for message in cancellable_messages(host) if not host.handlers.only_reads(message)]
     for message in work if query.waiting else ():
         if message is work[0] or message.source == OUTSIDE:
             host.undo.add_unfinished(past, message, host.journals.get(message.turn_id, {}).values())

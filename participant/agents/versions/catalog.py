@@ -18,6 +18,7 @@ import msgspec.inspect as types
 
 from participant.agents.messaging.message_types import MessageType, is_message_type, nearest, subclasses_of
 from participant.agents.persistence.code_digest import is_application_module
+from participant.agents.versions.declared_state import CONSTANT_FACTORIES, DEPTH_MAX, declared_state
 from participant.agents.versions.shapes import Field, Node, Shape
 from participant.state.encoding.describing import described
 from participant.state.encoding.fingerprints import default_key, fingerprint
@@ -25,7 +26,7 @@ from participant.state.encoding.models import aliases_of, is_pydantic
 from participant.state.encoding.protobuf import is_protobuf
 from participant.state.encoding.unknown_fields import name_of
 from participant.state.warn_once import warn_once
-from protocol.control.catalogs import LEVEL_ENTRY, decode_entries
+from protocol.control.catalogs import FIELDS_ENTRY, LEVEL_ENTRY, decode_entries
 from protocol.errors import ConfigError
 from protocol.limits import CATALOG_CHARS_MAX
 
@@ -52,36 +53,57 @@ _SCALARS: Final[dict[type, Node]] = {
     types.FloatType: Node("float"),
     types.StrType: Node("str"),
 }
-_CONSTANT_FACTORIES: Final = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool)
-"""Any other default factory may return a new value each time, as ``uuid4`` does."""
 
 
 def encode_catalog(classes: Sequence[type[Agent]], level: int = 0) -> str:
     """The catalog of these agent classes. If it is too large, the largest types are listed without their fields."""
+    fields_chars = len(_encoded([_fields_entry(classes, DEPTH_MAX)]))
+    entries = _message_entries(classes, level, reserve=min(fields_chars, CATALOG_CHARS_MAX // 5))
+    if not entries:
+        return ""
+    # Deploys depend on the message types, so the description for searches gets only the room that they leave.
+    for depth in range(DEPTH_MAX, -1, -1):
+        data = _encoded([*entries, _fields_entry(classes, depth)])
+        if len(data) <= CATALOG_CHARS_MAX:
+            return data
+    return _encoded(entries)
+
+
+def _fields_entry(classes: Sequence[type[Agent]], depth: int) -> tuple[MessageKey, Shape]:
+    states = {kind: declared_state(cls, depth) for cls in reversed(classes) for kind in cls.__cleancut_kinds__}
+    node = Node("any", values=(msgspec.msgpack.encode(dict(sorted(states.items()))),))
+    return ("", FIELDS_ENTRY, 0), (node,)
+
+
+def _message_entries(classes: Sequence[type[Agent]], level: int, *, reserve: int) -> list[tuple[MessageKey, Shape]]:
+    """The entries that workers compare, reduced until they fit. Empty if they never do.
+
+    The classes that a workflow merely could receive would fill any catalog, so they leave `reserve` characters free.
+    """
     shapes: Shapes = {}
     if level not in {False, True}:
         shapes["", LEVEL_ENTRY, level] = (_ANY,)
     for cls in classes:
         for kind in cls.__cleancut_kinds__:
             shapes.setdefault((kind, STATE_ENTRY, 0), _state_summary(cls))
-        for handled in _handled_types(cls):
+        for handled in handled_types(cls):
             for kind in cls.__cleancut_kinds__:
                 for name in (handled.name, *handled.old_names):
                     shapes.setdefault((kind, name, handled.version), shape_of(handled.schema))
     received = _received_shapes(classes, shapes)
     while received:
-        data = _encoded([*shapes.items(), *received])
-        if len(data) <= CATALOG_CHARS_MAX:
-            return data
+        entries = [*shapes.items(), *received]
+        if len(_encoded(entries)) <= CATALOG_CHARS_MAX - reserve:
+            return entries
         # These go first, from the farthest on, since a workflow receives few of the classes that it could.
         del received[len(received) * 7 // 8 :]
     by_size = sorted(shapes, key=lambda key: (len(msgspec.msgpack.encode(shapes[key])), key))
     while True:
-        data = _encoded(list(shapes.items()))
-        if len(data) <= CATALOG_CHARS_MAX:
-            return data
+        entries = list(shapes.items())
+        if len(_encoded(entries)) <= CATALOG_CHARS_MAX:
+            return entries
         if not by_size:
-            return ""
+            return []
         largest = by_size.pop()
         shapes[largest] = (_ANY,)
         warn_once(
@@ -131,7 +153,7 @@ def fields_digest(workflow: Any) -> bytes:  # noqa: ANN401 - mypy does not know 
 
     package = workflow.__module__.partition(".")[0]
     fields: set[tuple[str, str, str]] = set()
-    for entry in chain(_handled_types(workflow), *received_types(workflow).values()):
+    for entry in chain(handled_types(workflow), *received_types(workflow).values()):
         if is_application_module(entry.schema.declared.__module__, package):
             with suppress(Exception):  # a class that is never sent may have any fields
                 shape = shape_of(entry.schema)
@@ -156,7 +178,8 @@ def _state_summary(cls: type[Agent]) -> Shape:
     return (Node("any", name=digest.hex(), values=tuple(sorted(defaults))),)
 
 
-def _handled_types(cls: type[Agent]) -> Iterator[MessageType]:
+def handled_types(cls: type[Agent]) -> Iterator[MessageType]:
+    """Yield the message types of a class's handlers, and their loaded subclasses."""
     handlers = cls.__cleancut_handlers__
     yield from map(MessageType, handlers)
     for declared in handlers:
@@ -295,7 +318,7 @@ def _describe_annotation(annotation: object) -> types.Type:
 
 
 def _default_fingerprint(default: object, factory: Any) -> bytes:  # noqa: ANN401 - a function, or a library's sentinel
-    if factory in _CONSTANT_FACTORIES:
+    if factory in CONSTANT_FACTORIES:
         return fingerprint(factory())
     if isinstance(default, set | frozenset) and len(default) > 1:
         return b""  # its order, and so its encoding, differs between processes

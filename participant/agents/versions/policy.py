@@ -37,7 +37,7 @@ from participant.state.warn_once import warn_once
 from protocol import checks
 from protocol.calls import AWAITS_CODE, UNDO_PREFIX
 from protocol.epochs.contents import decode_value
-from protocol.errors import ObjectCorrupt, describe
+from protocol.errors import ObjectCorrupt, UndecodableMessage, describe
 from protocol.limits import ROLLOUT_GRACE_NS
 
 if TYPE_CHECKING:
@@ -309,12 +309,15 @@ class MessageVersions:
     def _handled_type(self, key: MessageKey) -> MessageType | None:
         return next(iter(self._types_for(key)), None)
 
+    def _handled_by(self, kind: str) -> list[type]:
+        return [
+            handled for cls in self._classes if kind in cls.__cleancut_kinds__ for handled in cls.__cleancut_handlers__
+        ]
+
     def _types_for(self, key: MessageKey) -> list[MessageType]:
         """The type that a handler reads, or else those of this name that a workflow can receive."""
         kind, name, version = key
-        handlers = [
-            handled for cls in self._classes if kind in cls.__cleancut_kinds__ for handled in cls.__cleancut_handlers__
-        ]
+        handlers = self._handled_by(kind)
         registered = self._registry.find(name, version)
         if registered is not None and nearest(registered.cls, handlers) is not None:
             return [registered]
@@ -329,7 +332,7 @@ class MessageVersions:
     def hold_json(self, agent: str, name: str, version: int, text: bytes) -> tuple[str, int, bytes] | None:
         """The name, version and body for posted JSON that must be held; None if this code should convert it.
 
-        Version 0 means the newest one, which only other workers may know.
+        Version 0 means the newest one, which only other workers may know. An unknown type is an `UndecodableMessage`.
         """
         kind = agent.partition("/")[0]
         versions = [key[2] for key in self._others if key[:2] == (kind, name)]
@@ -341,14 +344,20 @@ class MessageVersions:
                     return name, candidate, body
         workflow = self.workflows.get(kind)
         is_users = 0 < len(name) <= NAME_LENGTH_MAX and not name.startswith((RESERVED_PREFIX, UNDO_PREFIX))
-        if workflow and is_users and self._registry.find(name, version or self._registry.newest_version(name)) is None:
+        if not is_users or self._registry.find(name, version or self._registry.newest_version(name)) is not None:
+            return None
+        if workflow:
             if name not in self._receivable:
                 from participant.agents.messaging.posted_types import require_message_class
 
                 require_message_class(name, kind=kind, module=workflow.__module__)
                 self._receivable.add(name)
             return name, version or 1, json_body(text)  # only the ``receive`` that takes it knows its class
-        return None
+        # Only this kind's types are named, because the sender's access token may be limited to it.
+        names = {self._registry.type_of(handled).name for handled in self._handled_by(kind)}
+        known = ", ".join(sorted(name for name in names if not name.startswith((RESERVED_PREFIX, UNDO_PREFIX))))
+        reason = self._registry.unhandled_reason(name, version, "")
+        raise UndecodableMessage(f"{reason}; kind {kind} takes {known}" if known else reason)
 
     def can_compare(self, agent: str, name: str, version: int, body: bytes) -> bool:
         """Whether this code reads enough of an input to compare it with an earlier one with its idempotency key."""

@@ -514,7 +514,7 @@ class Replay:
             waited = [data for data in waited if decode_envelope(data).source not in gone]
         self._resumed([], waited)
 
-    def _other(self, record: Any) -> None:  # noqa: ANN401 - one of the other records
+    def _other(self, record: Any) -> None:  # noqa: ANN401, C901 - a flat match; one of the other records
         match record:
             case ReceivedRecord():
                 self._received[record.source] = max(record.number, self._received.get(record.source, 0))

@@ -18,6 +18,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Final
 
+from participant.agents.hosting import saved_state
 from participant.agents.hosting.placeholder import PlaceholderAgent
 from participant.agents.persistence.carried import CarriedState, MissingKind, version_needed
 from participant.agents.persistence.compatibility import LoadResult, incompatible_kinds
@@ -141,7 +142,7 @@ class ReplayedState:
         host.state_is_logged = False
         self._loaded = state.version == self._version
         if state.version <= self._version:
-            host.stop_carrying()
+            saved_state.stop_carrying(host)
         host.unmigrated_state = None if self._loaded else state
         if self._loaded:
             # The agent's own `restore` gets only the state after the last turn.
@@ -163,8 +164,8 @@ class ReplayedState:
         self._old = None
         if old.version > self._version:
             raise RecoveryError(version_needed(host.id, old.version, self._version))
-        host.stop_carrying()
-        host.take_state(old.fields, old.version, self._allowed)
+        saved_state.stop_carrying(host)
+        saved_state.take_state(host, old.fields, old.version, self._allowed)
         if not host.migrating:
             return LoadResult(host.id, old.version, "loads")
         try:
@@ -177,11 +178,11 @@ class ReplayedState:
         """Load the final state into the agent. Return the outcome of its migration, or None if it needs none."""
         host = self._host
         if host.unmigrated_state is not None and (
-            host.carried_state is not None or host.must_carry(host.unmigrated_state.version)
+            host.carried_state is not None or saved_state.must_carry(host, host.unmigrated_state.version)
         ):
             state = host.unmigrated_state if self._old is None else self._old.state()
             problem = host.carried_state.problem if host.carried_state and state.version == self._version else ""
-            host.carry(CarriedState(state.version, state.fields, problem))
+            saved_state.carry(host, CarriedState(state.version, state.fields, problem))
         if host.carried_state is not None:
             return None
         if isinstance(host.agent, MissingKind) and host.stored_snapshot is None and not host.in_lifecycle_turn:
@@ -203,8 +204,10 @@ class ReplayedState:
             try:
                 preserving_records(host.state, cell.check_replayed)
             except Exception as error:  # a model's own validation may raise anything
-                if host.may_carry_own_version:
-                    host.carry_loaded_state(f"field {field} does not fit its declared type: {describe(error)}")
+                if saved_state.may_carry_own_version(host):
+                    saved_state.carry_loaded_state(
+                        host, f"field {field} does not fit its declared type: {describe(error)}"
+                    )
                     break
                 if checks.UNREADABLE_LOG in host.state.mistakes.enabled:
                     raise self._incompatible_field(field, error) from error

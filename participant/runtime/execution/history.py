@@ -47,6 +47,7 @@ from protocol.history.records import (
     WAITING,
     Step,
     Turn,
+    blocked_by_stop,
     decode_turn,
     encode_turn,
     merge_step,
@@ -67,9 +68,9 @@ if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
     from participant.agents.hosting.turn import Turn as RunningTurn
     from participant.agents.hosting.turn import TurnResult
+    from participant.agents.replay.ports import Run
     from participant.machine.events import Delivery, EnterTopology
     from participant.runtime.base.clock import Cancellable
-    from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.turn_log.log import TurnLog
     from participant.runtime.shared.core import Core
     from protocol.control.operator_requests import ReadRecords
@@ -145,7 +146,7 @@ class _Unfinished(NamedTuple):
 
     message: Envelope
     first_name: str = ""
-    last_error: str = ""
+    reason: str = ""
     took: int = 0
     receives: Sequence[Step] = ()
 
@@ -285,7 +286,7 @@ class Recorder(Part):
 
     # --- recording ----------------------------------------------------------------------------------------------------
 
-    def closing(self, host: AgentHost, run: HandlerRun) -> None:
+    def closing(self, host: AgentHost, run: Run) -> None:
         if failures := run.failed_calls(over=True):
             self._failures[host.id] = failures
 
@@ -797,7 +798,9 @@ class Recorder(Part):
             # The record of a started turn is always needed, because it overrides a stored note that the turn waits.
             if message.turn_id not in host.journals and not is_needed(message):
                 continue
-            if reason := failed.get(message.id, ""):
+            if host.stopped:
+                reason = blocked_by_stop(host.id)
+            elif reason := failed.get(message.id, ""):
                 reason = self._encoded(host, replace(self._note(message, "open", 0), reason=reason))[0].reason
             took = self._now() - turn.began if turn is not None and turn.envelope.id == message.id else 0
             # After a retry or a restart, only its first step shows how old the turn is.

@@ -16,6 +16,7 @@ import logging
 from collections import Counter
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, assert_never
 
+from participant.agents.hosting import saved_state
 from participant.machine.outbox import (
     BATCH_OUTPUTS_MAX,
     BatchDelivered,
@@ -267,9 +268,9 @@ class OutputDelivery(Part):
             problem = (
                 f"holds outputs for sink {missing[0]!r}, and {self._participant} has no such sink (its sinks: {known})"
             )
-            if not host.may_carry_own_version:
+            if not saved_state.may_carry_own_version(host):
                 raise RecoveryError(f"agent {host.id} {problem}")
-            host.carry_loaded_state(f"it {problem}")
+            saved_state.carry_loaded_state(host, f"it {problem}")
 
     def _keeps_outputs(self, host: AgentHost) -> bool:
         """Whether an agent's outputs wait for its next host: it does not run here, and one of its sinks is missing."""
@@ -363,47 +364,18 @@ class OutputDelivery(Part):
                 for number, output in enumerate(effect.outputs, effect.first):
                     held[number] = output
             case DiscardOutputs():
-                delivered_ids: list[bytes] = []
-                for agent, number in effect.outputs:
-                    host = self._hosts.get(agent)
-                    if host is not None and number in host.outputs:
-                        delivered_ids.append(host.outputs.pop(number).id)
-                self._delivered(delivered_ids)
-                self._changed()
-                if self._was_full and not self.is_congested:
-                    self._was_full = False
-                    self._has_room()
+                self._discard(effect)
             case DeliverBatch():
                 if self._writer.session:
                     self._spawn(effect)
                 else:
                     self._waiting.append(effect)
             case ReportDiverged():
-                output = effect.output
-                self._diverged_by_sink[output.sink] += 1
-                count = self._diverged_by_sink[output.sink]
-                # A restore with fixed code may change every output of a stream, so warnings thin out.
-                log.log(
-                    logging.WARNING if count.bit_count() == 1 else logging.DEBUG,
-                    "agent %s: sink %s already accepted a different payload for output %s, and keeps it (%d so far)",
-                    output.agent,
-                    output.sink,
-                    output.id.hex(),
-                    count,
-                )
-                self._listener.output_diverged(output)
+                self._report_diverged(effect)
             case PutOutputAside() if effect.output.is_doubtful:
                 self._keep_refused(effect.output, effect.reason)
             case PutOutputAside():
-                output = effect.output
-                log.error(
-                    "agent %s: sink %s refuses output %s: %s", output.agent, output.sink, output.id.hex(), effect.reason
-                )
-                if effect.must_be_kept or self._keeps_all_refused:
-                    self._keep_refused(output, effect.reason)
-                if effect.reason.startswith(IN_DOUBT):
-                    self._record_doubt(output, effect.reason)
-                self._listener.output_refused(output, effect.reason)
+                self._put_aside(effect)
             case ReportSinkFailing():
                 log.warning("sink %s failed and will be retried: %s", effect.sink, effect.reason)
                 self._listener.sink_failing(effect.sink, effect.reason)
@@ -422,6 +394,42 @@ class OutputDelivery(Part):
                 self._listener.sink_fenced(effect.reason)
             case _:
                 assert_never(effect)
+
+    def _discard(self, effect: DiscardOutputs) -> None:
+        delivered_ids: list[bytes] = []
+        for agent, number in effect.outputs:
+            host = self._hosts.get(agent)
+            if host is not None and number in host.outputs:
+                delivered_ids.append(host.outputs.pop(number).id)
+        self._delivered(delivered_ids)
+        self._changed()
+        if self._was_full and not self.is_congested:
+            self._was_full = False
+            self._has_room()
+
+    def _report_diverged(self, effect: ReportDiverged) -> None:
+        output = effect.output
+        self._diverged_by_sink[output.sink] += 1
+        count = self._diverged_by_sink[output.sink]
+        # A restore with fixed code may change every output of a stream, so warnings thin out.
+        log.log(
+            logging.WARNING if count.bit_count() == 1 else logging.DEBUG,
+            "agent %s: sink %s already accepted a different payload for output %s, and keeps it (%d so far)",
+            output.agent,
+            output.sink,
+            output.id.hex(),
+            count,
+        )
+        self._listener.output_diverged(output)
+
+    def _put_aside(self, effect: PutOutputAside) -> None:
+        output = effect.output
+        log.error("agent %s: sink %s refuses output %s: %s", output.agent, output.sink, output.id.hex(), effect.reason)
+        if effect.must_be_kept or self._keeps_all_refused:
+            self._keep_refused(output, effect.reason)
+        if effect.reason.startswith(IN_DOUBT):
+            self._record_doubt(output, effect.reason)
+        self._listener.output_refused(output, effect.reason)
 
     def _on_timer(self) -> None:
         self._timer = None

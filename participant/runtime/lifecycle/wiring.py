@@ -777,6 +777,7 @@ class Wiring(ABC):
             unstored_records=self.history.unstored,
             probe_tasks=lambda query: self.local_tasks().probe(query),
             erase_agent=lambda query: self._get_erasure(resources).answer(query),
+            class_of=self.reads.class_of,
             list_agents=partial(list_agents, core, scheduler, self.sleepers),
             clock=self.clock,
         )

@@ -28,6 +28,7 @@ from participant.logs.turns import records as logged
 from participant.runtime.offline import folder_reader
 from participant.runtime.offline.stored_dead_letters import base_of
 from participant.runtime.offline.stored_rows import StoredRows
+from participant.runtime.offline.stored_timers import StoredTimers
 from protocol.calls import ANSWER_TYPE, CALL, CANCELLED, decode_answer
 from protocol.envelope import Envelope
 from protocol.epochs import contents, layers
@@ -37,7 +38,7 @@ from protocol.epochs.packs import ChunkReader
 from protocol.epochs.sleeper_files import record_in
 from protocol.epochs.stored import StoredEpoch, read_objects, read_outline, with_members
 from protocol.errors import StoreError
-from protocol.history.records import Step, Turn, encode_turn, open_receives, step_of
+from protocol.history.records import Step, Turn, blocked_by_stop, encode_turn, open_receives, step_of
 from protocol.offline.history import Unanswered
 from protocol.offline.reader import EpochReader
 from protocol.restore.last_program import read_last_program
@@ -82,7 +83,8 @@ def add_open_turns(
         left_out: The rules by which restores have excluded input.
     """
     local = local_root(folder / LOCAL_NAME, cluster) if isinstance(folder, Path) else folder
-    work = _OpenTurns(store, origin)
+    timers = StoredTimers(store, epoch)
+    work = _OpenTurns(store, origin, timers)
     try:
         here = folder_reader.participants_in(local) if local and local.is_dir() else []
         work.read({logs.name: logs for logs in here if folder_reader.is_here(logs)}, epoch, incarnation, left_out)
@@ -92,6 +94,7 @@ def add_open_turns(
         return
     program = read_last_program(folder) if isinstance(folder, Path) else folder and folder.last_program()
     lookup.unstored += work.turns(program.history if program else {}, epoch, incarnation)
+    lookup.count_timers = timers.count
 
 
 def unseen(local: Logs | None, store: ObjectStore, *, epoch: int, steps: bool) -> list[Unanswered]:
@@ -120,9 +123,11 @@ def _ledger_is_elsewhere(store: ObjectStore, snapshot: str) -> bool:
 class _OpenTurns:
     """Collects the messages of one task, or of all, and what is known of their turns."""
 
-    def __init__(self, store: ObjectStore, origin: str) -> None:
+    def __init__(self, store: ObjectStore, origin: str, timers: StoredTimers) -> None:
         self._store = store
         self._origin = origin
+        self._timers = timers
+        self._stopped_agents: set[str] = set()
         self._now = self._time = read_clocks().wall
         self._messages: dict[bytes, tuple[Envelope, int]] = {}
         """Each with the time at which it was first seen. Timers and dead letters are among them."""
@@ -158,6 +163,7 @@ class _OpenTurns:
                 self._time = base.at
                 for record in folder_reader.records_after(own, base.position, turns=True):
                     self._logged(record)
+                    self._track_agent(record)
             if name in inputs:
                 entered = max(inputs[name], 0 if base is None else base.input_from)
                 self._add(folder_reader.inputs_after(own, entered, left_out))
@@ -195,6 +201,10 @@ class _OpenTurns:
 
     def _agent(self, reader: EpochReader, agent: AgentSnapshot) -> None:
         known = len(self._messages)
+        # Only a failed turn counts: the log does not show when a stop for too many dead letters ends.
+        has_full_letters = agent.stop_cause is not None and agent.stop_cause.full
+        if agent.dead and not has_full_letters:
+            self._stopped_agents.add(agent.id)
         if agent.mailbox:
             self._add(contents.decode_mailbox(reader.read(agent.mailbox), agent.id))
         if agent.waits is not None:
@@ -251,6 +261,27 @@ class _OpenTurns:
             case _:
                 pass
 
+    def _track_agent(self, record: logged.Record) -> None:
+        """Apply a record to its agent's timers, and to whether the agent has stopped."""
+        match record:
+            case logged.TurnRecord():
+                self._timers.end(record.agent, record.message)
+                self._timers.change(record.agent, (_decode(data) for _, data in record.timers))
+                self._stopped_agents.discard(record.agent)
+            case logged.EndedRecord():
+                self._timers.end(record.agent, record.message)
+                if record.stopped:
+                    self._stopped_agents.add(record.agent)
+            case logged.DiscardedRecord():
+                self._timers.end(record.agent, *record.messages)
+            case logged.ResumedRecord():
+                self._stopped_agents.discard(record.agent)
+            case logged.ForgottenRecord():
+                self._timers.forget(record.agent)
+                self._stopped_agents.discard(record.agent)
+            case _:
+                pass
+
     def turns(self, history: Mapping[str, bool], epoch: int, incarnation: int) -> Iterator[Turn]:
         """Yield a record per pending message. `history` maps kinds to shown (True), hidden (False) or no values."""
         for number, (message, since) in enumerate(self._messages.values(), self._now // 1000):
@@ -258,6 +289,7 @@ class _OpenTurns:
             show_values = history.get(message.target.partition("/")[0])
             if show_values is False or not self._open.get(message.id, begun or message.turn_id in self._journals):
                 continue
+            self._timers.end(message.target, message.id)
             failed, reason = self._failed.get(message.id, (message.attempts, ""))
             steps = self._steps(message.turn_id) + open_receives(self._receives.get(message.turn_id, ()))
             since = min((step.began for step in steps if step.began), default=since)  # noqa: PLW2901 - known better
@@ -266,6 +298,9 @@ class _OpenTurns:
             if why := why_left_out(message):
                 turn = Turn(number, 0, incarnation, epoch, message, CANCELLED, why, 1)
             turn = turn if show_values else without_values(turn)
+            is_blocked = message.target in self._stopped_agents and turn.outcome == "open"
+            if is_blocked and not self._origin:  # as on a running program, only the list says so
+                turn.reason = blocked_by_stop(message.target)
             yield turn if len(encode_turn(turn)) <= RECORD_BYTES_MAX else shortened(turn)[0]
 
     def _steps(self, turn: bytes) -> list[Step]:

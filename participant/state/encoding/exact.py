@@ -106,7 +106,7 @@ class _Source:
         self._names[name] = value
         return name
 
-    def _of(self, info: shape.Type, part: str) -> str:
+    def _of(self, info: shape.Type, part: str) -> str:  # noqa: C901 - a flat match
         exact = exact_types(info)
         if exact is not None:
             return self._is_of(exact, part)

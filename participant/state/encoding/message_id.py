@@ -17,5 +17,9 @@ class PrintedId(bytes):
     def __format__(self, spec: str) -> str:
         return format(self.hex(), spec)
 
+    def decode(self, *arguments: str, **keywords: str) -> str:
+        """Without an encoding, return the digits. An id is no UTF-8, and FastAPI converts all bytes like this."""
+        return super().decode(*arguments, **keywords) if arguments or keywords else self.hex()
+
     def __reduce__(self) -> tuple[type[bytes], tuple[bytes]]:
         return bytes, (bytes(self),)

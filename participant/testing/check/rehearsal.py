@@ -22,9 +22,9 @@ from participant.runtime.base.tasks import TaskSet
 from participant.runtime.execution.replay.earlier import read_earlier
 from participant.runtime.execution.replay.omissions import CALL_OMITTED
 from participant.runtime.execution.replay.patches import recorded_answers
-from participant.runtime.execution.replay.run import run_of
+from participant.runtime.execution.replay.run import existing_run, run_of
 from participant.runtime.execution.steps.runner import StepRunner
-from participant.runtime.execution.turns.calls import CallEnvironment
+from participant.runtime.execution.turns.call_environment import CallEnvironment
 from participant.runtime.execution.turns.held_messages import HeldMessages
 from participant.runtime.execution.turns.outgoing_call import CALL_DIVERGED
 from participant.runtime.execution.turns.replacements import has_sends
@@ -227,7 +227,7 @@ class Rehearsal:
 
     def _is_replaying(self, host: AgentHost) -> bool:
         """Whether a turn has received a recorded event lately. It can while another of its tasks is at a new step."""
-        run = None if host.turn is None else host.turn.context.run
+        run = None if host.turn is None else existing_run(host.turn.context)
         if run is None or run.sequencer.history is None:
             return False
         has_advanced = self._events_seen.get(host.id, 0) != run.history.at
@@ -284,7 +284,7 @@ class Rehearsal:
         return behind if host.in_lifecycle_turn else self._unseen_records(host, host.turn.context) or behind
 
     def _unseen_records(self, host: AgentHost, context: Context) -> str:
-        run = context.run
+        run = existing_run(context)
         if run is None or run.sequencer.history is None:
             recorded = host.journals.get(context.turn_id) or (
                 host.undone_effects and host.undone_effects.of_turn(context.turn_id)
@@ -332,7 +332,7 @@ class Rehearsal:
             # A loop that commits may have an answer for a line that this run has not reached again.
             for name, is_new in recorded_answers(host.turn.context).items():
                 self._report.patch_answered(host.id, name, is_new=is_new)
-            run = host.turn.context.run
+            run = existing_run(host.turn.context)
             if unseen and run is not None and run.sequencer.history is not None:
                 self._report.needs_patch |= any(run.unreached.steps())
                 is_waiting = not (seconds or self._no_steps.reached.get(host.id))
@@ -353,11 +353,13 @@ class Rehearsal:
                 why += ". If your nodes act only through tools and steps, pass --run-nodes"
             else:
                 why += " here. It will run after the deploy; to keep it out of open turns, use ctx.patched"
+        elif seconds:
+            why = f"did not reach that point within {seconds:g} s"
         else:
+            # The effect ledger is read later than the epoch, so it can have steps from beyond a wait.
             why = (
-                f"did not reach that point within {seconds:g} s"
-                if seconds
-                else "waits for another agent, a person or a timer"
+                "waits for another agent, a person or a timer. If it has continued since the epoch, "
+                "run `cleancut epoch trigger`, and check again"
             )
         self._add("untried", host.id, f"{unseen}: {host.turn.handler_name if host.turn else 'it'} {why}")
 

@@ -9,7 +9,7 @@ from participant.agents.steps.table import Facts
 from participant.runtime.execution.history import Recorder
 from participant.runtime.execution.steps import attempts
 from protocol.epochs.course import RAN, Course
-from protocol.history import tasks
+from protocol.history import open_work, tasks
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -78,6 +78,14 @@ def _waits_for_ever(patcher: Patcher) -> None:
     patcher.method(tasks, "decode_done", lambda _: lambda *_: [])
 
 
+def _open_task_expires(patcher: Patcher) -> None:
+    patcher.method(open_work.KeptRecords, "records", lambda _: lambda _self: [])
+
+
+def _end_expires(patcher: Patcher) -> None:
+    patcher.method(open_work, "_essential", lambda essential: lambda records: essential(records)[:1])
+
+
 BUGS = {
     "recorded-step-shown-as-run": (
         "after a rollback the history lists one payment twice",
@@ -97,5 +105,11 @@ BUGS = {
     ),
     "waiting-task-unlisted": ("a turn that waits for a user is not recorded as waiting", _wait_not_noted, "waiters"),
     "answered-task-still-listed": ("a task stays waiting if its end is in another block", _waits_for_ever, "waiters"),
+    "open-task-expires": ("a waiting task leaves the list when its records expire", _open_task_expires, "waiters"),
+    "ended-wait-outlasts-its-end": (
+        "expiry keeps the note that a turn waits, but not its end",
+        _end_expires,
+        "waiters",
+    ),
 }
 """Mutant name -> (description, patch, workload that exposes it)."""

@@ -86,6 +86,12 @@ class _Equal(str):
         return True
 
 
+def _find(patcher: Patcher) -> None:
+    from protocol.offline import agent_scan
+
+    patcher.method(agent_scan, "merge", lambda merge: lambda *sources, **how: merge(*sources[:2], **how))
+
+
 def _recover(patcher: Patcher) -> None:
     from coordinator.ledger import recovery
 
@@ -109,6 +115,7 @@ BUGS: Final[dict[str, tuple[str, Callable[[Patcher], None]]]] = {
     "follow-only-new": ("a follower reports only new agents", _follow),
     "times-oldest-first": ("a lookup by time returns the oldest epoch before it", _times),
     "usage-no-orphan-packs": ("packs that no epoch names are not counted as orphans", _usage),
+    "find-one-member": ("a search reads only the agents of the first participant", _find),
     "repair-believes-target": ("a repair treats corrupt local snapshots as intact", _repair),
     "recover-without-leap": ("a rebuilt ledger reuses numbers that never reached the store", _recover),
     "encrypt-keeps-old-key": ("a key rotation skips objects that have the old key", _encrypt),

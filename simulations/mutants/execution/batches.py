@@ -27,9 +27,9 @@ def _drops_priority(patcher: Patcher) -> None:
 
 
 def _replaces_labels(patcher: Patcher) -> None:
-    from participant.agents import context
+    from participant.agents.messaging import outgoing
 
-    patcher.method(context, "with_added", lambda _: lambda _inherited, added: added)
+    patcher.method(outgoing, "with_added", lambda _: lambda _inherited, added: added)
 
 
 BUGS: Final = {

@@ -9,7 +9,7 @@ from participant.agents.calls.journal import RequestIds
 from participant.runtime.api.ingress.reads import Reads
 from participant.runtime.api.ingress.replies import Replies
 from participant.runtime.execution.turn_log.log import TurnLog
-from participant.runtime.execution.turns.calls import CallRunner
+from participant.runtime.execution.turns.failure_notices import FailureNotices
 from participant.runtime.execution.turns.mailboxes import Mailboxes
 from participant.runtime.persistence.epochs import loader
 from participant.snapshots.keys.loading import KeyLoader
@@ -53,7 +53,7 @@ def read_taken_as_input(patcher: Patcher) -> None:
 
 def failure_untold(patcher: Patcher) -> None:
     """The caller does not learn of a dead letter."""
-    patcher.method(CallRunner, "dead_lettered", lambda _: lambda self, host, letter: None)
+    patcher.method(FailureNotices, "dead_lettered", lambda _: lambda self, host, letter: None)
 
 
 def circle_unseen(patcher: Patcher) -> None:

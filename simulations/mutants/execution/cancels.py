@@ -23,8 +23,8 @@ from participant.runtime.execution.replay.run import HandlerRun
 from participant.runtime.execution.steps import parking_delay
 from participant.runtime.execution.steps.questions import Questions
 from participant.runtime.execution.steps.running import RunningSteps
-from participant.runtime.execution.turns import calls
-from participant.runtime.execution.turns.calls import CallRunner
+from participant.runtime.execution.turns import call_writer
+from participant.runtime.execution.turns.call_writer import CallWriter
 from participant.runtime.execution.turns.cancelling import Canceller
 from protocol.calls import CALL
 from protocol.epochs.journal import CANCEL, with_call_note
@@ -99,7 +99,7 @@ def cleanup_never_runs(patcher: Patcher) -> None:
 
 def calls_not_cancelled(patcher: Patcher) -> None:
     """The calls of a cancelled turn are not cancelled."""
-    patcher.method(CallRunner, "_cancel_calls", lambda _: lambda self, host, requests: None)
+    patcher.method(CallWriter, "cancel_calls", lambda _: lambda self, host, entries, unreached=(): None)
 
 
 def cleanup_calls_cancelled(patcher: Patcher) -> None:
@@ -110,7 +110,7 @@ def cleanup_calls_cancelled(patcher: Patcher) -> None:
             [with_call_note(entry, after_cancel=False) for entry in entries if entry.kind == CALL]
         )
 
-    patcher.method(calls, "calls_to_cancel", make)
+    patcher.method(call_writer, "calls_to_cancel", make)
 
 
 def undone_request_not_sent(patcher: Patcher) -> None:

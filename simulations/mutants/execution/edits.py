@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Any, Final
 from participant.agents.replay import before_commit
 from participant.agents.replay.history import ReplayHistory
 from participant.agents.steps import identify, table
+from participant.agents.steps.comparison import match_of
 from participant.agents.steps.heuristics.fresh import Fresh
 from participant.agents.steps.identity import Match
-from participant.agents.steps.matching import Matcher, match_of
+from participant.agents.steps.matching import Matcher
 from participant.agents.steps.rules import Call
 from participant.runtime.execution.replay import identities, patches
 from participant.runtime.execution.replay.omissions import Omissions

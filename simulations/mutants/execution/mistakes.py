@@ -6,6 +6,7 @@ from contextlib import nullcontext
 from typing import TYPE_CHECKING, Final
 
 from participant.agents.context import Context
+from participant.agents.failures import dropped_messages
 from participant.agents.hosting import turn
 from participant.runtime.execution.replay.sequencer import Sequencer
 from participant.runtime.execution.replay.unawaited import Unawaited
@@ -59,5 +60,6 @@ BUGS: Final[dict[str, tuple[str, Patch]]] = {
     "dropped-step-unseen": ("a turn commits without a step that it never awaited", _skipped(Unawaited, "report")),
     "attribute-unseen": ("a turn may assign to an attribute that is no field", _skipped(turn, "check_assignments")),
     "unhandled-timer-unseen": ("a turn may set a timer that has no handler", _skipped(Context, "check_timer")),
+    "compensation-dropped": ("a rejection may drop a compensation", _skipped(dropped_messages, "check_rejection")),
     "commit-after-task-refused": ("a task that has ended still fails a commit", _ended_tasks_count),
 }

@@ -35,7 +35,7 @@ def claim_after_call(patcher: Patcher) -> None:
                     )
                     break
                 except Exception:  # noqa: BLE001 - the bank's failures: it tries again
-                    await self._pause(step, 50_000_000)
+                    await self._running.pause(step, 50_000_000, "the bank has failed")
             entry = ledger.new_entry(agent, context, call, token)
             answer = await ledger.ask(lambda: ledger.backend.claim(entry, ledger.fence()))
             assert isinstance(answer, Claimed), "nobody else does it"

@@ -23,8 +23,9 @@ from protocol.history.records import COMMITTED, FORGOTTEN, WAITING, Lineage
 from protocol.history.segments import Segment
 from protocol.limits import UPLOAD_RETRY_NS
 from protocol.storage.listing import list_sizes
+from simulations.oracles.stored.corruption import was_corrupted
 from simulations.oracles.stored.step_outcomes import StepOutcomes
-from simulations.oracles.stored.task_list import check_task_list
+from simulations.oracles.stored.task_list import check_expiry, check_task_list
 from simulations.world.event_queue import SECOND
 from simulations.world.storage.store_view import StoreView
 from simulations.world.violations import LivenessViolation, Violation
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
     from participant.runtime.persistence.disk.turn_base import Recovered
     from protocol.envelope import Envelope
     from protocol.epochs.journal import FinishedStep
+    from protocol.history.records import Links
     from protocol.ports import ObjectStore
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantProcess
@@ -293,15 +295,26 @@ class TurnHistory:
         lineage = Lineage([links, *(segment.links for segment in segments)])
         self._ends.check(records, lineage)
         hidden = hidden_by((record for record in records if record.outcome == FORGOTTEN), lineage)
-        check_task_list(
-            store, links, [record for record in records if not (lineage.undone(record) or is_hidden(record, hidden))]
-        )
+        standing = [record for record in records if not (lineage.undone(record) or is_hidden(record, hidden))]
+        check_task_list(store, links, standing)
+        self._check_expiry(links, [record.message for record in standing if record.outcome == WAITING])
         noted = {record.message.turn_id for record in records if record.outcome == WAITING}
         forgotten = {event.agent for event in self._order if not event.turn}
         for (process, epoch), waited in self._waited.items():
             for agent, turn in waited if self._is_committed(epoch) and epoch not in self._puts[process].without else ():
                 if turn not in noted and agent not in forgotten:
                     raise Violation("I55", f"{agent} waited for a person at epoch {epoch}, and no list of tasks had it")
+
+    def _check_expiry(self, links: Links, noted: list[Envelope]) -> None:
+        """Check the history's expiry at the last intact epoch at which a turn with a standing note waited."""
+        cluster = self._cluster
+        tasks = {(str(message.target), message.turn_id): message.origin for message in noted}
+        for (_, epoch), waited in reversed(self._waited.items()):
+            waiting = {tasks[turn] for turn in waited if turn in tasks}
+            is_kept = self._is_committed(epoch) and epoch not in cluster.oracles.collection.retired
+            if waiting and is_kept and not was_corrupted(cluster, epoch):
+                check_expiry(cluster, links, epoch, waiting)
+                return
 
     def _compare(self, agent: str, required: _Turns, allowed: _Turns) -> None:
         store = self._cluster.store

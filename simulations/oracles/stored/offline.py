@@ -18,10 +18,12 @@ from coordinator.ledger.recovery import numbers_of
 from coordinator.runtime.disasters.recovery import rebuild_ledger
 from coordinator.runtime.disasters.traces import read_traces
 from participant.agents.hosting.host import decode_envelope
+from protocol.envelope import MIGRATION_TYPE
 from protocol.epochs.digests import EPOCHS_PREFIX, SNAPSHOTS_PREFIX, digest, manifest_key, pack_key
 from protocol.epochs.stored import read_outline
 from protocol.epochs.walk import walk_epoch
 from protocol.errors import ObjectCorrupt, ObjectMissing, SnapshotError
+from protocol.offline.agent_search import AgentQuery, find_agents
 from protocol.offline.archive import Archive, write_archive
 from protocol.offline.check import check_store
 from protocol.offline.copy import Copier
@@ -47,7 +49,20 @@ if TYPE_CHECKING:
     from protocol.ports import ObjectStore
     from simulations.cluster.cluster import SimulatedCluster
 
-TOOLS: Final = ("copy", "export", "rows", "pages", "diff", "follow", "times", "usage", "repair", "recover", "encrypt")
+TOOLS: Final = (
+    "copy",
+    "export",
+    "rows",
+    "pages",
+    "diff",
+    "follow",
+    "times",
+    "usage",
+    "find",
+    "repair",
+    "recover",
+    "encrypt",
+)
 """Methods of `_Tools`, in the order in which they run."""
 _OLDER: Final = 2
 """Number of randomly chosen epochs to check in addition to the newest."""
@@ -96,6 +111,10 @@ def _same(label: str, actual: object, expected: object) -> None:
 
 def _quiet(_done: int, _all: int) -> None:
     """Ignore a progress report."""
+
+
+def _migrates(reader: EpochReader, agent: str) -> bool:
+    return any(message.type == MIGRATION_TYPE for message in reader.mailbox(agent))
 
 
 def _sizes(store: ObjectStore) -> dict[str, int]:
@@ -291,6 +310,42 @@ class _Tools:
             left = {row.participant for row in EpochReader.open(self._store, epoch).manifest.members if row.left}
             agents |= {reference.agent for reference in walk_epoch(self._store, epoch) if reference.participant in left}
         _same("agents that no epoch has", sorted({share.name for share in usage.agents} - agents), [])
+
+    def find(self) -> None:
+        """Check that the pages of a search have each agent of a kind once, and that a condition selects by value."""
+        epoch = self.epochs[-1]
+        # `copy` has shown that this reader gives the states of the ground truth.
+        reader = EpochReader.open(self._store, epoch)
+        by_kind: dict[str, dict[str, dict[str, Any]]] = {}
+        for state in map(reader.state, reader.agents()):
+            if state.state_version:
+                by_kind.setdefault(state.agent.partition("/")[0], {})[state.agent] = state.fields
+        for kind, states in by_kind.items():
+            everyone = AgentQuery(kind=kind, limit=1 + len(states) // 3)
+            _same(f"agents of the kind {kind}", self._search(epoch, everyone), (list(states), []))
+            numbers = [(name, value) for name, value in states[min(states)].items() if type(value) is int]
+            for name, value in numbers[:2]:
+                found, unreadable = self._search(epoch, msgspec.structs.replace(everyone, where={name: value}))
+                undecided = [
+                    agent for agent, fields in states.items() if name not in fields or _migrates(reader, agent)
+                ]
+                expected = [
+                    agent for agent, fields in states.items() if agent not in undecided and fields[name] == value
+                ]
+                _same(f"agents with {name}={value}", found, expected)
+                _same(f"agents whose {name} is unreadable for no reason", sorted({*unreadable} - {*undecided}), [])
+
+    def _search(self, epoch: int, query: AgentQuery) -> tuple[list[str], list[str]]:
+        """Return the matching agents of all pages, and the unreadable ones."""
+        found: list[str] = []
+        unreadable: list[str] = []
+        while True:
+            page = find_agents(self._store, epoch, query, {})
+            found += (row.agent for row in page.agents)
+            unreadable += (row.agent for row in page.unreadable)
+            if page.after is None:
+                return found, unreadable
+            query = msgspec.structs.replace(query, after=page.after)
 
     def _damage(self) -> list[int]:
         """Change a bit in a local snapshot of the newest epoch; returns the epochs that do not need it."""

@@ -8,13 +8,19 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
+from protocol.epochs.digests import HISTORY_PREFIX
+from protocol.history.compaction import CompactionJob, compact
+from protocol.history.segments import SEGMENT_BYTES_MAX
 from protocol.history.tasks import NO_END, TaskQuery, TaskReader
+from protocol.offline.open_work import read_open_work
 from protocol.storage.listing import list_sizes
+from simulations.world.storage.store_view import OpenMemory
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
     from protocol.history.records import Links, Turn
     from protocol.ports import ObjectStore
+    from simulations.cluster.cluster import SimulatedCluster
 
 _STATE_OF: Final = {
     **dict.fromkeys(("dead-letter", "stopped", "dropped", "rejected"), "failed"),
@@ -26,6 +32,25 @@ _STATE_OF: Final = {
     "redone": "done",
 }
 _RANKS: Final = list(dict.fromkeys(_STATE_OF.values()))
+
+
+def check_expiry(cluster: SimulatedCluster, links: Links, epoch: int, waiting: set[str]) -> None:
+    """Let a copy of the whole history expire, as of an epoch at which these tasks waited. Raises `Violation`."""
+    copy = OpenMemory(cluster.name)
+    for key in cluster.store.now.list(HISTORY_PREFIX):
+        copy.put(key, cluster.store.now.get(key, size_max=SEGMENT_BYTES_MAX))
+
+    def listed(state: str) -> set[str]:
+        rows, _ = TaskReader(copy, list_sizes, links).page(TaskQuery(state=state, limit=1 << 30))
+        return {row.token for row in rows}
+
+    open_before = listed("open")
+    job = CompactionJob(now_us=1 << 62, keep_us=1, links=links, epoch=epoch)
+    list(compact(copy, list_sizes, job, lambda _, number: read_open_work(cluster.store.as_written, number)))
+    if lost := waiting - listed(""):
+        raise Violation("I55", f"{min(lost)} waited at epoch {epoch}, and left the list when its records expired")
+    if reopened := listed("open") - open_before:
+        raise Violation("I55", f"{min(reopened)} had ended, and is listed as open since its records expired")
 
 
 def check_task_list(store: ObjectStore, links: Links, standing: list[Turn]) -> None:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from participant import Agent, Backoff, Context, Retry, handler, keyed, value
+from participant import Agent, Backoff, Context, Rejected, Retry, handler, keyed, value
 from simulations.workloads.mistakes.bank import receipt_of
 
 if TYPE_CHECKING:
@@ -43,6 +43,13 @@ class PayLater(msgspec.Struct, frozen=True):
     """The shop has no handler for it."""
 
 
+class NoteReceipt(msgspec.Struct, frozen=True):
+    """Finishes an order that is paid."""
+
+    number: int
+    receipt: str
+
+
 class Status(StrEnum):
     """Comes back as plain text where `Any` is declared."""
 
@@ -58,6 +65,8 @@ class Mistake:
     remedy: str
     is_deep: bool = False
     """Whether the notes are rows of one large value, instead of entries of a keyed field."""
+    finishes_later: bool = False
+    """Whether the handler leaves the notes to a `NoteReceipt`."""
 
 
 class Shop(Agent, kind="shop"):
@@ -96,7 +105,14 @@ class Shop(Agent, kind="shop"):
     async def on_order(self, ctx: Context, order: Order) -> None:
         """Run the handler."""
         await self.mistake.handle(self, ctx, order)
-        self.finished[order.number] = True
+        if not self.mistake.finishes_later:
+            self.finished[order.number] = True
+
+    @handler
+    def on_note_receipt(self, _ctx: Context, note: NoteReceipt) -> None:
+        """Finish the order."""
+        self.notes(note.number).append(note.receipt)
+        self.finished[note.number] = True
 
     async def pay(self, order: Order, *, token: str) -> str:
         """A correct step function."""
@@ -213,6 +229,20 @@ async def _set_unhandled_timer(shop: Shop, ctx: Context, order: Order) -> None:
     shop.notes(order.number).append(await ctx.step(shop.pay, order, idempotent=True))
 
 
+async def _send_and_reject(shop: Shop, ctx: Context, order: Order) -> None:
+    receipt = await ctx.step(shop.pay, order, idempotent=True)
+    ctx.send(ctx.self_id, NoteReceipt(order.number, receipt))
+    if not shop.is_corrected:
+        raise Rejected("the order is sold out")
+
+
+async def _await_timer(shop: Shop, ctx: Context, order: Order) -> None:
+    receipt = await ctx.step(shop.pay, order, idempotent=True)
+    timer = ctx.after(0.1, NoteReceipt(order.number, receipt))
+    if not shop.is_corrected:
+        await timer
+
+
 async def _use_unreliable_service(ctx: Context, order: Order) -> None:
     """Leave time for a fault, and fail the first attempt of every second order."""
     await asyncio.sleep(0.1)
@@ -247,4 +277,6 @@ LEVEL_2_MISTAKES: Final = (
     Mistake("no-await", _forget_await, "Add `await`"),
     Mistake("misspelled-field", _misspell_field, "value(...)", is_deep=True),
     Mistake("unhandled-timer", _set_unhandled_timer, "@handler"),
+    Mistake("send-and-reject", _send_and_reject, "return a reply", finishes_later=True),
+    Mistake("awaited-timer", _await_timer, "Remove `await`", finishes_later=True),
 )

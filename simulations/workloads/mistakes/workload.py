@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, ClassVar, Final
 from participant.agents.failures.policies import DeadLettered, Stopped
 from protocol.errors import SnapshotError
 from simulations.workloads.awaited import WorkloadWithoutTotal
-from simulations.workloads.mistakes.agents import LEVEL_2_MISTAKES, MISTAKES, ORDERS_PER_SHOP, Order, Shop
+from simulations.workloads.mistakes.agents import LEVEL_2_MISTAKES, MISTAKES, ORDERS_PER_SHOP, NoteReceipt, Order, Shop
 from simulations.workloads.mistakes.bank import Bank, receipt_of
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import stream
@@ -41,7 +41,7 @@ _FINISH_NS: Final = 60 * SECOND
 class Mistakes(WorkloadWithoutTotal):
     """The workload."""
 
-    messages: ClassVar[tuple[type, ...]] = (Order,)
+    messages: ClassVar[tuple[type, ...]] = (Order, NoteReceipt)
     has_external_effects: ClassVar[bool] = True
     hosted: ClassVar[tuple[type[Agent], ...]] = (Shop,)
     brief = True
@@ -57,7 +57,10 @@ class Mistakes(WorkloadWithoutTotal):
         self._mistakes = {shop: self._random.pick(MISTAKES) for shop in _SHOPS}
         if self.options.seed % _LEVEL_2_EVERY == _LEVEL_2_EVERY - 1:
             self.strict = 2
-            self._mistakes = dict(zip(_SHOPS, LEVEL_2_MISTAKES, strict=True))
+            first = self.options.seed // _LEVEL_2_EVERY * len(_SHOPS)
+            self._mistakes = {
+                shop: LEVEL_2_MISTAKES[index % len(LEVEL_2_MISTAKES)] for index, shop in enumerate(_SHOPS, first)
+            }
         self._corrected = {shop for shop in _SHOPS if self._random.chance(1, 5)}
         """The shops whose code is correct in the newest release."""
         self._upgraded: set[str] = set()

@@ -6,7 +6,7 @@ It implements the statements of `coordinator.runtime.database.rows`:
 * `WRITE` replaces the head row and appends entries, as a compare-and-swap.
 * `SIT` registers or refreshes a *seat*, the row in which a coordinator advertises its URL. `RISE` deletes it.
 
-``tests/integration/with_servers/test_ledger_rows.py`` compares every result and row with a real server.
+``tests/integration/with_servers/effects/test_ledger_rows.py`` compares every result and row with a real server.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from cleancut import Participant, chat, langgraph
 from cleancut.langgraph.browser import BrowserTools
 from cleancut.pydantic_ai import kind
 from cleancut.testing import StandInModel
-from tests.frameworks.chat_server import serving
+from tests.frameworks.programs.chat_server import serving
 from tests.support.prerequisites import program
 
 

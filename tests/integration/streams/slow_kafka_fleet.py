@@ -73,7 +73,9 @@ def grant_documented_rights(kafka):
 def load(kafka, receipts):
     """Produce numbered orders in the background. Yields the list of their numbers, which grows."""
     producer = Producer(kafka.config | {"enable.idempotence": True})
-    sent, errors, done = [], [], threading.Event()
+    sent = []
+    errors = []
+    done = threading.Event()
 
     def produce():
         while not done.wait(0.1):

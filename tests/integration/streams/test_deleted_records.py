@@ -169,7 +169,8 @@ def forwarding(how):
 @pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize("how", ["emit", "send", "task", "one clerk", "timer", "workflow"])
 async def test_no_output_of_the_remains_is_lost_or_repeated_if_the_sink_had_a_part(how, strict):
-    source, sink = CompactedSource(), FullSink("receipts")
+    source = CompactedSource()
+    sink = FullSink("receipts")
     async with Cluster(
         hosts=[forwarding(how), Clerk, booking], sources=[source], sinks=[sink], strict=strict
     ) as cluster:
@@ -194,7 +195,9 @@ async def test_no_output_of_the_remains_is_lost_or_repeated_if_the_sink_had_a_pa
         await cluster.retry_dead_letters([letters[2]])
         await cluster.wait_quiet()
         await until(lambda: 2 in sink.values)
-        assert (sink.values, sorted(PAID), cluster.dead_letters) == ([0, 1, 3, 2], [0, 1, 2, 3], ())
+        assert sink.values == [0, 1, 3, 2]
+        assert sorted(PAID) == [0, 1, 2, 3]
+        assert cluster.dead_letters == ()
 
 
 @pytest.mark.parametrize(("is_schedule", "in_doubt", "sent"), [(True, [], [1, 2, 3]), (False, [1], [2, 3])])
@@ -224,7 +227,8 @@ async def test_periodic_work_that_the_remains_start_is_not_in_doubt_forever(is_s
         await cluster.advance(190)
         await cluster.wait_quiet()
         await until(lambda: 3 in cluster.sinks["receipts"].values)
-        assert (list(receipts_in_doubt(cluster)), cluster.sinks["receipts"].values) == (in_doubt, sent)
+        assert list(receipts_in_doubt(cluster)) == in_doubt
+        assert cluster.sinks["receipts"].values == sent
 
 
 async def test_with_reroute_the_remains_of_a_batch_arrive_in_order():
@@ -234,7 +238,8 @@ async def test_with_reroute_the_remains_of_a_batch_arrive_in_order():
         await append_in_threes(cluster, source, 6)
         source.removed.add(0)
         await restore_and_continue(cluster, saved)
-        assert (cluster["account/ann"].numbers, cluster.dead_letters) == ([1, 2, 3, 4, 5], ())
+        assert cluster["account/ann"].numbers == [1, 2, 3, 4, 5]
+        assert cluster.dead_letters == ()
 
 
 async def test_accepting_one_gap_does_not_accept_the_next():

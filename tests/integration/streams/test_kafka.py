@@ -98,7 +98,8 @@ async def test_record_has_its_timestamp_and_headers(kafka):
     producer.flush(30)
     async with open_log(kafka.servers, topic) as log:
         (record,) = (await log.read("0", START, 5)).records
-    assert (record.timestamp, record.headers) == (1_700_000_000.25, {"trace": b"a"})
+    assert record.timestamp == 1_700_000_000.25
+    assert record.headers == {"trace": b"a"}
 
 
 async def test_latest_starts_before_an_open_transaction_which_is_no_lag(kafka, tmp_path, monkeypatch):
@@ -169,7 +170,8 @@ async def test_wrong_connection_is_named(secure_kafka, monkeypatch, changes, cau
 
 
 async def test_missing_rights_are_named_at_each_attempt_and_the_documented_ones_suffice(secure_kafka):
-    kafka, cluster = secure_kafka, secure_kafka.cluster
+    kafka = secure_kafka
+    cluster = secure_kafka.cluster
     topic = kafka.topic()
     kafka.produce(topic, [0])
     async with open_log(cluster.secure_servers, topic, config=cluster.login("shop")) as log:
@@ -190,7 +192,8 @@ async def test_missing_rights_are_named_at_each_attempt_and_the_documented_ones_
 
 
 async def test_lag_group_gets_the_offsets_once_it_may(secure_kafka, tmp_path, caplog):
-    kafka, cluster = secure_kafka, secure_kafka.cluster
+    kafka = secure_kafka
+    cluster = secure_kafka.cluster
     topic = group = kafka.topic(2)
     kafka.allow("shop", "READ DESCRIBE", "TOPIC", topic)
     kafka.produce(topic, [0, 1])
@@ -258,7 +261,8 @@ async def test_recreated_topic_is_not_read_or_called_truncated_under_its_old_id(
 @pytest.mark.thorough(but=["turn-False"])
 @pytest.mark.parametrize(("durability", "batch"), [("turn", False), ("epoch", True)])
 async def test_topic_to_topic_once_across_a_crash_and_a_new_partition(kafka, tmp_path, durability, batch):
-    orders, receipts = kafka.topic(), kafka.topic()
+    orders = kafka.topic()
+    receipts = kafka.topic()
 
     def start():
         source = KafkaSource("orders", kafka.servers, topic=orders, route=route, batch=batch)
@@ -298,7 +302,8 @@ async def test_avro_from_topic_to_topic(kafka, tmp_path, batch):
     def decode(record):
         return "relay/a", Reading.decode(record.value)
 
-    readings, copies = kafka.topic(), kafka.topic()
+    readings = kafka.topic()
+    copies = kafka.topic()
     producer = Producer(kafka.config)
     producer.produce(readings, Reading(number=700).encode())
     producer.flush(30)
@@ -361,7 +366,8 @@ async def test_restore_past_deleted_records_repeats_no_batch(kafka, tmp_path, lo
         await until(lambda: first + len(keys) - 1 in PAID)
 
     compacted = {"cleanup.policy": "compact", "segment.ms": "1", "min.cleanable.dirty.ratio": "0"}
-    orders, receipts = kafka.topic(config=compacted if loss == "compaction" else {}), kafka.topic()
+    orders = kafka.topic(config=compacted if loss == "compaction" else {})
+    receipts = kafka.topic()
     source = KafkaSource(
         "orders", kafka.servers, topic=orders, route=lambda record: ("till/a", Deposit(int(record.value))), batch=True
     )
@@ -392,7 +398,8 @@ async def test_restore_past_deleted_records_repeats_no_batch(kafka, tmp_path, lo
 @pytest.mark.timeout(300)
 async def test_broker_outage_needs_no_operator(tmp_path):
     with kafka_cluster(tmp_path / "kafka") as kafka:
-        orders, receipts = kafka.topic(), kafka.topic()
+        orders = kafka.topic()
+        receipts = kafka.topic()
         kafka.produce(orders, [0])
         source = KafkaSource("orders", kafka.servers, topic=orders, route=route, lag_group="shop")
         async with worker(tmp_path / "shop", source, KafkaSink("receipts", kafka.servers, topic=receipts)) as shop:

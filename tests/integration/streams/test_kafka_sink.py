@@ -63,7 +63,8 @@ async def test_successor_aborts_an_open_transaction_and_writes_its_outputs_once(
     def die(*_):
         raise ConnectionError
 
-    first, second = FencingToken("a", 1, 1), FencingToken("a", 1, 2)
+    first = FencingToken("a", 1, 1)
+    second = FencingToken("a", 1, 2)
     sink = await new_sink(first)
     await sink.deliver(first, outputs(1))
     with monkeypatch.context() as patch:
@@ -129,7 +130,8 @@ async def test_journal_with_a_retention_time_is_refused(kafka, new_sink):
 
 async def test_writer_that_loses_a_race_aborts_and_writes_only_the_rest(kafka, new_sink, monkeypatch):
     rival = FencingToken("b", 1, 1)
-    loser, winner = await new_sink(WRITER), await new_sink(rival)
+    loser = await new_sink(WRITER)
+    winner = await new_sink(rival)
     loop = asyncio.get_running_loop()
     await_turn = KafkaWriter._await_turn
 
@@ -363,7 +365,8 @@ async def test_plain_connection_to_a_tls_port_is_named(kafka, new_sink):
 async def test_each_missing_right_is_named_and_none_for_groups_is_needed(kafka, new_sink):
     if kafka.cluster is None:
         pytest.skip("the broker is not ours")
-    topic, cluster = kafka.topic(), secrets.token_hex(4)
+    topic = kafka.topic()
+    cluster = secrets.token_hex(4)
     writer = WRITER.of(cluster)
     settings = {"topic": topic, "servers": kafka.cluster.secure_servers, "config": kafka.cluster.login("shop")}
     for named, *right in (

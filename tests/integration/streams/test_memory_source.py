@@ -94,7 +94,8 @@ async def test_restore_with_a_route_that_reads_more_records_repeats_nothing(batc
         await cluster.restore(None)
         await cluster.wait_quiet()
         assert PAID == cluster.sinks["receipts"].values == [0, 2, 1]
-        assert (sorted(cluster["account/ann"].numbers), cluster.dead_letters) == ([0, 1, 2], ())
+        assert sorted(cluster["account/ann"].numbers) == [0, 1, 2]
+        assert cluster.dead_letters == ()
 
 
 async def test_batch_that_has_lost_a_record_is_not_delivered_again():
@@ -104,7 +105,8 @@ async def test_batch_that_has_lost_a_record_is_not_delivered_again():
         source.route = route_with({1: None})
         await cluster.restore(None)
         await cluster.wait_quiet()
-        assert (cluster.sinks["receipts"].values, len(cluster.dead_letters)) == ([0, 1, 2], 2)
+        assert cluster.sinks["receipts"].values == [0, 1, 2]
+        assert len(cluster.dead_letters) == 2
 
 
 async def test_repeating_many_short_reads_takes_linear_work():
@@ -199,10 +201,12 @@ async def test_deleted_records_stop_only_their_split_until_it_is_continued():
         source.append(10, split=1)
         await cluster.send("source.orders/0", Skip("7"))
         await cluster.advance("2m")
-        assert (PAID, alerts(cluster)) == ([0, 10], ["records-gone"])
+        assert PAID == [0, 10]
+        assert alerts(cluster) == ["records-gone"]
         await cluster.send("source.orders/0", Skip("0"))
         await cluster.idle()
-        assert (PAID, alerts(cluster)) == ([0, 10, 2], [])
+        assert PAID == [0, 10, 2]
+        assert alerts(cluster) == []
 
 
 async def test_outage_ends_by_itself_and_an_idle_source_runs_no_turns():
@@ -213,10 +217,12 @@ async def test_outage_ends_by_itself_and_an_idle_source_runs_no_turns():
         source.available = False
         source.append(1)
         await cluster.advance(20)
-        assert (cluster.statistics()["turns"], alerts(cluster)) == (turns, ["source-unavailable"])
+        assert cluster.statistics()["turns"] == turns
+        assert alerts(cluster) == ["source-unavailable"]
         source.available = True
         await cluster.advance(2)
-        assert (PAID, alerts(cluster)) == ([0, 1], [])
+        assert PAID == [0, 1]
+        assert alerts(cluster) == []
 
 
 class Slow(Agent, kind="slow"):
@@ -265,7 +271,8 @@ async def test_waiting_agent_does_not_block_the_records_behind_its_own(monkeypat
         source.append(0, key=key)
     async with Cluster(hosts=[Approver], sources=[source], strict=True) as cluster:
         await cluster.advance(20)
-        assert (PAID, states(cluster)) == ([3000], [("reading", 0)])
+        assert PAID == [3000]
+        assert states(cluster) == [("reading", 0)]
 
 
 async def test_waiting_agent_at_its_limit_pauses_only_the_splits_that_feed_it(monkeypatch):
@@ -278,7 +285,8 @@ async def test_waiting_agent_at_its_limit_pauses_only_the_splits_that_feed_it(mo
         await cluster.advance(20)
         source.append(0, key="bob", split=1)
         await cluster.advance(3)
-        assert (PAID, states(cluster)) == ([0], [("paused", 3000), ("reading", 0)])
+        assert PAID == [0]
+        assert states(cluster) == [("paused", 3000), ("reading", 0)]
         assert "approver/asks" in splits(cluster)[0].detail
 
 
@@ -352,7 +360,8 @@ async def test_sink_outage_pauses_the_reader_and_causes_no_dead_letters(monkeypa
         await cluster.wait_quiet()
         await cluster.advance(2)
         await cluster.wait_quiet()
-        assert (sink.values, cluster.dead_letters) == (list(range(16)), ())
+        assert sink.values == list(range(16))
+        assert cluster.dead_letters == ()
 
 
 async def test_records_start_a_workflow_and_reach_it_while_it_waits():
@@ -369,7 +378,8 @@ async def test_records_start_a_workflow_and_reach_it_while_it_waits():
         assert PAID == [7]
         await cluster.restore(None)
         await cluster.wait_quiet()
-        assert (PAID, cluster.dead_letters) == ([7], ())
+        assert PAID == [7]
+        assert cluster.dead_letters == ()
 
 
 def test_wrong_sources_are_refused_with_the_remedy(tmp_path):

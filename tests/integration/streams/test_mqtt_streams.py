@@ -3,24 +3,17 @@
 import asyncio
 import json
 
-import msgspec
 import pytest
 from paho.mqtt.publish import multiple
 
-from cleancut.sinks import FencingToken, SinkOutput
-from cleancut.streams import MqttSink, MqttSource, sessions
+from cleancut.streams import MqttSource, sessions
 from cleancut.streams.mqtt_source import _Subscription
 from participant.runtime.api.ingress.sources import Sources
+from tests.integration.streams.mqtt_rig import broker, publish
 from tests.support.programs.stream_shop import Deposit, splits_of, until_booked, until_state, worker
-from tests.support.servers.brokers import mosquitto
 from tests.support.waiting import until
 
-
-@pytest.fixture
-def broker(tmp_path):
-    with mosquitto(tmp_path) as server:
-        server.url = f"mqtt://127.0.0.1:{server.port}"
-        yield server
+__all__ = ["broker"]  # Imported fixtures.
 
 
 def start(tmp_path, broker, topic="orders/+", **settings):
@@ -28,15 +21,6 @@ def start(tmp_path, broker, topic="orders/+", **settings):
         return f"account/{record.split.removeprefix('orders/')}", Deposit(json.loads(record.value))
 
     return worker(tmp_path / "shop", MqttSource("orders", broker.url, topic=topic, route=route, **settings))
-
-
-async def publish(broker, values, topic="orders/ann"):
-    sink = MqttSink("orders", broker.url, topic=topic)
-    outputs = [SinkOutput(str(value)[:32], "till/a", msgspec.msgpack.encode(value)) for value in values]
-    try:
-        return [receipt.outcome.value for receipt in await sink.deliver(FencingToken("a", 1, 1), outputs)]
-    finally:
-        await sink.close()
 
 
 async def test_crash_before_the_acknowledgement_and_repeated_outputs_count_once(broker, tmp_path, monkeypatch):

@@ -1,6 +1,5 @@
 """Sources as an operator sees them: commands, metrics, forks, fleets of real processes, and the example."""
 
-import asyncio
 import json
 import signal
 import subprocess
@@ -16,7 +15,8 @@ from cleancut.sinks import MemorySink
 from cleancut.streams import MemorySource, PostgresInbox, QueueSource, Record
 from cleancut.testing import Cluster
 from protocol.keys import ClusterKeys, read_secret
-from tests.integration.streams.test_mqtt_streams import broker, publish  # noqa: F401 - a fixture
+from tests.integration.streams.mqtt_rig import broker, publish
+from tests.integration.streams.source_cli import cleancut
 from tests.support.clusters.cli_cluster import ROOT, CliCluster
 from tests.support.programs.stream_program import STREAMS
 from tests.support.programs.stream_shop import (
@@ -33,16 +33,11 @@ from tests.support.programs.stream_shop import (
 from tests.support.servers.databases import postgresql_server
 from tests.support.waiting import until
 
-# ruff: noqa: F811 - a test takes the imported fixture
+__all__ = ["broker"]  # Imported fixtures.
+
 
 APP = [Account, MemorySource("orders", route=route)]
 AGENTS = [Account]
-
-
-async def cleancut(*arguments):
-    command = [sys.executable, "-m", "cleancut", *map(str, arguments)]
-    ended = await asyncio.to_thread(subprocess.run, command, cwd=ROOT, capture_output=True, text=True, check=False)
-    return " ".join((ended.stdout + ended.stderr).split())
 
 
 async def test_commands_show_position_and_lag_and_continue_a_stopped_split(tmp_path):
@@ -103,7 +98,8 @@ async def test_erasure_removes_the_raw_records_of_only_its_agent(tmp_path):
         await shop.client.forget_agents("account/a*")
         await shop.client.erase_agents("account/a*")
     stored = b"".join(file.read_bytes() for file in folder.rglob("*.log"))
-    assert (b"1111111111" in stored, b"2222222222" in stored) == (False, True)
+    assert b"1111111111" not in stored
+    assert b"2222222222" in stored
 
 
 async def test_queue_record_that_a_new_route_moves_is_not_paid_again(tmp_path):
@@ -146,7 +142,8 @@ async def test_fork_never_connects_to_a_queue_and_reads_a_log_only_in_a_dry_run(
         expected = [("fork", 0) if live else ("reading", 2), ("fork", 0)]
         await until(lambda: [(split.state, split.records) for split in splits_of(fork)] == expected)
         queue.in_fork = fork.config.cluster
-    assert (queue.connections, PAID) == (0, [0])
+    assert queue.connections == 0
+    assert PAID == [0]
     async with Participant(folder=tmp_path / "trial", **settings) as fork:
         await until_state(fork, "unavailable" if live else "fork")
 

@@ -81,19 +81,24 @@ async def test_records_wait_in_order_through_an_outage(kind, outage, tmp_path):
     async with shop(source_of(kind, registry), tmp_path) as cluster:
         await cluster.advance("2m")
         (split,) = splits_of(*cluster.participants.values())
-        assert (split.state, PAID, cluster.dead_letters) == ("unavailable", [], ())
+        assert split.state == "unavailable"
+        assert PAID == []
+        assert cluster.dead_letters == ()
         assert "raise ValueError" in split.detail
         registry.problem = None
         await cluster.advance(3)
         (split,) = splits_of(*cluster.participants.values())
-        assert (split.state, PAID, cluster.dead_letters) == ("reading", [0, 1, 2], ())
+        assert split.state == "reading"
+        assert PAID == [0, 1, 2]
+        assert cluster.dead_letters == ()
 
 
 @pytest.mark.parametrize("problem", BAD_RECORDS)
 async def test_error_about_the_record_is_a_dead_letter_even_if_it_is_an_os_error(problem, tmp_path):
     async with shop(source_of("log", Registry(BAD_RECORDS[problem])), tmp_path) as cluster:
         await cluster.advance(2)
-        assert (PAID, len(cluster.dead_letters)) == ([0, 2], 1)
+        assert PAID == [0, 2]
+        assert len(cluster.dead_letters) == 1
 
 
 @pytest.mark.parametrize("kind", ["log", "queue"])
@@ -107,7 +112,9 @@ async def test_restore_during_an_outage_waits_too(kind, tmp_path):
         assert [split.state for split in splits_of(*cluster.participants.values())] == ["unavailable"]
         registry.problem = None
         await cluster.advance(3)
-        assert (cluster["account/ann"].numbers, PAID, cluster.dead_letters) == ([0, 1, 2], [0, 1, 2], ())
+        assert cluster["account/ann"].numbers == [0, 1, 2]
+        assert PAID == [0, 1, 2]
+        assert cluster.dead_letters == ()
 
 
 def numbered_source(kind, damaged):
@@ -225,7 +232,9 @@ async def test_a_sink_has_an_alert_from_15_seconds_of_failures_until_it_recovers
         assert alerts() == []
         await cluster.advance(11)
         (alert,) = alerts()
-        assert (alert.kind, alert.detail) == ("sink-failing", "sink receipts: no route to the archive")
+        assert alert.kind == "sink-failing"
+        assert alert.detail == "sink receipts: no route to the archive"
         sink.is_down = False
         await cluster.advance(31)
-        assert (sink.values, alerts()) == ([1], [])
+        assert sink.values == [1]
+        assert alerts() == []

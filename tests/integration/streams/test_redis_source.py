@@ -7,7 +7,7 @@ from redis import Redis
 
 from cleancut.streams import RedisSource
 from simulations.processes.demo.ports import free_ports
-from tests.integration.streams.test_operations import cleancut
+from tests.integration.streams.source_cli import cleancut
 from tests.support.prerequisites import program
 from tests.support.programs.stream_shop import PAID, route, skip_deleted, splits_of, until_booked, until_state, worker
 from tests.support.servers.brokers import Server

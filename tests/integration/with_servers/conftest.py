@@ -31,7 +31,8 @@ def _new_schema(postgres):
     """With TEST_DATABASE=role its URL is that of an ordinary role, and with TEST_DATABASE=pooler also of PgBouncer."""
     from tests.support.servers import databases
 
-    schema, way = f"test{next(_schemas)}", os.environ.get("TEST_DATABASE")
+    schema = f"test{next(_schemas)}"
+    way = os.environ.get("TEST_DATABASE")
     with postgres.connect() as connection:
         connection.execute(f"CREATE SCHEMA {schema}")
         if way:

@@ -3,34 +3,18 @@
 Seeds seldom reach them, so they are set up here.
 """
 
-from contextlib import contextmanager
-
 import pytest
 
 from protocol.epochs.digests import snapshot_key
 from protocol.epochs.documents import decode_manifest
-from simulations.cluster.cluster import SimulatedCluster
 from simulations.faults.operators.requests import Goal
-from simulations.options import Fault, Options, Run
+from simulations.options import Fault, Run
 from simulations.oracles.liveness import require_all_members, require_commits
 from simulations.run import run
 from simulations.world.event_queue import MS, SECOND
-from simulations.world.trace import Trace
+from tests.simulation.small_cluster import options_of, running
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
-
-
-def options_of(**changes):
-    return Options(seed=1, nodes=2, coordinators=1, tick_ns=300 * MS, **changes)
-
-
-@contextmanager
-def running(**changes):
-    cluster = SimulatedCluster(options_of(**changes), Trace())
-    with cluster.patched_environment():
-        cluster.boot()
-        require_all_members(cluster)
-        yield cluster
 
 
 @pytest.mark.parametrize("refuse", [False, True], ids=["by-the-policy", "by-the-operator"])
@@ -69,7 +53,8 @@ def test_a_simulation_with_a_pending_leave_is_not_quiescent():
 def test_a_rename_to_a_used_name_is_invalid_only_if_the_epoch_has_that_name():
     with running(recovery=True, elsewhere=True) as cluster:
         require_commits(cluster, 1)
-        operator, ledger = cluster.operator, cluster.log.leader.ledger
+        operator = cluster.operator
+        ledger = cluster.log.leader.ledger
         name_in_use = Goal(kind="wrong", variant=3)
         assert operator._wrong(name_in_use, ledger)["renames"]
         # As if p2 had come after that epoch.

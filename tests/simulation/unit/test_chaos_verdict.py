@@ -8,7 +8,8 @@ from simulations.processes.chaos.callers import Records
 from simulations.processes.chaos.worker import Line
 from simulations.processes.demo.outside import Charge
 
-CALL, INPUT = Line("o1", "r1", "a"), Line("o2", "r2", "b")
+CALL = Line("o1", "r1", "a")
+INPUT = Line("o2", "r2", "b")
 AGAIN = replace(CALL, stamp="c")
 
 

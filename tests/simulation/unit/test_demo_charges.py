@@ -13,7 +13,9 @@ def charged(number, *, receipt="", cents=0):
 
 def test_each_order_charged_once_with_its_receipt_and_price_is_right():
     found, problems = audit_orders([charged(1), charged(2)], {1: "r1", 2: "r2"})
-    assert (found.charges, found.cents, problems) == (2, price(1) + price(2), [])
+    assert found.charges == 2
+    assert found.cents == price(1) + price(2)
+    assert problems == []
 
 
 def test_charge_that_the_cut_does_not_have_yet_is_not_a_problem():

@@ -35,7 +35,9 @@ def test_shuffling_and_sampling_keep_what_they_are_given():
 
 def test_events_of_one_instant_come_in_every_order_over_seeds_and_in_one_order_per_seed():
     def order(seed: int) -> list[int]:
-        world, random, found = World(Trace(), steps_max=100), stream(seed, "ties"), []
+        world = World(Trace(), steps_max=100)
+        random = stream(seed, "ties")
+        found = []
         for number in range(3):
             world.at(10, random, found.append, number)
         world.run(20)
@@ -72,7 +74,8 @@ def test_a_cancelled_timer_does_not_fire():
 
 
 def test_livelocked_simulation_terminates():
-    world, random = World(Trace(), steps_max=50), stream(0, "spin")
+    world = World(Trace(), steps_max=50)
+    random = stream(0, "spin")
 
     def again() -> None:
         world.after(0, random, again)
@@ -94,7 +97,8 @@ def test_the_digest_of_a_trace_depends_on_every_note():
 
 
 def test_crash_point_fires_once_on_its_nth_hit():
-    probes, found = Probes(), []
+    probes = Probes()
+    found = []
     probes.point("x", "p1")
     probes.arm("x", 2, found.append)
     for who in ("p2", "p3", "p4"):

@@ -21,7 +21,8 @@ class Put:
 
     def __init__(self, *, disk: bool = False, seed: int = 1) -> None:
         cluster = SimulatedCluster(Options(seed=seed, disk=disk), Trace())
-        self.world, self.store = cluster.world, cluster.store
+        self.world = cluster.world
+        self.store = cluster.store
         self.store.put_seen = None  # these bytes are no packs, so no oracle may look at them
         self._of_process = ProcessStore(cluster, "p1", 1)
 
@@ -48,7 +49,7 @@ def test_damage_never_leaves_the_bytes_as_they_were(how, data):
 
 @pytest.mark.parametrize("disk", [False, True])
 def test_a_corrupted_object_reads_as_corrupt_and_its_original_is_remembered(disk):
-    """However it was spoiled: the judges see what was written, readers what lies there."""
+    """However it was spoiled: the oracles see what was written, readers what lies there."""
     for seed in range(12):
         where = Put(disk=disk, seed=seed)
         key, answers = where.put(DATA)

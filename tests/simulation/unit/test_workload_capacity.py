@@ -40,7 +40,7 @@ def played(options, seconds):
 
 @pytest.mark.parametrize("seed", [2005881, 2006150, 2007995, 2010833, 2014828, 2018814, 2019594, 2092149])
 def test_generated_traffic_stays_within_narrow_channel_capacity(seed):
-    """Each of these seeds had drawn agents that say more."""
+    """Each of these seeds had random agents that say more."""
     assert 0 < load(generate_swarm_run(seed).options) <= GENERATED_LOAD_MAX + 0.001
 
 
@@ -91,7 +91,8 @@ def test_slower_agents_match_the_load_of_generated_worlds():
 
 def test_a_queue_takes_one_round_trip_per_message_and_longer_under_more_traffic():
     narrow = {"nodes": 2, "window_bytes": 1, "tick_ns": 200 * MS}
-    quiet, busy = options_of(workload="ring", **narrow), options_of(workload="pipeline", burst=3, **narrow)
+    quiet = options_of(workload="ring", **narrow)
+    busy = options_of(workload="pipeline", burst=3, **narrow)
     assert drained_ns(quiet, 100) == 100 * round_trip_ns(quiet)
     assert drained_ns(busy, 100) == pytest.approx(100 * round_trip_ns(busy) / (1 - load(busy)))
     assert drained_ns(busy, 0) == 0

@@ -1,4 +1,4 @@
-"""What the workloads' own oracles see: each is shown a planted violation."""
+"""What the workloads' own oracles see: each is shown an injected violation."""
 
 import pytest
 
@@ -116,11 +116,14 @@ def test_an_epoch_may_write_changed_and_replacement_segments():
     first, what = step(None, BASE, written=1000, touched=100)
     assert what == ""
     part, what = step(first, (*BASE, ("new", 300)), written=1300, touched=110)
-    assert (what, part.overlays) == ("extended", 1)
+    assert what == "extended"
+    assert part.overlays == 1
     part, what = step(part, (*BASE, ("new", 300)), written=1300, touched=110)
-    assert (what, part.overlays) == ("", 1)
+    assert what == ""
+    assert part.overlays == 1
     part, what = step(part, (("all", 1400),), written=1500, touched=150)
-    assert (what, part.base_touched) == ("rewritten", 150)
+    assert what == "rewritten"
+    assert part.base_touched == 150
 
 
 def test_an_epoch_that_writes_more_than_what_changed_is_a_violation():
@@ -139,7 +142,8 @@ def test_overlays_are_merged_only_when_there_are_many():
         overlays = tuple((f"new {index}", 10) for index in range(number + 1))
         part, _ = step(part, (*BASE, *overlays), written=1010 + 10 * number, touched=101 + number)
     merged, what = step(part, (*BASE, ("merged", 120)), written=1120, touched=113)
-    assert (what, merged.overlays) == ("merged", 1)
+    assert what == "merged"
+    assert merged.overlays == 1
 
 
 def test_a_field_is_rewritten_only_after_half_of_it_was_touched():
@@ -158,7 +162,9 @@ def test_a_field_that_is_rewritten_may_begin_with_the_same_segments():
         overlays = tuple((f"new {number}", 300) for number in range(count))
         part, _ = step(part, (*BASE, *overlays), written=1000 + 300 * count, touched=100 + 30 * count)
     part, what = step(part, (*BASE, ("rest", 700)), written=1700, touched=170, keys=170)
-    assert (what, part.overlays, part.base_keys) == ("rewritten", 0, 170)
+    assert what == "rewritten"
+    assert part.overlays == 0
+    assert part.base_keys == 170
 
 
 class OneObject:
@@ -194,7 +200,8 @@ def test_missing_or_changed_referenced_chunk_is_a_violation():
 
 
 def test_a_receiver_distinguishes_lost_late_and_duplicate_messages():
-    next_of, gaps = {}, {}
+    next_of = {}
+    gaps = {}
     found = [arrived(next_of, gaps, 1, number) for number in (4, 5, 8, 7, 7, 4)]
     assert found == ["", "", "", "late", "twice", "twice"]
     assert gaps == {"1:6": 1}

@@ -35,7 +35,8 @@ def fuzz(url, token, document, fixtures):
         checks.content_type_conformance,
         checks.response_schema_conformance,
     ]
-    failures, succeeded = {}, set()
+    failures = {}
+    succeeded = set()
 
     def send(case, *, use_fixtures):
         label = case.operation.label
@@ -74,12 +75,12 @@ def fuzz(url, token, document, fixtures):
         names = {path_parameter.name: "" for path_parameter in operation.path_parameters}
         parts = {key: route_fixtures[key] for key in ("query", "body") if key in route_fixtures}
         # The fields that the document requires must be both necessary and sufficient.
-        body, label = parts.get("body", {}), operation.label
+        body = parts.get("body", {})
+        label = operation.label
         content = operation.definition.raw.get("requestBody", {}).get("content", {})
         schema = content.get("application/json", {}).get("schema", {})
-        chosen_alternatives = [
-            key for alternative in schema.get("anyOf", ()) for key in alternative["required"] if key in body
-        ]
+        alternatives = [option for constraint in schema.get("allOf", ()) for option in constraint["anyOf"]]
+        chosen_alternatives = [key for option in alternatives for key in option["required"] if key in body]
         if sorted(body) != sorted([*schema.get("required", ()), *chosen_alternatives]):
             failures[label] = f"the test's body has {sorted(body)}, which is not what the document requires"
         for key in body:

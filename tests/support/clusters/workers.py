@@ -86,7 +86,9 @@ class Workers:
     """All processes of one test. Their logs are printed at its end."""
 
     def __init__(self, url, folder):
-        self.url, self.folder, self.all = url, folder, []
+        self.url = url
+        self.folder = folder
+        self.all = []
         self.pool = Pool(url)
 
     def start(

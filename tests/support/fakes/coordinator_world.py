@@ -296,8 +296,10 @@ class FakeParticipant:
     def disconnect(self, reason: str = "gone") -> None:
         if self.connection is None or self.at is None:
             return
-        connection, coordinator = self.connection, self.at
-        self.connection, self.at = None, None
+        connection = self.connection
+        coordinator = self.at
+        self.connection = None
+        self.at = None
         coordinator.connections.pop(connection, None)
         coordinator.feed(Disconnected(connection=connection, reason=reason))
 
@@ -309,7 +311,8 @@ class FakeParticipant:
     def send(self, message: Any) -> None:
         if self.dead or self.silent or self.connection is None or self.at is None:
             return
-        coordinator, connection = self.at, self.connection
+        coordinator = self.at
+        connection = self.connection
         event = MessageArrived(connection=connection, message=decode_to_coordinator(encode_control(message)))
         self.world.later(
             self.world.delay(), lambda: connection in coordinator.connections and coordinator.feed(event), lane=self.id
@@ -584,7 +587,8 @@ class World:
     def kill(self, coordinator: Coordinator) -> None:
         coordinator.up = False
         for connection, participant in sorted(coordinator.connections.items()):
-            participant.connection, participant.at = None, None
+            participant.connection = None
+            participant.at = None
             assert connection
             self.later(20 * MS, participant.connect)
         coordinator.connections.clear()
@@ -614,7 +618,8 @@ class World:
             participant.connect()
 
     def wake(self, coordinator: Coordinator) -> None:
-        waiting, coordinator.asleep = coordinator.asleep or [], None
+        waiting = coordinator.asleep or []
+        coordinator.asleep = None
         for event in waiting:
             coordinator.feed(event)
         coordinator.apply_through(len(self.log))
@@ -687,7 +692,8 @@ class World:
 
     def _set_timer(self, coordinator: Coordinator, effect: SetTimer) -> None:
         coordinator.timer += 1
-        serial, machine = coordinator.timer, coordinator.machine
+        serial = coordinator.timer
+        machine = coordinator.machine
 
         def fire_if_current() -> None:
             # A later timer or a restart cancels this one.

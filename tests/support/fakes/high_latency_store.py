@@ -20,7 +20,8 @@ class DistantStore(MemoryStore):
         its round trip have arrived, so sequential requests cannot count as one round trip.
         """
         barriers = [barrier for size in sizes for barrier in [threading.Barrier(size)] * size]
-        requests, lock = [], threading.Lock()
+        requests = []
+        lock = threading.Lock()
 
         def arrive(operation, key):
             with lock:

@@ -165,7 +165,8 @@ class World:
             ``("message", payload)``, ``("marker", epoch)`` or ``("end", 0)``.
         """
         frame = self.queues[c].popleft()
-        sender, receiver = self.processes[c.source], self.processes[c.target]
+        sender = self.processes[c.source]
+        receiver = self.processes[c.target]
         end = receiver.receiving[c]
         delivered: tuple[str, bytes | int] = ("nothing", 0)
         for first, items in end.accept(frame.first_seq, split_items(frame.body, frame.count)):

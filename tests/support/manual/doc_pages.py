@@ -112,7 +112,8 @@ def same_shape(shown: list[str], actual: list[str]) -> dict[str, str] | None:
     Returns:
         For each value that the page shows, the value in the output. None: the output has another shape.
     """
-    pattern, values = "", []
+    pattern = ""
+    values = []
     for line in shown:
         if line.strip() == ANYTHING:
             pattern += r"(?:.*\n)*?"

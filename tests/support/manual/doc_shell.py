@@ -54,7 +54,8 @@ class Shell:
     """A reader's terminal. Variables, the working directory and background processes persist between commands."""
 
     def __init__(self, folder: Path, database: str = "") -> None:
-        self.folder, self._database = folder, database
+        self.folder = folder
+        self._database = database
         self._state = folder / ".shell"
         self._values: dict[str, str] = {}
         """Sample value on the page -> value in the actual output."""
@@ -95,7 +96,7 @@ class Shell:
                 stderr=subprocess.STDOUT,
                 text=True,
                 check=False,
-                timeout=START_PATIENCE if text.startswith("python ") else PATIENCE,
+                timeout=START_PATIENCE if text.startswith(("python ", "npx ")) else PATIENCE,
             )
             actual = result.stdout.splitlines()
             values = same_shape(command.shown, actual) if command.shown else {}

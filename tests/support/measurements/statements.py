@@ -52,7 +52,8 @@ def measure(commands, data_file):
 
 def count(coverage):
     """Statements, and those that were run, by folder."""
-    totals, covered = Counter(), Counter()
+    totals = Counter()
+    covered = Counter()
     for file in (file for package in PRODUCT for file in (ROOT / package).rglob("*.py")):
         name = file.relative_to(ROOT).as_posix()
         if not name.startswith(APART):

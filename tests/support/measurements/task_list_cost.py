@@ -57,13 +57,15 @@ def records(cases):
             message = Envelope(
                 os.urandom(16), source, agent, "Case", 1, encode_turn(case), token=f"case-{case:07}", headers=labels
             )
-            source, now = agent, now + 1
+            source = agent
+            now = now + 1
             yield Turn(now, 1000, 1, 0, message, outcome, "", 1)
 
 
 def fill(folder, cases):
     store = open_store(str(folder / "store"), folder.name, secret_file=folder / "cluster.secret")
-    blocks, growing = [], OpenBlock()
+    blocks = []
+    growing = OpenBlock()
     for turn in records(cases):
         if growing.add(turn, encode_turn(turn)):
             blocks.append(growing.sealed())
@@ -82,7 +84,8 @@ def fill(folder, cases):
 def measure(folder, title):
     print(f"{title}: CPU seconds of the command and of the program")
     for flags in FILTERS:
-        before, own = resource.getrusage(resource.RUSAGE_CHILDREN), time.process_time()
+        before = resource.getrusage(resource.RUSAGE_CHILDREN)
+        own = time.process_time()
         command = [sys.executable, "-m", "cleancut", "task", "list", "--json", "--dir", folder, *flags.split()]
         page = json.loads(subprocess.run(command, check=True, capture_output=True).stdout)
         child = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - sum(before[:2])

@@ -18,7 +18,9 @@ from protocol.control.messages import Consult
 from protocol.control.operator_requests import ListQuestions
 from simulations.processes.bench.supervisor import supervised
 
-BATCH, AWAKE_MAX, CYCLES = 500, 4000, 5
+BATCH = 500
+AWAKE_MAX = 4000
+CYCLES = 5
 
 
 async def draft(name: str) -> str:

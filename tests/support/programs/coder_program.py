@@ -157,8 +157,11 @@ class Program:
     """Controls the child process, which starts on demand. `deaths` counts its injected crashes."""
 
     def __init__(self, root, durability="turn"):
-        self.root, self.durability, self.work = root, durability, root / "projects/ann"
-        self.child, self.deaths = None, 0
+        self.root = root
+        self.durability = durability
+        self.work = root / "projects/ann"
+        self.child = None
+        self.deaths = 0
 
     def order(self, *order, fuses=()):
         """Send a command, given as name, idempotency key and arguments, and return the reply.

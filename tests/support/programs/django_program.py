@@ -20,7 +20,8 @@ from cleancut import Agent, DeadLetter, handler
 from cleancut.testing import Cluster
 from participant.agents.hosting.in_threads import renew_for_async
 
-PORT, OURS = int(sys.argv[1]), "FROM pg_stat_activity WHERE application_name = 'django_program'"
+PORT = int(sys.argv[1])
+OURS = "FROM pg_stat_activity WHERE application_name = 'django_program'"
 HELD = []
 
 

@@ -154,7 +154,8 @@ class Way:
             case "method":
                 both = (ctx.step(service.create, place, key=place) for service in (Charges(), Refunds()))
                 charge, refund = await asyncio.gather(*both)
-                assert ("charge" in charge, "refund" in refund) == (True, True)
+                assert "charge" in charge
+                assert "refund" in refund
                 return charge, refund
             case "thread":
                 return await ctx.step(work_in_thread, place)

@@ -45,7 +45,11 @@ class World:
 
     @classmethod
     def begin(cls, body):
-        cls.done, cls.tokens, cls.seen, cls.gate, cls.body = [], [], [], asyncio.Event(), body
+        cls.done = []
+        cls.tokens = []
+        cls.seen = []
+        cls.gate = asyncio.Event()
+        cls.body = body
 
 
 class Worker(Agent, kind="worker"):

@@ -6,7 +6,8 @@ from cleancut import BlockingClient, Client
 from tests.support.programs.client_program import History, Say, Speak
 
 FOLDER = os.environ.get("CHAT_FOLDER", "chat")
-blocking, team = BlockingClient(folder=FOLDER), Client(folder=FOLDER)
+blocking = BlockingClient(folder=FOLDER)
+team = Client(folder=FOLDER)
 
 
 async def asgi(scope, _, send):

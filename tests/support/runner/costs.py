@@ -44,7 +44,8 @@ class Costs:
     def pytest_runtest_makereport(self, call):
         report = yield
         if call.when != "setup":
-            before, self.counted = self.counted, cpu_seconds()
+            before = self.counted
+            self.counted = cpu_seconds()
             # The sum shrinks when a teardown kills a tree of processes. A worker sends the figure along with the
             # report.
             report.cpu_seconds = max(0.0, self.counted - before)

@@ -9,7 +9,7 @@ from xdist.scheduler import LoadFileScheduling
 COMPUTING = ("tests/simulation/", "tests/model/", "tests/property/")
 LONG_FILES = ("tests/e2e/", "tests/stores/", "tests/frameworks/", "tests/benchmarks/", "tests/typing/", "tests/smoke/")
 """They begin first: a long file that begins last leaves the other workers idle."""
-LONGEST = ("tests/e2e/test_chaos.py", "tests/stores/test_crashes.py")
+LONGEST = ("tests/e2e/cluster/test_chaos.py", "tests/stores/test_crashes.py")
 """Files with more tests go first, which would put these last: they have few tests, and take minutes."""
 SPREAD = ("tests/simulation/test_sim_mutants.py", "tests/simulation/regress/", "tests/model/test_model.py")
 """Long files whose tests share nothing. Any other file stays on one worker, so that its tests can share a cluster."""

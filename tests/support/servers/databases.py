@@ -53,7 +53,8 @@ class PostgreSQL:
     """A real server with its data in a folder. It can crash and restart. With `primary`, it is a standby."""
 
     def __init__(self, folder, primary=None):
-        self.data, self.port = Path(folder, "data"), free_ports(1)[0]
+        self.data = Path(folder, "data")
+        self.port = free_ports(1)[0]
         self.connect = partial(psycopg.connect, host="127.0.0.1", port=self.port, user="postgres")
         self._running = ExitStack()
         setup = [program("initdb"), "--no-sync", "--no-locale", "-E", "UTF8", "-U", "postgres", "data"]
@@ -125,7 +126,8 @@ def pgbouncer(server, schema, database="postgres"):
 @contextmanager
 def mariadb():
     """Yield a function that connects. The server's character set is latin1."""
-    server, port = program("mariadbd"), free_ports(1)[0]
+    server = program("mariadbd")
+    port = free_ports(1)[0]
     with _folder() as folder:
         command = [server, "--no-defaults", f"--datadir={folder}", f"--socket={folder}/socket", "--skip-grant-tables"]
         command += ["--bind-address=127.0.0.1", f"--port={port}", "--innodb-log-file-size=8M", "-C", "latin1"]

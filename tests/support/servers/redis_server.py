@@ -7,6 +7,8 @@ import subprocess
 import time
 from pathlib import Path
 
+import pytest
+
 from tests.support.prerequisites import program
 
 _libc = ctypes.CDLL(None)
@@ -79,3 +81,11 @@ class RedisServer:
             self._process.terminate()
             self._process.wait()
             self._process = None
+
+
+@pytest.fixture
+def redis(tmp_path):
+    server = RedisServer(tmp_path)
+    server.start()
+    yield server
+    server.stop()

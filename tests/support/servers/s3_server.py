@@ -24,7 +24,8 @@ from simulations.processes.demo.ports import free_ports
 from tests.support.prerequisites import leave_out
 
 BUCKET = "epochs"
-KEY_ID, SECRET = "tester", "canary-secret-of-the-bucket"
+KEY_ID = "tester"
+SECRET = "canary-secret-of-the-bucket"
 ADMIN_ID = "admin"
 """It may make buckets, and has the same secret."""
 FAULTS = ["cut request", "cut answer", "cut body", "delay", "repeat", "500 after", 409, 429, 503]
@@ -134,8 +135,10 @@ class Proxy(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), _Forward)
         self.ask = partial(ask, target)
         self.choose = lambda method, path: None
-        self.faults, self.requests = Counter(), Counter()
-        self.release, self.arrived = threading.Event(), threading.Event()
+        self.faults = Counter()
+        self.requests = Counter()
+        self.release = threading.Event()
+        self.arrived = threading.Event()
 
     def next(self, method, *faults):
         """Inject these faults, one each, into the next requests with this HTTP method."""
@@ -144,7 +147,8 @@ class Proxy(ThreadingHTTPServer):
 
     def at_random(self, share):
         """Inject faults into this fraction of all requests, cycling through `FAULTS`."""
-        draw, faults = random.Random(1), itertools.cycle(FAULTS)
+        draw = random.Random(1)
+        faults = itertools.cycle(FAULTS)
         self.choose = lambda method, path: next(faults) if draw.random() < share else None
 
     def handle_error(self, request, address):
@@ -157,7 +161,8 @@ class _Forward(BaseHTTPRequestHandler):
     disable_nagle_algorithm = True
 
     def forward(self):
-        proxy, length = self.server, int(self.headers.get("content-length", 0))
+        proxy = self.server
+        length = int(self.headers.get("content-length", 0))
         body = self.rfile.read(length)
         fault = proxy.choose(self.command, self.path)
         proxy.requests[self.command] += 1

@@ -12,7 +12,7 @@ from protocol.errors import Refused
 async def test_the_wait_times_out_only_without_progress(monkeypatch):
     monkeypatch.setattr(bulk, "_NO_PROGRESS_SECONDS", 0)
     monkeypatch.setattr(bulk, "_POLL_SECONDS", 0.001)
-    actions = bulk.BulkActions(Mock(), Mock(), Mock(), Mock(cancelling={"a", "b"}))
+    actions = bulk.BulkActions(Mock(), Mock(), Mock(), Mock(cancelling={"a", "b"}), Mock())
     free = count()
     monkeypatch.setattr(bulk, "free_controls", lambda _: next(free))
     await actions._wait_for_room(5)

@@ -187,7 +187,9 @@ def test_non_loopback_api_requires_https_unless_disabled(tmp_path):
         '[http_tls]\ncert = "c.pem"\nkey = "c.key"\n'
     )
     tls = load_config(path).http_tls
-    assert (tls.cert, tls.key, tls.ca) == (tmp_path / "c.pem", tmp_path / "c.key", None)
+    assert tls.cert == tmp_path / "c.pem"
+    assert tls.key == tmp_path / "c.key"
+    assert tls.ca is None
     path.write_text(path.read_text().replace("cert", "certificate"))
     with pytest.raises(ConfigError, match=r"http_tls\.certificate: no such setting; did you mean 'cert'"):
         load_config(path)
@@ -252,6 +254,10 @@ def test_a_value_means_the_same_in_file_variable_and_flag(tmp_path, monkeypatch)
     config = load_config(flags=typed)
     assert config == load_config(env={f"CLEANCUT_{key.upper().replace('.', '_')}": typed[key] for key in typed})
     assert config == load_config(written(tmp_path, "".join(f"{key} = '{typed[key]}'\n" for key in typed)))
-    assert (config.log_json, str(config.data_dir), str(config.http)) == (True, "/home/ann/c1", "localhost:1")
+    assert config.log_json is True
+    assert str(config.data_dir) == "/home/ann/c1"
+    assert str(config.http) == "localhost:1"
     assert config.hosts == ("a.example", "xn--bcher-kva.example")
-    assert (config.policy.interval_ns, config.policy.kind, config.lease_ms) == (90 * 10**9, "manual", 4000)
+    assert config.policy.interval_ns == 90 * 10**9
+    assert config.policy.kind == "manual"
+    assert config.lease_ms == 4000

@@ -26,7 +26,8 @@ def append(election, *entries, now=0):
 
 def test_a_lease_is_free_only_after_a_poll_that_started_after_its_expiry():
     first = leader()
-    other, same = follower(first.head, now=5), PollResult(first.head, None, ())
+    other = follower(first.head, now=5)
+    same = PollResult(first.head, None, ())
     other.polled(same, LEAD_NS + 4, 9 * LEAD_NS)
     assert not other.is_free
     other.polled(same, LEAD_NS + 5, 9 * LEAD_NS)
@@ -55,7 +56,9 @@ def test_a_late_response_neither_starts_nor_revives_a_term():
     write = first.append(0, ["x"], str)
     first.resign()
     first.confirmed(write, 1)
-    assert (late.leads_until, first.leads_until, first.head.last) == (None, None, 1)
+    assert late.leads_until is None
+    assert first.leads_until is None
+    assert first.head.last == 1
     assert first.is_free
 
 
@@ -66,7 +69,8 @@ def test_a_term_is_above_all_that_were_seen_and_above_the_ledgers():
 
 
 def test_replica_with_a_gap_before_the_rows_requests_the_dump():
-    one, other = leader(), leader()
+    one = leader()
+    other = leader()
     append(one, "x")
     append(other, "y", "z")
     for found in (

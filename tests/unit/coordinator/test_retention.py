@@ -58,7 +58,8 @@ def test_at_the_limit_hourly_epochs_take_priority_over_keep_within():
 @pytest.fixture
 def world():
     world = StorageWorld(1, soak_interval=HOUR // 4)
-    world._faulty, world.bucket.faults = False, 0
+    world._faulty = False
+    world.bucket.faults = 0
     return world
 
 
@@ -94,11 +95,13 @@ def test_the_rules_also_hold_for_epochs_that_the_ledger_has_forgotten(world):
 def test_a_forgotten_epoch_that_is_damaged_is_reported_and_stays_until_it_is_fixed_or_given_up(world, prefix):
     world.oracle._promised = set
     world.run(12)
-    objects, keys = world.bucket.objects, world.oracle.keys
+    objects = world.bucket.objects
+    keys = world.oracle.keys
     key = min(key for key in keys[4] if key.startswith(prefix))
     for number in range(1, 12):
         del world.ledger.state.epochs[number]
-    whole, objects[key] = objects[key], b"rot"
+    whole = objects[key]
+    objects[key] = b"rot"
     before = dict(objects)
     assert "--give-up 4" in ask(world)["sentence"]
     assert key in world.leader.collector.last_error
@@ -123,7 +126,8 @@ def test_at_rest_the_store_gets_no_request_until_something_changes(world, change
     world._wait(5 * world.pace.period_ns)
     rounds = world.counts["rounds"]
     world._wait(50 * world.pace.period_ns)
-    assert (world.counts["rounds"], world.counts["failed rounds"]) == (rounds, 0)
+    assert world.counts["rounds"] == rounds
+    assert world.counts["failed rounds"] == 0
     if change == "epoch":
         world.run(1)
     elif change == "rules":

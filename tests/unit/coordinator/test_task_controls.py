@@ -30,7 +30,8 @@ def test_a_batch_is_refused_whole_until_ended_cancellations_make_room(monkeypatc
     state = SimpleNamespace(tasks={}, incarnation=1)
     tasks.control_task(state, ControlTasksCommand(tasks=("a", "b"), mode="cancelled"))
     later = ControlTasksCommand(tasks=("c", "d", "e"), mode="cancelled")
-    assert (tasks.control_task(state, later)["code"], tasks.free_controls(state)) == ("full", 1)
+    assert tasks.control_task(state, later)["code"] == "full"
+    assert tasks.free_controls(state) == 1
     tasks.end_task(state, TasksEndedCommand(tasks=("a", "b"), epoch=1, incarnation=1))
     assert tasks.control_task(state, later)["ok"]
     assert list(state.tasks) == ["c", "d", "e"]

@@ -9,7 +9,10 @@ from tests.support.waiting import until
 
 
 async def test_a_call_after_close_waits_for_the_call_that_still_runs(monkeypatch):
-    thread, may_end, joins, done = OwnThread("sink"), threading.Event(), threading.Event(), []
+    thread = OwnThread("sink")
+    may_end = threading.Event()
+    joins = threading.Event()
+    done = []
     shutdown = ThreadPoolExecutor.shutdown
 
     def watched(pool, wait=True, **settings):

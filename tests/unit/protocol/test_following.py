@@ -29,7 +29,9 @@ def test_text_is_sent_once_even_when_it_is_saved():
     follower = Follower()
     follower.see([], [USER, words("Hel")])
     update = follower.see([USER, words("Hello")], [USER], ())
-    assert (update.appended, update.added, update.discard) == ({"a": "lo"}, (), ())
+    assert update.appended == {"a": "lo"}
+    assert update.added == ()
+    assert update.discard == ()
 
 
 def test_a_replay_discards_only_the_void_text_and_only_once_it_has_new_text():

@@ -17,32 +17,9 @@ from protocol.ids import (
     coordinator_id,
     participant_id,
 )
+from tests.unit.protocol.illegal_names import HOSTILE
 
 LEGAL = ["a", "0", "buyer-1", "a.b_c-d", "x" * 63]
-HOSTILE = [
-    "",
-    ".",
-    "..",
-    "../etc/passwd",
-    "a/b",
-    "a\\b",
-    "a\x00b",
-    "a\n",
-    "\x1b[31mred",
-    "<img src=x onerror=alert(1)>",
-    "A",
-    "é",
-    "a b",
-    "-a",
-    "_a",
-    ".hidden",
-    "x" * 64,
-    "x" * 300,
-    "\u202eabc",
-    "a\ud800",
-    "#",
-    "+",
-]
 
 
 @pytest.mark.parametrize("name", LEGAL)
@@ -99,7 +76,8 @@ def test_error_messages_for_any_text_are_short_and_printable(text: str):
 
 
 def test_a_channel_joins_two_different_participants():
-    p, q = ParticipantId("p"), ParticipantId("q")
+    p = ParticipantId("p")
+    q = ParticipantId("q")
     assert channel_id(p, q) == ChannelId(p, q)
     assert str(channel_id(p, q)) == "p->q"
     with pytest.raises(IllegalName):

@@ -78,7 +78,8 @@ def test_a_token_with_another_role_written_into_it_proves_nothing(keys):
 def test_a_participants_own_token_proves_that_participant_and_no_other(keys):
     token = keys.participant_token("buyer-1.eu")
     assert token.startswith("cc1.participant.buyer-1.eu.")
-    assert (keys.role_of(token), keys.participant_of(token)) == ("participant", "buyer-1.eu")
+    assert keys.role_of(token) == "participant"
+    assert keys.participant_of(token) == "buyer-1.eu"
     for wrong in (
         token.replace("buyer-1", "buyer-2"),
         token.replace("participant", "operator"),
@@ -87,7 +88,8 @@ def test_a_participants_own_token_proves_that_participant_and_no_other(keys):
         f"cc1.participant.Buyer.{'0' * 64}",
         "cc1.participant." + "x" * 10_000,
     ):
-        assert (keys.role_of(wrong), keys.participant_of(wrong)) == (None, "")
+        assert keys.role_of(wrong) is None
+        assert keys.participant_of(wrong) == ""
     assert keys.participant_of(keys.token("participant")) == ""
     assert ClusterKeys.from_secret(bytes(range(2, 34))).participant_of(token) == ""
 
@@ -226,8 +228,10 @@ def test_a_file_of_separate_keys_is_the_same_however_its_json_is_saved(tmp_path,
             text = (
                 json.dumps({name: fields[name] for name in order}, indent=8).replace("/", "\\/").replace("\n", "\r\n")
             )
-            found, right = _read_back(tmp_path, text.encode(encoding)), keys_in(content)
-            assert (found.public_key(), found.strongest_token()) == (right.public_key(), right.strongest_token())
+            found = _read_back(tmp_path, text.encode(encoding))
+            right = keys_in(content)
+            assert found.public_key() == right.public_key()
+            assert found.strongest_token() == right.strongest_token()
             assert found.vouches_for(b"0")
 
 

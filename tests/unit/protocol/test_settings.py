@@ -87,12 +87,12 @@ def test_a_participant_reads_what_its_environment_says(monkeypatch):
         in_flight_bytes_max="1kB",
         coordinators=[" HTTPS://A:1"],
     )
-    assert (config.id, config.store, config.secret_file) == ("p1", "/home/ann/s", "/k")
-    assert (config.allow_cloudpickle, config.in_flight_bytes_max, config.coordinators) == (
-        False,
-        1000,
-        ["https://a:1"],
-    )
+    assert config.id == "p1"
+    assert config.store == "/home/ann/s"
+    assert config.secret_file == "/k"
+    assert config.allow_cloudpickle is False
+    assert config.in_flight_bytes_max == 1000
+    assert config.coordinators == ["https://a:1"]
 
 
 def test_a_certificate_in_utf_16_is_refused_with_that_cause(tmp_path):

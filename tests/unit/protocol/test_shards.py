@@ -22,7 +22,8 @@ def test_declared_agent_is_in_no_subset_of_shards():
     every = Shards.all_of(["a"]).naming(["a/named", "b/other"])
     some = every.first("a", 300)
     assert every.named == ("a/named",)
-    assert (some | (every - some), some & (every - some)) == (every, NO_SHARDS)
+    assert some | (every - some) == every
+    assert some & (every - some) == NO_SHARDS
     assert [sum(agent in part for part in (some, every - some)) for agent in ("a/named", "a/x", "b/x")] == [0, 1, 0]
 
 

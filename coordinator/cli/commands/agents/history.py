@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from coordinator.cli.arguments.by_time import by_time
 from coordinator.cli.arguments.command_line import command_with
-from coordinator.cli.arguments.parameter_types import AGENT
+from coordinator.cli.arguments.parameter_types import AGENT, EPOCH
 from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.commands.agents.search import parse_conditions, print_search
 from coordinator.cli.commands.agents.steps import warn_unanswered
 from coordinator.cli.display.output import field, format_time, items, note, plural, print_json, print_table, say
 from coordinator.cli.display.turns import details, headline, stopped_lookup
@@ -32,9 +34,20 @@ HISTORY_SECONDS = 20.0
 @click.option("--kind", metavar="KIND", help="Only agents of this kind.")
 @click.option("--asleep/--awake", default=None, help="Only agents that are unloaded from memory, or only loaded ones.")
 @click.option(
-    "--limit", type=click.IntRange(1, 1000), help="Maximum number of rows. Default: 100 with on-demand agents."
+    "--limit",
+    type=click.IntRange(1, 1000),
+    help="Maximum number of rows. Default: 100 with on-demand agents; all in a search.",
 )
 @click.option("--after", type=AGENT, metavar="AGENT", help="Show the next page, starting after this agent.")
+@click.option(
+    "--where", multiple=True, metavar="FIELD=VALUE", help="Search by state. Repeat a field to allow several values."
+)
+@click.option(
+    "--fields", "--field", multiple=True, metavar="FIELD,...", help="Columns of a search. Default: those of --where."
+)
+@click.option("--epoch", type=EPOCH, metavar="EPOCH", help="Search this epoch or savepoint instead of a new epoch.")
+@click.option("--app", metavar="MODULE:NAME", help="Search with these agents' classes, and run their migrations.")
+@click.option("--as-saved", is_flag=True, help="Search without the current code's state version, types and defaults.")
 @local_option
 @pass_session
 def list_agents(
@@ -44,9 +57,38 @@ def list_agents(
     asleep: bool | None,
     limit: int | None,
     after: AgentId | None,
+    where: tuple[str, ...],
+    fields: tuple[str, ...],
+    epoch: int | str | None,
+    app: str | None,
+    as_saved: bool,
     local: Path | None,
 ) -> None:
-    """List agents, their hosts, and what they are waiting for. With --local, list agents that have logged turns."""
+    """List agents, their hosts, and what they are waiting for. With --local, list agents that have logged turns.
+
+    With --where, --fields or --epoch, search the state of one kind's agents instead. That wakes none of them, and also
+    works on a stopped cluster. It exits with 1 if some cannot be read.
+    """
+    if where or fields or epoch is not None or as_saved or app:
+        if app and as_saved:
+            raise click.UsageError("--app runs migrations and --as-saved skips them, so give only one")
+        if asleep is not None or local is not None:
+            raise click.UsageError(
+                "a search reads an epoch, so it cannot be combined with --asleep, --awake or --local"
+            )
+        conditions = parse_conditions(where)
+        columns = [path.strip() for option in fields for path in option.split(",")] or list(conditions)
+        search = {
+            "kind": kind or "",
+            "where": conditions,
+            "text": True,
+            "fields": columns,
+            "as_saved": as_saved,
+            "epoch": epoch,
+            "after": after or "",
+        }
+        print_search(session, search, limit, app)
+        return
     from protocol.control.operator_requests import AGENTS_LISTED, ListAgents
 
     request = ListAgents(kind=kind or "", asleep=asleep, after=after or "", limit=limit or AGENTS_LISTED)
@@ -187,3 +229,6 @@ def waits_for(waiting: Any) -> str:  # noqa: ANN401 - JSON
     if not isinstance(waiting, dict):
         return ""
     return f"{field(waiting, 'cause')}: {field(waiting, 'step') or 'question'} ({field(waiting, 'token')})"
+
+
+by_time(list_agents)

@@ -27,12 +27,14 @@ from coordinator.cli.display.output import (
 from coordinator.cli.display.task_status import format_labels, format_limit_wait
 from coordinator.cli.display.turns import details, headline, stopped_lookup, usage
 from coordinator.cli.exits import Exit, Failure
-from protocol.errors import ConfigError
+from protocol.errors import ConfigError, StoreError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from coordinator.cli.arguments.settings import Session
+    from protocol.offline.history import Lookup
+    from protocol.offline.tasks import TaskList
 
 _INDENTS_MAX = 20
 """A chain of a thousand messages would otherwise leave the screen."""
@@ -47,7 +49,8 @@ def task() -> None:
 @click.option(
     "--state",
     type=STATES,
-    help="Only tasks in this state. `waiting`: for a person or a message. `open`: running, waiting or paused.",
+    help="Only tasks in this state. `waiting`: for a person or a message. "
+    "`open`: running, waiting, paused, or failed with work left, as at a stopped agent.",
 )
 @click.option("--kind", metavar="KIND", help="Only tasks that have reached an agent of this kind.")
 @click.option("--workflow-status", metavar="TEXT", help="Only workflows whose latest `ctx.set_status` is this text.")
@@ -74,15 +77,21 @@ def list_command(
     times = {name: _time_ms(name, text) for name, text in (("since", since), ("until", until)) if text is not None}
     query |= {f"{name}_ms": str(value) for name, value in times.items()} | ({"before": before} if before else {})
     query |= {f"label.{name}": value for name, value in read_labels(labels).items()}
+    # Counting costs time, and only the table's rows of done tasks use it.
+    shows_timers = not session.as_json and query.get("state", "done") == "done"
     if (lookup := stopped_lookup(session, "", task=True)) is not None:
         import msgspec
 
         from protocol.offline.tasks import list_tasks, parse_task_query
 
-        document = msgspec.to_builtins(list_tasks(lookup, parse_task_query(query)))
+        page = list_tasks(lookup, parse_task_query(query))
+        if shows_timers:
+            _add_stored_timers(page, lookup)
+        document = msgspec.to_builtins(page)
     else:
+        progress = {"progress": "1"} if shows_timers else {}
         document = session.client.call(
-            "GET", "tasks", query={**query}, timeout=session.given.timeout or HISTORY_SECONDS
+            "GET", "tasks", query={**query, **progress}, timeout=session.given.timeout or HISTORY_SECONDS
         )
     if session.as_json:
         print_json(document)
@@ -97,6 +106,25 @@ def list_command(
         others = "questions" if query["state"] == "waiting" else "dead-letters"
         note(f"This list reaches back as far as the history is kept. `cleancut {others} list` also has older ones.")
     warn_unanswered(document)
+
+
+def _add_stored_timers(page: TaskList, lookup: Lookup) -> None:
+    """Count the timers of a stopped cluster's done tasks, as the API does with ``progress``."""
+    from protocol.offline.history import Unanswered
+    from protocol.offline.task_census import TaskCensus
+    from protocol.task_counts import TaskCounts
+
+    done = {row.token: row for row in page.tasks if row.state == "done"}
+    if lookup.count_timers is None or not done:
+        return
+    store, _, _ = lookup.source
+    try:
+        timers = lookup.count_timers(TaskCensus(store), done)
+    except StoreError as error:
+        page.unanswered.append(Unanswered("progress", f"the timers cannot be read: {error}"))
+        return
+    for (token, agent), count in timers.items():
+        done[token].kinds.setdefault(agent.partition("/")[0], TaskCounts()).timers += count
 
 
 def _time_ms(name: str, text: str) -> int:
@@ -118,7 +146,9 @@ def _time_ms(name: str, text: str) -> int:
 
 def _row(task: Any) -> tuple[str, ...]:  # noqa: ANN401 - JSON
     elsewhere = "" if task["at"] in {"", task["agent"]} else f"at {task['at']}"
-    why = ": ".join(filter(None, (task.get("status"), elsewhere, task["reason"])))
+    has_timer = any(counts["timers"] for counts in task.get("kinds", {}).values())
+    reason = "waits for a timer" if task["state"] == "done" and has_timer else task["reason"]
+    why = ": ".join(filter(None, (task.get("status"), elsewhere, reason)))
     changed = format_time(int(task["changed_ms"]))
     return task["token"], task["state"], changed, task["agent"], task["type"], format_labels(task["labels"]), why
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from coordinator.cli.commands.agents.matching import confirm
-from coordinator.cli.display.output import plural, print_json, say
+from coordinator.cli.display.output import note, plural, print_json, say
 from coordinator.cli.exits import Exit, Failure
 from protocol.limits import BULK_TASKS_SECONDS
 
@@ -69,6 +69,9 @@ def act_on_many(session: Session, action: str, selection: dict[str, object], *, 
         return session.client.call("POST", "tasks", action, body=body, repeatable=preview, timeout=timeout)
 
     result = request(preview=dry_run or not yes)
+    is_cancel_preview = action == "cancel" and result["dry_run"]
+    if is_cancel_preview and result["tasks"] and not session.as_json:
+        _report_timers(result)
     if result["tasks"] and not (dry_run or yes):
         confirm(session, action, result["tasks"], "task")
         result = request(preview=False)
@@ -84,6 +87,18 @@ def act_on_many(session: Session, action: str, selection: dict[str, object], *, 
     else:
         say(f"cancelled {extent}")
     _report_incomplete(session, result)
+
+
+def _report_timers(preview: dict[str, Any]) -> None:
+    count = preview.get("timer_count")  # a coordinator of version 0.6.0 lacks it
+    if count is None:
+        note("this would also delete any timers of these tasks; `cleancut timers list` shows all timers")
+        return
+    for timer in preview["timers"]:
+        key = f" ({timer['key']})" if timer["key"] else ""
+        note(f"would delete the timer {timer['type']}{key} of {timer['agent']}")
+    if rest := count - len(preview["timers"]):
+        note(f"and {plural(rest, 'more timer')}")
 
 
 def _report_incomplete(session: Session, result: dict[str, Any]) -> None:

@@ -50,6 +50,13 @@ _FOLDER_POLL_SECONDS: Final = 0.1
     help="A file or folder to watch; can be repeated [the code and prompts in the current folder].",
 )
 @click.option("--http", default="", metavar="HOST:PORT", help="Also serve the HTTP API at this loopback address.")
+@click.option(
+    "--strict",
+    type=click.IntRange(min=0),
+    default=0,
+    metavar="LEVEL",
+    help="The level of `strict` that your worker has, such as 2 [off].",
+)
 @click.option("--port", type=click.IntRange(0, 65_535), help=f"Port of the web UI [{PORT}, or a free one].")
 @click.option("--open/--no-open", "opens", default=True, help="Open a browser, or only print the link [open].")
 @click.pass_obj
@@ -60,6 +67,7 @@ def dev(
     folder: Path | None,
     watch: tuple[Path, ...],
     http: str,
+    strict: int,
     port: int | None,
     opens: bool,
 ) -> None:
@@ -74,7 +82,7 @@ def dev(
     if has_coordinators or given.database or given.coordinators:
         raise Failure(Exit.USAGE, "`cleancut dev` cannot join a cluster", "specify a new folder with --dir")
     # -P keeps the user's modules from shadowing Cleancut's packages.
-    reloader = _Reloader([sys.executable, "-P", "-u", "-m", "cleancut.dev_worker", app, str(folder), http])
+    reloader = _Reloader([sys.executable, "-P", "-u", "-m", "cleancut.dev_worker", app, str(folder), http, str(strict)])
     ports = (PORT, 0) if port is None else (port,)
     watched = tuple(path.resolve() for path in watch)
     if not any(path.is_dir() and any(path.rglob("*.py")) for path in watched):

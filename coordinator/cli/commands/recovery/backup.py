@@ -29,6 +29,8 @@ from protocol.system.folder import (
 )
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from protocol.keys import ClusterKeys
     from protocol.offline.copy import CopyResult
     from protocol.ports import ObjectStore
@@ -71,6 +73,8 @@ def backup(session: Session, *, dest: str) -> None:
     former = None if last is None else former_keys(files_of(path, last.number), keys)
     if former is not None:
         endorse_backup(into, former, into, keys)
+
+    # The epochs come first, so that the ledger and the logs, which are copied later, reach at least as far.
     pin_name = ""
     warnings: list[str] = []
     is_incomplete = False
@@ -122,6 +126,21 @@ def backup(session: Session, *, dest: str) -> None:
             say(f"epoch {number} was left out: {why}")
     for warning in warnings:
         note(f"warning: {warning}")
+    _note_omissions(copied, files.left_out, local, elsewhere=elsewhere, in_database=in_database)
+    _note_next_steps(session, folder, path, is_first=last is None)
+    if copied.damaged:
+        if max(copied.damaged) > epoch:  # later epochs would inherit the damage
+            report_damage(session)
+        problem = f"{plural(len(copied.damaged), 'damaged epoch')} could not be copied"
+        raise Failure(Exit.INCONSISTENT, problem, "`cleancut store check` says what is wrong", shown=True)
+    if is_incomplete:
+        raise unsaved_edits(epoch)
+
+
+def _note_omissions(
+    copied: CopyResult, links: Iterable[object], local: Path, *, elsewhere: list[str], in_database: list[str]
+) -> None:
+    """Name all that a restore from this backup would lack."""
     for key in copied.damaged_history:
         note(f"without {key}: it is damaged")
     if elsewhere:
@@ -131,21 +150,18 @@ def backup(session: Session, *, dest: str) -> None:
             f"without the logs and steps of {listed(in_database)}: they are in PostgreSQL. "
             "Back that up now, with `pg_dump --schema` or your server's own backups"
         )
-    for link in files.left_out:
+    for link in links:
         note(f"without {link}: it is a link to a folder")
+
+
+def _note_next_steps(session: Session, folder: Path, path: Path, *, is_first: bool) -> None:
+    """Say how to keep the backup at `path`, and how to restore it."""
     if session.secret_file is not None and not session.secret_file.absolute().is_relative_to(folder.absolute()):
         note(f"without the secret {session.secret_file}: keep a copy of it, too")
-    elif last is None:
+    elif is_first:
         note(f"it holds the cluster's keys: keep it as private as {folder}")
-    if last is None:
+    if is_first:
         note(f"to restore it: cleancut recover --from {shlex.quote(str(path))} --dir {shlex.quote(str(folder))}")
-    if copied.damaged:
-        if max(copied.damaged) > epoch:  # later epochs would inherit the damage
-            report_damage(session)
-        problem = f"{plural(len(copied.damaged), 'damaged epoch')} could not be copied"
-        raise Failure(Exit.INCONSISTENT, problem, "`cleancut store check` says what is wrong", shown=True)
-    if is_incomplete:
-        raise unsaved_edits(epoch)
 
 
 def copy_epochs(

@@ -1,7 +1,7 @@
 // Retries or cancels many tasks, after a preview.
-import { request, v1 } from "./api.js";
-import { formatList, plural } from "./format.js";
-import { ApiText, ConfirmDialog, ErrorNote, html, Note, useAction } from "./parts.js";
+import { request, useApi, v1 } from "./api.js";
+import { formatList, formatNumber, plural } from "./format.js";
+import { ApiText, ConfirmDialog, ErrorNote, html, Loaded, Note, useAction } from "./parts.js";
 import { useState } from "./vendor/hooks.js";
 
 const ACTIONS = {
@@ -17,8 +17,36 @@ const ACTIONS = {
   },
 };
 
-/** `selection` has either filters or `tokens`. `scope` describes it on the button. */
-export function BulkButton({ action, selection, scope, onDone }) {
+/** The tasks of other pages have no title here, so they come last. */
+const previewNames = (tokens, titles) => [
+  ...tokens.filter((token) => titles.has(token)).map((token) => titles.get(token)),
+  ...tokens.filter((token) => !titles.has(token)),
+];
+
+function DeletedTimers({ preview: { timers, timer_count: count = null } }) {
+  if (count === null) {
+    return html`<${Note} tone="warn">Which timers this would delete is not known, since no epoch could show them.<//>`;
+  }
+  if (!count) {
+    return html`<p>No timer would be deleted.</p>`;
+  }
+  return html`
+    <${Note} tone="warn">
+      <strong>This deletes ${plural(count, "timer")}:</strong>
+      <div class="timers">${timers.map(({ agent, type, key }) => html`<p>${type}${key && ` (${key})`} of ${agent}</p>`)}</div>
+      ${count > timers.length && html`<p>and ${formatNumber(count - timers.length)} more</p>`}
+    <//>
+  `;
+}
+
+/** The timers that cancelling one task would delete. */
+export function CancelPreview({ token }) {
+  const { data, error } = useApi(v1(["tasks", "cancel"]), { body: { tokens: [token], dry_run: true }, every: 0 });
+  return html`<${Loaded} from=${{ data: data && { preview: data }, error }}>${DeletedTimers}<//>`;
+}
+
+/** `selection` has either filters or `tokens`. `scope` describes it on the button. `titles` names tasks by token. */
+export function BulkButton({ action, selection, scope, titles, onDone }) {
   const { verb, past, effect } = ACTIONS[action];
   const [run, busy, error] = useAction();
   const [preview, setPreview] = useState();
@@ -52,8 +80,9 @@ export function BulkButton({ action, selection, scope, onDone }) {
         action=${() => run(execute)}
         onClose=${() => setPreview()}
       >
-        <p>${formatList(preview.tasks)}</p>
+        <p>${formatList(previewNames(preview.tasks, titles))}</p>
         <p>${effect}</p>
+        ${danger && html`<${DeletedTimers} preview=${preview} />`}
         ${preview.unanswered.map((why) => html`<${Note} tone="warn">Some may be missing: <${ApiText} text=${why} /><//>`)}
         ${failure}
       <//>

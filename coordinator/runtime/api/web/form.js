@@ -20,7 +20,9 @@ function normalizeSchema(rawSchema, root, depth = 0) {
     schema = { ...schema, enum: [schema.const] };
   }
   const simple = ["boolean", "integer", "number", "string"].includes(schema.type);
-  if (schema.enum || (schema.type === "boolean" && (schema.nullable || !depth))) {
+  // A checkbox cannot be left out, so it would override a default that the schema does not state.
+  const mayBeEmpty = schema.nullable || (schema.optional && !("default" in schema));
+  if (schema.enum || (schema.type === "boolean" && (mayBeEmpty || !depth))) {
     return { enum: [true, false], ...schema, kind: "choice" };
   }
   if (schema.type === "string" && schema.format === "decimal") {
@@ -33,7 +35,7 @@ function normalizeSchema(rawSchema, root, depth = 0) {
   if (depth < DEPTH_MAX && schema.properties && !(schema.nullable && depth)) {
     const fields = Object.entries(schema.properties).map(([name, property]) => [
       name,
-      { ...normalizeSchema(property, root, depth + 1), optional: !schema.required?.includes(name) },
+      normalizeSchema({ ...property, optional: !schema.required?.includes(name) }, root, depth + 1),
     ]);
     return { ...schema, kind: "record", fields };
   }
@@ -61,6 +63,9 @@ const ownProperty = (record, name) => (record && Object.hasOwn(record, name) ? r
 /** Returns the JSON text for an entered value, or undefined if the default applies. */
 function toJson(schema, value, name) {
   if (schema.kind === "record") {
+    if (schema.optional && value === undefined) {
+      return undefined;
+    }
     const parts = schema.fields.map(([key, field]) => [
       JSON.stringify(key),
       toJson(field, ownProperty(value, key), key),

@@ -21,6 +21,9 @@ export const formatArguments = (text) => (text.startsWith("(") ? text.replace(/,
 export const questionText = (text) =>
   text.replace(/^\{["']?tool["']?: ?["']([\w.-]+)["'], ?["']?arguments["']?: ?(.*?)\}?$/s, "May it call $1 with $2?");
 
+/** Names a task by its first message. The type of a workflow's start is its kind, which its id already has. */
+export const taskTitle = ({ type, agent }) => (agent.startsWith(`${type}/`) ? agent : `${type} to ${agent}`);
+
 export const formatList = (names, limit = 6) =>
   names.slice(0, limit).join(", ") + (names.length > limit ? ` and ${names.length - limit} more` : "");
 

@@ -1,5 +1,6 @@
 // The progress of a task, and the buttons that control it. `status` is the response of /v1/task-status.
 import { request, v1 } from "./api.js";
+import { CancelPreview } from "./bulk.js";
 import { formatNumber, plural } from "./format.js";
 import { ActionButton, AgentLink, ApiText, Card, html, Note } from "./parts.js";
 import { useState } from "./vendor/hooks.js";
@@ -25,9 +26,16 @@ const sum = (values) => values.reduce((total, value) => total + (value ?? 0), 0)
 export const totalOf = (counts) => sum(PARTS.map(([key]) => counts[key]));
 const pendingOf = (counts) =>
   sum([counts.running, counts.waiting, counts.retrying, counts.paused, counts.queued, counts.timers]);
-const doneText = (kind, counts) => `${kind}: ${formatNumber(counts.done ?? 0)} of ${formatNumber(totalOf(counts))} done`;
+
+/** A timer is not due yet, so it does not count as missing. */
+function doneText(kind, { timers, ...due }) {
+  const text = `${kind}: ${formatNumber(due.done ?? 0)} of ${formatNumber(totalOf(due))} done`;
+  return timers ? `${text}, ${plural(timers, "timer")}` : text;
+}
 
 export const hasPending = (kinds) => Object.values(kinds).some(pendingOf);
+export const hasOnlyTimers = (kinds) =>
+  hasPending(kinds) && Object.values(kinds).every((counts) => pendingOf(counts) === (counts.timers ?? 0));
 
 /** The counts by kind as far as the history has them. A stopped program has no status. */
 export function recordedKinds(task) {
@@ -60,6 +68,10 @@ export const progressOf = (kinds, children = {}) => (totalOf(children) ? { child
 
 /** The API calls every unfinished task "running", even if none of its turns runs. */
 export function shownState(state, kinds = {}, isRetrying = false) {
+  // A list calls such a task "done", and its status "running".
+  if (["done", "running"].includes(state) && hasOnlyTimers(kinds)) {
+    return "waits for a timer";
+  }
   const all = Object.values(kinds);
   const isQueued = all.some((counts) => counts.queued) && !all.some((counts) => counts.running);
   if (state !== "running" || !isQueued) {
@@ -189,6 +201,7 @@ export function Controls({ status: { token, state, finished, failures } }) {
       >
         <p>Its running turns are interrupted, and its messages and timers are dropped.</p>
         <p>What it has already done stays done. It cannot be resumed.</p>
+        <${CancelPreview} token=${token} />
       <//>
     `}
   `;

@@ -9,6 +9,10 @@ const CHARACTERS = 400;
 const isMap = (value) => value !== null && typeof value === "object" && !Array.isArray(value);
 const hasExactKeys = (value, keys) => isMap(value) && Object.keys(value).sort().join() === keys;
 
+/** What the encoding of a pydantic model adds to its fields. */
+const BOOKKEEPING = ["__unset__", "__values__"];
+export const isBookkeeping = (key) => BOOKKEEPING.includes(key);
+
 const isBytes = (value) => hasExactKeys(value, "bytes") || hasExactKeys(value, "hex");
 
 /** The API's placeholders for omitted values. */
@@ -27,7 +31,7 @@ export function entriesOf(value, first = 0) {
   if (hasExactKeys(value, "pairs") && Array.isArray(value.pairs) && value.pairs.every((pair) => pair?.length === 2)) {
     return value.pairs.map(([key, item]) => [JSON.stringify(key), item]);
   }
-  return isMap(value) && !placeholder(value) ? Object.entries(value) : null;
+  return isMap(value) && !placeholder(value) ? Object.entries(value).filter(([key]) => !isBookkeeping(key)) : null;
 }
 
 /** Formats a value on one line of roughly `maxLength` characters at most. */
@@ -63,7 +67,8 @@ function Leaf({ value }) {
 }
 
 /** `count` is the number of entries on all pages, and `more` is a link to the rest. */
-export function Branch({ name, value, count, more, first, depth = 0 }) {
+export function Branch({ name, value, count: storedCount, more, first, depth = 0 }) {
+  const count = storedCount && storedCount - (isMap(value) ? Object.keys(value).filter(isBookkeeping).length : 0);
   // Bytes start collapsed, since a framework's binary state would push the conversation off screen.
   const entries = entriesOf(value, first);
   const binary = entries?.length > 1 && entries.every(([, item]) => isBytes(item));

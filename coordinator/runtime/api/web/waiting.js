@@ -241,14 +241,20 @@ export const busyRow = (matches, agent) => matches?.agents.find((row) => row.age
 
 const isQueued = (row) => row.waits_for?.some(({ what }) => what === "limit");
 
+export const awaitedMessages = (row) => row?.waits_for?.find(({ what }) => what === "message")?.which ?? [];
+
 export function waitsFor(row) {
   if (isQueued(row)) {
     return "a limit";
   }
   const callee = (call) => call.replace(/ \(workflow\.AwaitEnd\)$/, " to end");
   const describe = ({ what, count, which }) =>
-    ({ question: "an answer", sleep: "its sleep to end", call: which.map(callee).join(", ") })[what] ??
-    plural(count, what);
+    ({
+      question: "an answer",
+      sleep: "its sleep to end",
+      call: which.map(callee).join(", "),
+      message: which.join(" or "),
+    })[what] ?? plural(count, what);
   return row.waiting ? `a decision on ${row.waiting.step}` : (row.waits_for ?? []).map(describe).join(", ");
 }
 

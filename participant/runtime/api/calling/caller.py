@@ -26,7 +26,7 @@ from participant.runtime.base.part import Part
 from participant.runtime.network.connection.client import ControlClient
 from participant.state.fields import TURN_CONTEXT
 from protocol.calls import ANSWERED, CANCELLED, ELSEWHERE, FAILED, ONCE, PENDING
-from protocol.errors import LocalProtocolError, Overloaded, Refused
+from protocol.errors import LocalProtocolError, Overloaded, Refused, not_a_string
 from protocol.ids import agent_id
 
 if TYPE_CHECKING:
@@ -144,6 +144,8 @@ class ExternalCaller(Part):
             nanoseconds(seconds, "call")
         if wanted is not None:
             schema_of(wanted)
+        if not isinstance(token, str):
+            raise not_a_string("a token", token)
         caller_key = "" if token.startswith(ONCE) else token
         retry_hint = (
             "Call again with the same token" if caller_key else "With token=... you could ask for the reply again"

@@ -56,16 +56,21 @@ async def until_quiet(check: Callable[[], Awaitable[Work]], seconds: float | Non
 
 async def check_for_work(core: Core, events: EventStream, store: ObjectStore, *, timers: bool) -> Work:
     """Return the work left in the next committed epoch that this participant cuts after this call."""
+    epoch = await take_epoch(core, events, QUIET_WANTED)
+    return await in_thread(lambda: work_in(store, read_outline(store, epoch), timers=timers))
+
+
+async def take_epoch(core: Core, events: EventStream, reason: str) -> int:
+    """Request an epoch that this participant cuts after this call, and return its number once it has committed."""
     await core.lifetime.wait(core.lifetime.member)
     committed = asyncio.ensure_future(_committed_after(core, events, core.machine.newest_epoch))
     try:
         while not committed.done():
-            core.feed(EpochWanted(reason=QUIET_WANTED))  # Repeated, because a leader change loses the request.
+            core.feed(EpochWanted(reason=reason))  # Repeated, because a leader change loses the request.
             await asyncio.wait([committed], timeout=_AGAIN_SECONDS)
     finally:
         committed.cancel()
-    epoch = committed.result()
-    return await in_thread(lambda: work_in(store, read_outline(store, epoch), timers=timers))
+    return committed.result()
 
 
 async def _committed_after(core: Core, stream: EventStream, epoch: int) -> int:

@@ -97,7 +97,7 @@ class Remote:
             return _answered(response["reply"])
         taken = Taken(MessageId(bytes.fromhex(response["message"])), response["position"], response["duplicate"])
         if response["dead_letter"]:
-            taken = DeadLetterReceipt(*taken)
+            taken = DeadLetterReceipt(taken.id, taken.position, taken.duplicate)
             taken.dead_letter = response["dead_letter"]
         return taken
 

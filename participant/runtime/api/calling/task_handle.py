@@ -7,7 +7,7 @@ import logging
 import math
 import secrets
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, ClassVar, Final, TypeAlias
 from urllib.parse import quote
 
 import msgspec
@@ -15,6 +15,7 @@ import msgspec
 from participant.agents.steps.rules import nanoseconds
 from participant.logs.inputs import check_token
 from protocol.control.tasks import TaskAction, TaskStatus
+from protocol.json_struct import JsonHandle
 
 if TYPE_CHECKING:
     from participant.runtime.api.calling.api_link import ApiLink
@@ -30,12 +31,14 @@ _GRACE_SECONDS: Final = 1.0
 """How long after its timeout a wait may still receive the status, so that the error can say what is left."""
 
 
-class TaskHandle:
+class TaskHandle(JsonHandle):
     """A task: everything that one input has caused, on any worker. Get one with ``task(token)``.
 
     The handle has no state, so any process can create one at any time. Each method raises `Refused` with the code
     ``no-task`` if the cluster knows no such task, and `TimeoutError` after `timeout` seconds. It is safe to repeat.
     """
+
+    _json_attributes: ClassVar[tuple[str, ...]] = ("token",)
 
     def __init__(
         self, token: str, send: Send, wait: Callable[[str, float | None], Awaitable[TaskStatus]] | None = None

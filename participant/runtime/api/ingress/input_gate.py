@@ -28,7 +28,7 @@ from participant.logs.inputs import (
     token_message_id,
 )
 from participant.machine.events import MessageIngested
-from participant.runtime.api.ingress.input_log import DeadLetterReceipt, InputLog, Taken, refusal_code
+from participant.runtime.api.ingress.input_log import DeadLetterReceipt, InputLog, Taken
 from participant.runtime.persistence.disk.folder import WriterId
 from participant.snapshots.takeover import renamed_delivery
 from protocol import checks
@@ -36,7 +36,17 @@ from protocol.calls import CANCEL_TYPE, SIGNAL, UNDO_PREFIX, encode
 from protocol.control.messages import Ingested
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.epochs.course import PROGRAM
-from protocol.errors import RecoveryError, Refused, SnapshotError
+from protocol.errors import (
+    ConfigError,
+    LimitExceeded,
+    Overloaded,
+    RecoveryError,
+    Refused,
+    SnapshotError,
+    UnknownAgent,
+    Unsavable,
+    WireError,
+)
 from protocol.headers import BY_NEWER_INPUT, ORDERED_BY
 from protocol.ids import AgentId, Instant, MessageId, agent_id
 from protocol.limits import KEYS_DISPLACING, MESSAGE_BYTES_MAX, RELAY_END_SECONDS, RELAY_NOTE_NS, RELAY_WAITING_NOTE_NS
@@ -290,7 +300,7 @@ class InputGate:
                 request.agent, name, version, body, request.token, request.when_busy, request.headers
             )
         except SnapshotError as error:
-            code = refusal_code(error)
+            code = _refusal_code(error)
             if not code:
                 return None
             return Ingested(session=request.session, request=request.request, code=code, sentence=str(error))
@@ -335,7 +345,7 @@ class InputGate:
             await self._repeated(target, taken.id)
         if taken.duplicate and (description := self._about(target, taken.id)):
             log.warning("input with token %a: %s", token, description)
-            taken = DeadLetterReceipt(*taken)
+            taken = DeadLetterReceipt(taken.id, taken.position, taken.duplicate)
             taken.dead_letter = description
         return taken
 
@@ -542,3 +552,20 @@ class Relay:
                 return
             self._log.note_passed(earlier.passed)
         self._sample = now
+
+
+def _refusal_code(error: SnapshotError) -> str:
+    """Return the API error code for rejected input, or "" if the input may have been accepted."""
+    match error:
+        case Overloaded():
+            return "overloaded"
+        case LimitExceeded():
+            return "too-large"
+        case Refused():
+            return error.code
+        case WireError() | Unsavable() | ConfigError():
+            return "bad-message"
+        case UnknownAgent():
+            return "no-agent"
+        case _:
+            return ""

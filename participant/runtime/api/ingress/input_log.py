@@ -3,8 +3,8 @@
 An input *enters* when it is fed to the state machine. Its *position* is its record number, and its `token` is the
 sender's idempotency key. Each epoch records a position, and a rollback replays the input after it.
 
-Duplicates are recognized by the *key table* at the agent's host. For input that is not in the local key table, the
-log's index keeps a *receipt*: the hashed key, a digest of the input, and its position.
+`InputLog` owns the order in which input enters. `InputRecords` keeps the log's index, `Receipts` recognizes duplicates,
+and `Compactor` deletes old input.
 
 ::
 
@@ -23,66 +23,52 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from itertools import takewhile
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from participant.agents.hosting.host import decode_envelope
 from participant.agents.messaging.messages import encode_envelope, too_long
-from participant.logs.input_summary import SUMMARY_NAME, decode_summary, encode_summary
 from participant.logs.inputs import (
-    MARKS_KEPT,
-    MARKS_KEPT_TIGHT,
     NO_RELAY,
-    TOKENS_KEPT,
-    InputIndex,
     InputRecord,
     InputsMissing,
     JoinRecord,
     MarkRecord,
     RelayProgress,
-    TokenEntry,
     TokensRecord,
-    check_same,
     check_token,
     decode_records,
     digests_as_sent,
     encode_record,
     inputs_of,
-    numbered,
     token_hash,
     token_message_id,
 )
-from participant.logs.segment import CorruptLog
+from participant.runtime.api.ingress.input_compaction import Compactor
+from participant.runtime.api.ingress.input_receipts import Receipts
+from participant.runtime.api.ingress.input_records import InputRecords
 from participant.runtime.base.part import Part
+from participant.state.encoding.message_id import PrintedId
 from protocol.calls import CANCEL_TYPE, SIGNAL
-from protocol.control.alerts import SAVEPOINT_INPUT, Alert
+from protocol.control.alerts import Alert
 from protocol.envelope import OUTSIDE, Envelope
-from protocol.errors import (
-    ConfigError,
-    LimitExceeded,
-    Overloaded,
-    RecoveryError,
-    Refused,
-    UnknownAgent,
-    Unsavable,
-    WireError,
-)
+from protocol.errors import Overloaded, RecoveryError, Refused
 from protocol.headers import BY_NEWER_INPUT
 from protocol.ids import MessageId
+from protocol.json_struct import pydantic_serializer
 from protocol.limits import INPUT_LOG_BYTES_MAX, MESSAGE_BYTES_MAX, MIB
 from protocol.system.failpoints import fp
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from participant.agents.hosting.cancelling import CancelTarget
-    from participant.logs.inputs import InputDigests, LogRecord
+    from participant.logs.inputs import InputDigests
     from participant.logs.later_input import InputFilter
-    from participant.logs.parts import Extent
     from participant.machine.events import Delivery
     from participant.runtime.persistence.disk.folder import LocalFolder, WriterId
     from participant.runtime.persistence.disk.log import Log
-    from protocol.errors import FencedError, SnapshotError, StoreError
+    from protocol.errors import FencedError, StoreError
     from protocol.headers import Headers
     from protocol.ids import AgentId, ClusterIdentity
     from protocol.restore.ancestry import Ancestry, LeftOut
@@ -92,18 +78,8 @@ log = logging.getLogger("cleancut.participant.inputs")
 
 WAITING_BYTES_MAX: Final = MESSAGE_BYTES_MAX + 16 * MIB
 """Limit for the bytes of inputs that wait for the disk."""
-LONG_BYTES: Final = 1 << 20
-"""Above this log size, a summary of the index is saved so that startup need not read the whole log."""
-_COMPACTION_INTERVAL_BYTES: Final = 16 * MIB
-"""The most new input between two compactions."""
-_LOG_BYTES_PER_RECEIPT: Final = 512
-"""Old receipts must not fill a small log. Each takes about 50 bytes, and the log holds several copies."""
-_SAVEPOINT_ALERT_SHARE: Final = 3 / 8
-"""Savepoints lose their input when the log is half full. The alert comes early enough for an operator to act."""
 REPLAYED_AT_ONCE: Final = 256
 """Replay yields to the event loop after this many inputs."""
-RECENT_RECEIPTS: Final = 1_024
-"""Receipts that stay although the key table has them, so that a prompt retry learns the original's position."""
 
 
 class Taken(NamedTuple):
@@ -120,6 +96,35 @@ class Taken(NamedTuple):
     def dead_letter(self) -> str:
         """For a duplicate whose original is a local agent's dead letter: why it failed and how to retry it."""
         return ""
+
+    def __iter__(self) -> Iterator[Any]:
+        """Yield the fields. FastAPI iterates over a tuple, and would fail to decode the plain id as UTF-8."""
+        return iter((PrintedId(self.id), self.position, self.duplicate))
+
+    @classmethod
+    def __get_pydantic_core_schema__(cls, source: object, handler: Any) -> Any:  # noqa: ANN401 - pydantic's types
+        """Have pydantic write the id in hex, too."""
+        from pydantic_core import core_schema
+
+        serializer = core_schema.plain_serializer_function_ser_schema(
+            lambda taken: (taken.id.hex(), taken.position, taken.duplicate), when_used="json"
+        )
+        return core_schema.no_info_after_validator_function(
+            lambda taken: taken, handler(source), serialization=serializer
+        )
+
+    @property
+    def __pydantic_serializer__(self) -> object:
+        """See `pydantic_serializer`."""
+        return pydantic_serializer(self)
+
+
+def _as_dict(taken: Taken) -> dict[str, Any]:
+    """Return the fields with the id as plain bytes, because encoders such as msgspec refuse a subclass."""
+    return {name: getattr(taken, name) for name in taken._fields}
+
+
+Taken._asdict = _as_dict  # type: ignore[method-assign,assignment]  # a NamedTuple's body may not define it
 
 
 class DeadLetterReceipt(Taken):
@@ -177,36 +182,25 @@ class InputLog(Part):
         keep_seconds: float | None = None,
     ) -> None:
         self._wall_seconds = wall_seconds
-        self._keep_seconds = keep_seconds
-        self._first_input_at = 0
-        self._redundant: deque[tuple[int, bytes]] = deque()
-        """Position and token of the receipts whose inputs are in the key table, oldest first."""
-        self._recovered: list[bytes] = []
-        """Tokens of the receipts that were read from the log, and may be redundant too."""
-        self._lacks_receipts = False
-        """Whether the log may have receipts that the index has dropped as redundant."""
         self._is_new_member = False
-        self._folder = folder
         self._cluster = identity
         self._participant = participant
         self._name = cluster
         self._log = log.inputs
         self._log.on_durable = self._durable
         self._log.on_failure = failed
-        self._bytes_max = bytes_max
         self._turns_logged = turns_logged
-        self._receipts_kept = min(TOKENS_KEPT, bytes_max // _LOG_BYTES_PER_RECEIPT)
-        self._index = InputIndex(tokens_kept=self._receipts_kept)
-        self._read: Extent | None = None
-        """The records from which the index was read."""
+        self._records = InputRecords(folder, self._log, bytes_max)
+        self._receipts = Receipts(
+            self._records, received_digest=received_digest, replaces_receipt=replaces_receipt, keep_seconds=keep_seconds
+        )
+        self._compactor = Compactor(self._records, self._receipts, relays=relays)
         self.begun = False
         """Whether this process has written to the log."""
         self.lost = ""
         """A description of any acknowledged input that was found to be lost."""
         self._deliver = deliver
         self._new_message_id = new_message_id
-        self._received_digest = received_digest
-        self._table_replaces_receipt = replaces_receipt
         self._digests = digests
         self.allow_lost = allow_lost
         self._relays = relays
@@ -239,9 +233,6 @@ class InputLog(Part):
         """Epoch -> number of the record that has its cut."""
         self._epochs_fail = False
         """While set, cuts are logged only after upload, so a store outage cannot evict older cuts from the index."""
-        self._truncate_at = 0
-        """When this process has appended so many bytes, it looks for input to drop."""
-        self._truncating: asyncio.Task[None] | None = None
         self._closed = False
         self._counts = dict.fromkeys(("taken", "duplicates", "replayed", "refused"), 0)
 
@@ -255,12 +246,12 @@ class InputLog(Part):
     @property
     def cancellations_pending(self) -> bool:
         """Whether a cancellation is still to be replayed. No turn may start until then, as it may be the target."""
-        return self._entering and self.position < self._index.last_order
+        return self._entering and self.position < self._records.index.last_order
 
     @property
     def record_count(self) -> int:
         """The number of records in the log."""
-        return max(0, self._log.next - self._log.extent.first)
+        return self._records.count
 
     @property
     def size(self) -> int:
@@ -275,7 +266,7 @@ class InputLog(Part):
     @property
     def newest_cut(self) -> int:
         """The newest epoch whose cut the log has; 0: none."""
-        return self._index.newest_cut
+        return self._records.index.newest_cut
 
     async def open(self) -> None:
         """Read the log.
@@ -301,30 +292,8 @@ class InputLog(Part):
         await self._catch_up()
 
     async def _catch_up(self) -> None:
-        if not self.begun and not self._closed and (extent := self._log.extent) != self._read:
-            self._index = await asyncio.to_thread(self._recover)
-            self._recovered = self._index.hashes()[:-RECENT_RECEIPTS]
-            self._read = extent
-
-    def _recover(self) -> InputIndex:
-        index = InputIndex(tokens_kept=self._receipts_kept)
-        extent = self._log.extent
-        after = extent.first - 1
-        stored = self._folder.get(SUMMARY_NAME)
-        if summary := decode_summary(stored, extent):
-            after = summary.through
-            index.load(summary.index)
-            self._lacks_receipts = True
-        elif stored:
-            # If the log lost records, this stale summary would look valid again once the log has regrown.
-            self._folder.replace(SUMMARY_NAME, b"")
-        for number, record in self._records(after):
-            if number > after:
-                index.apply(number, record)
-        return index
-
-    def _records(self, after: int | None = None) -> Iterator[tuple[int, LogRecord]]:
-        return numbered(self._log.read(after), self._log.where)
+        if not self.begun and not self._closed and await self._records.catch_up():
+            self._receipts.note_recovered()
 
     def halt(self) -> None:
         """Let nothing enter until `restore`. The agents are halted, so input would belong to neither incarnation."""
@@ -362,7 +331,7 @@ class InputLog(Part):
         self.halt()
         self._cuts.clear()
         self._cut_records.clear()
-        self._index.enter(self._stored_identity())
+        self._records.index.enter(self._stored_identity())
         self.position = (
             self.replay_position(epoch, position, ancestry) if began is None or position is None else position
         )
@@ -376,7 +345,7 @@ class InputLog(Part):
 
     def replay_position(self, epoch: int | None, position: int | None, ancestry: Ancestry | None) -> int:
         """The position after which to replay, for agents not recovered from a turn log. See `hold` for arguments."""
-        if position is None or (epoch is not None and self._index.began_after(epoch)):
+        if position is None or (epoch is not None and self._records.index.began_after(epoch)):
             return self._begins_at(epoch, ancestry)
         return position
 
@@ -387,9 +356,9 @@ class InputLog(Part):
     def _begins_at(self, epoch: int | None, ancestry: Ancestry | None) -> int:
         """Position after which input enters, if the epoch does not have this participant."""
         end = self._log.next - 1
-        since = end if ancestry is None else self._index.position_since(ancestry, end)
+        since = end if ancestry is None else self._records.index.position_since(ancestry, end)
         # Records of older versions do not name the incarnation, so they can only be compared with the rollback's epoch.
-        return since if epoch is None else min(since, self._index.position_at(epoch, end))
+        return since if epoch is None else min(since, self._records.index.position_at(epoch, end))
 
     async def check(self, *, epoch: int, position: int | None, ancestry: Ancestry | None) -> None:
         """Check before a restore that the log has all input that must enter again.
@@ -410,7 +379,7 @@ class InputLog(Part):
     def lacks_input(self, epoch: int, position: int | None) -> bool:
         """Whether a restore would fail for lack of input, or could skip some. See `hold` for arguments."""
         # The record of where a membership began is deleted with its input, so a later process cannot name the loss.
-        if position is None and self._log.extent.first > 1 and not self._index.reaches(epoch):
+        if position is None and self._log.extent.first > 1 and not self._records.index.reaches(epoch):
             return True
         return self.missing(epoch, position) is not None
 
@@ -423,28 +392,15 @@ class InputLog(Part):
             return InputsMissing(self._log.where, wanted=position + 1, first=first)
         return None
 
-    def alerts(self) -> Iterator[Alert]:
-        """Report the savepoints whose later input is about to be deleted, or has been."""
-        if self.allow_lost:
-            return
-        first = self._log.extent.first
-        # Records that neither a savepoint nor a recent epoch needs are deleted first, so they do not count.
-        needed_records = self._log.next - max(first, self._index.deletable(first=first))
-        needed_bytes = self.size * needed_records // max(1, self.record_count)
-        details = []
-        for mark in reversed(self._index.savepoint_marks()):
-            if mark.position + 1 < first:
-                details.append(f"epoch {mark.epoch} has lost its later input")
-            elif needed_bytes > self._bytes_max * _SAVEPOINT_ALERT_SHARE:
-                details.append(f"epoch {mark.epoch} will soon lose its later input")
-        if details:
-            yield Alert(kind=SAVEPOINT_INPUT, count=len(details), detail="; ".join(details))
+    def alerts(self) -> Iterable[Alert]:
+        """Report the savepoints that lose their later input, unless a restore may do without it."""
+        return () if self.allow_lost else self._compactor.alerts()
 
     async def later(self, epoch: int, rules: Sequence[LeftOut]) -> LaterInputs:
         """The input that came after an epoch, for the preview of a restore. Raises `StoreError`."""
         from participant.logs.later_input import later_inputs
 
-        return await asyncio.to_thread(later_inputs, self._records, epoch, rules)
+        return await asyncio.to_thread(later_inputs, self._records.read, epoch, rules)
 
     async def restore(self, writer_id: WriterId, ticket: int, *, newest_epoch: int = 0) -> int:
         """Replay the input after the position set by `hold`, then accept new input.
@@ -483,7 +439,7 @@ class InputLog(Part):
             lost = f"the log ends at {self._log.next - 1} and the epoch holds inputs up to {position}"
             self.lost = self.lost or f"{lost}: any input that was acknowledged after it is lost"
             log.warning("%s: %s: any input that was acknowledged after it is lost", self._log.where, lost)
-            carried = self._index.carried(self._log.next)
+            carried = self._records.index.carried(self._log.next)
             self._log.reset_with([encode_record(carried)], first=position + 1)
             await self._log.wait_durable(position + 1)
             self._check_ticket(ticket)
@@ -491,19 +447,18 @@ class InputLog(Part):
             log.warning("%s", InputsMissing(self._log.where, wanted=position + 1, first=first))
             self.lost = f"the restore continued without the inputs from {position + 1} to {first - 1}"
             skipped = TokensRecord((), lost=(position + 1, first))
-            self._index.apply(self._log.append(encode_record(skipped)), skipped)
+            self._records.append(skipped)
             self.position = first - 1
-        if not (self._resumed and self._index.joined_from(self._membership_from, writer_id.incarnation)):
+        if not (self._resumed and self._records.index.joined_from(self._membership_from, writer_id.incarnation)):
             if (self._is_new_member or self._resumed) and not self._relays:
-                await self._reload_receipts(ticket)
+                await self._receipts.reload(lambda: self._check_ticket(ticket))
             if self._relays and not 0 <= self.passed.position <= self.position:
                 # After the join record below, only this record shows the next process what is still to be relayed.
                 self.note_passed(RelayProgress(self.position, self.passed.waiting))
             # If a rollback undoes this incarnation and goes to an epoch without this participant, its input begins at
             # this record.
             record = JoinRecord(newest_epoch, self._membership_from, writer_id.incarnation, self._stored_identity())
-            number = self._log.append(encode_record(record))
-            self._index.apply(number, record)
+            number = self._records.append(record)
             await self._log.wait_durable(number)
             self._check_ticket(ticket)
         await self._reappend_undelivered(first, ticket)
@@ -517,9 +472,9 @@ class InputLog(Part):
     async def _build_input_filter(self, ticket: int) -> None:
         from participant.logs.later_input import InputFilter, cuts_in
 
-        oldest = self._index.taken_in(self.position + 1)
+        oldest = self._records.index.taken_in(self.position + 1)
         epochs = {rule.epoch for rule in self._left_out if not rule.named and rule.incarnation > oldest}
-        cuts = await asyncio.to_thread(cuts_in, self._records, epochs)
+        cuts = await asyncio.to_thread(cuts_in, self._records.read, epochs)
         self._check_ticket(ticket)
         self._input_filter = InputFilter(self._left_out, cuts)
 
@@ -553,7 +508,7 @@ class InputLog(Part):
     @property
     def passed(self) -> RelayProgress:
         """The latest recorded relay progress."""
-        return self._index.passed
+        return self._records.index.passed
 
     @property
     def takes_input(self) -> bool:
@@ -564,18 +519,17 @@ class InputLog(Part):
         """Record how much input has reached its hosts. Losing this record in a crash only causes more resends."""
         if passed != self.passed:
             record = TokensRecord((), passed=passed)
-            self._index.apply(self._log.append(encode_record(record)), record)
+            self._records.append(record)
 
     async def _begin(self, writer_id: WriterId, ticket: int) -> None:
         """Wait for the disk, then write as this process in the new incarnation."""
         self._check_ticket(ticket)
-        if self._truncating is not None:
-            await asyncio.wait({self._truncating})
+        await self._compactor.wait()
         await self._log.wait_durable()
         self._check_ticket(ticket)
         await self.take_over(writer_id)
         self._check_ticket(ticket)
-        self._index.enter(self._stored_identity())
+        self._records.index.enter(self._stored_identity())
         self.begun = True
         # Inputs that were written and have not entered are in the log, so they enter from there.
         self._waiting.clear()
@@ -615,6 +569,7 @@ class InputLog(Part):
     def stop(self) -> None:
         """Take no more input, and let none enter, because the participant ends."""
         self._closed = True
+        self._compactor.stop()
         self._paused = True
         self._writable.set()
         self._open.set()
@@ -622,8 +577,7 @@ class InputLog(Part):
     async def close(self) -> None:
         """Take no more input, and wait until writing has ended."""
         self.stop()
-        if self._truncating is not None:
-            await asyncio.wait({self._truncating})
+        await self._compactor.wait()
         await self._log.wait_settled()
 
     # --- input --------------------------------------------------------------------------------------------------------
@@ -664,19 +618,17 @@ class InputLog(Part):
         hashed = token_hash(self._cluster(), token) if token else b""
         identity = token_message_id(hashed) if hashed else None
         now = self._wall_seconds() if token else 0
-        seen_before = identity is not None and (
-            self._has_receipt(hashed, now) or self._received_digest(identity) is not None
-        )
+        seen_before = identity is not None and self._receipts.is_known(hashed, identity, now)
         digests = (self._digests if token else digests_as_sent)(target, type_name, version, body, old=seen_before)
         if identity is not None and seen_before:
-            known = self._index.look_up(hashed, *digests) or self._known_here(identity, digests)
+            known = self._receipts.original(hashed, identity, digests)
             if known is not None:
                 # The original may still be in flight to the disk, and a duplicate acknowledges it too.
                 await self._log.wait_durable(known.position)
                 self._counts["duplicates"] += 1
                 return Taken(identity, known.position, duplicate=True)
         identity = identity or self._new_message_id()
-        taken_in = self._index.taken_in(self._log.next)
+        taken_in = self._records.index.taken_in(self._log.next)
         envelope = Envelope(identity, OUTSIDE, target, type_name, version, body, taken_in, token=token, headers=headers)
         data = encode_envelope(envelope)
         if len(data) > MESSAGE_BYTES_MAX:
@@ -725,91 +677,23 @@ class InputLog(Part):
         return self._append(InputRecord(b"", b"", encode_envelope(cancellation)), cancellation)
 
     def _append(self, record: InputRecord, message: Envelope) -> int:
-        number = self._log.append(encode_record(record))
-        self._index.apply(number, record)
+        number = self._records.append(record)
         self._waiting.append((number, record, (message, record.envelope)))
         self._sizes.append((number, len(record.envelope)))
         self._waiting_bytes += len(record.envelope)
         return number
 
-    def _has_receipt(self, token: bytes, now: int) -> bool:
-        """Whether a token has a receipt that has not expired. After that, only its agent's key table can tell."""
-        self._first_input_at = self._first_input_at or now
-        receipt = self._index.receipt(token)
-        if receipt is None:
-            return False
-        age = now - (receipt.at or self._first_input_at)  # older data formats have no time
-        if self._keep_seconds is not None and age >= self._keep_seconds and receipt.position <= self._log.durable:
-            self._index.discard(token)
-            return False
-        return True
-
-    async def _logged_receipts(self, end: int, old_before: int) -> InputIndex | None:
-        """Read the receipts of the records below `end`, or return None if the index has all that are needed."""
-        if not self._lacks_receipts or self._keep_seconds is not None:  # with that setting, only age counts
-            return None
-        records = takewhile(lambda item: item[0] < end, self._records())
-        try:
-            return await asyncio.to_thread(self._index.read_receipts, records, old_before)
-        except CorruptLog as error:
-            # No replay needs these records, so their damage must not prevent a start or their deletion.
-            log.warning("%s. Its old tokens are recognized only while their agents' hosts keep them", error)
-            return None
-
-    async def _reload_receipts(self, ticket: int) -> None:
-        """Restore the receipts that the key table of an earlier membership had replaced."""
-        logged = await self._logged_receipts(self._log.next, self._index.deletable())
-        self._check_ticket(ticket)
-        if logged is not None:
-            self._index.add_receipts(logged)
-            self._redundant.clear()
-            self._recovered = self._index.hashes()[:-RECENT_RECEIPTS]
-            self._lacks_receipts = False
-            await asyncio.to_thread(self._folder.replace, SUMMARY_NAME, b"")  # it lacks them too
-            self._check_ticket(ticket)
-
-    def _drop_redundant_receipts(self) -> None:
-        # Keep a receipt until its record is durable: a duplicate must wait for that before it is acknowledged.
-        redundant = self._redundant
-        self._lacks_receipts = True
-        while len(redundant) > RECENT_RECEIPTS and redundant[0][0] <= self._log.durable:
-            position, token = redundant.popleft()
-            receipt = self._index.receipt(token)
-            if receipt is not None and receipt.position == position:
-                self._index.discard(token)
-
-    async def _drop_recovered_receipts(self) -> None:
-        while self._recovered:
-            token = self._recovered.pop()
-            receipt = self._index.receipt(token)
-            if (
-                receipt
-                and receipt.position <= self._log.durable
-                and self._table_replaces_receipt(token_message_id(token))
-            ):
-                self._index.discard(token)
-                self._lacks_receipts = True
-            if len(self._recovered) % REPLAYED_AT_ONCE == 0:
-                await asyncio.sleep(0)
-
-    def _known_here(self, identity: MessageId, digests: tuple[bytes, ...]) -> TokenEntry | None:
-        digest = self._received_digest(identity)
-        if digest is None:
-            return None
-        check_same(digest, *digests)
-        return TokenEntry(digests[0], 0)
-
     def _check_capacity(self, size: int) -> None:
-        used = self.size + self._waiting_bytes
+        used = self._log.extent.size + self._waiting_bytes
         if self._waiting_bytes + size > WAITING_BYTES_MAX:
             self._counts["refused"] += 1
             raise Overloaded(f"{self._waiting_bytes} bytes of input are waiting for the disk of {self._participant}")
-        if used + size > self._bytes_max:
+        if used + size > self._records.bytes_max:
             self._counts["refused"] += 1
-            self._truncate(full=True)
+            self._compactor.start(full=True)
             raise Overloaded(
                 f"the input log of {self._participant} holds {used} bytes that no committed epoch has; the limit is "
-                f"{self._bytes_max}: see why no epoch commits"
+                f"{self._records.bytes_max}: see why no epoch commits"
             )
 
     def _durable(self, number: int) -> None:
@@ -830,11 +714,9 @@ class InputLog(Part):
             self._before_delivery[position]()
         if self._input_filter is not None:
             delivery = self._input_filter.marked(position, delivery)
-        self._deliver(delivery, self._index.taken_in(position))
-        if record.token and self._table_replaces_receipt(MessageId(delivery[0].id)):
-            self._redundant.append((position, record.token))
-            if len(self._redundant) > RECENT_RECEIPTS + RECENT_RECEIPTS // 4:
-                self._drop_redundant_receipts()
+        self._deliver(delivery, self._records.index.taken_in(position))
+        if record.token:
+            self._receipts.entered(position, record.token, MessageId(delivery[0].id))
 
     # --- epochs -------------------------------------------------------------------------------------------------------
 
@@ -846,8 +728,7 @@ class InputLog(Part):
 
     def _append_cut(self, epoch: int) -> None:
         record = TokensRecord((), (epoch, self._cuts[epoch]))
-        number = self._cut_records[epoch] = self._log.append(encode_record(record))
-        self._index.apply(number, record)
+        self._cut_records[epoch] = self._records.append(record)
 
     async def wait_cut_durable(self, epoch: int) -> None:
         """Wait until the log says which inputs an epoch holds. The participant reports its part only after that.
@@ -878,11 +759,11 @@ class InputLog(Part):
 
     def position_of(self, epoch: int) -> int | None:
         """Return the position at the cut of a recently committed epoch, if it is known."""
-        return self._index.position_of(epoch)
+        return self._records.index.position_of(epoch)
 
     def retain(self, savepoints: Iterable[int], horizon: int | None = None) -> None:
         """Set the savepoints and the oldest kept epoch. Input that came after them is kept while there is room."""
-        self._index.keep(savepoints, horizon)
+        self._records.index.keep(savepoints, horizon)
 
     def committed(self, epoch: int) -> None:
         """The epoch is committed. Input that it holds can be deleted when room is needed."""
@@ -892,89 +773,15 @@ class InputLog(Part):
         if position is None or self._log.log.failure is not None or not self._open.is_set() or self._closed:
             return
         record = MarkRecord(epoch, position)
-        self._index.apply(self._log.append(encode_record(record), start=False), record)
+        self._records.index.apply(self._log.append(encode_record(record), start=False), record)
         self._log.log.start(sync=False)  # Nothing waits for this record, and a sync would delay the next input.
-        if self._log.appended_bytes >= self._truncate_at or self.size > self._bytes_max // 2:
-            self._truncate()
-
-    def _truncate(self, *, full: bool = False) -> None:
-        if self._truncating is None and not self._closed:
-            work = self._compact(full=full)
-            self._truncating = asyncio.get_running_loop().create_task(work, name="delete old input")
-            self._truncating.add_done_callback(self._truncated)
-
-    async def _compact(self, *, full: bool) -> None:
-        grown = self._log.appended_bytes >= self._truncate_at
-        await self._drop_recovered_receipts()
-        await self._delete(full=full)
-        if grown and self.size > LONG_BYTES:
-            # Input retained for old epochs must not cost memory or startup time.
-            self._index.forget_old_tokens(self._index.deletable())
-            through = self._log.next - 1
-            index = self._index.state()
-            await self._log.wait_durable(through)
-            await asyncio.to_thread(lambda: self._folder.replace(SUMMARY_NAME, encode_summary(through, index)))
-
-    async def _delete(self, *, full: bool) -> None:
-        self._truncate_at = self._log.appended_bytes + min(_COMPACTION_INTERVAL_BYTES, self._bytes_max // 32)
-        tight = self.size > self._bytes_max // 2
-        keep = MARKS_KEPT_TIGHT if tight else MARKS_KEPT
-        if full:
-            keep = 1
-        first = self._log.extent.first
-        # New input is more important than input for a restore to an old savepoint.
-        before = self._index.deletable(keep=keep, first=None if full or tight else first)
-        retained = self._index.retained_from(first)
-        if retained is not None and retained < before and not (tight or full):
-            # Drop the input of old epochs early, so that recent epochs and savepoints can keep theirs.
-            crowded = self.size > self._bytes_max * 3 // 8
-            before = max(retained, first + (before - first) // 3) if crowded else retained
-            if before > retained:
-                log.warning(
-                    "%s is filling up: deleting the logged input of the oldest retained epochs", self._log.where
-                )
-        if self._relays:
-            before = first if self.passed.waiting and not tight else min(before, self.passed.position + 1)
-        if before <= first:
-            return
-        if before > self._index.deletable(keep=keep, first=first):
-            log.warning("%s is filling up: input after savepoints is not kept any more", self._log.where)
-        # Make the receipts durable again before deleting their records, or a crash would lose them.
-        carried = self._index.carried(before)
-        if (logged := await self._logged_receipts(before, before)) is not None:
-            logged.apply(before, carried)
-            carried = await asyncio.to_thread(logged.carried, before)
-        if carried.tokens:
-            await self._log.wait_durable(self._log.append(encode_record(carried)))
-        await self._log.drop(before)
-
-    def _truncated(self, task: asyncio.Task[None]) -> None:
-        self._truncating = None
-        if not task.cancelled() and (error := task.exception()) is not None:
-            log.warning("%s: could not delete old input: %s", self._log.where, error)
+        self._compactor.start_if_due()
 
     def statistics(self) -> dict[str, int]:
         """Counts since the start, and what is held now."""
         return {
             **{f"inputs_{name}": value for name, value in self._counts.items()},
             "inputs_log_bytes": self.size,
-            "inputs_tokens": self._index.tokens,
+            "inputs_tokens": self._records.index.tokens,
             "inputs_syncs": self._log.log.syncs,
         }
-
-
-def refusal_code(error: SnapshotError) -> str:
-    """Return the API error code for rejected input, or "" if the input may have been accepted."""
-    match error:
-        case Overloaded():
-            return "overloaded"
-        case LimitExceeded():
-            return "too-large"
-        case Refused():
-            return error.code
-        case WireError() | Unsavable() | ConfigError():
-            return "bad-message"
-        case UnknownAgent():
-            return "no-agent"
-        case _:
-            return ""

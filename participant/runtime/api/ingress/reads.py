@@ -348,6 +348,10 @@ class Reads(Part):
             if self._record(agent) == record:
                 raise
             return None  # it has woken, and that state may have been collected
+        current = self._record(agent)
+        if current is None or current.fields != record.fields:
+            # It has woken meanwhile. With its old state and its new mailbox, a finished workflow would seem unknown.
+            return await self._agent(agent)
         version = record.state_version
         try:
             if load_at_once(instance, saved.fields, version, self._allowed):
@@ -443,7 +447,7 @@ class Reads(Part):
                 # A departing participant or shard must send nothing after its final cut.
                 sends = scheduler.running and not scheduler.paused and agent not in scheduler.blocker.held
                 if answer is not None and sends and halts == self._halts and self._core.machine.router.is_here(agent):
-                    scheduler.calls.send_signal(agent, request.source, ANSWER_TYPE, answer)
+                    scheduler.calls.writer.send_signal(agent, request.source, ANSWER_TYPE, answer)
         finally:
             self.serving.discard((request.id, halts))
             self._core.wake()

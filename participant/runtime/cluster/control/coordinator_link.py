@@ -248,54 +248,67 @@ class CoordinatorLink:
         """Dispatch a control message. The term and session checks drop those of old leaders or for old sessions."""
         core = self._core
         assert not isinstance(message, Coordinators), "the connection keeps those for itself"
-        if isinstance(message, Ingest | Inspect | Consult):
-            if message.session == core.machine.session and not core.lifetime.closed:
-                self._requests.serve(message)
+        match message:
+            case Ingest() | Inspect() | Consult():
+                if message.session == core.machine.session and not core.lifetime.closed:
+                    self._requests.serve(message)
+            case StandIn():
+                if message.session == core.machine.session and not core.lifetime.ended.is_set():
+                    self.on_recovery_command(message)
+            case HandOver():
+                if message.session == core.machine.session and not core.lifetime.ended.is_set():
+                    self.on_drained()
+            case DialPeer():
+                if isinstance(self._wire, ConnectsOnFirstUse):
+                    self._wire.call_back(message.peer)
+            case ReachPeer():
+                core.tasks.spawn(self._reach(message), name=f"reach {message.peer}")
+            case PrepareFull() | CheckObjects():
+                self._rewrite(message)
+            case TaskAnswered():
+                self._task_message(message)
+            case TasksChanged() | GapsChanged() | CatalogsChanged():
+                self._update_tables(message)
+            case AskRule() | OutputsCleared() | PermitsGranted():
+                self._serve_leader(message)
+            case Revoked():
+                self._lease.guard.on_response(message)
+            case _:
+                self._feed_machine(ControlArrived(message=message))
+
+    def _is_current(self, term: int, session: int) -> bool:
+        """Whether a message is from the present leader, and for the present session."""
+        machine = self._core.machine
+        return term == machine.term and session == machine.session
+
+    def _update_tables(self, message: Registered | TasksChanged | GapsChanged | CatalogsChanged) -> None:
+        """Adopt what the leader tells all participants. A registration has all three tables."""
+        if message.term < self._core.machine.term:
             return
-        if isinstance(message, StandIn):
-            if message.session == core.machine.session and not core.lifetime.ended.is_set():
-                self.on_recovery_command(message)
-            return
-        if isinstance(message, DialPeer):
-            if isinstance(self._wire, ConnectsOnFirstUse):
-                self._wire.call_back(message.peer)
-            return
-        if isinstance(message, ReachPeer):
-            core.tasks.spawn(self._reach(message), name=f"reach {message.peer}")
-            return
-        if isinstance(message, HandOver):
-            if message.session == core.machine.session and not core.lifetime.ended.is_set():
-                self.on_drained()
-            return
-        if isinstance(message, PrepareFull | CheckObjects):
-            self._rewrite(message)
-            return
-        if isinstance(message, TaskAnswered):
+        if isinstance(message, Registered | TasksChanged):
             self._task_message(message)
-            return
-        # This precedes the first topology, so no turn of a paused or cancelled task starts in a new process.
-        if isinstance(message, Registered | TasksChanged) and message.term >= core.machine.term:
-            self._task_message(message)
-        if isinstance(message, Registered | GapsChanged) and self._gaps and message.term >= core.machine.term:
+        if isinstance(message, Registered | GapsChanged) and self._gaps:
             self._gaps.update(message.gaps)
-        if isinstance(message, Registered | CatalogsChanged) and message.term >= core.machine.term:
+        if isinstance(message, Registered | CatalogsChanged):
             self._held_messages.update(message.catalogs)
-        if isinstance(message, GapsChanged | CatalogsChanged | TasksChanged):
+
+    def _serve_leader(self, message: AskRule | OutputsCleared | PermitsGranted) -> None:
+        if not self._is_current(message.term, message.session):
             return
-        if isinstance(message, AskRule | OutputsCleared):
-            if (message.term, message.session) == (core.machine.term, core.machine.session):
-                if isinstance(message, OutputsCleared):
-                    self._output_delivery.cleared(message.clearance)
-                elif message.rule in self._rules:
-                    self._rules[message.rule].ask(message)
-            return
-        if isinstance(message, PermitsGranted):
-            if (message.term, message.session) == (core.machine.term, core.machine.session):
-                self.permit_client().answered(message)
-            return
-        if isinstance(message, Revoked):
-            self._lease.guard.on_response(message)
-            return
+        if isinstance(message, OutputsCleared):
+            self._output_delivery.cleared(message.clearance)
+        elif isinstance(message, PermitsGranted):
+            self.permit_client().answered(message)
+        elif message.rule in self._rules:
+            self._rules[message.rule].ask(message)
+
+    def _feed_machine(self, event: ControlArrived) -> None:
+        """Give a message to the state machine, and to the parts that must see it before or after that."""
+        core = self._core
+        message = event.message
+        if isinstance(message, Registered):
+            # This precedes the first topology, so no turn of a paused or cancelled task starts in a new process.
+            self._update_tables(message)
         if (
             isinstance(message, EpochCommitted)
             and message.session == core.machine.session
@@ -303,13 +316,14 @@ class CoordinatorLink:
         ):
             self._input_log.retain(message.kept, message.horizon)
         self._departure.disconnected_since = None
-        core.feed(ControlArrived(message=message))
-        if isinstance(message, EpochCommitted) and not core.lifetime.closed:
+        core.feed(event)
+        if core.lifetime.closed:
+            return
+        if isinstance(message, EpochCommitted):
             self._retention.on_epoch_committed(message)
-        if (
-            isinstance(message, Registered | StartEpoch | LeaseRenewed)
-            and (message.term, message.session) == (core.machine.term, core.machine.session)
-            and not core.lifetime.closed
+        # Checked only now, because a registration has just set the machine's term and session.
+        if isinstance(message, Registered | StartEpoch | LeaseRenewed) and self._is_current(
+            message.term, message.session
         ):
             if isinstance(message, Registered):
                 self._output_delivery.cleared(message.clearance)

@@ -195,7 +195,13 @@ class Arrival(Part):
         if self._turn_log is not None:
             self._turn_log.resumed(command, hosts)
         if self._steps is not None:
-            self._steps.resumed(hosts, command.ancestry, logged=self._turn_log is not None, shards=command.shards)
+            self._steps.resumed(
+                hosts,
+                command.ancestry,
+                former=command.part.participant,
+                logged=self._turn_log is not None,
+                shards=command.shards,
+            )
         core.roster.notes.extend(self._notes)
         core.roster.add(hosts)
         self._output_delivery.release(hosts, epoch=command.part.epoch)

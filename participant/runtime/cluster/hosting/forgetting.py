@@ -108,7 +108,7 @@ class Forgetting(Part):
                 self._steps.forgotten(host, turn)
             for message, data in calls:
                 letter = DeadLettered(agent=host.id, message=message, data=data, reason=FORGOTTEN, attempts=0, at=0)
-                self._scheduler.calls.dead_lettered(host, letter)
+                self._scheduler.calls.notices.dead_lettered(host, letter)
             self._replies.forgotten(host, [message.id for message, _ in calls], awaited_only=True)
         self._end(agent, host, dropped=dropped)
         return True

@@ -75,7 +75,7 @@ class OnDemand(Part):
             return
         for host in hosts:
             if host.on_demand and len(host.agent.__cleancut_kinds__) > 1:
-                host.guard_start(partial(self._refuse_twin, host))
+                host.handlers.guard_start(partial(self._refuse_twin, host))
 
     def _refuse_twin(self, host: AgentHost) -> None:
         """Raise if this participant has an agent of the same name under another name of its kind."""

@@ -163,7 +163,9 @@ def _waits_for(host: AgentHost, calls: CallRunner) -> list[dict[str, Any]]:
     steps = None if host.turn is None else host.turn.context.calls
     running = 0 if steps is None else steps.running - len(host.questions)
     called = [(wait.target, wait.name) for wait in calls.waits_of(host.id)]
-    waits = _waits(list(host.questions), called, awaited_messages(host), running, sleeps=calls.sleeps(host.id))
+    waits = _waits(
+        list(host.questions), called, awaited_messages(host), running, sleeps=calls.sleeps.is_sleeping(host.id)
+    )
     if waits_for_limit(host):
         waits.append({"what": "limit", "count": 1, "which": []})
     return waits

@@ -74,6 +74,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Iterator
     from pathlib import Path
 
+    from participant.agents.agent import Agent
     from participant.agents.hosting.host import AgentHost
     from participant.effects.entries import Entry
     from participant.effects.parked import Parked
@@ -108,6 +109,7 @@ class OperatorAnswers:
         unstored_records: Returns the history records that are not in the store yet.
         probe_tasks: Reports the work that tasks have here.
         erase_agent: Erases an agent's data.
+        class_of: Returns the class of an agent that is here, or would begin here.
     """
 
     def __init__(
@@ -126,6 +128,7 @@ class OperatorAnswers:
         unstored_records: Callable[[ReadRecords], Awaitable[dict[str, Any]]],
         probe_tasks: Callable[[ProbeTasks], Awaitable[dict[str, Any]]],
         erase_agent: Callable[[EraseAgent], Awaitable[dict[str, Any]]],
+        class_of: Callable[[str], type[Agent] | None],
     ) -> None:
         self._hosts = hosts
         self._steps = steps
@@ -140,6 +143,7 @@ class OperatorAnswers:
         self._unstored_records = unstored_records
         self._probe_tasks = probe_tasks
         self._erase_agent = erase_agent
+        self._class_of = class_of
         self.save_outside_edits: Callable[[], Awaitable[list[str]]] | None = None
         """Set if agents have workspaces."""
         self._reading = asyncio.Lock()
@@ -206,6 +210,8 @@ class OperatorAnswers:
                 return {"failures": await self.save_outside_edits() if self.save_outside_edits else []}
             case ListAgents():
                 return await self._list_agents(request)
+            case ReadAgent(message_types=True):
+                return self._message_types(request.agent)
             case ReadAgent():
                 host = next((candidate for candidate in self._hosts if candidate.id == request.agent), None)
                 return {**await agent_now(host, request, self._clock.now()), "participant": self._participant}
@@ -215,6 +221,14 @@ class OperatorAnswers:
                 assert_never(request)
 
     # --- looking ------------------------------------------------------------------------------------------------------
+
+    def _message_types(self, agent: str) -> dict[str, Any]:
+        from participant.agents.messaging.interface import accepted_by, message_form
+
+        cls = self._class_of(agent)
+        if cls is None:
+            raise Refused("not-running", f"{agent} is not running at {self._participant}; try again")
+        return {"types": [message_form(accepted.message) for accepted in accepted_by(cls)]}
 
     async def _effects(self, query: ListEffects) -> dict[str, Any]:
         steps = self._steps

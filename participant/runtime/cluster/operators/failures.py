@@ -329,7 +329,7 @@ class Failures(Part):
             if retry and self._retry_from_point(host, identity, by):
                 continue
             if not retry and (letter := host.dead_letters.get(identity)) is not None:
-                self._scheduler.calls.dropping(letter.message, letter.reason)
+                self._scheduler.calls.notices.dropping(letter.message, letter.reason)
             self._log(DecidedRecord(host.id, identity, retry))
             if host.history is not None and (letter := host.dead_letters.get(identity)) is not None:
                 host.history.decided(host, letter.message, RETRIED if retry else DROPPED, by)
@@ -377,7 +377,7 @@ class Failures(Part):
         delivery = dead_letters.retry(host, identity)
         assert delivery is not None, "it was found just now"
         if delivery[0].target == host.id:
-            self._scheduler.calls.retrying(delivery[0])
+            self._scheduler.calls.notices.retrying(delivery[0])
             # Bypass the router, which would drop input with an idempotency key as a duplicate.
             self._scheduler.mailboxes.deliver((delivery,))
         else:

@@ -30,7 +30,7 @@ class Awaited:
         elif host.turn is not None:
             context = host.turn.context
             messages = awaited_messages(host)
-            deadlines = [end for end in self._calls.sleep_deadlines(context) if end is not None]
+            deadlines = [end for end in self._calls.sleeps.deadlines(context) if end is not None]
             if messages or deadlines:
                 deadlines += durable_timeouts(context)
             yield from self._timed(host.id, messages, min(deadlines, default=None))

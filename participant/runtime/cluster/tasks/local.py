@@ -124,6 +124,7 @@ class LocalTasks:
         else:
             report = TaskReport(sending=bool(self._core.machine.outgoing_bytes), undoable_kinds=self._undoable_kinds)
             report.tasks = dict((await self._scan(query)).found)
+            report.asleep = [agent for agent in query.maybe_asleep if agent in self._sleepers.asleep]
             if query.counts_only:
                 report.tasks = {
                     token: LocalWork(kinds=work.kinds, retrying=work.retrying) for token, work in report.tasks.items()

@@ -71,7 +71,7 @@ class Permit:
         self.labels = tuple(label for definition in limits for label in (definition.per, definition.fair_by) if label)
         """The labels by which its limits tell tenants apart."""
         labels = context.labels
-        enclosing = [inner.permit for inner in enclosing_steps(context) if inner.permit is not None]
+        enclosing = [inner.permit for inner in enclosing_steps(context) if isinstance(inner.permit, Permit)]
         self._parent = next((permit for permit in enclosing if set(permit._names) & set(self._names)), None)
         self._held = tuple(name for permit in (*enclosing, self) for name in permit._names)
         is_covered = self._parent is not None and set(self._names) <= set(self._parent._names)

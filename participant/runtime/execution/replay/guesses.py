@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any
 
 from participant.agents.calls.errors import Rejected, repairable
 from participant.agents.replay.history import identity_in
+from participant.agents.steps.comparison import match_of
 from participant.agents.steps.identity import Match
 from participant.agents.steps.legacy import legacy_encoding, legacy_intents
-from participant.agents.steps.matching import match_of
 from participant.agents.steps.nested import InnerContext, top_of
 from participant.agents.steps.rules import Parking, StepCall
 from participant.effects.entries import Entry, InputDecisions, plain_name

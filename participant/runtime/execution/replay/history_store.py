@@ -13,7 +13,7 @@ Two orderings keep a payment from being repeated:
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, Protocol, cast
+from typing import TYPE_CHECKING, Final, cast
 
 from participant.agents.replay.history import LIMIT, ReplayHistory
 from participant.agents.steps.rules import (
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from participant.agents.context import Context
-    from participant.agents.hosting.host import AgentHost
     from participant.agents.replay.history import ReplayEvent
     from participant.agents.steps.nested import InnerContext
     from participant.effects.entries import Entry
@@ -36,37 +35,6 @@ if TYPE_CHECKING:
 
 _PARSED_INLINE_MAX: Final = 300
 """Parsing this many records takes about 10 ms."""
-
-
-class HistoryLedger(Protocol):
-    """The effect ledger operations that a run needs."""
-
-    remote: bool
-    """Whether the ledger is accessed over a network."""
-
-    def incarnation(self) -> int:
-        """Return the cluster's current incarnation (rollback generation)."""
-        ...
-
-    def earlier(self, host: AgentHost, message: bytes) -> list[Entry] | None:
-        """Return this turn's entries from before a crash or rollback, or None while they are loading."""
-        ...
-
-    async def wait_earlier(self, host: AgentHost, message: bytes) -> None:
-        """Wait until `earlier` has a result."""
-        ...
-
-    def when_read(self, host: AgentHost, message: bytes, call: Callable[[], None]) -> None:
-        """Run a callback once `earlier` has a result."""
-        ...
-
-    async def keep(self, context: Context, history: ReplayHistory, *, durable: bool) -> None:
-        """Write a history page if one is due. Without `durable`, it becomes durable with the next step's claim."""
-        ...
-
-    def keep_soon(self, context: Context, history: ReplayHistory, *, durable: bool) -> None:
-        """Schedule `keep`, unless a step's claim writes the page first."""
-        ...
 
 
 class HistoryStore:
@@ -155,7 +123,7 @@ class HistoryStore:
         contexts = [context] if self.in_ledger else []
         while context.within:
             context = cast("InnerContext", context).outer
-            if context.run is not None and context.run.store.in_ledger:
+            if context.run is not None and context.run.is_in_ledger:
                 contexts.append(context)
         return contexts
 

@@ -141,6 +141,11 @@ class HandlerRun(RunState):
         """How many calls have raised in the handler."""
         return len(self.attempt.raised)
 
+    @property
+    def is_in_ledger(self) -> bool:
+        """Whether the effect ledger has a page of the replay history."""
+        return self.store.in_ledger
+
     @cached_property
     def omissions(self) -> Omissions:
         """The checks of ``strict``. A first run rarely needs them."""
@@ -306,6 +311,10 @@ class HandlerRun(RunState):
         waits = cast("list[Operation]", [*self.sequencer.calls.values()])
         return any(wait.call is not None and wait.call.position_id == call.position_id for wait in waits)
 
+    def count_abandoned(self) -> int:
+        """Count the steps and questions that are still in progress but no longer wanted."""
+        return self.executor.count_abandoned()
+
     def calls_made(self) -> list[RecordedCall]:
         """Return the calls of all runs of the turn that the journal may still lack, including nested ones."""
         records = [
@@ -363,10 +372,16 @@ def run_of(context: Context) -> HandlerRun:
     """Return the context's run, creating it on first use."""
     if context.run is None:
         context.run = HandlerRun(context)
-    return context.run
+    return context.run  # type: ignore[return-value]  # see `existing_run`
+
+
+def existing_run(context: Context) -> HandlerRun | None:
+    """Return the context's run, if it has one, with the members that only the runtime may use."""
+    # Only this module sets `Context.run`. A `cast` would add a function call to each use.
+    return context.run  # type: ignore[return-value]
 
 
 def is_busy(context: Context) -> bool:
     """Whether a turn will make progress without an external event, although all its calls are waiting."""
-    run = context.run
+    run = existing_run(context)
     return run is not None and (run.sequencer.busy or (run.sender is not None and run.sender.is_busy))

@@ -62,7 +62,8 @@ class RunState:
     @property
     def was_replaced(self) -> bool:
         """Whether a commit has ended this run, and the handler continues in another."""
-        return self.context.run is not self
+        current: object = self.context.run
+        return current is not self
 
     @property
     def calls(self) -> TurnSteps:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import logging
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from participant.agents.steps.rules import TurnSteps
 from participant.runtime.base.asyncio_internals import has_unretrieved_error
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from participant.agents.context import Context
+    from participant.runtime.execution.replay.sequencer import Sequencer
 
 log = logging.getLogger("cleancut.participant.turns")
 
@@ -47,7 +48,7 @@ def watch_child(context: Context, handler: asyncio.Task[Any] | None, child: asyn
 def _fail_if_stuck(context: Context, handler: asyncio.Task[Any], dead: asyncio.Task[Any]) -> bool:
     """Fail the turn if it is blocked on a queue, or else warn. Return False while it still has work in progress."""
     assert context.run is not None, "a call has raised"
-    sequencer = context.run.sequencer
+    sequencer = cast("Sequencer", context.run.sequencer)
     if sequencer.closed:
         return True
     sequencer.add_task(handler)

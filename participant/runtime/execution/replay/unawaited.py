@@ -8,7 +8,7 @@ prepared steps rightly skips the rest then, and a cancelled task never reaches i
 from __future__ import annotations
 
 import inspect
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
@@ -22,6 +22,7 @@ from protocol.epochs.journal import CANCEL
 if TYPE_CHECKING:
     from participant.agents.context import Context  # noqa: TC004 - `Unawaited` is never decoded
     from participant.agents.steps.rules import Call  # noqa: TC004 - likewise
+    from participant.runtime.execution.replay.sequencer import Sequencer
 
 
 class Unawaited(msgspec.Struct):
@@ -65,7 +66,7 @@ class Unawaited(msgspec.Struct):
     def report_at_commit(self, calls: TurnSteps) -> None:
         """Like `report`, for an operation that something still refers to."""
         run = self.context.run
-        tasks = () if run is None else run.sequencer.children.lanes.values()
+        tasks = () if run is None else cast("Sequencer", run.sequencer).children.lanes.values()
         # It may belong to a task whose cancellation has not arrived yet.
         if not any(task.cancelling() and not task.done() for task in tasks):
             self.report(calls)

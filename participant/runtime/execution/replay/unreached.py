@@ -6,8 +6,8 @@ import logging
 from functools import partial
 from typing import TYPE_CHECKING
 
+from participant.agents.steps.comparison import differs_only_in_name, match_of
 from participant.agents.steps.identity import Match
-from participant.agents.steps.matching import differs_only_in_name, match_of
 from participant.effects.entries import Kind, State, step_around
 from protocol import checks
 from protocol.errors import ABOUT_PROGRAM

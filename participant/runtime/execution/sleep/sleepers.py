@@ -17,11 +17,12 @@ from msgspec.structs import replace
 from participant.agents.replay.cost import break_even_ns
 from participant.machine.events import EpochWanted
 from participant.runtime.base.part import Part
+from participant.runtime.execution.replay.run import existing_run
 from participant.runtime.execution.sleep.filing import Filing, SleepingAgents
 from participant.runtime.execution.sleep.schedules import PAUSE_NS, OutdatedSchedules
 from participant.runtime.execution.turns.suspension import may_be_suspended, progress_of
 from participant.snapshots.sleepers import first_timer, is_quiet, turn_at_cut, waking
-from participant.state.sizes import is_small
+from participant.state.sizes import AttributeSizes, is_small
 from protocol.epochs.turn_index import turn_of
 from protocol.limits import WAKE_READERS_MAX
 from protocol.system.python_gc import collector_off
@@ -109,6 +110,7 @@ class Sleepers(Part):
         self._spared: set[AgentHost] = set()
         """Small agents that have come from the backlog, and are not evicted early."""
         self._spared_scan_at = 0
+        self._attributes = AttributeSizes()
         self._may_wait: set[AgentHost] = set()
         """Resident agents that may have a turn that can sleep. New ones count until a scan has checked them."""
         self._leaving: set[AgentHost] = set()
@@ -457,7 +459,9 @@ class Sleepers(Part):
     def _spare_if_cheap(self, host: AgentHost) -> None:
         """Loading an agent again costs as much as twenty turns. Workflows and chats are not spared."""
         has_room = len(self._spared) < _SPARED_PER_STEP_SLOT * self._scheduler.admission.flows.max_steps
-        if has_room and not host.may_have_slept and is_small(host.state):
+        if not has_room or host.may_have_slept:
+            return
+        if is_small(host.state) and self._attributes.are_small(host.agent):
             self._from_backlog.remove(host)
             self._spared.add(host)
 
@@ -586,12 +590,12 @@ class Sleepers(Part):
 
 def _suspension_delay_ns(host: AgentHost, calls: CallRunner, since: int) -> int:
     """How long a workflow stays in memory after its wait began at `since`, because its replay is expensive."""
-    run = None if host.turn is None else host.turn.context.run
+    run = None if host.turn is None else existing_run(host.turn.context)
     if run is None or run.receiver is None:
         return 0  # an agent can commit to keep its replays short
     delay = break_even_ns(run.sequencer.calls_started)
     if not delay or run.receiver.waits:
         return delay
     # Only a sleep's length is known in advance. Any other wait may end at once, whatever its timeout is.
-    long_sleeps = [end for end in calls.sleep_deadlines(run.context) if end is not None and end - since >= delay]
+    long_sleeps = [end for end in calls.sleeps.deadlines(run.context) if end is not None and end - since >= delay]
     return 0 if len(long_sleeps) == len(run.sequencer.calls) else delay

@@ -25,7 +25,7 @@ from participant.agents.steps.courses import at_end
 from participant.agents.steps.errors import decode_error
 from participant.agents.steps.legacy import legacy_encoding
 from participant.agents.steps.nested import top_of
-from participant.agents.steps.options import ask_call, step_call
+from participant.agents.steps.options import StepOptions, ask_call, step_call
 from participant.agents.steps.rules import AskCall, Call, StepCall, StepUndecided, TurnSteps, outcome_of
 from participant.agents.steps.table import (
     COPYING,
@@ -148,20 +148,9 @@ class Dispatcher:
         context.check_open()
         host = context.host
         state = _CallState(host, context, calls, run, operation, call)
-        position = call.position
-        call.turn_id = context.turn_id
-        call.fencing_token = self._ledger.fence()
-        may_be_held = run.cancelling.event or (context.within and run.top.cancelling.event)
-        if host.undo is not None:
-            state.undone = host.undo.undone_step(call)
-        may_be_known = run.records.exist or call.key or host.undone_effects or host.unreachable_ledgers or state.undone
-        may_overtake = context.within and run.top.records.exist and run.overtaking(call)
-        if may_be_known or may_be_held or may_overtake or host.in_lifecycle_turn or self.gaps.open:
-            self._enter(state)
-        else:
-            state.token = call.position_id = self.token_at(host, context, position, 0)
-            calls.tokens[call.position_id] = None
-        calls.asked.add(position)
+
+        # Phase 1: find the call's token, and wait until the turn may make it.
+        self._locate(state)
         calls.running += 1
         if calls.waiting:
             self._runner.update_waiting(context, calls)
@@ -169,46 +158,41 @@ class Dispatcher:
             if host.files is not None and isinstance(call, StepCall):
                 await host.files.manager.steps.enter(context, call)
                 context.check_open()
-                state.facts = state.facts and self._facts(state)
-            is_checked = checks.OMITTED_EFFECT in context.enabled_checks
-            if is_checked and run.top.records.exist and _is_new_side_effect(run, call):
-                for behind in run.runs_at_risk():
-                    await behind.omissions.require_earlier_calls(operation, f"step {plain_name(call.name)}")
                 self._facts(state)
+            if (run.top if context.within else run).records.exist:
+                await self._require_earlier_calls(state)
+
+            # Phase 2: ask the table and do what it says, until the call has an outcome. Each round adds a fact.
             verdict = decide(call, state.facts)
             while not isinstance(verdict, Recorded):
                 try:
                     await (self._execute(state, verdict) if isinstance(verdict, Do) else self._act(state, verdict))
                 except StepSuspended:
-                    state.claimed = None
+                    state.claimed = None  # it stopped before an attempt, so it goes back to the gate
                 except StepUndecided as undecided:
                     if not await is_settled_meanwhile(run, operation, undecided, self._ledger):
                         raise
-                    self._enter(state)
+                    self._enter(state)  # an operator's decision has outdated the facts
                 verdict = decide(call, self._facts(state) if state.facts else state.claimed)
+
+            # Phase 3: make the ledger agree that the outcome belongs to this call.
             undone = host.undone_effects
             if undone is not None and undone.has_entry_at(call.position_id, call.intent):
                 # The journal had the outcome, but the ledger takes it for undone, as when the epoch was committed
                 # after a crash. Unless this turn claims the entry, a later equal step would take it and not run.
                 await self._places.token(host, context, call)
-            outcome = (
-                verdict.end if state.claimed is None else self._with_course(state, state.claimed.entry, verdict.end)
-            )
+            outcome = verdict.end
+            if state.claimed is not None:
+                outcome = self._with_course(state, state.claimed.entry, outcome)
             if call.key and state.facts is not None and outcome is state.facts.alike:
                 await self._record_under_added_key(state, outcome)
-            again = None
-            if run.records.exist and isinstance(call, StepCall):
-                call.reruns_if_outdated |= differs_only_in_bound_values(call, outcome.intent, outcome.identity)
-            if isinstance(call, StepCall) and (outcome.reason or call.reruns_if_outdated or run.cancelling.event):
-                again = self._rerun_if_needed(state, call, outcome)
-            if again and isinstance(call, StepCall):
-                result = await _in_own_task(again)
+
+            # Phase 4: redo what a record cannot replace, and hand the outcome over.
+            if isinstance(call, StepCall) and self._must_run_again(state, call, outcome):
+                call.nesting_id = self._inside(state, state.token)
                 if call.reruns_if_outdated:
-                    return result
-                if (course := outcome.course) is not None:
-                    now = self._ledger.fence().incarnation
-                    course = msgspec.structs.replace(course, how=RAN, incarnation=now, runs=course.runs + 1)
-                    outcome = msgspec.structs.replace(outcome, course=course)
+                    return await _in_own_task(self._caller.run_again(context, call, state.token))
+                outcome = await self._repeat_calls(state, call, outcome)
             if host.files is not None:
                 await self._restore_files(state, outcome)
             return self._outcome(state, outcome)
@@ -244,6 +228,36 @@ class Dispatcher:
         return entry is not None and entry.state is not State.RELEASED
 
     # --- reading ------------------------------------------------------------------------------------------------------
+
+    def _locate(self, state: _CallState) -> None:
+        """Give a call its token. Gather facts only if something may keep it from simply being executed."""
+        host = state.host
+        context = state.context
+        run = state.run
+        call = state.call
+        position = call.position
+        call.turn_id = context.turn_id
+        call.fencing_token = self._ledger.fence()
+        if host.undo is not None:
+            state.undone = host.undo.undone_step(call)
+        may_have_record = run.records.exist or call.key or host.undone_effects or state.undone or host.in_lifecycle_turn
+        may_lack_record = host.unreachable_ledgers or self.gaps.open
+        may_be_held = run.cancelling.event or (context.within and run.top.cancelling.event)
+        may_overtake = context.within and run.top.records.exist and run.overtaking(call)
+        if may_have_record or may_lack_record or may_be_held or may_overtake:
+            self._enter(state)
+        else:
+            # Fast path: nothing is read. If the ledger has an entry after all, the claim returns it.
+            state.token = call.position_id = self.token_at(host, context, position, 0)
+            state.calls.tokens[call.position_id] = None
+        state.calls.asked.add(position)
+
+    async def _require_earlier_calls(self, state: _CallState) -> None:
+        """Hold a new side effect until the replay has made the agent calls of earlier runs, which it might replace."""
+        if checks.OMITTED_EFFECT in state.context.enabled_checks and _is_new_side_effect(state.run, state.call):
+            for behind in state.run.runs_at_risk():
+                await behind.omissions.require_earlier_calls(state.operation, f"step {plain_name(state.call.name)}")
+            self._facts(state)
 
     def _enter(self, state: _CallState) -> None:
         """Derive the call's token from its position, and reset its facts."""
@@ -446,111 +460,156 @@ class Dispatcher:
                 assert_never(verdict)
 
     async def _execute(self, state: _CallState, do: Do) -> None:
-        """Claim a token, and ask the question or make the call. If the step runs already, wait for that."""
+        """Claim a token, and ask the question or make the call. Put the ledger's entry into `state.claimed`.
+
+        Each wait may outdate the verdict. This then returns without an entry, and the table decides again.
+        """
         context = state.context
-        calls = state.calls
         run = state.run
         call = state.call
+
+        # Phase 1: what earlier runs did goes before anything new.
         if state.host.undone_effects is not None and _is_first_execution(state, do):
             self.undone.before_new_effect(context)
-        if run.records.exist and do.token in self._running.by_token:
-            # The turn may end during the waits below. Its history must still count the execution in progress.
-            call.course = self._running.by_token[do.token].call.course
-        if (
-            run.records.exist
-            and run.cancelling.event is None
-            and run.history.may_abandon_again(state.operation.position)
-        ):
-            # The handler may have compensated for this step since, so it must not start while the replay catches up.
-            await run.stall(state.operation, lambda: not run.history.ahead)
-            run.cancel_if_over()
+        if run.records.exist:
+            await self._let_replay_catch_up(state, do.token)
         workflow = run.top.workflow if context.within else run.workflow
         if workflow is not None and workflow.guard.edits.missing and _is_new_action(run, call):
+            # Edited code has skipped a recorded wait, which may have been the approval of this step.
             await workflow.guard.before_new(f"run step {plain_name(call.name)}", state.operation)
+
+        # Phase 2: prepare the ledger for the claim.
         if run.records.exist and self._may_be_closed(state) and run.records.reached_before(state.operation):
-            has_entry = await self._questions.dormant_entries.use(state.host.id, do.token)
-            if state.facts is not None:
-                state.facts.unclaimed = "" if has_entry else do.token
-            run.cancel_if_over()
+            await self._reopen_entry(state, do.token)
         if run.sequencer.closed or run.store.in_ledger or (context.within and run.store.contexts_to_persist()):
             # Write the replay history before the claim, whose sync makes both durable.
             await run.store.persist(durable=False)
             if run.cancelling.holds(state.operation):
-                state.facts = state.facts or self._new_facts(state)
+                self._leave_fast_path(state)
                 return
-        if type(call) is AskCall:
-            if (replaced := state.operation.replaced_question) is not None:
-                self._questions.withdraw_replaced(state.host, self.token_at(state.host, context, replaced, 0), do.token)
-            known = Known(await self._questions.outcome_of(state.host, context, calls, call, do.token))
+
+        # Phase 3: act.
+        if isinstance(call, StepCall):
+            known = await self._run_step(state, call, do)
         else:
-            assert isinstance(call, StepCall), "there are two kinds"
-            # Checked only here, so that a recorded result is still replayed after the function's parameters change.
-            keywords = (*call.keywords, "token") if call.wants_token else call.keywords
-            if mismatch := binding_error(call.function, len(call.arguments), keywords):
-                raise TypeError(f"step {name_of(call)} cannot be called with these arguments: {mismatch}")
-            existing = self._running.by_token.get(do.token)
-            slot = None
-            permit = None
-            needs_gate = self._gate.drains or self._gate.controls or call.needs_thread or call.demand
-            slots = self._gate.step_slots
-            if existing is None and not needs_gate and len(slots.held) < slots.uncontended_below:
-                slots.held[id(call)] = None  # `take_if_uncontended`, without the cost of a call
-            elif existing is None:
-                if call.demand is None:
-                    slot = await self._gate.admit(context, calls, call)
-                else:
-                    permit, slot = await self._gate.admit_limited(context, calls, call)
-                too_early = self._gate.controls is not None and run.cancelling.outruns_cancellation(state.operation)
-                if (
-                    too_early
-                    or do.token in self._running.by_token
-                    or (run.top.cancelling.event and run.cancelling.holds(state.operation))
-                ):
-                    # During the wait, a call with the same key has started the step, or the turn was cancelled.
-                    self._gate.release(call, slot)
-                    if permit is not None:
-                        permit.release()
-                    if too_early:
-                        # A paused step leaves the gate so that its turn can be cancelled, not in order to start.
-                        await run.top.stall(state.operation, lambda: context.cancelled)
-                        run.cancel_if_over()
-                    state.facts = state.facts or self._new_facts(state)
-                    return
-            step, ended = self._begin_or_join(state, call, do, existing, slot, permit)
-            started = (run.top.calls if context.within else calls).started
-            started[call.position] = call.traits
-            if call.bound_values is not None:
-                call.bound_values.step_starts()
-            try:
-                await ended
-            except asyncio.CancelledError:
-                step.task.add_done_callback(partial(run.failures.ended_late, call))
-                raise
-            finally:
-                self._running.leave(step, ended)
-                if call.bound_values is not None:
-                    call.bound_values.step_ends()
-            if not step.task.done():
-                await asyncio.wait({step.task})  # another task factory has wrapped the coroutine
-            if (
-                step is existing
-                and step.task.cancelled()
-                and (call.idempotent or step.call.has_steps)
-                and not (self._ledger.closed or context.closed)
-            ):
-                return  # it had nested steps, and was cancelled with the run that started it
-            try:
-                known = step.task.result()
-            except Exception:
-                if not step.may_have_acted:
-                    started.pop(call.position, None)
-                raise
+            known = await self._ask_question(state, do.token)
+        if known is None:
+            return
+
+        # Phase 4: the entry may be that of an earlier execution, which the table must compare with this call.
         if known.entry.closed_after >= 0:
             self._check_key_reuse(state, known.entry)
         state.claimed = known
         state.token = known.entry.token
         if state.facts is None and not _is_own_outcome(known.entry, call):
-            state.facts = self._new_facts(state)  # the ledger has an earlier execution after all
+            self._leave_fast_path(state)
+
+    def _leave_fast_path(self, state: _CallState) -> None:
+        """Have the table decide from facts from now on."""
+        state.facts = state.facts or self._new_facts(state)
+
+    async def _let_replay_catch_up(self, state: _CallState, token: str) -> None:
+        """Hold a step that an earlier run has abandoned, since the handler may have compensated for it."""
+        run = state.run
+        if (running := self._running.by_token.get(token)) is not None:
+            # The turn may end before it joins the step. Its history must still count the execution in progress.
+            state.call.course = running.call.course
+        if run.cancelling.event is None and run.history.may_abandon_again(state.operation.position):
+            await run.stall(state.operation, lambda: not run.history.ahead)
+            run.cancel_if_over()
+
+    async def _reopen_entry(self, state: _CallState, token: str) -> None:
+        """Put an entry that was closed during a sleep or a drain back into use."""
+        has_entry = await self._questions.dormant_entries.use(state.host.id, token)
+        if state.facts is not None:
+            state.facts.unclaimed = "" if has_entry else token  # saves a second lookup before the claim
+        state.run.cancel_if_over()
+
+    async def _ask_question(self, state: _CallState, token: str) -> Known:
+        """Ask a question in place of its earlier wording, if it has one, and wait for the answer."""
+        host = state.host
+        assert isinstance(state.call, AskCall), "a call is a step or a question"
+        if (replaced := state.operation.replaced_question) is not None:
+            self._questions.withdraw_replaced(host, self.token_at(host, state.context, replaced, 0), token)
+        return Known(await self._questions.outcome_of(host, state.context, state.calls, state.call, token))
+
+    async def _run_step(self, state: _CallState, call: StepCall, do: Do) -> Known | None:
+        """Start a step, or join it if it runs already, and wait for its end. None: the table must decide again."""
+        context = state.context
+        run = state.run
+        # Checked only here, so that a recorded result is still replayed after the function's parameters change.
+        keywords = (*call.keywords, "token") if call.wants_token else call.keywords
+        if mismatch := binding_error(call.function, len(call.arguments), keywords):
+            raise TypeError(f"step {name_of(call)} cannot be called with these arguments: {mismatch}")
+
+        existing = self._running.by_token.get(do.token)
+        slot = None
+        permit = None
+        if existing is None:
+            needs_gate = self._gate.drains or self._gate.controls or call.needs_thread or call.demand
+            slots = self._gate.step_slots
+            if not needs_gate and len(slots.held) < slots.uncontended_below:
+                slots.held[id(call)] = None  # `take_if_uncontended`, without the cost of a call
+            elif (admitted := await self._pass_gate(state, call, do.token)) is not None:
+                permit, slot = admitted
+            else:
+                self._leave_fast_path(state)
+                return None
+
+        # The step has its own task, so that it records its outcome even if this wait is cancelled.
+        step, ended = self._begin_or_join(state, call, do, existing, slot, permit)
+        started = (run.top.calls if context.within else state.calls).started
+        started[call.position] = call.traits  # if the turn fails from here on, it may be half done
+        if call.bound_values is not None:
+            call.bound_values.step_starts()
+        try:
+            await ended
+        except asyncio.CancelledError:
+            step.task.add_done_callback(partial(run.failures.ended_late, call))
+            raise
+        finally:
+            self._running.leave(step, ended)
+            if call.bound_values is not None:
+                call.bound_values.step_ends()
+        if not step.task.done():
+            await asyncio.wait({step.task})  # another task factory has wrapped the coroutine
+
+        if step is existing and step.task.cancelled():
+            may_have_nested_steps = call.idempotent or step.call.has_steps
+            if may_have_nested_steps and not (self._ledger.closed or context.closed):
+                return None  # it was cancelled with the run that started it, and this run still wants it
+        try:
+            return step.task.result()
+        except Exception:
+            if not step.may_have_acted:
+                started.pop(call.position, None)
+            raise
+
+    async def _pass_gate(
+        self, state: _CallState, call: StepCall, token: str
+    ) -> tuple[Permit | None, Slot | None] | None:
+        """Wait for the permit and the thread that a step needs. Return None if it must not start after all."""
+        context = state.context
+        run = state.run
+        permit = None
+        if call.demand is None:
+            slot = await self._gate.admit(context, state.calls, call)
+        else:
+            permit, slot = await self._gate.admit_limited(context, state.calls, call)
+
+        # A paused step leaves the gate so that its turn can be cancelled, not in order to start.
+        awaits_cancellation = self._gate.controls is not None and run.cancelling.outruns_cancellation(state.operation)
+        was_started = token in self._running.by_token  # by a call with the same key
+        was_cancelled = run.top.cancelling.event is not None and run.cancelling.holds(state.operation)
+        if not (awaits_cancellation or was_started or was_cancelled):
+            return permit, slot
+        self._gate.release(call, slot)
+        if permit is not None:
+            permit.release()
+        if awaits_cancellation:
+            await run.top.stall(state.operation, lambda: context.cancelled)
+            run.cancel_if_over()
+        return None
 
     def _begin_or_join(
         self,
@@ -722,24 +781,30 @@ class Dispatcher:
         course = at_end(seen, entry, self._ledger.fence().incarnation, own=own)
         return msgspec.structs.replace(outcome, reason=reason, course=course)
 
-    def _rerun_if_needed(self, state: _CallState, call: StepCall, outcome: FinishedStep) -> Any:  # noqa: ANN401 - a coroutine, or None
-        """Return a coroutine if a finished step's function must run again, otherwise None.
+    @staticmethod
+    def _must_run_again(state: _CallState, call: StepCall, outcome: FinishedStep) -> bool:
+        """Whether a finished step's function must run again. Also marks a call whose recorded result is outdated."""
+        run = state.run
+        if run.records.exist:
+            call.reruns_if_outdated |= differs_only_in_bound_values(call, outcome.intent, outcome.identity)
+        if not (outcome.reason or call.reruns_if_outdated or run.cancelling.event):
+            return False
+        if outcome.reason and misses_calls(state.context, outcome, taken_over=state.token != call.position_id):
+            return True  # a rollback has undone its agent calls
+        if run.cancelling.is_cancelled_in(state.operation):
+            return True  # its nested steps are replayed up to the cancellation
+        has_new_arguments = call.reruns_if_outdated and outcome.intent != call.intent
+        return has_new_arguments or differs_only_in_bound_values(call, outcome.intent, outcome.identity)
 
-        It runs again to produce a new result, to repeat agent calls that a rollback undid, or to replay its nested
-        steps before a cancellation.
-        """
-        undone = outcome.reason and misses_calls(state.context, outcome, taken_over=state.token != call.position_id)
-        if not (
-            undone
-            or state.run.cancelling.is_cancelled_in(state.operation)
-            or (call.reruns_if_outdated and outcome.intent != call.intent)
-            or differs_only_in_bound_values(call, outcome.intent, outcome.identity)
-        ):
-            return None
-        call.nesting_id = self._inside(state, state.token)
-        return (self._caller.run_again if call.reruns_if_outdated else self._caller.call_again)(
-            state.context, call, state.token
-        )
+    async def _repeat_calls(self, state: _CallState, call: StepCall, outcome: FinishedStep) -> FinishedStep:
+        """Rerun a finished step for the calls inside it. Return its recorded outcome, with that run counted."""
+        await _in_own_task(self._caller.call_again(state.context, call, state.token))
+        course = outcome.course
+        if course is None:
+            return outcome
+        incarnation = self._ledger.fence().incarnation
+        course = msgspec.structs.replace(course, how=RAN, incarnation=incarnation, runs=course.runs + 1)
+        return msgspec.structs.replace(outcome, course=course)
 
     async def _restore_files(self, state: _CallState, outcome: FinishedStep | None) -> None:
         """Restore the files that a replayed step wrote, or rerun it if they are not available."""
@@ -853,19 +918,7 @@ async def _in_own_task(function: Coroutine[Any, Any, Any]) -> Any:  # noqa: ANN4
 
 def _placeholder(host: AgentHost, name: str) -> StepCall:
     """Return a step that stands for a commit or an agent call in a decision on unmatched steps. It never runs."""
-    return step_call(
-        host.id,
-        TurnSteps(),
-        lambda: None,
-        (),
-        {},
-        name=name,
-        retry=None,
-        resolve=None,
-        idempotent=False,
-        intent=(),
-        diverged="refuse",
-    )
+    return step_call(host.id, TurnSteps(), lambda: None, (), {}, StepOptions(name=name, intent=(), diverged="refuse"))
 
 
 def _is_new_action(run: HandlerRun, call: Call) -> bool:

@@ -43,7 +43,7 @@ class _Writing:
 
 
 class HistoryPages:
-    """Implements `participant.runtime.execution.replay.history_store.HistoryLedger`.
+    """Implements `participant.agents.replay.ports.HistoryLedger`.
 
     Args:
         ledger: The effect ledger.

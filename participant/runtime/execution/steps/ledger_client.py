@@ -73,6 +73,8 @@ class LedgerClient:
         self.before_open: Callable[[], Awaitable[None]] | None = None
         """Awaited first, because opening the ledger takes the participant's folder over."""
         self._clock = clock
+        self.now = clock.now
+        """Returns the time of the participant's clock."""
         self._listener = listener
         self._opened: FencingToken | None = None
         self._opening = asyncio.Lock()
@@ -154,10 +156,6 @@ class LedgerClient:
             # The newer token is our own: this process has entered a later incarnation meanwhile.
         else:
             self._opened = fence
-
-    def now(self) -> int:
-        """The time of the participant's clock."""
-        return self._clock.now()
 
     async def sleep(self, ns: int, wake: asyncio.Future[None] | None = None) -> None:
         """Wait by the participant's clock, or until `wake` is done."""

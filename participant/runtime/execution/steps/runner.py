@@ -23,6 +23,7 @@ from participant.agents.hosting.host import files_of
 from participant.agents.replay.history import decode_page, is_dormant
 from participant.agents.steps.drain import is_portable
 from participant.agents.steps.rules import DoubtfulStep, check_given_enums, encode_given, finished_of
+from participant.effects.coverage import SHARED, is_shared
 from participant.effects.entries import (
     Kind,
     State,
@@ -38,7 +39,7 @@ from participant.runtime.base.part import Part
 from participant.runtime.execution.replay import clocks
 from participant.runtime.execution.replay.identities import identify
 from participant.runtime.execution.replay.pending import PendingResult
-from participant.runtime.execution.replay.run import is_busy, run_of
+from participant.runtime.execution.replay.run import existing_run, is_busy, run_of
 from participant.runtime.execution.steps.attempts import StepCaller
 from participant.runtime.execution.steps.dispatch import Dispatcher
 from participant.runtime.execution.steps.doubt_watch import DoubtWatch
@@ -181,7 +182,7 @@ class StepRunner(Part):
         self.times = self._caller.times
         self.questions = Questions(self._ledger, hosts, clock, self, listener.question_asked)
         self.histories = HistoryPages(self._ledger, self.tokens, cluster, self.spawn, self.gate.flows)
-        self.undone = UndoneWatch(self._ledger, hosts, self.enabled_checks)
+        self.undone = UndoneWatch(self._ledger, hosts, self._is_here, self.enabled_checks)
         self.doubts = DoubtWatch(self._ledger, hosts, self._is_interrupted, self.spawn)
         self.dispatcher = Dispatcher(
             self,
@@ -266,7 +267,7 @@ class StepRunner(Part):
                 if done and step.call.repeatable:
                     self._running.stop(step)
         self.histories.turn_over(context)
-        run = context.run
+        run = existing_run(context)
         if calls.started and not calls.started.keys() <= context.host.journals.get(context.turn_id, {}).keys():
             self.doubts.check_soon()
         if done and run is not None and not calls.failed:
@@ -401,9 +402,9 @@ class StepRunner(Part):
         self.questions.check(self._hosts)
 
     def resumed(
-        self, hosts: Sequence[AgentHost], ancestry: Ancestry, *, logged: bool, shards: Shards = NO_SHARDS
+        self, hosts: Sequence[AgentHost], ancestry: Ancestry, *, former: str, logged: bool, shards: Shards = NO_SHARDS
     ) -> None:
-        """Load the undone steps of agents that were handed over. They may still have turns to repeat after a crash."""
+        """Load the undone steps of agents that `former` has handed over. They may have turns to repeat."""
         self.questions.check(hosts)
         self.doubts.check_soon()
         may_have_undone = ancestry.incarnation != 1 or logged
@@ -412,13 +413,14 @@ class StepRunner(Part):
         if not (self.extras.has_places and (may_have_undone or has_open_turns)):
             return
         history = RecoveryHistory(ancestry, self._fence().participant if logged else "")
+        has_all_steps = former == self._fence().participant or is_shared(self.extras.ledger_name or SHARED)
         earlier = self.tokens.loading
         undone = self.tokens.expect(hosts, shards)
 
         async def learn() -> None:
             if earlier is not None:
                 await earlier
-            await self._load_undone(history, undone)
+            await self._load_undone(history, undone, has_all_steps=has_all_steps)
 
         self.tokens.loading = self._start_task(learn())
 
@@ -572,8 +574,10 @@ class StepRunner(Part):
         return turn is not None and entry.token in turn.steps
 
     def _is_interrupted(self, entry: Entry) -> bool:
-        is_here = self.questions.sleeping.is_here(entry.agent)
-        return is_here and entry.token not in self.running and not self.needs_no_end(entry)
+        return self._is_here(entry.agent) and entry.token not in self.running and not self.needs_no_end(entry)
+
+    def _is_here(self, agent: str) -> bool:
+        return self.questions.sleeping.is_here(agent)
 
     def alerts(self) -> list[Alert]:
         return [*self.gate.step_slots.alerts(), *self._running.alerts(), *self.undone.alerts(), *self.doubts.alerts()]
@@ -734,14 +738,16 @@ class StepRunner(Part):
             self._unreported_rollback = None
             self._rollbacks_reported.set()
 
-    async def _load_undone(self, history: RecoveryHistory, undone: PendingLoad, base: int | None = None) -> None:
+    async def _load_undone(
+        self, history: RecoveryHistory, undone: PendingLoad, base: int | None = None, *, has_all_steps: bool = True
+    ) -> None:
         await self._reopen()
         # Steps of undone turns keep running. Wait for their claims, or the read below would miss them.
         await self._caller.wait_claimed()
         if history.ancestry.left_out:
             await self.questions.withdraw_left_out(history)
         entries = await self.tokens.load(history, undone)
-        self.undone.learn(self.tokens.loaded_for(undone), entries, history, base)
+        self.undone.learn(self.tokens.loaded_for(undone), entries, history, base, has_all_steps=has_all_steps)
         self.questions.interrupted.learn(entries, self.questions.sleeping.is_here)
         for host in undone.hosts:
             self.questions.withdraw_orphans(host)

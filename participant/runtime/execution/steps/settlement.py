@@ -11,6 +11,7 @@ from participant.effects.entries import LEFT_OVER, State, declined, plain_name
 from participant.effects.ledger import Claimed
 from protocol.epochs.course import PROGRAM, SETTLED
 from protocol.errors import Refused
+from protocol.json_struct import FrozenJsonStruct
 from protocol.plain import Plain
 
 if TYPE_CHECKING:
@@ -46,7 +47,7 @@ class TakeRecorded(Plain, frozen=True):
 Settlement: TypeAlias = Happened | DidNotHappen | TakeRecorded
 
 
-class Question(Plain, frozen=True, kw_only=True):
+class Question(Plain, FrozenJsonStruct, frozen=True, kw_only=True):
     """A question that nobody has answered yet."""
 
     agent: str

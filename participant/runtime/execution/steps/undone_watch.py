@@ -12,7 +12,7 @@ from protocol.control.alerts import UNDONE_EFFECTS, Alert
 from protocol.limits import UNDONE_CALLS_ALERT_NS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from participant.effects.recovery_history import RecoveryHistory
     from participant.effects.undone import UndoneEffects
     from participant.runtime.execution.steps.ledger_client import LedgerClient
+    from protocol.restore.ancestry import Ancestry
 
 log = logging.getLogger("cleancut.participant.steps")
 
@@ -32,9 +33,16 @@ _REFRESH_NS: Final = 5_000_000_000
 class UndoneWatch:
     """The undone side effects of one participant's agents. `hosts` is a live view of the resident ones."""
 
-    def __init__(self, ledger: LedgerClient, hosts: Iterable[AgentHost], enabled: frozenset[checks.Check]) -> None:
+    def __init__(
+        self,
+        ledger: LedgerClient,
+        hosts: Iterable[AgentHost],
+        is_here: Callable[[str], bool],
+        enabled: frozenset[checks.Check],
+    ) -> None:
         self._ledger = ledger
         self._hosts = hosts
+        self._is_here = is_here
         self._enabled = enabled
         self._work: dict[str, UndoneWork] = {}
         self._alerts: dict[str, Alert] = {}
@@ -46,23 +54,45 @@ class UndoneWatch:
         self._alerts = {}
 
     def learn(
-        self, agents: Mapping[str, UndoneEffects], entries: Iterable[Entry], history: RecoveryHistory, base: int | None
+        self,
+        agents: Mapping[str, UndoneEffects],
+        entries: Iterable[Entry],
+        history: RecoveryHistory,
+        base: int | None,
+        *,
+        has_all_steps: bool,
     ) -> None:
-        """Take the entries that were loaded for these agents. `base` is the epoch, if this load follows a rollback."""
+        """Take the entries that were loaded for these agents. `base` is the epoch, if this load follows a rollback.
+
+        Without `has_all_steps`, the agents come from a host with another ledger, and may have reached the steps there.
+        """
         by_agent: dict[str, list[Entry]] = {}
-        recent = self._ledger.wall_ns() - _RECENT_NS
+        ages: dict[str, int] = {}
+        wall_now = self._ledger.wall_ns()
         # A restart keeps the order of turns, unless the ledger is stored elsewhere and may be ahead of the log.
         log_has_order = self._ledger.input_durable is None
         for entry in entries:
             if history.owner_of(entry) is not None or (log_has_order and history.just_lost(entry)):
                 continue
-            # The ledger also has what earlier rollbacks have left, which must not delay each later start.
-            is_newly_undone = base is not None and entry.assignments[-1].after >= base
-            if is_newly_undone or entry.claimed_at >= recent:
-                by_agent.setdefault(history.agent_of(entry), []).append(entry)
+            # The ledger also has what old rollbacks have left, which must not raise an alert at each later start.
+            age = _time_since_undone(entry, history.ancestry, base, wall_now)
+            if age is not None and age < UNDONE_CALLS_ALERT_NS:
+                agent = history.agent_of(entry)
+                by_agent.setdefault(agent, []).append(entry)
+                ages[agent] = min(age, ages.get(agent, age))
         for agent, undone in by_agent.items():
-            if agent in agents:
-                self._work[agent] = UndoneWork(agents[agent], undone, self._enabled, self._ledger.now())
+            if agent not in agents:
+                continue
+            work = UndoneWork(agents[agent], undone, self._enabled, self._ledger.now(), ages[agent])
+            if has_all_steps:
+                self._work[agent] = work
+            elif steps := work.unreached(None):
+                log.warning(
+                    "agent %s: a rollback has undone %.200s here, and this host's effect ledger cannot tell whether "
+                    "another host has booked that since. Compare the agent's state with the service",
+                    agent,
+                    _names_of(steps),
+                )
 
     def before_new_effect(self, context: Context) -> None:
         """Raise `SetAside` if the turn must let undone side effects go first."""
@@ -93,21 +123,35 @@ class UndoneWatch:
         return list(self._alerts.values())
 
     def _refresh(self, now: int) -> None:
+        # An agent that has moved is watched by its new host, which alone sees it reach its steps.
         self._work = {
             agent: work
             for agent, work in self._work.items()
-            if now < work.since + UNDONE_CALLS_ALERT_NS and not work.undone.empty
+            if now < work.since + UNDONE_CALLS_ALERT_NS and not work.undone.empty and self._is_here(agent)
         }
         hosts: dict[str, AgentHost] = {host.id: host for host in self._hosts if host.id in self._work}
         logged = self._alerts
         self._alerts = {}
         for agent, work in self._work.items():
-            if now < work.since + WAIT_NS or not (steps := work.unreached(hosts.get(agent))):
+            if now < work.loaded_at + WAIT_NS or not (steps := work.unreached(hosts.get(agent))):
                 continue
             more = f", and {len(steps) - 1} more" if len(steps) > 1 else ""
             doubt = "" if steps[0].ended else " (outcome unknown)"
             detail = f"step {steps[0].token}{doubt}: {shown_call(steps[0].name, steps[0].shown):.200}{more}"
             self._alerts[agent] = Alert(kind=UNDONE_EFFECTS, agent=agent, count=len(steps), detail=detail)
             if agent not in logged:
-                names = ", ".join(dict.fromkeys(step.name for step in steps))
-                log.warning("agent %s: its state lacks what it did before a rollback: %.200s", agent, names)
+                log.warning("agent %s: its state lacks what it did before a rollback: %.200s", agent, _names_of(steps))
+
+
+def _time_since_undone(entry: Entry, ancestry: Ancestry, base: int | None, wall_now: int) -> int | None:
+    """How long ago a rollback undid the entry's turn: 0 if its replay is still to come, None if that is not known."""
+    place = entry.assignments[-1]
+    is_newly_undone = base is not None and place.after >= base
+    if is_newly_undone or entry.claimed_at >= wall_now - _RECENT_NS:
+        return 0
+    undone_at = ancestry.undone_at(place.incarnation, place.after)
+    return None if undone_at is None else max(0, wall_now - undone_at)
+
+
+def _names_of(steps: Iterable[Entry]) -> str:
+    return ", ".join(dict.fromkeys(step.name for step in steps))

@@ -7,7 +7,7 @@ import inspect
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import cached_property, wraps
-from typing import Any, Concatenate, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast
 
 from participant.agents.calls.answer_types import returned_by
 from participant.agents.context import Context
@@ -25,6 +25,9 @@ from protocol import checks
 from protocol.errors import ConfigError, LocalProtocolError
 from protocol.postgres_url import names_postgres
 from protocol.settings import bare
+
+if TYPE_CHECKING:
+    from participant.runtime.execution.replay.run import HandlerRun
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -63,7 +66,8 @@ class _Runner:
         running = self._table.run_once(_row_of(token), work)
         if self._table.database.is_per_thread and not _is_on_loop():
             assert context.run is not None, "a step is running"
-            return read_result(schema, asyncio.run_coroutine_threadsafe(running, context.run.sequencer.loop).result())
+            loop = cast("HandlerRun", context.run).sequencer.loop
+            return read_result(schema, asyncio.run_coroutine_threadsafe(running, loop).result())
         return read_result(schema, await running)
 
     async def _call(self, opened: Transaction, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> object:

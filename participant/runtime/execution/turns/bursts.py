@@ -14,6 +14,7 @@ whoever ends that wait queues it.
 
 from __future__ import annotations
 
+from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -39,6 +40,15 @@ if TYPE_CHECKING:
 
 _BURST: Final = range(32)
 """Consecutive turns of one agent before the next agent runs. This keeps CPU caches warm and is still fair."""
+
+
+class _Head(Enum):
+    """What the checks have decided about the message at the head of a mailbox."""
+
+    STARTS = auto()
+    WAITS = auto()
+    CHANGED = auto()
+    """It was dropped, refused or overtaken."""
 
 
 class BurstRunner:
@@ -71,7 +81,7 @@ class BurstRunner:
         """Returns False if it has held or refused an agent's next message. It is None while nothing needs that."""
 
     def run(self, scheduled: ScheduledAgent, now: int, began: int, slice_end: int) -> None:
-        """Run consecutive turns of one agent. Every message passes through here, so the checks are written inline.
+        """Run consecutive turns of one agent. Every message passes through here, so the common case is inline.
 
         `now` is driver time. `began` and `slice_end` are stopwatch readings.
         """
@@ -98,35 +108,17 @@ class BurstRunner:
         for _ in _BURST:
             if host.retries.held and host.turn is None:
                 host.retries.keep_order(mailbox, now)
-            if not mailbox or host.turn is not None or host.stopped or host.wait_until > now or host.parked is not None:
+            is_free = host.turn is None and not host.stopped and host.wait_until <= now and host.parked is None
+            if not (mailbox and is_free):
                 break
-            if mailbox[0][0].headers and why_left_out(mailbox[0][0]):
-                self._cancelling.drop(host, [mailbox[0]])
-                continue
-            controls = self._admission.controls
-            if controls is not None and controls.mode_of(head := mailbox[0][0]):
-                if not self._apply_control(scheduled, controls):
+            # Most messages have nothing that another check could object to, and save that call.
+            may_be_marked = mailbox[0][0].headers or host.journals or self._admission.controls is not None
+            if may_be_marked or needs_admission or self.check_version is not None:
+                head = self._check_head(scheduled, needs_admission=needs_admission)
+                if head is _Head.WAITS:
                     break
-                if mailbox[0][0] is not head:
+                if head is _Head.CHANGED:
                     continue
-            if host.journals and mark_of(host, mailbox[0][0]) is not None:
-                # A cancelled message may be dropped only if it has nothing to clean up. After a rollback its payment
-                # is only in the effect ledger, so the decision waits until that is loaded.
-                has_run = self._cancelling.has_run(host, mailbox[0][0])
-                if has_run is None:
-                    self._blocker.block_until_loaded(scheduled, mailbox[0][0].turn_id)
-                    break
-                if not has_run:
-                    self._cancelling.drop(host, [mailbox[0]])
-                    continue
-            if self.check_version is not None and not self.check_version(host):
-                host.wait_until = 0  # a retry that is already due would wake the agent in a loop
-                if host.version_hold is not None:
-                    break
-                continue
-            if needs_admission and not self._admission.allows(host):
-                host.wait_until = 0  # as above
-                break
 
             # A suspect is a message whose turn was running when an earlier process died.
             suspect = None if suspects is None else suspects.begins(mailbox[0][0], now)
@@ -152,6 +144,42 @@ class BurstRunner:
             self._wake_ups.schedule(scheduled)
         if must_yield:
             self._queue.enqueue(scheduled)
+
+    def _check_head(self, scheduled: ScheduledAgent, *, needs_admission: bool) -> _Head:
+        """Apply checks 2 to 6 to the next message of a free agent."""
+        host = scheduled.host
+        mailbox = host.mailbox
+        message = mailbox[0][0]
+        if message.headers and why_left_out(message):
+            self._cancelling.drop(host, [mailbox[0]])
+            return _Head.CHANGED
+
+        controls = self._admission.controls
+        if controls is not None and controls.mode_of(message):
+            if not self._apply_control(scheduled, controls):
+                return _Head.WAITS
+            if mailbox[0][0] is not message:
+                return _Head.CHANGED
+
+        if host.journals and mark_of(host, message) is not None:
+            # A cancelled message may be dropped only if it has nothing to clean up. After a rollback its payment is
+            # only in the effect ledger, so the decision waits until that is loaded.
+            has_run = self._cancelling.has_run(host, message)
+            if has_run is None:
+                self._blocker.block_until_loaded(scheduled, message.turn_id)
+                return _Head.WAITS
+            if not has_run:
+                self._cancelling.drop(host, [mailbox[0]])
+                return _Head.CHANGED
+
+        if self.check_version is not None and not self.check_version(host):
+            host.wait_until = 0  # a retry that is already due would wake the agent in a loop
+            return _Head.CHANGED if host.version_hold is None else _Head.WAITS
+
+        if needs_admission and not self._admission.allows(host):
+            host.wait_until = 0  # as above
+            return _Head.WAITS
+        return _Head.STARTS
 
     def _stay_suspended(self, scheduled: ScheduledAgent) -> None:
         """Leave a turn suspended, but show in the agent's history which messages have queued up behind it."""

@@ -166,7 +166,7 @@ class ChildCalls:
             deadline = self._calls.instant() + remaining
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._awaited[start.id].append(future)
-        await self._calls.wait_until(self._context, future, deadline)
+        await self._calls.sleeps.wait_until(self._context, future, deadline)
 
     # --- cancelling ---------------------------------------------------------------------------------------------------
 
@@ -195,7 +195,7 @@ class ChildCalls:
             self._send_cancellation(request.target, request.id)
 
     def _send_cancellation(self, target: str, request_id: bytes) -> None:
-        self._calls.send_signal(self._context.self_id, target, CANCEL_TYPE, [(request_id, 0)])
+        self._calls.writer.send_signal(self._context.self_id, target, CANCEL_TYPE, [(request_id, 0)])
 
     def _note_if_ended(self, request_id: bytes, answer: Answer) -> None:
         """Record that a cancellation came too late. After a rollback it might come in time, and change the outcome."""

@@ -70,6 +70,10 @@ class Exchanges:
         self._tasks = tasks
         self._variables = variables
 
+    def is_handled_elsewhere(self, agent: str, name: str, version: int) -> bool:
+        """Whether another version of the code handles a message type that this one lacks."""
+        return self.holds.versions.is_handled_elsewhere(agent, name, version)
+
     async def open(
         self, context: Context, early: Sequence[Envelope], *, waits_on_cancel: bool
     ) -> tuple[Sender, Receiver, WorkflowRun]:

@@ -300,7 +300,7 @@ class Receiver:
         self.waits[future] = types.name
         self._host.on_arrival = self.notify
         try:
-            await self._exchanges.calls.wait_until(self._context, future, deadline)
+            await self._exchanges.calls.sleeps.wait_until(self._context, future, deadline)
         finally:
             del self.waits[future]
             if not self.waits and self._host.on_arrival == self.notify:

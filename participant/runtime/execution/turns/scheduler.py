@@ -73,7 +73,7 @@ if TYPE_CHECKING:
     from participant.runtime.base.clock import Clock
     from participant.runtime.base.tasks import TaskSet
     from participant.runtime.execution.steps.runner import StepRunner
-    from participant.runtime.execution.turns.calls import CallEnvironment
+    from participant.runtime.execution.turns.call_environment import CallEnvironment
     from participant.runtime.execution.turns.exchanges import Exchanges
     from participant.runtime.execution.turns.interfaces import AgentLoader, TurnListener, TurnLogger
     from participant.runtime.execution.turns.workflow_holds import WorkflowHolds
@@ -347,7 +347,7 @@ class TurnScheduler(Part):
     def stop(self) -> None:
         """Stop permanently. Running turns are abandoned and have no effect."""
         self.blocker.running = False
-        self._closing = self.calls.closed = True
+        self._closing = self.calls.writer.closed = True
         self.queue.ready.clear()
         self._admitter.stop()
         self._errors.flush()
@@ -532,7 +532,7 @@ class TurnScheduler(Part):
 
     def apply_controls(self, controls: TaskControls) -> None:
         """Check all paused messages and steps again, because a task was paused, resumed or cancelled."""
-        self.admission.controls = self.calls.controls = controls if controls.table else None
+        self.admission.controls = self.calls.requests.controls = controls if controls.table else None
         self._flows.throttle.unpause()
         blocked = controls.blocked
         controls.blocked = {}
@@ -653,7 +653,7 @@ class TurnScheduler(Part):
         return host in self._threads.abandoned
 
     def alerts(self) -> list[Alert]:
-        return self.calls.alerts()
+        return self.calls.deadlocks.alerts()
 
     def statistics(self) -> dict[str, int]:
         return {

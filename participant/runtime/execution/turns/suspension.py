@@ -20,7 +20,7 @@ import msgspec
 
 from participant.agents.exchanges.status import status_of
 from participant.agents.hosting.cancelling import CANCELLATION
-from participant.runtime.execution.replay.run import is_busy, run_of
+from participant.runtime.execution.replay.run import existing_run, is_busy, run_of
 from participant.snapshots.sleepers import without_bodies
 from participant.state.encoding.json_schema import json_schema
 from protocol import checks
@@ -100,7 +100,7 @@ def waits_of(
         return None
     if steps is not None and steps.questions.has_updates(host, tokens):
         return None
-    sleeps = [end for context in contexts for end in calls.sleep_deadlines(context) if end is not None]
+    sleeps = [end for context in contexts for end in calls.sleeps.deadlines(context) if end is not None]
     sleeps += durable_timeouts(host.turn.context)
     receives = awaited_messages(host)
     if throttled and (waits or sleeps or receives or host.questions):
@@ -132,13 +132,13 @@ def waits_of(
 
 def awaited_messages(host: AgentHost) -> tuple[str, ...]:
     """Return the names of the message types for which a running workflow waits."""
-    run = None if host.turn is None else host.turn.context.run
+    run = None if host.turn is None else existing_run(host.turn.context)
     return () if run is None or run.receiver is None else tuple(run.receiver.waits.values())
 
 
 def durable_timeouts(context: Context) -> list[int]:
     """Return when a workflow's ``asyncio.timeout`` blocks expire."""
-    workflow = None if context.run is None else context.run.workflow
+    workflow = None if context.run is None else run_of(context).workflow
     return [] if workflow is None else list(workflow.timeouts.pending.values())
 
 
@@ -194,7 +194,7 @@ def _is_idle(context: Context, calls: CallRunner, *, throttled: bool) -> bool:
     permit = cast("InnerContext", context).permit if context.within else None
     if (steps.queued and not throttled) or (permit is not None and permit.is_granted):
         return False  # permits and their queue exist only in memory
-    waiting = steps.waiting + len(run.step_runs) + len(calls.sleep_deadlines(context))
+    waiting = steps.waiting + len(run.step_runs) + len(calls.sleeps.deadlines(context))
     if waiting != sum(position[0] != CALL for position in sequencer.calls):
         return False
     return sequencer.is_idle() and not sequencer.children.any_waits_for_io(list(sequencer.tasks))

@@ -5,44 +5,8 @@ import json
 import pytest
 
 from tests.unit.coordinator.cli.fake_api import Answer, Cli, FakeApi, error
+from tests.unit.coordinator.cli.sample_answers import ABORTED, COMMITTED
 
-MEMBER = {
-    "session": 3,
-    "phase": "reported",
-    "reported_ms": 120,
-    "state_bytes": 512_000,
-    "new_bytes": 4_096,
-    "in_flight": 2,
-    "timings": {"encode": 40.5, "upload": 12.0},
-}
-COMMITTED = {
-    "epoch": 12,
-    "state": "committed",
-    "reason": "periodic",
-    "started_at_ms": 1_796_000_000_000,
-    "ended_at_ms": 1_796_000_000_340,
-    "duration_ms": 340,
-    "term": 2,
-    "terms": [1, 2],
-    "incarnation": 1,
-    "topology": 4,
-    "members_count": 1,
-    "reported_count": 1,
-    "state_bytes": 512_000,
-    "new_bytes": 4_096,
-    "in_flight": 2,
-    "manifest": "b3:" + "ab" * 32,
-    "abort": None,
-    "members": {"buyer-1": MEMBER},
-}
-ABORTED = {
-    **COMMITTED,
-    "epoch": 13,
-    "state": "aborted",
-    "manifest": None,
-    "members_count": 2,
-    "abort": {"participant": "buyer-2", "phase": "upload", "cause": "ENOSPC: no space left on device"},
-}
 COMMANDS_THAT_READ = [
     ("status",),
     ("participants",),
@@ -71,7 +35,8 @@ COMMANDS_THAT_WRITE = [
 @pytest.mark.parametrize("command", COMMANDS_THAT_READ + COMMANDS_THAT_WRITE, ids=" ".join)
 def test_no_coordinator_reachable_exits_with_5_and_says_where_it_was_sought(cli: Cli, command: tuple[str, ...]) -> None:
     ended = cli("--coordinators", "127.0.0.1:1", *command)
-    assert (ended.code, ended.out) == (5, "")
+    assert ended.code == 5
+    assert ended.out == ""
     assert "127.0.0.1:1: connection refused" in ended.err
     assert "Traceback" not in ended.err
     assert len(ended.err.splitlines()) == 2, "one line names the thing, one says what to do"
@@ -88,7 +53,8 @@ class RefusingApi:
 def test_a_wrong_token_exits_with_6_with_the_remedy(ask: Cli, api: FakeApi, command: tuple[str, ...]) -> None:
     RefusingApi(api, error(401, "wrong-token", "the token is not valid for this cluster"))
     ended = ask(*command)
-    assert (ended.code, ended.out) == (6, "")
+    assert ended.code == 6
+    assert ended.out == ""
     assert "the token is not valid for this cluster" in ended.err
     assert "--secret-file" in ended.err
 
@@ -169,7 +135,8 @@ def test_an_answer_of_another_build_is_never_a_traceback(
 )
 def test_wrong_usage_exits_with_2_before_anything_is_asked(ask: Cli, api: FakeApi, arguments: tuple[str, ...]) -> None:
     ended = ask(*arguments)
-    assert (ended.code, ended.out) == (2, "")
+    assert ended.code == 2
+    assert ended.out == ""
     assert ended.err.startswith("cleancut: ")
     assert api.asked == []
 
@@ -330,11 +297,13 @@ def test_epoch_trigger_waits_and_tells_how_it_ended(ask: Cli, api: FakeApi) -> N
 def test_an_epoch_that_was_triggered_and_aborts_exits_with_1_with_the_culprit(ask: Cli, api: FakeApi) -> None:
     api.on("POST", "/v1/epochs", Answer(status=201, document=ABORTED))
     ended = ask("epoch", "trigger")
-    assert (ended.code, ended.out) == (1, "")
+    assert ended.code == 1
+    assert ended.out == ""
     assert "buyer-2 in phase upload" in ended.err
     assert "epoch why 13" in ended.err
     as_json = ask("epoch", "trigger", "--json")
-    assert (as_json.code, as_json.document) == (1, ABORTED)
+    assert as_json.code == 1
+    assert as_json.document == ABORTED
 
 
 def test_a_trigger_that_is_refused_exits_with_6(ask: Cli, api: FakeApi) -> None:

@@ -157,7 +157,8 @@ def test_settling_reports_the_outcome(ask: Cli, api: FakeApi) -> None:
     path = f"/v1/effects/{TOKEN}/settle"
     api.on("POST", path, {"participant": "p1", "duplicate": False, "effect": DONE})
     ended = ask("effects", "settle", TOKEN, "--result", '{"number": 7}')
-    assert (ended.code, api.asked[-1].body) == (0, {"result": {"number": 7}})
+    assert ended.code == 0
+    assert api.asked[-1].body == {"result": {"number": 7}}
     assert ended.out == "charge of buyer/a: done (settled)\n"
     ended = ask("effects", "settle", TOKEN, "--result", "null")
     assert api.asked[-1].body == {"result": None}
@@ -167,12 +168,11 @@ def test_settling_reports_the_outcome(ask: Cli, api: FakeApi) -> None:
         {"participant": "p1", "duplicate": True, "effect": {**EFFECT, "state": "released", "standing": ""}},
     )
     ended = ask("effects", "settle", TOKEN, "--did-not-happen")
-    assert (api.asked[-1].body, ended.out) == ({"did_not_happen": True}, "charge of buyer/a: released already\n")
+    assert api.asked[-1].body == {"did_not_happen": True}
+    assert ended.out == "charge of buyer/a: released already\n"
     ended = ask("effects", "settle", TOKEN, "--take-recorded")
-    assert (api.asked[-1].body, ended.out) == (
-        {"take_recorded": True},
-        "charge of buyer/a: its recorded result is taken\n",
-    )
+    assert api.asked[-1].body == {"take_recorded": True}
+    assert ended.out == "charge of buyer/a: its recorded result is taken\n"
 
 
 def test_a_decision_is_resent_after_a_lost_response(ask: Cli, api: FakeApi, second_api: FakeApi, cli: Cli) -> None:
@@ -180,7 +180,8 @@ def test_a_decision_is_resent_after_a_lost_response(ask: Cli, api: FakeApi, seco
     api.on("POST", path, Answer(cut=True))
     second_api.on("POST", path, {"duplicate": True, "question": QUESTION})
     ended = cli("--coordinators", f"{api.address},{second_api.address}", "questions", "answer", TOKEN, "true")
-    assert (ended.code, ended.out) == (0, "buyer/a had this answer already: Ship it?\n")
+    assert ended.code == 0
+    assert ended.out == "buyer/a had this answer already: Ship it?\n"
 
 
 def test_questions_are_a_table_and_answers_are_json(ask: Cli, api: FakeApi) -> None:
@@ -192,7 +193,8 @@ def test_questions_are_a_table_and_answers_are_json(ask: Cli, api: FakeApi) -> N
     assert ask("questions", "list").out == "no question is open\n"
     api.on("POST", f"/v1/questions/{TOKEN}/answer", {"duplicate": False, "question": QUESTION})
     ended = ask("questions", "answer", TOKEN, '"yes"')
-    assert (api.asked[-1].body, ended.out) == ({"answer": "yes"}, "buyer/a has its answer: Ship it?\n")
+    assert api.asked[-1].body == {"answer": "yes"}
+    assert ended.out == "buyer/a has its answer: Ship it?\n"
 
 
 def test_agents_and_what_they_wait_for_are_listed(ask: Cli, api: FakeApi) -> None:

@@ -45,7 +45,9 @@ def test_a_fork_verifies_with_its_own_secret_and_leaves_the_original_byte_for_by
     ended = cli("epoch", "fork", "3", *options(made), "--json")
     assert ended.code == Exit.DONE, ended.err
     document = ended.document
-    assert (document["cluster"], document["epoch"], document["dry_run"]) == ("try", 3, True)
+    assert document["cluster"] == "try"
+    assert document["epoch"] == 3
+    assert document["dry_run"] is True
     assert document["origin"]["cluster"] == "shop"
     assert (made.folder / "try.secret").stat().st_mode & 0o777 == 0o600
     assert bytes_of(made.folder / "store" / "shop") == before
@@ -60,7 +62,11 @@ def test_a_fork_verifies_with_its_own_secret_and_leaves_the_original_byte_for_by
     keys = ClusterKeys.from_secret(read_secret(made.folder / "try.secret"))
     fork = read_fork(store, keys)
     assert fork is not None
-    assert (fork.cluster, fork.epoch, fork.session, fork.members, fork.dry_run) == ("try", 3, 2, 2, True)
+    assert fork.cluster == "try"
+    assert fork.epoch == 3
+    assert fork.session == 2
+    assert fork.members == 2
+    assert fork.dry_run is True
     data = store.get(manifest_key(3), size_max=1 << 20)
     manifest = decode_manifest(data, expected=fork.manifest)
     assert manifest.cluster == "try"
@@ -75,7 +81,8 @@ def test_the_same_fork_again_writes_nothing(made: Made, cli: Cli) -> None:
     again = cli("epoch", "fork", "3", *options(made), "--json")
     assert again.code == Exit.DONE, again.err
     document = again.document
-    assert (document["objects_copied"], document["secret_made"]) == (0, False)
+    assert document["objects_copied"] == 0
+    assert document["secret_made"] is False
     assert bytes_of(made.folder) == before
 
 

@@ -27,7 +27,8 @@ def test_generated_files_start_every_coordinator(cli: Cli, tmp_path: Path) -> No
     folder = (tmp_path / "made").rename(tmp_path / "moved")
     for name in ("c1", "c2", "c3"):
         config = load_config(folder / f"{name}.toml")
-        assert (config.id, config.cluster) == (name, "shop")
+        assert config.id == name
+        assert config.cluster == "shop"
         assert config.members == ("c1", "c2", "c3")
         assert str(config.member("c2").http) == "host-2.example:7400"
         assert config.tls is not None
@@ -169,7 +170,8 @@ def test_coordinators_beyond_loopback_get_https_unless_it_is_refused(cli: Cli, t
     assert config.http_tls is not None
     assert config.http_tls.cert.is_file()
     description = json.loads((tmp_path / "a" / "cleancut.json").read_text())
-    assert (description["coordinators"], description["ca"]) == (["https://10.0.0.1:7400"], "tls/ca.pem")
+    assert description["coordinators"] == ["https://10.0.0.1:7400"]
+    assert description["ca"] == "tls/ca.pem"
     ended = cli("keys", "init", tmp_path / "b", "--coordinators", listed, "--http")
     assert ended.code == 0
     assert "plain HTTP beyond loopback" in ended.err

@@ -5,7 +5,8 @@ import pytest
 from coordinator.cli.display.layout import table, width_of
 from coordinator.cli.display.output import safe
 
-ONE, TWO = "abcd" + "1" * 28, "abcd" + "2" * 28
+ONE = "abcd" + "1" * 28
+TWO = "abcd" + "2" * 28
 REASON = f"nobody knows whether the bank has charged it, so settle {TWO}"
 ROWS = [
     ("TOKEN", "AGENT", "CLAIMED", "TRIES", "REASON"),
@@ -20,7 +21,8 @@ def test_at_any_width_tokens_and_words_stay_whole():
         text = "\n".join(lines)
         assert max(map(width_of, lines)) <= width
         assert REASON in " ".join(text.split())
-        assert (text.count(ONE), text.count("银")) == (1, 9)
+        assert text.count(ONE) == 1
+        assert text.count("银") == 9
         assert left_out == [head for head in ROWS[0] if head not in text]
 
 

@@ -8,23 +8,9 @@ import sys
 import pytest
 
 from tests.unit.coordinator.cli.fake_api import Cli, FakeApi
+from tests.unit.coordinator.cli.sample_answers import BEGUN, DONE, EPOCHS, PLAN, STATUS
 
 RESTORE = ("epoch", "restore", "3")
-STATUS = {"recovery": {"epoch": 5}}
-EPOCHS = {"epochs": [{"epoch": number, "state": "committed"} for number in (5, 4, 3)]}
-PLAN = {
-    "epoch": 3,
-    "agents": [],
-    "ok": True,
-    "problems": [],
-    "counts": {},
-    "outputs_after": 1,
-    "effects_after": 0,
-    "outside": [{"kind": "output", "place": "receipts", "agent": "buyer/main", "token": "ab12", "detail": "x"}],
-    "notes": [],
-}
-BEGUN = {"incarnation": 2, "epoch": 3, "state": "restoring", "members_count": 2, "restored_count": 0, "took_ms": 0}
-DONE = {**BEGUN, "state": "done", "restored_count": 2, "took_ms": 1_500, "cause": "operator"}
 
 
 @pytest.fixture

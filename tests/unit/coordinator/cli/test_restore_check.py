@@ -66,7 +66,8 @@ def store(made: Made) -> tuple[object, ...]:
 
 def test_compatible_code_says_what_happens_to_each_agent_and_exits_0(cli: Cli, made: Made, app: str) -> None:
     ended = cli(*CHECK, *store(made), "--app", f"{app}:agents")
-    assert (ended.code, ended.err) == (0, "")
+    assert ended.code == 0
+    assert ended.err == ""
     assert "buyer/main" in ended.out
     assert "migrations 2 to 3" in ended.out
     assert "ledger/main" in ended.out
@@ -128,6 +129,9 @@ def test_an_invalid_app_exits_with_2(cli: Cli, made: Made, app: str, suffix: str
 
 
 def test_a_running_cluster_is_queried_and_its_answer_is_printed(ask: Cli, api: FakeApi) -> None:
+    """A fake API returns a plan with more outputs than are printed, and then one with problems, which sets the exit
+    code.
+    """
     document = {
         "epoch": 3,
         "ok": True,
@@ -147,7 +151,8 @@ def test_a_running_cluster_is_queried_and_its_answer_is_printed(ask: Cli, api: F
     }
     api.on("POST", "/v1/epochs/3/check", document)
     ended = ask(*CHECK)
-    assert (ended.code, ended.err) == (0, "")
+    assert ended.code == 0
+    assert ended.err == ""
     assert "25 outputs after the epoch: they stay, and are not repeated" in ended.out
     assert "receipts of a/1: after epoch 3 (t19)" in ended.out
     assert "and 5 more" in ended.out

@@ -5,9 +5,8 @@ from pathlib import Path
 import pytest
 
 from tests.unit.coordinator.cli.fake_api import Answer, Cli, FakeApi, error
+from tests.unit.coordinator.cli.sample_answers import ABORTED, COMMITTED, DONE, EPOCHS, PLAN, STATUS
 from tests.unit.coordinator.cli.store_maker import Made, make_store
-from tests.unit.coordinator.cli.test_commands import ABORTED, COMMITTED
-from tests.unit.coordinator.cli.test_restore import DONE, EPOCHS, PLAN, STATUS
 
 PINNED = {"name": "x", "epoch": 12, "outcome": "pinned"}
 NOBODY = error(404, "no-savepoint", "there is no savepoint xx", "did you mean x?")
@@ -35,7 +34,8 @@ def test_what_the_coordinators_refuse_is_reported_with_its_own_exit_code(
 ) -> None:
     api.on("POST", "/v1/epochs/12/pin", answer)
     ended = ask("epoch", "pin", "12", "x")
-    assert (ended.code, ended.out) == (code, "")
+    assert ended.code == code
+    assert ended.out == ""
     assert answer.document["error"]["message"] in ended.err
 
 
@@ -61,9 +61,12 @@ def test_unpin_is_not_retried_after_a_lost_response(ask: Cli, api: FakeApi) -> N
 
 def test_pin_repin_and_unpin(ask: Cli, api: FakeApi) -> None:
     api.on("POST", "/v1/epochs/12/pin", PINNED, {**PINNED, "outcome": "already"})
-    first, again = ask("epoch", "pin", "12", "x"), ask("epoch", "pin", "12", "x")
-    assert (first.code, first.out) == (0, "epoch 12 is savepoint x now, and is kept\n")
-    assert (again.code, again.out) == (0, "epoch 12 is savepoint x already\n")
+    first = ask("epoch", "pin", "12", "x")
+    again = ask("epoch", "pin", "12", "x")
+    assert first.code == 0
+    assert first.out == "epoch 12 is savepoint x now, and is kept\n"
+    assert again.code == 0
+    assert again.out == "epoch 12 is savepoint x already\n"
     assert [request.body for request in api.asked] == [{"name": "x"}] * 2
     api.on("DELETE", "/v1/savepoints/x", {"name": "x", "epoch": 12, "names": ["y"]}, {"name": "x", "epoch": 12})
     assert "epoch 12 is not savepoint x any more; it is still y" in ask("epoch", "unpin", "x").out
@@ -166,7 +169,8 @@ def test_verify_by_name_asks_for_the_number(ask: Cli, api: FakeApi) -> None:
     api.on("GET", "/v1/epochs/x", COMMITTED)
     api.on("POST", "/v1/epochs/12/verify", {"epoch": 12, "ok": True, "findings": []})
     ended = ask("epoch", "verify", "x")
-    assert (ended.code, ended.out) == (0, "epoch 12 is sound\n")
+    assert ended.code == 0
+    assert ended.out == "epoch 12 is sound\n"
 
 
 # --- a store alone ----------------------------------------------------------------------------------------------------
@@ -180,7 +184,8 @@ def made(tmp_path: Path) -> Made:
 def test_a_store_alone_does_not_know_names_and_the_command_says_so(cli: Cli, made: Made, api: FakeApi) -> None:
     for command in (("verify", "x"), ("state", "x"), ("state", "x", "buyer/main"), ("restore", "x", "--check")):
         ended = cli("epoch", *command, "--store", made.folder / "store")
-        assert (ended.code, ended.out) == (3, ""), command
+        assert ended.code == 3, command
+        assert ended.out == "", command
         assert "only the coordinators can resolve" in ended.err
         assert "specify the epoch's number" in ended.err
     assert api.asked == []

@@ -40,4 +40,5 @@ def test_an_epoch_that_is_named_by_its_number_is_found_whatever_is_listed(cli: C
     assert cli("epoch", "verify", "3", *store).code == 0
     assert "buyer/main" in cli("epoch", "state", "3", *store).out
     ended = cli("epoch", "restore", "3", "--check", *store)
-    assert (ended.code, "is not in" in ended.err) == (6, False), "found; no code was named"
+    assert ended.code == 6, "found; no code was named"
+    assert "is not in" not in ended.err, "found; no code was named"

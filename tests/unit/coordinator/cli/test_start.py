@@ -135,7 +135,8 @@ def test_version_option_prints_the_build_version() -> None:
 
 def test_a_process_ends_with_the_code_and_without_a_traceback(refusing: str) -> None:
     ended = cleancut("status", "--coordinators", refusing)
-    assert (ended.returncode, ended.stdout) == (5, "")
+    assert ended.returncode == 5
+    assert ended.stdout == ""
     assert "Traceback" not in ended.stderr
 
 
@@ -164,7 +165,8 @@ def test_an_interrupt_while_nobody_answers_ends_at_once_without_a_traceback() ->
                         break
         finally:
             child.kill()
-    assert (child.returncode, out) == (130, "")
+    assert child.returncode == 130
+    assert out == ""
     assert err.strip() == "cleancut: interrupted"
 
 
@@ -175,7 +177,8 @@ def test_closed_output_pipe_prints_no_error() -> None:
         ended = cleancut("--help", capture_output=False, stdout=write, stderr=subprocess.PIPE)
     finally:
         os.close(write)
-    assert (ended.returncode, ended.stderr) == (141, "")
+    assert ended.returncode == 141
+    assert ended.stderr == ""
 
 
 def test_full_disk_on_output_is_reported() -> None:

@@ -93,7 +93,8 @@ def test_ledger_records_wall_time_unless_that_changes_which_rollbacks_count():
 
 
 def test_reapplied_entry_changes_no_recorded_age():
-    ages, state = Ages(), LedgerState(cluster="shop")
+    ages = Ages()
+    state = LedgerState(cluster="shop")
     started = {"ok": True, "epoch": 3, "topology": 1, "members": 2}
     assert ages.applied(started, state, 100, wall=0)
     assert not ages.applied(started, state, 900, wall=0)

@@ -12,73 +12,16 @@ from coordinator.leader.assembler import (
     assemble_objects,
     request_for,
 )
-from coordinator.leader.events import AssemblyRequest, CutAssembled, CutRefused, SnapshotsUnreadable
+from coordinator.leader.events import CutAssembled, CutRefused, SnapshotsUnreadable
 from protocol.epochs.digests import digest, snapshot_key
 from protocol.epochs.documents import decode_manifest, encode_local_snapshot, merkle_root, verify_signature
-from protocol.epochs.manifest import AgentSnapshot, ChunkRef, FieldRef, IncomingCut, LocalSnapshot, OutgoingCut
+from protocol.epochs.manifest import AgentSnapshot
 from protocol.errors import StoreError
 from protocol.ids import ClusterName
 from protocol.keys import ClusterKeys
-from protocol.members import Member
 from protocol.storage.memory import MemoryStore
 from tests.support.fakes.coordinator_world import KEYS, MANUAL, cluster, replace_struct
-
-EMPTY = digest(b"")
-SENT = digest(b"what a sent to b")
-MEMBERS = tuple(Member(id=name, session=i + 1, agents=(f"w/{name}",)) for i, name in enumerate(("a", "b", "c")))
-
-
-def snapshot(name: str) -> LocalSnapshot:
-    """Three members, each sends to each; 7 items went from a to b: 4 were received, 3 are in flight."""
-    others = [m.id for m in MEMBERS if m.id != name]
-
-    def out(target):
-        return OutgoingCut(target=target, sent=7, digest=SENT) if (name, target) == ("a", "b") else quiet_out(target)
-
-    def quiet_out(target):
-        return OutgoingCut(target=target, sent=0, digest=EMPTY)
-
-    def incoming(source):
-        if (source, name) == ("a", "b"):
-            chunk = ChunkRef(digest=digest(b"chunk"), pack=digest(b"pack of b"), bytes=9)
-            return IncomingCut(
-                source=source, received=4, closed_at=7, digest=SENT, items=3, messages=3, chunks=(chunk,)
-            )
-        return IncomingCut(source=source, received=0, closed_at=0, digest=EMPTY, items=0, messages=0)
-
-    field = FieldRef(name="x", shape="value", segments=((ChunkRef(digest=EMPTY, pack=digest(b"pack"), bytes=0),),))
-    return LocalSnapshot(
-        cluster="shop",
-        participant=name,
-        incarnation=1,
-        session=next(m.session for m in MEMBERS if m.id == name),
-        epoch=5,
-        topology=2,
-        agents=(AgentSnapshot(id=f"w/{name}", fields=(field,)),),
-        outgoing=tuple(out(target) for target in others),
-        incoming=tuple(incoming(source) for source in others),
-    )
-
-
-def objects(**changes) -> dict[str, LocalSnapshot]:
-    found = {name: snapshot(name) for name in ("a", "b", "c")}
-    for name, fields in changes.items():
-        found[name] = replace_struct(found[name], **fields)
-    return found
-
-
-def request(found: dict[str, LocalSnapshot]) -> AssemblyRequest:
-    return AssemblyRequest(
-        cluster="shop",
-        epoch=5,
-        incarnation=1,
-        started_at=1_790_000_000_000_000_000,
-        policy="manual",
-        previous=digest(b"manifest before"),
-        topology=2,
-        members=MEMBERS,
-        snapshots=tuple((name, digest(encode_local_snapshot(found[name]))) for name in ("a", "b", "c")),
-    )
+from tests.unit.coordinator.leader.sample_cut import EMPTY, SENT, objects, request, snapshot
 
 
 def refusal(**changes) -> Refusal:
@@ -187,6 +130,10 @@ def test_named_object_that_is_not_a_local_snapshot_is_refused():
 
 
 def test_missing_object_is_retryable_and_a_corrupt_one_is_final():
+    """One participant's snapshot is missing, then corrupt, then correct.
+
+    A missing object may still appear, so only the corrupt one refuses the cut.
+    """
     found = objects()
     store = MemoryStore(ClusterName("shop"))
     for name in ("a", "c"):
@@ -200,7 +147,8 @@ def test_missing_object_is_retryable_and_a_corrupt_one_is_final():
     store.put(key, b"rot")
     event = assemble_from_store(request(found), store, KEYS)
     assert isinstance(event, CutRefused)
-    assert (event.participant, event.epoch) == ("b", 5)
+    assert event.participant == "b"
+    assert event.epoch == 5
     store.delete(key)
     store.put(key, encode_local_snapshot(found["b"]))
     event = assemble_from_store(request(found), store, KEYS)
@@ -222,6 +170,10 @@ def test_store_that_fails_does_not_say_that_an_object_is_gone():
 
 
 def test_manifest_is_complete_and_signed():
+    """Three participants' snapshots are assembled, with three messages in flight from a to b.
+
+    The manifest must have all that an offline check needs, and verify only with the cluster's secret.
+    """
     found = objects()
     result = assemble(request(found), found, KEYS)
     assert isinstance(result, Assembled)
@@ -230,11 +182,16 @@ def test_manifest_is_complete_and_signed():
     assert [m.session for m in manifest.members] == [1, 2, 3]
     assert manifest.members[1].agents == ("w/b",)
     row = next(c for c in manifest.channels if (c.source, c.target) == ("a", "b"))
-    assert (row.sent, row.received, row.recorded, row.messages, row.digest) == (7, 4, 3, 3, SENT)
+    assert row.sent == 7
+    assert row.received == 4
+    assert row.recorded == 3
+    assert row.messages == 3
+    assert row.digest == SENT
     assert len(manifest.channels) == 6
     assert manifest.packs == tuple(sorted([digest(b"pack"), digest(b"pack of b")]))
     assert manifest.merkle_root == merkle_root(manifest.members, manifest.channels)
-    assert (manifest.previous, manifest.policy) == (digest(b"manifest before"), "manual")
+    assert manifest.previous == digest(b"manifest before")
+    assert manifest.policy == "manual"
     assert verify_signature(result.data, manifest, KEYS)
     assert not verify_signature(
         result.data, manifest, ClusterKeys.from_secret(b"another secret, as long as the first one")

@@ -24,7 +24,7 @@ def record(*names: str, **fields) -> EpochRecord:
     )
 
 
-def judge(told: dict[str, tuple[str, tuple[str, ...]]], reported: tuple[str, ...] = ()):
+def verdict_of(told: dict[str, tuple[str, tuple[str, ...]]], reported: tuple[str, ...] = ()):
     epoch = record("a", "b", "c", "d")
     for name in reported:
         epoch.members[name].snapshot = "b3:x"
@@ -35,8 +35,9 @@ def judge(told: dict[str, tuple[str, tuple[str, ...]]], reported: tuple[str, ...
 
 
 def test_participant_that_has_not_recorded_is_to_blame_before_those_that_wait_for_its_marker():
-    verdict = judge({"a": ("channels", ("c",)), "b": ("channels", ("c",)), "d": ("channels", ("c",))})
-    assert (verdict.participant, verdict.phase) == ("c", "record")
+    verdict = verdict_of({"a": ("channels", ("c",)), "b": ("channels", ("c",)), "d": ("channels", ("c",))})
+    assert verdict.participant == "c"
+    assert verdict.phase == "record"
     assert verdict.cause == (
         "c never said that it recorded its state; last heard 1.00 s ago; 4 of 4 members had not reported"
     )
@@ -49,8 +50,9 @@ def test_participant_that_has_not_recorded_is_to_blame_before_those_that_wait_fo
 
 
 def test_open_channels_are_reported_when_everybody_has_recorded():
-    verdict = judge({"b": ("channels", ("d", "a"))}, reported=("a", "c", "d"))
-    assert (verdict.participant, verdict.phase) == ("b", "channels")
+    verdict = verdict_of({"b": ("channels", ("d", "a"))}, reported=("a", "c", "d"))
+    assert verdict.participant == "b"
+    assert verdict.phase == "channels"
     assert "b was still waiting for markers on its channels (a->b, d->b)" in verdict.cause
 
 
@@ -63,7 +65,7 @@ def test_open_channels_are_reported_when_everybody_has_recorded():
     ],
 )
 def test_the_phase_is_the_last_one_reported(phase, words):
-    verdict = judge({"b": (phase, ())}, reported=("a", "c", "d"))
+    verdict = verdict_of({"b": (phase, ())}, reported=("a", "c", "d"))
     assert verdict.phase == phase
     assert words in verdict.cause
 
@@ -81,12 +83,14 @@ def test_a_repeated_phase_keeps_its_first_timestamp():
     notes = begin_notes(record("a"), Instant(0))
     notes.record_phase("a", "channels", ("b", "c"), Instant(1))
     notes.record_phase("a", "channels", ("c",), Instant(2))
-    assert (notes.progress["a"].reported_at, notes.progress["a"].open_channels) == (1, ("c",))
+    assert notes.progress["a"].reported_at == 1
+    assert notes.progress["a"].open_channels == ("c",)
 
 
 def test_leader_itself_is_to_blame_when_all_reports_are_in():
-    verdict = judge({}, reported=("a", "b", "c", "d"))
-    assert (verdict.participant, verdict.phase) == ("", "assemble")
+    verdict = verdict_of({}, reported=("a", "b", "c", "d"))
+    assert verdict.participant == ""
+    assert verdict.phase == "assemble"
     assert "all 4 reports were in" in verdict.cause
 
 

@@ -40,7 +40,8 @@ def test_a_busy_participant_may_lose_its_connection(world):
     busy(world, "b", 60)
     world.participants["b"].connect()
     world.run(until=world.ready)
-    assert (state(world, "b"), world.ledger.state.incarnation) == ("member", 1)
+    assert state(world, "b") == "member"
+    assert world.ledger.state.incarnation == 1
 
 
 def test_newcomer_need_not_accept_its_topology_while_busy(world):

@@ -56,7 +56,8 @@ def test_a_session_that_has_ended_gets_no_renewal():
     world = cluster("a", "b", policy=policy())
     a = world.participants["a"]
     assert renewals(world, a) == [7]
-    machine, connection = a.at.machine, a.connection
+    machine = a.at.machine
+    connection = a.connection
     a.silent = True
     world.run(until=lambda: a.fenced)
     asked = MessageArrived(connection=connection, message=RenewLease(session=a.session, asked_at=8))

@@ -2,38 +2,8 @@
 
 from __future__ import annotations
 
-from protocol.epochs.digests import manifest_key
-from protocol.epochs.documents import decode_manifest
-from protocol.restore.forks import Fork
-from tests.support.fakes.coordinator_world import RECOVERING, World, cluster, replace_struct
-
-
-def fork_of(original: World, number: int = 1) -> Fork:
-    record = original.epoch(number)
-    manifest = decode_manifest(original.store.get(manifest_key(number), size_max=1 << 20))
-    return Fork(
-        cluster=manifest.cluster,
-        epoch=number,
-        manifest=record.manifest,
-        incarnation=manifest.incarnation,
-        session=max(member.session for member in manifest.members),
-        members=len(manifest.members),
-        started_at=manifest.started_at,
-        origin_cluster="original",
-        origin_manifest=record.manifest,
-    )
-
-
-def forked(policy=RECOVERING, **how) -> World:
-    original = cluster("a", "b", policy=RECOVERING)
-    original.trigger()
-    original.run(until=lambda: original.state_of(1) == "committed")
-    world = World(policy=policy, fork=fork_of(original), **how)
-    world.store = original.store
-    world.seen, world.committed = {1: "committed"}, 1
-    world.elect(world.coordinators[0])
-    world.run(1)
-    return world
+from tests.support.fakes.coordinator_world import RECOVERING, cluster, replace_struct
+from tests.unit.coordinator.leader.leader_scenarios import fork_of, forked
 
 
 def test_fork_begins_with_its_epoch_as_soon_as_all_agents_have_a_host():
@@ -45,7 +15,8 @@ def test_fork_begins_with_its_epoch_as_soon_as_all_agents_have_a_host():
     assert not a.topologies
     world.add("b")
     world.run(until=lambda: world.running(2))
-    assert (world.ledger.state.rollback.epoch, world.ledger.state.incarnation) == (1, 2)
+    assert world.ledger.state.rollback.epoch == 1
+    assert world.ledger.state.incarnation == 2
     assert "fork of epoch 1 of original" in world.ledger.state.rollback.cause
     world.run(until=world.ready)
     world.trigger()

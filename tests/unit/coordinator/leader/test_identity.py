@@ -9,7 +9,7 @@ import pytest
 
 from protocol.control.messages import Registered
 from tests.support.fakes.coordinator_world import RECOVERING, World
-from tests.unit.coordinator.leader.test_forks import forked
+from tests.unit.coordinator.leader.leader_scenarios import forked
 
 IDENTITY = "0f" * 16
 
@@ -25,7 +25,8 @@ def test_registration_returns_the_cluster_identity(fate):
     world = begun()
     if fate:
         world.proposal_faults["identify"] = fate
-    a, b = world.add("a"), world.add("b")
+    a = world.add("a")
+    b = world.add("b")
     world.run(until=world.ready)
     assert world.ledger.state.identity == IDENTITY
     assert {participant.identity for participant in (a, b)} == {IDENTITY}
@@ -59,7 +60,7 @@ def test_a_cluster_that_is_older_than_identities_continues_without_one():
     world.elect(world.coordinators[0])
     world.add("a")
     world.run(until=world.ready)
-    world.identity = IDENTITY  # a new build, and a store that was made anew
+    world.identity = IDENTITY  # a new build, and a store that was recreated
     world.kill(world.leader)
     world.elect(world.coordinators[1])
     world.coordinators[1].machine._identity = IDENTITY
@@ -73,4 +74,5 @@ def test_a_fork_has_an_identity_of_its_own():
     world.add("a", "b")
     world.run(until=lambda: world.running(2))
     state = world.ledger.state
-    assert (state.identity, state.origin.cluster) == (IDENTITY, "original")
+    assert state.identity == IDENTITY
+    assert state.origin.cluster == "original"

@@ -1,4 +1,4 @@
-"""Participants without agents, newcomers that declare a lost member's agents, series of crashes; and planted bugs for
+"""Participants without agents, newcomers that declare a lost member's agents, series of crashes; and mutants for
 each.
 """
 
@@ -82,7 +82,9 @@ def test_graceful_leave_is_confirmed_only_after_the_last_epoch_commits(last_epoc
 
     # The leader's last message was lost, so the same process asks again.
     guest.disconnect()
-    guest.silent, guest.left, guest.fenced = False, False, ""
+    guest.silent = False
+    guest.left = False
+    guest.fenced = ""
     guest.connect()
     world.run(until=lambda: guest.refused)
     assert guest.refused == ["left" if last_epoch else "fenced"]
@@ -158,7 +160,8 @@ def test_repeated_crashes_shorten_the_epoch_interval_so_each_undoes_less():
 
     def gap():
         for _ in range(2):
-            before, began = world.ledger.state.committed, world.now
+            before = world.ledger.state.committed
+            began = world.now
             world.run(until=lambda before=before: world.ledger.state.committed > before)
         return (world.now - began) / SECOND
 

@@ -43,7 +43,8 @@ REQUEST = AssemblyRequest(
 
 class Leader:
     def __init__(self):
-        self.store, self.known = DistantStore(), KnownObjects()
+        self.store = DistantStore()
+        self.known = KnownObjects()
         for data in HEADS.values():
             self.store.put(snapshot_key(digest(data)), data)
 
@@ -63,7 +64,8 @@ def test_a_head_in_a_report_is_checked_against_its_digest():
     leader = Leader()
     first = leader.assemble()
     assert leader.read() == set(HEADS)
-    assert (leader.assemble().manifest, leader.read()) == (first.manifest, set())
+    assert leader.assemble().manifest == first.manifest
+    assert leader.read() == set()
     refused = leader.assemble(reported=HEADS | {"p3": HEADS["p4"]})
     assert isinstance(refused, CutRefused)
     assert refused.participant == "p3"
@@ -78,7 +80,8 @@ def test_the_snapshot_of_a_member_that_leaves_is_read():
 
 def test_the_snapshot_of_suspended_agents_is_read_once_a_minute():
     row = ManifestMember(participant="p1", session=1, snapshot=digest(HEADS["p1"]), agents=())
-    leader, request = Leader(), replace(REQUEST, members=MEMBERS[1:], suspended=(row,))
+    leader = Leader()
+    request = replace(REQUEST, members=MEMBERS[1:], suspended=(row,))
     leader.assemble(request)
     for now, read in ((SCRUB_NS, set()), (SCRUB_NS + 1, {"p1"}), (SCRUB_NS + 2, set())):
         assert isinstance(leader.assemble(request, {}, now), CutAssembled)
@@ -87,10 +90,12 @@ def test_the_snapshot_of_suspended_agents_is_read_once_a_minute():
 
 def test_a_new_leader_makes_the_sealed_manifest_whether_that_names_a_table_or_not():
     inline, shared = (Leader().assemble(replace(REQUEST, unchanged=flag)) for flag in (False, True))
-    assert (bool(inline.table), bool(shared.table)) == (False, True)
+    assert bool(inline.table) is False
+    assert bool(shared.table) is True
     for sealed, unchanged in ((inline, True), (shared, False)):
         again = Leader().assemble(replace(REQUEST, unchanged=unchanged, sealed=sealed.digest))
-        assert (again.manifest, again.table) == (sealed.manifest, sealed.table)
+        assert again.manifest == sealed.manifest
+        assert again.table == sealed.table
 
 
 def test_the_collector_leaves_the_table_that_the_next_idle_epoch_would_name():

@@ -65,7 +65,8 @@ def test_silent_participant_aborts_its_epoch_at_the_deadline_and_is_reported():
     world.run(until=lambda: world.state_of(2) == "aborted")
     record = world.epoch(2)
     assert 2 * SECOND <= record.took_ns <= 2.5 * SECOND
-    assert (record.abort.participant, record.abort.phase) == ("p3", "record")
+    assert record.abort.participant == "p3"
+    assert record.abort.phase == "record"
     assert "never said that it recorded its state" in record.abort.cause
     assert "last heard" in record.abort.cause
     assert [note.participant for note in record.abort.waiting] == ["p3"]
@@ -85,7 +86,8 @@ def test_participant_that_cannot_do_its_part_aborts_the_epoch_at_once():
     world.trigger()
     world.run(until=lambda: world.state_of(1) == "aborted", limit=0.1)
     abort = world.epoch(1).abort
-    assert (abort.participant, abort.phase) == ("b", "encode")
+    assert abort.participant == "b"
+    assert abort.phase == "encode"
     assert "memory.tools[2].client" in abort.cause
 
 
@@ -107,7 +109,8 @@ def test_lost_member_aborts_its_epoch_without_waiting_for_the_deadline():
     world.kill_participant("b")
     world.run(until=lambda: world.state_of(1) == "aborted", limit=LEASE_NS / SECOND + 0.6)
     abort = world.epoch(1).abort
-    assert (abort.participant, abort.phase) == ("b", "lost")
+    assert abort.participant == "b"
+    assert abort.phase == "lost"
     assert "disconnected (reset by peer)" in abort.cause
     assert [(note.participant, note.phase) for note in abort.waiting] == [("b", "channels")]
     world.run(until=world.ready)
@@ -200,7 +203,8 @@ def test_second_report_with_another_digest_is_refused_and_the_first_one_stands()
 
 def test_message_for_another_session_on_a_connection_changes_nothing():
     world = cluster("a", "b")
-    a, b = world.participants["a"], world.participants["b"]
+    a = world.participants["a"]
+    b = world.participants["b"]
     a.send(Leave(session=b.session))
     world.run(0.2)
     assert world.ledger.state.participants["b"].state == "member"
@@ -278,7 +282,8 @@ def test_clock_that_jumps_an_hour_changes_no_decision():
 
 def test_two_triggers_in_one_millisecond_make_one_epoch_and_one_refusal():
     world = cluster("a", "b")
-    first, second = world.trigger(), world.trigger()
+    first = world.trigger()
+    second = world.trigger()
     world.run(1)
     assert world.answers[first]["epoch"] == 1
     assert world.answers[second]["code"] == "epoch-open"
@@ -288,7 +293,8 @@ def test_two_triggers_in_one_millisecond_make_one_epoch_and_one_refusal():
 def test_deadline_of_an_epoch_continues_under_the_next_leader():
     """A new leader subtracts the time that had passed at the last report. The ledger knows of no more."""
     world = cluster("a", "b", "c", policy=replace_struct(MANUAL, deadline_ns=10 * SECOND))
-    a, c = world.participants["a"], world.participants["c"]
+    a = world.participants["a"]
+    c = world.participants["c"]
     a.reports = c.reports = False
     world.trigger()
     world.run(6)
@@ -308,7 +314,8 @@ def test_a_leader_pause_expires_no_participants_lease():
     leader = world.leader
     leader.asleep = []
     world.run(10)
-    waiting, leader.asleep = leader.asleep, None
+    waiting = leader.asleep
+    leader.asleep = None
     timers = [e for e in waiting if isinstance(e, TimerFired)]
     for event in timers + [e for e in waiting if not isinstance(e, TimerFired)]:
         leader.feed(event)
@@ -342,7 +349,8 @@ def test_a_leader_pause_costs_no_newcomer_its_membership():
     world.run(until=lambda: world.ledger.state.topology.version == 2)
     leader.asleep = []
     world.run(TOPOLOGY_ACCEPT_NS / SECOND + 5)
-    waiting, leader.asleep = leader.asleep, None
+    waiting = leader.asleep
+    leader.asleep = None
     assert any(isinstance(e, MessageArrived) and isinstance(e.message, TopologyAccepted) for e in waiting)
     for event in [TimerFired(), *waiting]:
         leader.feed(event)
@@ -354,9 +362,10 @@ def test_a_leader_pause_costs_no_newcomer_its_membership():
 
 
 def test_participants_join_and_leave_during_an_epoch():
-    """D14: one leaves in order, one joins, one is removed and comes back under its name."""
+    """D14: one leaves gracefully, one joins, one is removed and comes back under its name."""
     world = cluster("a", "b", "c", "d", policy=replace_struct(MANUAL, deadline_ns=60 * SECOND))
-    a, b = world.participants["a"], world.participants["b"]
+    a = world.participants["a"]
+    b = world.participants["b"]
     a.reports = False
     world.trigger()
     world.run(0.1)
@@ -674,7 +683,8 @@ def test_operator_aborts_an_open_epoch_and_it_does_not_count_as_a_failure():
 
 def test_agent_that_asks_for_an_epoch_gets_one_as_soon_as_one_can_start():
     world = cluster("a", "b")
-    a, b = world.participants["a"], world.participants["b"]
+    a = world.participants["a"]
+    b = world.participants["b"]
     b.reports = False
     world.trigger()
     world.run(0.1)
@@ -728,7 +738,10 @@ def test_the_start_command_is_sent_only_after_its_entry_is_applied():
     world.run(0.5)
     assert [o.epoch for o in world.participants["a"].start_commands] == [1]
     order = world.participants["a"].start_commands[0]
-    assert (order.term, order.session, order.incarnation, order.topology) == (1, 1, 1, 1)
+    assert order.term == 1
+    assert order.session == 1
+    assert order.incarnation == 1
+    assert order.topology == 1
     assert 0 < order.deadline_ns <= 2 * SECOND
 
 
@@ -823,7 +836,8 @@ def test_timer_deadline_is_finite_and_never_in_the_past():
 def test_old_connection_of_a_session_is_closed_when_a_new_one_registers():
     world = cluster("a", "b")
     a = world.participants["a"]
-    old, at = a.connection, a.at
+    old = a.connection
+    at = a.at
     a.connection = None  # the participant has given up on it; the coordinator has not noticed
     a.connect()
     world.run(0.2)
@@ -980,9 +994,11 @@ def test_second_request_of_one_kind_waits_for_the_first_to_be_settled():
     world.participants["b"].reports = False
     world.trigger()
     world.run(0.1)
-    first, second = world.abort(1), world.abort(1)
+    first = world.abort(1)
+    second = world.abort(1)
     assert world.answers[second]["code"] == "busy"
-    one, other = world.set_policy(MANUAL), world.set_policy(EVERY_SECOND)
+    one = world.set_policy(MANUAL)
+    other = world.set_policy(EVERY_SECOND)
     assert world.answers[other]["code"] == "busy"
     world.run(0.1)
     assert world.answers[first]["ok"]

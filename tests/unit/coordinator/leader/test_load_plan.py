@@ -102,4 +102,5 @@ def test_a_report_covers_the_last_minute_of_the_current_shards():
 def test_a_drained_host_has_a_share_only_while_there_is_no_other():
     drained = Member(id="a", session=1, hosts=("cart", "chat"), cordoned=True)
     shares = EvenShares([drained, Member(id="b", session=2, hosts=("chat",))])
-    assert (shares.share("a", "cart"), shares.share("a", "chat")) == (SHARDS, 0)
+    assert shares.share("a", "cart") == SHARDS
+    assert shares.share("a", "chat") == 0

@@ -5,7 +5,7 @@ import json
 from coordinator.cli.arguments.parameter_types import RENAME
 from coordinator.ledger import Ledger, RegisterCommand, encode_command, parse_result
 from tests.support.fakes.coordinator_world import LEASE_S, RECOVERING, World
-from tests.unit.coordinator.leader.test_rollbacks import commit, recovered
+from tests.unit.coordinator.leader.leader_scenarios import commit, recovered
 
 
 def long_ids(count):
@@ -50,7 +50,8 @@ def test_only_a_command_with_such_a_name_has_a_version_at_which_older_replicas_s
         command = RegisterCommand(id=("c", 1), term=1, participant="a", boot_id="b", agents=(agent,))
         return json.loads(encode_command(command, at=1))
 
-    assert (entry("worker/ann")["v"], entry("worker/Ann")["v"]) == (1, 3)
+    assert entry("worker/ann")["v"] == 1
+    assert entry("worker/Ann")["v"] == 3
     assert parse_result(Ledger("c").apply(json.dumps({**entry("worker/Ann"), "v": 1})))["code"] == "malformed"
 
 

@@ -105,7 +105,8 @@ def test_new_address_of_a_session_must_answer_its_own_probe():
     b = world.participants["b"]
     b.disconnect("cable")
     world.run(0.04)  # it has been asked once, and will be again
-    b.address, b.firewalled = "ws://b:7001", True
+    b.address = "ws://b:7001"
+    b.firewalled = True
     b.connect()
     world.run(1)
     assert world.ledger.state.participants["b"].address == "ws://b:7001"

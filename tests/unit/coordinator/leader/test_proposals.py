@@ -10,7 +10,9 @@ from protocol.limits import PROPOSAL_RETRY_NS
 
 @pytest.mark.parametrize("others", [REMEMBERED - 1, REMEMBERED, REMEMBERED + 1, 3 * REMEMBERED])
 def test_a_lost_command_is_not_mistaken_for_one_that_was_answered(others):
-    ledger, proposals, codes = Ledger("test"), Proposals("c1.1"), []
+    ledger = Ledger("test")
+    proposals = Proposals("c1.1")
+    codes = []
 
     def apply(orders):
         for order in orders:

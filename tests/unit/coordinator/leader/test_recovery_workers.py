@@ -1,4 +1,4 @@
-"""Whom the leader asks to go on from a lost host's log, and how long a rollback waits for that."""
+"""Whom the leader asks to continue from a lost host's log, and how long a rollback waits for that."""
 
 import pytest
 from msgspec.structs import replace
@@ -32,7 +32,8 @@ def orders(world):
 
 
 def fail(world, name, *, final, lost=None, unfit=False):
-    host, lost = world.participants[name], lost or world.participants["a"].session
+    host = world.participants[name]
+    lost = lost or world.participants["a"].session
     host.send(StandInFailed(session=host.session, participant="a", lost=lost, cause="no", final=final, unfit=unfit))
     world.run(0.2)
 
@@ -41,7 +42,8 @@ def test_one_host_with_the_code_is_asked_after_takeover_after_and_nothing_rolls_
     world.run(4)
     assert orders(world) == {}
     world.run(60)
-    assert (orders(world), world.ledger.state.incarnation) == ({"b": 1}, 1)
+    assert orders(world) == {"b": 1}
+    assert world.ledger.state.incarnation == 1
 
 
 def test_a_transient_failure_is_retried_and_a_rollback_follows_when_all_hosts_refuse(world):
@@ -51,10 +53,12 @@ def test_a_transient_failure_is_retried_and_a_rollback_follows_when_all_hosts_re
     assert orders(world) == {"b": 1, "c": 1, "alien": 1}, "a host without the code is asked last"
     fail(world, "alien", final=True)
     world.run(2)
-    assert (orders(world), world.ledger.state.incarnation) == ({"b": 2, "c": 1, "alien": 1}, 1)
+    assert orders(world) == {"b": 2, "c": 1, "alien": 1}
+    assert world.ledger.state.incarnation == 1
     fail(world, "b", final=True)
     world.run(5)
-    assert (orders(world), world.ledger.state.incarnation) == ({"b": 2, "c": 1, "alien": 1}, 2)
+    assert orders(world) == {"b": 2, "c": 1, "alien": 1}
+    assert world.ledger.state.incarnation == 2
 
 
 def test_only_the_asked_host_can_refuse_and_only_for_the_lost_session(world):
@@ -87,7 +91,9 @@ def test_a_log_that_needs_code_is_not_given_up_and_its_input_is_fetched_after_a_
     world.run(until=lambda: orders(world))
     fail(world, "b", final=True, unfit=True)
     world.run(60)
-    assert (orders(world), world.ledger.state.incarnation) == ({"b": 1}, 1)
+    assert orders(world) == {"b": 1}
+    assert world.ledger.state.incarnation == 1
     world.restore(None)
     world.run(10)
-    assert (orders(world), world.ledger.state.incarnation) == ({"b": 2}, 2)
+    assert orders(world) == {"b": 2}
+    assert world.ledger.state.incarnation == 2

@@ -89,7 +89,8 @@ def test_an_aborted_epoch_says_who_had_reported():
 
 def test_the_first_of_two_different_reports_counts():
     world = waiting_for_c()
-    a, c = world.participants["a"], world.participants["c"]
+    a = world.participants["a"]
+    c = world.participants["c"]
     a.send(msgspec.structs.replace(a.report(1), snapshot="b3:" + "0" * 64))
     c.send(c.report(1))
     commit(world)
@@ -132,4 +133,5 @@ def test_a_seal_that_is_refused_leaves_none_of_its_reports(code, spoil):
     seal = json.loads(world.log[-2])
     spoil(seal)
     assert parse_result(ledger.apply(json.dumps(seal)))["code"] == code
-    assert (ledger.epochs.get(1).state, ledger.epochs.get(1).reported_count) == ("started", 0)
+    assert ledger.epochs.get(1).state == "started"
+    assert ledger.epochs.get(1).reported_count == 0

@@ -14,8 +14,9 @@ from coordinator.policy import PolicySettings
 from protocol.channels.resumption import Resumption
 from protocol.control.messages import Leave, Registered, Restored, StreamBroken
 from protocol.limits import RESTORE_DEADLINE_NS
-from protocol.restore.ancestry import Ancestry
+from protocol.restore.ancestry import Ancestry, RecentRollback
 from tests.support.fakes.coordinator_world import LEASE_S, MS, RECOVERING, SECOND, World, cluster, replace_struct
+from tests.unit.coordinator.leader.leader_scenarios import commit, recovered
 
 
 def with_epoch(*names, **attributes):
@@ -24,22 +25,15 @@ def with_epoch(*names, **attributes):
     return world
 
 
-def commit(world, epoch):
-    world.trigger()
-    world.run(until=lambda: world.state_of(epoch) == "committed")
-
-
-def recovered(world, incarnation):
-    return lambda: world.running(incarnation)
-
-
 def test_returning_participant_rolls_the_cluster_back_to_the_newest_epoch():
     world = with_epoch("a", "b", "c")
     world.kill_participant("b")
     world.revive("b")
     world.run(until=recovered(world, 2))
     record = world.ledger.state.rollback
-    assert (record.state, record.epoch, record.incarnation) == ("done", 1, 2)
+    assert record.state == "done"
+    assert record.epoch == 1
+    assert record.incarnation == 2
     assert "b lost: its connection closed" in record.cause
     assert [order.epoch for order in world.participants["a"].restore_commands] == [1]
     world.run(until=world.ready)
@@ -180,8 +174,13 @@ def test_second_failure_during_a_restore():
 
 @pytest.mark.parametrize("when", ["proposed", "applied", "fenced", "half restored", "restored"])
 def test_leader_that_dies_during_a_restore(when):
+    """The leader is killed at each stage of a rollback.
+
+    Its successor must finish that rollback without starting a second one.
+    """
     world = with_epoch("a", "b", "c")
-    old, new = world.leader, world.coordinators[1]
+    old = world.leader
+    new = world.coordinators[1]
     if when == "half restored":
         world.participants["c"].restores = False
     world.kill_participant("b")
@@ -283,7 +282,8 @@ def test_waiting_for_a_participant_that_hangs_in_a_restore_is_bounded():
     assert world.ledger.state.rollback.state == "restoring"
     world.run(6)
     failed = world.ledger.state.rollbacks[2]
-    assert (failed.state, failed.participant) == ("failed", "a")
+    assert failed.state == "failed"
+    assert failed.participant == "a"
     assert "within 600 s" in failed.failure
     world.participants["a"].restores = True
     world.run(until=lambda: world.ledger.state.incarnation > 2)
@@ -333,7 +333,8 @@ def coming_back():
 )
 def test_an_operator_is_not_refused_after_any_event_of_a_join_or_of_the_leaders_own_rollback(scene, ask):
     for events in count():
-        world, left = scene(), count(events, -1)
+        world = scene()
+        left = count(events, -1)
         world.run(until=lambda: next(left) <= 0)  # noqa: B023
         state = world.ledger.state
         over = world.ready() and (len(state.topology.members) == 3 or world.running(2))
@@ -383,7 +384,8 @@ def test_newest_manifest_that_cannot_be_read_now_is_waited_for_and_no_older_one_
     world.run(10)
     assert world.ledger.state.incarnation == 1
     state, why = world.leader.machine.live(world.now).recovery()
-    assert (state, why.endswith("epoch 2 cannot be read: EIO: Input/output error")) == ("waiting", True)
+    assert state == "waiting"
+    assert why.endswith("epoch 2 cannot be read: EIO: Input/output error")
     world.store_fails = ""
     world.run(until=recovered(world, 2))
     assert world.ledger.state.rollback.epoch == 2
@@ -418,7 +420,8 @@ def test_next_leader_in_the_middle_of_a_rollback_lists_no_store_either(monkeypat
     commit(world, 2)
     asked = []
     monkeypatch.setattr(type(world.store), "list", lambda *prefix: asked.append(prefix) or iter(()))
-    old, new = world.leader, world.coordinators[1]
+    old = world.leader
+    new = world.coordinators[1]
     world.kill_participant("b")
     world.revive("b")
     world.run(
@@ -447,7 +450,8 @@ def test_corrupt_object_of_a_participant_falls_back_too():
     world.run(until=lambda: world.ledger.state.rollbacks[2].state == "failed")
     b.restore_fails = None
     world.run(until=recovered(world, 3))
-    assert (world.ledger.state.rollbacks[2].epoch, world.ledger.state.rollback.epoch) == (2, 1)
+    assert world.ledger.state.rollbacks[2].epoch == 2
+    assert world.ledger.state.rollback.epoch == 1
 
 
 def test_incompatible_state_stops_recovery_until_new_code_arrives():
@@ -520,6 +524,10 @@ def test_operator_rolls_back_to_an_older_epoch():
 
 
 def test_operator_moves_an_agent_with_a_rollback_to_the_newest_epoch():
+    """Three impossible moves are refused. An agent then moves to another host and back, with no epoch in between.
+
+    No epoch records the intermediate host, so the restore command must name it.
+    """
     world = World(policy=RECOVERING)
     world.elect(world.coordinators[0])
     world.add("a", "b", kinds=("worker",))
@@ -655,7 +663,8 @@ def test_all_participants_learn_the_incarnations_ancestry_even_if_absent_at_its_
     world.kill_participant("c")
     world.run(until=recovered(world, 2))
     assert sorted(member.id for member in world.ledger.state.topology.members) == ["a", "b"]
-    ancestry = Ancestry(incarnation=2, through=((1, 1),))
+    rollback = RecentRollback(2, 1, world.ledger.state.rollback.started_at)
+    ancestry = Ancestry(incarnation=2, through=((1, 1),), recent_rollbacks=(rollback,))
     assert world.participants["a"].restore_commands[-1].ancestry == ancestry
     world.revive("c")
     world.run(until=lambda: world.participants["c"].running_incarnation == 2)
@@ -674,6 +683,10 @@ def test_test_policy_has_automatic_recovery():
 
 
 def test_agent_comes_back_under_another_name_and_keeps_it_over_crashes():
+    """A restore renames an agent, and two crashes follow.
+
+    Automatic rollbacks must repeat the rename until an epoch contains the new name.
+    """
     world = with_epoch("a", "b")
     world.kill_participant("b")
     world.revive("b", agents=("worker/z",))
@@ -694,7 +707,8 @@ def test_agent_comes_back_under_another_name_and_keeps_it_over_crashes():
     world.kill_participant("a")
     world.revive("a")
     world.run(until=recovered(world, 4))
-    assert (world.ledger.state.rollback.epoch, world.ledger.state.rollback.renames) == (2, ())
+    assert world.ledger.state.rollback.epoch == 2
+    assert world.ledger.state.rollback.renames == ()
     assert world.replicas_agree()
 
 
@@ -728,6 +742,11 @@ def test_map_to_a_name_that_nobody_hosts_is_refused_by_name():
 
 
 def test_unclaimed_agents_are_dropped_only_on_request():
+    """A participant is lost, and nobody else can host its agent.
+
+    Dropping that agent loses state, so it needs the operator's consent. The consent lasts until the agent has a host
+    again.
+    """
     world = with_epoch("a", "b")
     world.kill_participant("b")
     world.run(LEASE_S + 1)
@@ -857,7 +876,9 @@ def test_rename_before_the_first_epoch_is_preserved():
     world.revive("a")
     world.run(until=recovered(world, 3))
     record = world.ledger.state.rollback
-    assert (record.epoch, record.automatic, record.renames) == (0, True, (("worker/b", "worker/z"),))
+    assert record.epoch == 0
+    assert record.automatic is True
+    assert record.renames == (("worker/b", "worker/z"),)
 
 
 def renamed_at_the_start(name):
@@ -886,7 +907,8 @@ def test_operator_renames_at_the_start_compose_with_earlier_renames():
     world.restore(0, renames=(("worker/y", "worker/z"),))
     world.run(until=recovered(world, 3))
     record = world.ledger.state.rollback
-    assert (record.epoch, record.renames) == (0, (("worker/b", "worker/z"),))
+    assert record.epoch == 0
+    assert record.renames == (("worker/b", "worker/z"),)
     order = world.participants["a"].restore_commands[-1]
     assert order.ancestry.first_name("worker/z") == "worker/b"
     assert order.ancestry.current_name("worker/y", 2) == "worker/z"
@@ -907,11 +929,13 @@ def test_rollback_to_before_a_rename_keeps_renames_and_dropped_agents():
     world.revive("a")
     world.run(until=recovered(world, 3))
     record = world.ledger.state.rollback
-    assert (record.epoch, record.renames, record.dropped) == (1, (("worker/b", "worker/z"),), ("worker/c",))
+    assert record.epoch == 1
+    assert record.renames == (("worker/b", "worker/z"),)
+    assert record.dropped == ("worker/c",)
 
 
 def test_dropped_agent_that_is_hosted_again_is_not_dropped_again():
-    """It begins anew. A rollback to the epoch that holds the earlier agent restores that one."""
+    """It starts from scratch. A rollback to the epoch that holds the earlier agent restores that one."""
     world = with_epoch("a", "b")
     world.kill_participant("b")
     world.run(2)
@@ -923,7 +947,9 @@ def test_dropped_agent_that_is_hosted_again_is_not_dropped_again():
     world.revive("a")
     world.run(until=recovered(world, 3))
     record = world.ledger.state.rollback
-    assert (record.automatic, record.epoch, record.dropped) == (True, 1, ())
+    assert record.automatic is True
+    assert record.epoch == 1
+    assert record.dropped == ()
 
 
 def test_only_a_rollback_to_the_epoch_that_an_operator_named_may_skip_a_newer_one():
@@ -1018,7 +1044,8 @@ def test_a_participant_with_an_inconsistent_turn_log_is_no_longer_awaited():
     lose(world, "b")
     world.revive("b", durability="turn", resumes=Resumption(session=session, line=session, incarnation=1))
     world.run(until=lambda: world.ledger.state.participants["b"].state == "member" and world.ready())
-    speaker, broken = world.participants["a"], world.participants["b"]
+    speaker = world.participants["a"]
+    broken = world.participants["b"]
     broken.dead = True
     speaker.send(StreamBroken(session=speaker.session, peer="b", peer_session=broken.session, cause="it has less"))
     world.run(until=recovered(world, 2), limit=10)
@@ -1262,7 +1289,8 @@ def test_unsaved_agent_starts_on_its_original_host_if_its_adopter_stays_down():
     world.run(until=lambda: "other/e" in hosts(world))
     lose(world, "b")
     world.run(until=recovered(world, 3), limit=20)
-    assert (hosts(world)["worker/b"], hosts(world)["worker/d"]) == ("e", "d")
+    assert hosts(world)["worker/b"] == "e"
+    assert hosts(world)["worker/d"] == "d"
     assert world.participants["d"].placed == ("worker/d",)
     # The other one comes back, and leaves it there.
     world.revive("b")

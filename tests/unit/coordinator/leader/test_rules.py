@@ -65,9 +65,11 @@ def test_epochs_stay_until_their_verdict_and_the_last_good_one_for_longer(world)
     answer(world, "broken", "too \x1b much")
     answer(world, "broken", "more")
     assert spans(world) == [("held", 1, 2), ("unknown", 3, 3), ("broken", 4, 5)]
-    assert (world.ledger.savepoints.get("held-budget").epoch, clearance(world)) == (2, 2)
+    assert world.ledger.savepoints.get("held-budget").epoch == 2
+    assert clearance(world) == 2
     ((host, alert),) = rule_alerts(world.ledger)
-    assert (host, alert.kind) == ("judge", "rule-broken")
+    assert host == "judge"
+    assert alert.kind == "rule-broken"
     assert alert.detail == "budget is broken in epoch 5, since epoch 4, and holds outputs back: more"
 
 
@@ -79,18 +81,22 @@ def test_a_new_leader_has_the_verdicts_and_asks_again_what_was_open(world):
     world.restart(old)
     world.elect(old)
     world.run(1)
-    assert (asked(world.judge), clearance(world)) == ([1, 2, 2], 1)
+    assert asked(world.judge) == [1, 2, 2]
+    assert clearance(world) == 1
     answer(world, "held")
-    assert (spans(world), clearance(world)) == ([("held", 1, 2)], 2)
+    assert spans(world) == [("held", 1, 2)]
+    assert clearance(world) == 2
 
 
 def test_an_unknown_verdict_is_retried_without_a_new_epoch(world):
     commit(world)
-    answer(world, "unknown", "the store is away")
+    answer(world, "unknown", "the store is unavailable")
     world.run(until=lambda: asked(world.judge) == [1, 1])
     answer(world, "held")
     world.run(30)
-    assert (asked(world.judge), spans(world), clearance(world)) == ([1, 1], [("held", 1, 1)], 1)
+    assert asked(world.judge) == [1, 1]
+    assert spans(world) == [("held", 1, 1)]
+    assert clearance(world) == 1
 
 
 def test_a_rule_that_is_far_behind_continues_at_the_newest_epoch(world, monkeypatch):
@@ -115,4 +121,6 @@ def test_rule_without_a_host_is_unknown_and_holds_outputs_until_forgotten(world)
     world.run(until=lambda: rule(world.ledger, "budget")["state"] == "unknown")
     assert [alert.kind for _, alert in rule_alerts(world.ledger)] == ["rule-unknown"]
     assert clearance(world) == 1
-    assert (forget(), clearance(world), world.ledger.state.rules) == (None, None, {})
+    assert forget() is None
+    assert clearance(world) is None
+    assert world.ledger.state.rules == {}

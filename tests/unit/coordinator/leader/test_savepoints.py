@@ -36,7 +36,9 @@ def test_a_follower_creates_no_savepoint():
 
 def test_concurrent_requests_are_serialized_per_name():
     world = committed()
-    first, again, other = pin(world, 1, "x"), pin(world, 1, "x"), pin(world, 1, "y")
+    first = pin(world, 1, "x")
+    again = pin(world, 1, "x")
+    other = pin(world, 1, "y")
     gone = unpin(world, "x")
     world.run(0.1)
     assert world.answers[first]["outcome"] == "pinned"

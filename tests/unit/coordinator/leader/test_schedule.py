@@ -17,7 +17,8 @@ ADAPTIVE = PolicySettings(kind="adaptive", pause_ns=0)
 
 def exact(cost, mtbf):
     """The root of exp((t + cost) / mtbf) * (1 - t / mtbf) = 1, by bisection."""
-    low, high = 0, mtbf
+    low = 0
+    high = mtbf
     for _ in range(80):
         middle = (low + high) / 2
         low, high = (middle, high) if math.exp((middle + cost) / mtbf) * (1 - middle / mtbf) > 1 else (low, middle)
@@ -30,7 +31,8 @@ def time_per_work(interval, cost, mtbf):
 
 @pytest.mark.parametrize("share", [1e-7, 1e-5, 1e-3, 0.01, 0.1, 0.5, 1, 1.99, 2, 5])
 def test_dalys_interval_costs_within_a_quarter_of_a_percent_of_the_exact_optimum(share):
-    cost, mtbf = share * 3600, 3600
+    cost = share * 3600
+    mtbf = 3600
     best = exact(cost, mtbf)
     assert time_per_work(daly(cost, mtbf), cost, mtbf) == pytest.approx(time_per_work(best, cost, mtbf), rel=0.0025)
     assert daly(cost, mtbf) == pytest.approx(best, rel=0.01 if share <= 0.5 else 0.07)
@@ -97,13 +99,15 @@ def test_a_limit_starts_one_epoch_before_the_interval_is_over():
     world.run(until=lambda: world.state_of(1) == "committed")
     tell(world, "b", changed=True, due="outputs wait")
     world.run(1)
-    assert (world.ledger.state.epoch, world.epoch(2).reason) == (2, "event: outputs wait at b")
+    assert world.ledger.state.epoch == 2
+    assert world.epoch(2).reason == "event: outputs wait at b"
 
 
 def test_the_interval_follows_the_measured_cost_and_a_crash_shortens_it():
     world = cluster("a", "b", policy=replace(ADAPTIVE, overhead_percent=0.01))
     world.run(until=lambda: world.state_of(1) == "committed")
-    cost, schedule = world.epoch(1).took_ns, world.leader.machine.schedule
+    cost = world.epoch(1).took_ns
+    schedule = world.leader.machine.schedule
     assert schedule.interval().ns == 10_000 * cost
     world.kill_participant("a")
     world.revive("a")

@@ -1,4 +1,4 @@
-"""A sealed epoch always ends: it is committed, or it is forsaken after its key in the store was taken."""
+"""A sealed epoch always ends: it is committed, or it is abandoned after its key in the store was taken."""
 
 import pytest
 
@@ -57,6 +57,11 @@ def stone(world, epoch=1):
 
 @pytest.mark.parametrize("data", [b"{}", None], ids=["damaged", "gone"])
 def test_sealed_epoch_whose_part_is_damaged_or_gone_is_abandoned_and_the_next_one_commits(data):
+    """A sealed epoch loses its leader and one of its snapshots.
+
+    The next leader retries for a while, and then writes a tombstone, so that the old leader cannot publish the manifest
+    late.
+    """
     world, _ = orphaned()
     key = spoil(world, data=data)
     next_leader(world)
@@ -66,7 +71,8 @@ def test_sealed_epoch_whose_part_is_damaged_or_gone_is_abandoned_and_the_next_on
     assert world.answers[request]["code"] == "epoch-open"
     world.run(until=lambda: world.state_of(1) == "aborted", limit=5)
     record = world.epoch(1)
-    assert (record.abort.participant, record.abort.phase) == ("a", "manifest")
+    assert record.abort.participant == "a"
+    assert record.abort.phase == "manifest"
     assert key in record.abort.cause
     assert record.manifest == ""
     assert stone(world).epoch == 1
@@ -79,7 +85,7 @@ def test_sealed_epoch_whose_part_is_damaged_or_gone_is_abandoned_and_the_next_on
         "b": {1: "aborted", 2: "committed"},
     }
     manifest = decode_manifest(world.store.get(manifest_key(2), size_max=1 << 20))
-    assert manifest.previous == "", "the chain goes on from the newest epoch that has a manifest"
+    assert manifest.previous == "", "the chain continues from the newest epoch that has a manifest"
 
 
 def test_put_of_the_previous_leader_that_comes_late_is_refused_forever():
@@ -106,7 +112,7 @@ def test_put_of_the_previous_leader_that_comes_first_wins_and_the_epoch_commits(
 
 
 def test_leader_that_finds_a_tombstone_abandons_the_epoch_even_after_repair():
-    """An earlier leader found damage that is repaired now. But the key is taken for good."""
+    """An earlier leader found damage that is repaired now. But the key is taken permanently."""
     world, _ = orphaned()
     good = world.store.get(spoil_key := snapshot_key(world.epoch(1).members["a"].snapshot), size_max=1 << 20)
     world.store.replace_for_test(spoil_key, b"{}")
@@ -283,7 +289,8 @@ def test_second_operator_replaces_the_first_and_both_are_answered():
     spoil(world)
     next_leader(world)
     world.run(1)
-    first, second = world.abort(1), world.abort(1)
+    first = world.abort(1)
+    second = world.abort(1)
     world.run(0.5)
     assert world.answers[first]["code"] == "busy"
     assert world.answers[second]["ok"]
@@ -342,7 +349,8 @@ def test_why_reports_cause_and_remedy():
     spoil(world)
     next_leader(world)
     world.run(1)
-    machine, now = world.leader.machine, Instant(world.now)
+    machine = world.leader.machine
+    now = Instant(world.now)
     told = " ".join(machine.why(1, now)["sentences"])
     assert "expected digest" in told
     assert "`cleancut epoch abort 1`" in told
@@ -364,6 +372,10 @@ def test_the_manifest_of_an_abandoned_epoch_is_missing_and_not_corrupt():
 
 
 def test_later_epoch_that_is_sealed_already_commits_behind_one_that_is_abandoned():
+    """A full store leaves two epochs sealed. The leader dies, and a snapshot of the first is corrupted.
+
+    The second is intact and must commit, although it names the first as its predecessor.
+    """
     world = cluster("a", "b", policy=replace_struct(MANUAL, max_concurrent=2))
 
     def full(operation, key):
@@ -407,12 +419,13 @@ def test_store_result_for_another_manifest_abandons_nothing():
 
 @pytest.mark.parametrize("asked_again", [False, True])
 def test_tombstone_result_from_an_earlier_leadership_still_aborts_the_epoch(asked_again):
-    """The key is taken for good, whichever leadership asked for it and why."""
+    """The key is taken permanently, whichever leadership asked for it and why."""
     world, _ = orphaned()
     spoil(world)
     next_leader(world)
     world.run(1)
-    carry_out, held = world.carry_out, []
+    carry_out = world.carry_out
+    held = []
     world.carry_out = lambda at, effect: (
         held.append(effect) if isinstance(effect, ForsakeManifest) else carry_out(at, effect)
     )

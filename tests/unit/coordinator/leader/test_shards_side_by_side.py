@@ -16,7 +16,8 @@ from protocol.shards import SHARDS, Shards
 @pytest.mark.parametrize("in_database", [True, False])
 def test_the_first_member_loads_alone_and_no_shard_is_assigned_twice(in_database):
     ledger = Ledger("shop")
-    context, state = LeaderContext(ledger, client="c1.1", lease_ns=LEASE_NS, in_database=in_database), ledger.state
+    context = LeaderContext(ledger, client="c1.1", lease_ns=LEASE_NS, in_database=in_database)
+    state = ledger.state
     for n in range(1, 5):
         ledger.participants.begin_session(
             ParticipantRecord(id=f"p{n}", session=n, boot_id="b", state=MEMBER, hosts=("cart",))
@@ -26,7 +27,8 @@ def test_the_first_member_loads_alone_and_no_shard_is_assigned_twice(in_database
     part = SuspendedPart(
         participant="lost", session=9, epoch=1, started_at=0, snapshot="s", agents=(), shards=Shards.all_of(["cart"])
     )
-    state.suspended, handovers = (part,), Handovers(context)
+    state.suspended = (part,)
+    handovers = Handovers(context)
 
     def orders():
         handovers.replan()
@@ -35,10 +37,12 @@ def test_the_first_member_loads_alone_and_no_shard_is_assigned_twice(in_database
 
     (first,) = orders()
     assert orders() == []
-    state.suspended, state.participants["p1"].shards = (part.without((), first.shards),), first.shards
+    state.suspended = (part.without((), first.shards),)
+    state.participants["p1"].shards = first.shards
     handovers.ended(first.session)
     others = orders()
-    assert (len(others), orders()) == (3, [])
+    assert len(others) == 3
+    assert orders() == []
     assert Shards.union(command.shards for command in (first, *others)).count("cart") == SHARDS
     handovers.ended(others[-1].session)
     assert [command.shards for command in orders()] == [others[-1].shards]

@@ -7,47 +7,54 @@ import pytest
 from coordinator.ledger import ForsakeCommand, Ledger, encode_command, parse_result
 from coordinator.ledger.commands import COMMAND_VERSION, LATER_KINDS, VERSIONS
 from protocol.epochs.digests import digest
-from tests.unit.coordinator.ledger.test_ledger import MANIFEST, cluster, sealed
+from tests.unit.coordinator.ledger.ledger_rig import MANIFEST, cluster, sealed
 
 OTHER = digest(b"another manifest")
 
 
-def forsake(log, epoch=1, manifest=MANIFEST, **fields):
+def abandon(log, epoch=1, manifest=MANIFEST, **fields):
     fields = {"phase": "manifest", "cause": "its parts are gone", "participant": "a", **fields}
     return log.do(ForsakeCommand, epoch=epoch, manifest=manifest, **fields)
 
 
 def test_only_a_sealed_epoch_can_be_abandoned():
     log = cluster("a")
-    assert forsake(log)["code"] == "unknown"
+    assert abandon(log)["code"] == "unknown"
     log.start()
-    assert forsake(log)["code"] == "not-sealed"
+    assert abandon(log)["code"] == "not-sealed"
     log.report(1, "a")
     log.seal(1)
     assert log.commit(1)["ok"]
-    assert forsake(log)["code"] == "ended"
+    assert abandon(log)["code"] == "ended"
     log.start()
     log.abort(2)
-    assert forsake(log, 2)["code"] == "ended"
+    assert abandon(log, 2)["code"] == "ended"
 
 
 def test_epoch_that_is_sealed_with_another_manifest_is_not_abandoned():
     log = sealed("a")
-    assert forsake(log, manifest=OTHER)["code"] == "sealed"
+    assert abandon(log, manifest=OTHER)["code"] == "sealed"
     assert log.ledger.epochs.get(1).state == "sealed"
 
 
 def test_abandoned_epoch_is_aborted_with_its_cause_and_never_commits():
     log = sealed("a", "b")
-    assert forsake(log) == {"ok": True, "epoch": 1}
-    record, state = log.ledger.epochs.get(1), log.ledger.state
-    assert (record.state, record.manifest) == ("aborted", "")
-    assert (record.abort.participant, record.abort.phase, record.abort.cause) == ("a", "manifest", "its parts are gone")
-    assert (state.aborted_count, state.committed_count, state.failures) == (1, 0, 1)
-    assert (state.ended_through, log.ledger.epochs.open()) == (1, ())
+    assert abandon(log) == {"ok": True, "epoch": 1}
+    record = log.ledger.epochs.get(1)
+    state = log.ledger.state
+    assert record.state == "aborted"
+    assert record.manifest == ""
+    assert record.abort.participant == "a"
+    assert record.abort.phase == "manifest"
+    assert record.abort.cause == "its parts are gone"
+    assert state.aborted_count == 1
+    assert state.committed_count == 0
+    assert state.failures == 1
+    assert state.ended_through == 1
+    assert log.ledger.epochs.open() == ()
     assert log.commit(1)["code"] == "not-sealed"
     assert log.seal(1)["code"] == "ended"
-    assert forsake(log)["code"] == "ended"
+    assert abandon(log)["code"] == "ended"
     assert log.report(1, "a") == "late"
 
 
@@ -57,7 +64,7 @@ def test_next_epoch_is_sealed_behind_the_newest_that_has_a_manifest():
     log.start()
     log.report(2, "a")
     assert log.seal(2, OTHER, previous=MANIFEST)["ok"]
-    assert forsake(log, 2, OTHER)["ok"]
+    assert abandon(log, 2, OTHER)["ok"]
     log.start()
     log.report(3, "a")
     assert log.seal(3, OTHER, previous=OTHER)["code"] == "chain-moved"
@@ -71,22 +78,22 @@ def test_later_epochs_that_are_sealed_already_stay_as_they_are():
         log.start()
         log.report(number, "a")
         assert log.seal(number, names[number], previous=names[number - 1] if number > 1 else "")["ok"]
-    assert forsake(log, 2, names[2])["ok"]
+    assert abandon(log, 2, names[2])["ok"]
     assert log.ledger.state.sealed_manifest == names[3]
-    assert forsake(log, 3, names[3])["ok"]
+    assert abandon(log, 3, names[3])["ok"]
     assert log.ledger.state.sealed_manifest == names[1]
     assert log.commit(1, names[1])["ok"]
 
 
 def test_an_operators_abort_does_not_count_as_a_failure():
     log = sealed("a")
-    assert forsake(log, phase="operator")["ok"]
+    assert abandon(log, phase="operator")["ok"]
     assert log.ledger.state.failures == 0
 
 
 def test_deposed_leader_abandons_nothing():
     log = sealed("a")
-    assert forsake(log, term=log.term - 1)["code"] == "stale-term"
+    assert abandon(log, term=log.term - 1)["code"] == "stale-term"
     assert log.ledger.epochs.get(1).state == "sealed"
 
 
@@ -107,7 +114,7 @@ def test_older_build_stops_before_an_abandon_entry():
 @pytest.mark.parametrize("cause", ["", "x" * 400])
 def test_replica_loaded_from_a_dump_behaves_identically(cause):
     log = sealed("a")
-    forsake(log, cause=cause)
+    abandon(log, cause=cause)
     other = Ledger(log.ledger.state.cluster)
     other.load(log.ledger.dump())
     assert other.digest() == log.ledger.digest()

@@ -4,7 +4,7 @@ import pytest
 
 from coordinator.ledger import Ledger, MarkLostCommand
 from coordinator.ledger.commands import ResumeCommand, SuspendCommand
-from tests.unit.coordinator.ledger.test_ledger import cluster
+from tests.unit.coordinator.ledger.ledger_rig import cluster
 
 
 def last_epoch_sealed(**report):
@@ -47,13 +47,15 @@ def test_the_commit_releases_the_member_and_a_ledger_snapshot_keeps_its_agents()
 
 def test_a_member_stays_for_another_epoch_if_messages_were_on_their_way_to_it():
     log = last_epoch_sealed(in_flight=1)
-    assert (log.commit(1)["left"], log.ledger.state.topology.leaving) == ([], "a leaves")
+    assert log.commit(1)["left"] == []
+    assert log.ledger.state.topology.leaving == "a leaves"
 
 
 def test_a_member_that_dies_before_the_commit_is_lost():
     log = last_epoch_sealed()
     log.do(MarkLostCommand, session=1, cause="killed")
-    assert (log.commit(1)["left"], log.ledger.state.suspended) == ([], ())
+    assert log.commit(1)["left"] == []
+    assert log.ledger.state.suspended == ()
     assert [member.id for member in log.ledger.participants.lost_members()] == ["a"]
 
 
@@ -62,7 +64,10 @@ def test_declaring_suspended_agents_does_not_restart_them():
     assert log.ledger.participants.host_of("w/a") is None
     assert resume(log)["ok"]
     member = log.ledger.state.topology.members[0]
-    assert (member.agents, member.resumed, member.fresh, log.ledger.state.suspended) == (("w/a",), "1.1", 0, ())
+    assert member.agents == ("w/a",)
+    assert member.resumed == "1.1"
+    assert member.fresh == 0
+    assert log.ledger.state.suspended == ()
     assert resume(log)["code"] == "membership-changed"
 
 

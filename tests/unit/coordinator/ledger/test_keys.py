@@ -17,7 +17,8 @@ def grant(name="web", issued=1_000, life=1_000, role="client", **bound):
 
 class Log:
     def __init__(self):
-        self.ledger, self._number = Ledger("shop"), 0
+        self.ledger = Ledger("shop")
+        self._number = 0
         self.do(LeadCommand, 0, coordinator="c1")
 
     def do(self, kind, at_ms, **fields):
@@ -62,7 +63,8 @@ def test_the_largest_tokens_can_be_read_and_listed():
 
 
 def test_a_revocation_survives_a_snapshot_a_wrong_clock_and_a_new_token_of_the_name():
-    log, ahead = Log(), grant(issued=5_000)
+    log = Log()
+    ahead = grant(issued=5_000)
     assert log.do(RevokeCommand, 1_000, name="web") == "no-key"
     assert log.do(GrantCommand, 1_000, grant=ahead) == "ok"
     assert log.do(GrantCommand, 1_000, grant=grant(role="operator")) == "key-taken"

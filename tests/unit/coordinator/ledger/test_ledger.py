@@ -11,9 +11,7 @@ import pytest
 from coordinator.ledger import (
     AbortCommand,
     AnnounceCommand,
-    CommitCommand,
     ConfigureCommand,
-    FoundCommand,
     IdentifyCommand,
     LeadCommand,
     LeaveCommand,
@@ -23,8 +21,6 @@ from coordinator.ledger import (
     Report,
     ReportsCommand,
     RollbackCommand,
-    SealCommand,
-    StartCommand,
     TopologyCommand,
     WaitingNote,
     encode_command,
@@ -32,7 +28,6 @@ from coordinator.ledger import (
 )
 from coordinator.ledger.commands import command_bytes, sentence, word
 from coordinator.policy import PolicySettings
-from protocol.epochs.digests import digest
 from protocol.errors import LimitExceeded, RecoveryError
 from protocol.limits import (
     CLIENTS_REMEMBERED_MAX,
@@ -41,79 +36,7 @@ from protocol.limits import (
     EPOCH_MEMBER_ROWS_MAX,
     LEDGER_RESULTS_REMEMBERED_MAX,
 )
-
-SNAPSHOT = digest(b"snapshot")
-MANIFEST = digest(b"manifest")
-OTHER = digest(b"other")
-
-
-class Log:
-    """Commands of one client, put straight into a ledger."""
-
-    def __init__(self, ledger: Ledger | None = None, *, client: str = "c1.1", term: int = 1) -> None:
-        self.ledger = ledger or Ledger("shop")
-        self.client = client
-        self.term = term
-        self.number = 0
-        self.at = 1_000
-        self.texts: list[str] = []
-        if ledger is None:
-            self.do(LeadCommand, coordinator="c1")
-
-    def do(self, kind, **fields):
-        self.number += 1
-        self.at += 1_000
-        fields = {"id": (self.client, self.number), "term": self.term, **fields}
-        text = encode_command(kind(**fields), at=self.at)
-        self.texts.append(text)
-        return parse_result(self.ledger.apply(text))
-
-    def register(self, name, boot="boot-1", **fields):
-        return self.do(RegisterCommand, participant=name, boot_id=boot, **{"agents": (f"w/{name}",), **fields})
-
-    def members(self, *names):
-        for name in names:
-            self.register(name)
-        return self.topology()
-
-    def topology(self):
-        return self.do(TopologyCommand, version=self.ledger.state.topology.version + 1)
-
-    def start(self, **fields):
-        version = max(1, self.ledger.state.topology.version)
-        return self.do(StartCommand, **{"topology": version, "reason": "manual", "deadline_ns": 10, **fields})
-
-    def report(self, epoch, name, **fields):
-        session = self.ledger.state.participants[name].session
-        report = {"epoch": epoch, "participant": name, "session": session, "incarnation": 1, "snapshot": SNAPSHOT}
-        (outcome,) = self.do(ReportsCommand, reports=(Report(**{**report, **fields}),))["outcomes"]
-        return outcome["outcome"]
-
-    def seal(self, epoch, manifest=MANIFEST, previous=""):
-        return self.do(SealCommand, epoch=epoch, manifest=manifest, previous=previous)
-
-    def commit(self, epoch, manifest=MANIFEST):
-        return self.do(CommitCommand, epoch=epoch, manifest=manifest)
-
-    def abort(self, epoch, phase="record", **fields):
-        return self.do(AbortCommand, epoch=epoch, phase=phase, cause="because", **fields)
-
-
-def cluster(*names, recovery="off", **policy):
-    log = Log()
-    log.do(ConfigureCommand, policy=PolicySettings(recovery=recovery, **policy))
-    log.members(*names)
-    return log
-
-
-def sealed(*names):
-    log = cluster(*names)
-    log.start()
-    for name in names:
-        log.report(1, name)
-    assert log.seal(1)["ok"]
-    return log
-
+from tests.unit.coordinator.ledger.ledger_rig import MANIFEST, OTHER, SNAPSHOT, Log, cluster, found, sealed
 
 # --- input that is not a command ------------------------------------------------------------------------------------
 
@@ -157,8 +80,16 @@ def test_malformed_command_gives_an_error_result_and_changes_nothing(text):
     ledger = Ledger("shop")
     before = ledger.dump()
     result = parse_result(ledger.apply(text))
-    assert (result["ok"], result["code"]) == (False, "malformed")
+    assert result["ok"] is False
+    assert result["code"] == "malformed"
     assert ledger.dump() == before
+
+
+@pytest.mark.parametrize(("full_every_ns", "version"), [(0, 1), (10**12, 8)])
+def test_only_a_policy_with_full_epochs_has_a_version_that_stops_older_builds(full_every_ns, version):
+    policy = PolicySettings(full_every_ns=full_every_ns)
+    assert json.loads(encode_command(ConfigureCommand(policy=policy), at=0))["v"] == version
+    assert cluster().do(ConfigureCommand, policy=policy)["ok"]
 
 
 def test_command_of_a_later_version_is_refused_as_such_known_kind_or_not():
@@ -293,7 +224,8 @@ def test_every_command_of_an_earlier_term_is_refused_and_leaves_no_trace():
         log.seal(1),
         log.commit(1),
     ):
-        assert (result["code"], result["term"]) == ("stale-term", 2)
+        assert result["code"] == "stale-term"
+        assert result["term"] == 2
     assert log.ledger.dump() == before
 
 
@@ -318,7 +250,8 @@ def test_new_leader_is_recorded_with_each_open_epoch():
 def test_same_boot_id_keeps_its_session_and_may_change_what_it_offers():
     log = cluster("a")
     result = log.register("a", agents=("w/a", "w/z"), address="ws://new")
-    assert (result["session"], result["resumed"]) == (1, True)
+    assert result["session"] == 1
+    assert result["resumed"] is True
     assert log.ledger.participants.host_of("w/z") == "a"
     assert log.ledger.participants.topology_is_stale
 
@@ -347,7 +280,9 @@ def test_agent_of_a_live_participant_cannot_be_taken(state):
         log.do(LeaveCommand, session=1)
     assert log.ledger.state.participants["a"].state == state
     refused = log.register("b", agents=("w/b", "w/a"))
-    assert (refused["code"], refused["agent"], refused["host"]) == ("agent-taken", "w/a", "a")
+    assert refused["code"] == "agent-taken"
+    assert refused["agent"] == "w/a"
+    assert refused["host"] == "a"
     assert "b" not in log.ledger.state.participants, "all or nothing"
 
 
@@ -492,7 +427,8 @@ def test_epochs_beyond_the_allowed_number_are_refused_and_no_number_is_used_up()
     log = cluster("a", max_concurrent=2)
     assert [log.start()["epoch"] for _ in range(2)] == [1, 2]
     refused = log.start()
-    assert (refused["code"], refused["epoch"]) == ("epoch-open", 1)
+    assert refused["code"] == "epoch-open"
+    assert refused["epoch"] == 1
     log.abort(1)
     assert log.start()["epoch"] == 3
 
@@ -529,7 +465,9 @@ def test_repeated_report_is_a_duplicate_and_another_digest_a_conflict():
     assert log.report(1, "a", state_bytes=5) == "duplicate"
     assert log.report(1, "a", snapshot=OTHER) == "conflict"
     record = log.ledger.epochs.get(1)
-    assert (record.reported_count, record.state_bytes, record.members["a"].snapshot) == (1, 5, SNAPSHOT)
+    assert record.reported_count == 1
+    assert record.state_bytes == 5
+    assert record.members["a"].snapshot == SNAPSHOT
 
 
 def test_report_after_the_end_is_late():
@@ -626,7 +564,9 @@ def test_lost_member_aborts_its_unsealed_epochs_in_the_same_entry():
     assert result["aborted"] == [1, 2]
     for number in (1, 2):
         abort = log.ledger.epochs.get(number).abort
-        assert (abort.participant, abort.phase, abort.cause) == ("a", "lost", "silent for 3.1 s")
+        assert abort.participant == "a"
+        assert abort.phase == "lost"
+        assert abort.cause == "silent for 3.1 s"
     assert log.ledger.state.failures == 0, "the next topology has solved that one"
 
 
@@ -636,9 +576,11 @@ def test_epochs_are_sealed_and_committed_in_order():
         log.start()
     for epoch in (1, 2, 3):
         log.report(epoch, "a")
-    assert (log.seal(2)["code"], log.seal(2)["epoch"]) == ("earlier-open", 1)
+    assert log.seal(2)["code"] == "earlier-open"
+    assert log.seal(2)["epoch"] == 1
     log.seal(1)
-    assert (log.seal(3, OTHER, MANIFEST)["code"], log.seal(3)["epoch"]) == ("earlier-open", 2)
+    assert log.seal(3, OTHER, MANIFEST)["code"] == "earlier-open"
+    assert log.seal(3)["epoch"] == 2
     assert log.seal(2, OTHER)["code"] == "chain-moved"
     assert log.seal(2, OTHER, MANIFEST)["ok"]
     assert log.commit(2, OTHER)["code"] == "earlier-open"
@@ -680,7 +622,8 @@ def test_history_is_bounded_and_keeps_the_newest_committed_epoch():
     assert len(state.epochs) == EPOCH_HISTORY_MAX + 1
     assert state.epochs[1].state == "committed"
     assert state.epochs[1].members["a"].snapshot == SNAPSHOT
-    assert (state.committed_count, state.aborted_count) == (1, EPOCH_HISTORY_MAX + 20)
+    assert state.committed_count == 1
+    assert state.aborted_count == EPOCH_HISTORY_MAX + 20
     assert log.abort(2)["code"] == "ended"
     assert log.report(2, "a") == "late"
 
@@ -694,7 +637,8 @@ def test_rows_of_old_epochs_are_dropped_before_the_epochs_are(monkeypatch):
         log.abort(number)
     assert [log.ledger.epochs.get(n).trimmed for n in (1, 2, 3)] == [True, False, False]
     assert log.ledger.epochs.get(1).members == {}
-    assert (log.ledger.epochs.get(1).members_count, log.ledger.epochs.get(1).state_bytes) == (3, 9)
+    assert log.ledger.epochs.get(1).members_count == 3
+    assert log.ledger.epochs.get(1).state_bytes == 9
     assert log.report(1, "a") == "late"
 
 
@@ -788,9 +732,11 @@ def test_dump_of_a_full_history_takes_less_time_than_an_election_timeout():
         number = log.start()["epoch"]
         record = log.ledger.state.epochs[number]
         for member in record.members.values():
-            member.snapshot, member.timings = SNAPSHOT, dict.fromkeys(("channels", "encode", "record", "upload"), 10**8)
+            member.snapshot = SNAPSHOT
+            member.timings = dict.fromkeys(("channels", "encode", "record", "upload"), 10**8)
         log.do(AbortCommand, epoch=number, phase="operator", cause="ä\u2028\U0001f600" * 100)
-    ours, pythons = [], []
+    ours = []
+    pythons = []
     for _ in range(5):
         ours.append(timeit(log.ledger.dump, timer=time.thread_time, number=1))
         pythons.append(
@@ -854,33 +800,24 @@ def test_the_cost_of_a_join_is_independent_of_cluster_size():
 # --- forks ----------------------------------------------------------------------------------------------------------
 
 
-def found(log, **fields):
-    given = {
-        "epoch": 7,
-        "manifest": MANIFEST,
-        "incarnation": 3,
-        "session": 12,
-        "members": 2,
-        "started_at": 5,
-        "origin_cluster": "original",
-        "origin_manifest": OTHER,
-        "dry_run": True,
-    }
-    return log.do(FoundCommand, **{**given, **fields})
-
-
 def test_a_fork_begins_from_an_epoch_that_it_did_not_take_and_continues_from_its_numbers():
     log = Log()
     assert found(log)["outcome"] == "founded"
     state = log.ledger.state
-    assert (state.incarnation, state.base, state.epoch, state.committed, state.session) == (3, 7, 7, 7, 12)
-    assert (state.origin.cluster, state.origin.dry_run) == ("original", True)
+    assert state.incarnation == 3
+    assert state.base == 7
+    assert state.epoch == 7
+    assert state.committed == 7
+    assert state.session == 12
+    assert state.origin.cluster == "original"
+    assert state.origin.dry_run is True
     assert log.ledger.lineage.recovery_epoch == 7
     assert not log.ledger.state.incarnation_begun, "nothing runs before it was taken to the epoch"
     log.register("p1")
     assert state.participants["p1"].session == 13
     begun = log.do(RollbackCommand, incarnation=4, epoch=7, membership=log.ledger.state.membership, cause="a fork")
-    assert (begun["outcome"], begun["epoch"]) == ("begun", 7)
+    assert begun["outcome"] == "begun"
+    assert begun["epoch"] == 7
     assert log.ledger.state.rollbacks[4].manifest == MANIFEST
 
 

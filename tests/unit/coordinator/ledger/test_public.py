@@ -3,7 +3,7 @@
 import coordinator
 from coordinator.ledger import ConfigureCommand, LeadCommand, PinCommand
 from coordinator.policy import PolicySettings
-from tests.unit.coordinator.ledger.test_ledger import Log
+from tests.unit.coordinator.ledger.ledger_rig import Log
 
 
 def test_the_ledger_exposes_the_queries_of_its_components():
@@ -22,16 +22,26 @@ def test_the_ledger_exposes_the_queries_of_its_components():
     log.register("c")
 
     a, b, c = ledger.participants()
-    assert (a.id, b.id, c.id) == ("a", "b", "c")
+    assert a.id == "a"
+    assert b.id == "b"
+    assert c.id == "c"
     assert ledger.participants.all() == (a, b, c), "a leader asks the part"
     assert ledger.by_session(b.session) is b
     assert ledger.host_of("w/b") == "b"
     assert [member.id for member in ledger.wanted_members()] == ["a", "b", "c"]
-    assert (ledger.topology_is_stale, ledger.lost_members()) == (True, ())
+    assert ledger.topology_is_stale is True
+    assert ledger.lost_members() == ()
     assert ledger.newest_committed() is ledger.epoch(1)
-    assert (ledger.open_epochs(), ledger.recovery_epoch, ledger.descends_from(1)) == ((), 1, True)
+    assert ledger.open_epochs() == ()
+    assert ledger.recovery_epoch == 1
+    assert ledger.descends_from(1) is True
     assert ledger.savepoint("monday").epoch == 1
-    assert (ledger.names_of(1), ledger.kept_epochs()) == (("monday",), (1,))
-    assert (ledger.rollback, ledger.incarnation_begun, ledger.rollbacks_in_a_row(0)) == (None, True, 0)
-    assert (ledger.ancestry.incarnation, ledger.elsewhere("a")) == (1, {})
-    assert (ledger.names_since(1, ["w/a"]), ledger.given_up_since(1)) == ({}, frozenset())
+    assert ledger.names_of(1) == ("monday",)
+    assert ledger.kept_epochs() == (1,)
+    assert ledger.rollback is None
+    assert ledger.incarnation_begun is True
+    assert ledger.rollbacks_in_a_row(0) == 0
+    assert ledger.ancestry.incarnation == 1
+    assert ledger.elsewhere("a") == {}
+    assert ledger.names_since(1, ["w/a"]) == {}
+    assert ledger.given_up_since(1) == frozenset()

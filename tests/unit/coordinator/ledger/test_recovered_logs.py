@@ -1,4 +1,4 @@
-"""After `cleancut recover`, whole logs of turns go on, and what may be lost is a gap (P12, P14)."""
+"""After `cleancut recover`, whole logs of turns continue, and what may be lost is a gap (P12, P14)."""
 
 import pytest
 
@@ -7,9 +7,7 @@ from coordinator.ledger.commands import CloseGapCommand
 from coordinator.ledger.recovery import Evidence, mark_gap, recover
 from protocol.epochs.ledger_copy import Numbers
 from protocol.members import StreamEnd
-from tests.unit.coordinator.ledger.test_recovery import NOTHING, NOW
-from tests.unit.coordinator.ledger.test_resume import come_back, turned
-from tests.unit.coordinator.ledger.test_rollbacks import roll_back
+from tests.unit.coordinator.ledger.rollback_rig import NOTHING, NOW, come_back, roll_back, turned
 
 
 def recovered(log, seen=NOTHING, *, logs_count=True, at=NOW):
@@ -27,11 +25,13 @@ def test_members_resume_from_their_logs_and_only_a_later_rollback_skips_numbers(
     assert [member.id for member in log.ledger.participants.lost_members()] == ["a", "b"]
     assert come_back(log, "a")["session"] > 10**8
     come_back(log, "b", session=2, line=2, streams=())
-    assert (log.ledger.participants.lost_members(), state.incarnation) == ((), 1)
+    assert log.ledger.participants.lost_members() == ()
+    assert state.incarnation == 1
     assert not log.ledger.lineage.ancestry.replies_unknown
     assert roll_back(log)["code"] == "incarnation-changed", "the lost ledger may have used 2"
     assert roll_back(log, incarnation=state.next_incarnation)["ok"]
-    assert (state.leap, log.ledger.lineage.ancestry.replies_unknown) == (None, True)
+    assert state.leap is None
+    assert log.ledger.lineage.ancestry.replies_unknown is True
 
 
 @pytest.mark.parametrize("why", ["a later fence", "a store that was put back", "a join", "a leave"])
@@ -43,7 +43,8 @@ def test_all_participants_roll_back_if_the_ledger_may_be_behind_the_logs(why):
         log.do(LeaveCommand, session=2)
     recovered(log, Numbers(1 + (why == "a later fence"), 0, 0, 0), logs_count=why != "a store that was put back")
     come_back(log, "a", incarnation=1)
-    assert (log.ledger.state.incarnation_begun, log.ledger.state.participants["a"].state) == (False, "joining")
+    assert log.ledger.state.incarnation_begun is False
+    assert log.ledger.state.participants["a"].state == "joining"
     assert log.ledger.lineage.ancestry.replies_unknown
 
 
@@ -83,7 +84,8 @@ def test_a_gap_is_opened_unless_all_logs_are_seen_to_be_whole(found, said, holds
 
 
 def test_an_intact_folder_does_not_prevent_a_database_gap_and_gaps_close_separately():
-    log, names = turned("a"), []
+    log = turned("a")
+    names = []
     log.ledger.state.participants["a"].shared_log = True
     for at in (NOW, NOW + 10**9):
         mark_gap(recovered(log, at=at).ledger.state, Evidence(originals="a"), at=at)

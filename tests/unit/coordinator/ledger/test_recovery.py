@@ -1,4 +1,4 @@
-"""A ledger that is made anew from the store, from what is left of the old one (P12)."""
+"""A ledger that is recreated from the store, from what is left of the old one (P12)."""
 
 import copy
 from itertools import pairwise
@@ -13,10 +13,9 @@ from protocol.epochs.ledger_copy import Numbers
 from protocol.epochs.manifest import ManifestMember
 from protocol.epochs.suspension import SuspendedPart
 from tests.support.fakes.coordinator_world import RECOVERING, SECOND, cluster
+from tests.unit.coordinator.ledger.rollback_rig import NOTHING, NOW
 
 DIGEST = "b3:" + "0" * 64
-NOW = 1_800_000_000 * SECOND
-NOTHING = Numbers(0, 0, 0, 0)
 ROWS = [
     ManifestMember(participant=name, session=number, snapshot=DIGEST, agents=(f"worker/{name}",))
     for number, name in enumerate("ab", 1)
@@ -61,7 +60,8 @@ def recovered(state, stored, *, at=NOW, rows=ROWS):
 def test_everybody_is_awaited_and_nothing_runs_before_a_rollback_to_the_newest_epoch(world, left):
     old = world.ledger.state if left == "all" else Ledger(world.ledger.state.cluster).state
     ledger = recovered(old, in_store(world, 1, 2, 3))
-    assert (ledger.lineage.recovery_epoch, ledger.state.incarnation_begun) == (3, False)
+    assert ledger.lineage.recovery_epoch == 3
+    assert ledger.state.incarnation_begun is False
     assert [(member.id, member.agents) for member in ledger.participants.lost_members()] == [
         (row.participant, row.agents) for row in ROWS
     ]
@@ -70,7 +70,8 @@ def test_everybody_is_awaited_and_nothing_runs_before_a_rollback_to_the_newest_e
 
 
 def test_a_recovery_from_an_old_backup_is_ahead_of_all_recoveries_that_it_does_not_know(world):
-    backup, stored = world.ledger.state, in_store(world, 3)
+    backup = world.ledger.state
+    stored = in_store(world, 3)
     first = recovered(backup, stored, at=NOW).state
     second = recovered(first, stored, at=NOW + SECOND).state
     third = recovered(backup, stored, at=NOW + 2 * SECOND).state
@@ -85,7 +86,8 @@ def test_what_an_operator_has_given_up_stays_given_up(world):
     world.restore(2, allow_unclaimed=True)
     world.run(until=lambda: world.running(2))
     ledger = recovered(world.ledger.state, in_store(world, 1, 2, 3))
-    assert (ledger.state.base, ledger.lineage.given_up_since(2)) == (2, {"worker/b"})
+    assert ledger.state.base == 2
+    assert ledger.lineage.given_up_since(2) == {"worker/b"}
     assert [record.epoch for record in ledger.retirement.kept()] == [1, 2, 3]
 
 
@@ -97,11 +99,9 @@ def test_recovery_drops_missing_epochs_and_savepoints_and_readmits_the_backups_e
     )
     assert ledger.state.horizon == 2
     made = recovered(ledger.state, in_store(world, 1))
-    assert ([record.epoch for record in made.retirement.kept()], made.state.savepoints, made.state.horizon) == (
-        [1],
-        {},
-        0,
-    )
+    assert [record.epoch for record in made.retirement.kept()] == [1]
+    assert made.state.savepoints == {}
+    assert made.state.horizon == 0
 
 
 def test_old_ledger_does_not_keep_a_resumed_agent_suspended(world):
@@ -141,4 +141,5 @@ def test_a_running_ledger_readmits_a_backups_epoch_only_if_it_matches(world):
 )
 def test_ledger_is_stale_if_the_store_has_a_number_it_never_issued(world, epoch, numbers, said):
     unknown = StoreEvidence(epoch, numbers, None).unknown_to(world.ledger.state)
-    assert (said in unknown, bool(unknown)) == (True, bool(said))
+    assert said in unknown
+    assert bool(unknown) == bool(said)

@@ -9,45 +9,38 @@ import pytest
 from coordinator.ledger import AdoptCommand, ConfigureCommand, Ledger, MarkLostCommand
 from coordinator.policy import PolicySettings
 from protocol.channels.resumption import Resumption, UnfitLog
-from protocol.members import StreamEnd
-from tests.unit.coordinator.ledger.test_ledger import cluster
-from tests.unit.coordinator.ledger.test_rollbacks import begin, roll_back
-
-STREAMS = (StreamEnd("b", 2, 40, 50),)
-
-
-def turned(*names):
-    log = cluster()
-    log.do(ConfigureCommand, policy=PolicySettings(recovery="auto", durability="turn"))
-    for name in names:
-        assert log.register(name, durability="turn")["ok"]
-    assert log.topology()["ok"]
-    return log
+from tests.unit.coordinator.ledger.ledger_rig import cluster
+from tests.unit.coordinator.ledger.rollback_rig import STREAMS, begin, come_back, roll_back, turned
 
 
 def lose(log, name):
     return log.do(MarkLostCommand, session=log.ledger.state.participants[name].session, cause="killed")
 
 
-def come_back(log, name, boot="boot-2", **fields):
-    told = {"session": 1, "line": 1, "incarnation": log.ledger.state.incarnation, "streams": STREAMS, **fields}
-    return log.register(name, boot=boot, durability="turn", resumes=Resumption(**told))
-
-
 def test_member_that_is_lost_and_has_its_log_is_a_member_again_without_a_rollback():
+    """A lost member registers again with its turn log.
+
+    The next topology must carry its stream positions, because its peers continue their channels from there.
+    """
     log = turned("a", "b")
     lose(log, "a")
     assert [member.id for member in log.ledger.participants.lost_members()] == ["a"]
     assert log.topology()["code"] == "members-lost"
     assert come_back(log, "a")["session"] == 3
     record = log.ledger.state.participants["a"]
-    assert (record.state, record.line, record.streams) == ("member", 1, STREAMS)
+    assert record.state == "member"
+    assert record.line == 1
+    assert record.streams == STREAMS
     assert log.ledger.participants.lost_members() == ()
     assert log.ledger.participants.topology_is_stale
     assert log.topology()["ok"]
     members = {member.id: member for member in log.ledger.state.topology.members}
-    assert (members["a"].session, members["a"].line, members["a"].streams) == (3, 1, STREAMS)
-    assert (members["b"].session, members["b"].line, members["b"].streams) == (2, 0, ())
+    assert members["a"].session == 3
+    assert members["a"].line == 1
+    assert members["a"].streams == STREAMS
+    assert members["b"].session == 2
+    assert members["b"].line == 0
+    assert members["b"].streams == ()
     assert log.start()["ok"]
 
 
@@ -85,7 +78,7 @@ def test_member_can_resume_repeatedly_even_before_writing_anything():
     lose(log, "a")
     assert come_back(log, "a", boot="boot-4", session=3)["session"] == 5
     assert log.ledger.participants.lost_members() != (), (
-        "session 3 is neither the last nor the one that the last went on from"
+        "session 3 is neither the last nor the one that the last continued from"
     )
 
 
@@ -179,11 +172,18 @@ def given_back(log, name="b", held=HELD, **fields):
 
 
 def test_member_that_was_given_agents_continues_with_them():
+    """A member adopts an agent in a rollback, and then crashes twice.
+
+    It does not declare that agent, so its registration must keep the agent from its log.
+    """
     log = moved()
     lose(log, "b")
     assert given_back(log)["ok"]
     record = log.ledger.state.participants["b"]
-    assert (record.state, record.agents, record.adopted, record.line) == ("member", HELD, ("w/a",), 2)
+    assert record.state == "member"
+    assert record.agents == HELD
+    assert record.adopted == ("w/a",)
+    assert record.line == 2
     assert log.ledger.participants.lost_members() == ()
     assert log.topology()["ok"]
     assert [member.agents for member in log.ledger.state.topology.members] == [(), HELD]
@@ -248,7 +248,8 @@ def test_member_whose_agent_is_reassigned_needs_a_full_rollback(adopted):
         assert log.ledger.participants.host_of("w/a") == "a"
     assert given_back(log)["ok"]
     record = log.ledger.state.participants["b"]
-    assert (record.state, record.agents) == ("joining", ("w/b",))
+    assert record.state == "joining"
+    assert record.agents == ("w/b",)
     assert "b" in [member.id for member in log.ledger.participants.lost_members()]
 
 

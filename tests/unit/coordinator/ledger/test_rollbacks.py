@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+import msgspec
 import pytest
 
 from coordinator.ledger import (
@@ -14,74 +15,36 @@ from coordinator.ledger import (
     LeaveCommand,
     Ledger,
     MarkLostCommand,
-    RestoredCommand,
-    RestoredNote,
-    RollbackCommand,
     RollbackFailedCommand,
 )
 from coordinator.policy import PolicySettings
 from coordinator.runtime.api import health, views
 from protocol.epochs.digests import digest
-from protocol.limits import LEFT_OUT_KEPT_MAX, RENAMES_MAX, ROLLBACKS_REMEMBERED_MAX
+from protocol.limits import LEFT_OUT_KEPT_MAX, RENAMES_MAX, ROLLBACKS_REMEMBERED_MAX, UNDONE_CALLS_ALERT_NS
 from protocol.restore.ancestry import Ancestry
-from tests.unit.coordinator.ledger.test_ledger import MANIFEST, OTHER, Log, cluster
+from tests.unit.coordinator.ledger.ledger_rig import MANIFEST, OTHER, Log, cluster
+from tests.unit.coordinator.ledger.rollback_rig import begin, commit, fence, recovering, restored, roll_back
 
 THIRD = digest(b"a third manifest")
-
-
-def recovering(*names, **policy):
-    """A cluster with one committed epoch, recovery on."""
-    log = cluster(*names, recovery="auto", **policy)
-    commit(log, 1)
-    return log
-
-
-def commit(log, epoch, manifest=MANIFEST, previous=""):
-    assert log.start()["epoch"] == epoch
-    for member in log.ledger.state.topology.members:
-        log.report(epoch, member.id, incarnation=log.ledger.state.incarnation)
-    assert log.seal(epoch, manifest, previous)["ok"]
-    assert log.commit(epoch, manifest)["ok"]
 
 
 def lose(log, name):
     return log.do(MarkLostCommand, session=log.ledger.state.participants[name].session, cause="silent")
 
 
-def roll_back(log, epoch=None, **fields):
-    state = log.ledger.state
-    wanted = {
-        "incarnation": state.incarnation + 1,
-        "epoch": log.ledger.lineage.recovery_epoch if epoch is None else epoch,
-        "membership": state.membership,
-        "cause": "p is lost",
-        "fences": ("store",),
-    }
-    return log.do(RollbackCommand, **{**wanted, **fields})
-
-
-def fence(log, name="store"):
-    return log.do(FenceCommand, incarnation=log.ledger.state.incarnation, fence=name)
-
-
-def restored(log, *names, incarnation=None, **fields):
-    state = log.ledger.state
-    notes = tuple(
-        RestoredNote(
-            **{"participant": name, "session": state.participants[name].session, "state": digest(b"s"), **fields}
-        )
-        for name in names
-    )
-    return log.do(RestoredCommand, incarnation=incarnation or state.incarnation, restored=notes)
-
-
 def test_rollback_goes_through_its_states_and_then_epochs_start_again():
+    """A rollback is taken through fencing and restoring, one command at a time.
+
+    Early and repeated acknowledgements must not advance it, and no epoch may start before it is done.
+    """
     log = recovering("a", "b")
     lose(log, "a")
     assert log.register("a", boot="boot-2")["session"] == 3
     assert log.topology()["code"] == "members-lost"
     result = roll_back(log)
-    assert (result["incarnation"], result["epoch"], result["members"]) == (2, 1, 2)
+    assert result["incarnation"] == 2
+    assert result["epoch"] == 1
+    assert result["members"] == 2
     record = log.ledger.state.rollback
     assert record.state == "fencing"
     assert record.manifest == MANIFEST
@@ -122,7 +85,8 @@ def test_started_epochs_abort_and_sealed_ones_are_committed_first():
         log.report(2, name)
     log.seal(2, OTHER, MANIFEST)
     refused = roll_back(log)
-    assert (refused["code"], refused["epoch"]) == ("sealed-open", 2)
+    assert refused["code"] == "sealed-open"
+    assert refused["epoch"] == 2
     assert log.commit(2, OTHER)["ok"]
     assert roll_back(log)["epoch"] == 2
     assert log.ledger.epochs.get(3).state == "aborted"
@@ -241,7 +205,8 @@ def test_lost_member_regains_its_adopted_agents(kinds, recovery, again):
     for boot in ("boot-2", "boot-3"):
         assert log.register("b", boot=boot, kinds=kinds)["ok"]
         record = log.ledger.state.participants["b"]
-        assert (record.adopted, record.agents) == (again, tuple(sorted((*again, "w/b"))))
+        assert record.adopted == again
+        assert record.agents == tuple(sorted((*again, "w/b")))
         assert log.ledger.participants.host_of("w/a") == ("b" if again else None)
         lose(log, "b")
 
@@ -266,7 +231,7 @@ def test_an_agent_that_left_with_its_adopter_restarts_as_a_new_agent(undone):
 
 
 def left_elsewhere():
-    """The agent of a moved to b and left in order with b, while a is live."""
+    """The agent of a moved to b and left gracefully with b, while a is live."""
     log = recovering("a", "b", "c")
     assert log.do(AdoptCommand, session=2, agents=("w/a",), move=True)["ok"]
     assert roll_back(log)["ok"]
@@ -328,7 +293,9 @@ def test_returning_member_starts_fresh_if_recovery_was_turned_off():
     assert log.do(ConfigureCommand, policy=PolicySettings(recovery="off"))["ok"]
     assert log.topology()["ok"]
     members = {member.id: member for member in log.ledger.state.topology.members}
-    assert (members["b"].session, members["b"].fresh, members["a"].fresh) == (session, session, 0)
+    assert members["b"].session == session
+    assert members["b"].fresh == session
+    assert members["a"].fresh == 0
 
 
 def number(member, agent):
@@ -384,7 +351,7 @@ def test_an_agent_that_starts_fresh_after_a_name_swap_is_a_new_agent(taken):
     assert member.id == ("a" if taken else "b")
     assert number(member, "w/b") != 0
     assert [number(member, agent) for agent in member.agents if agent != "w/b"] == [0] * taken, (
-        "the other goes on as it was"
+        "the other continues as it was"
     )
     assert roll_back(log, renames=(("w/b", "w/a"),))["ok"]
     assert member in log.ledger.state.topology.members, "undone, it is the same one again"
@@ -404,7 +371,8 @@ def test_a_moved_agent_starts_fresh_as_it_would_on_its_old_host():
     assert roll_back(log)["ok"]
     members = {member.id: member for member in log.ledger.state.topology.members}
     assert members["a"].agents == ("w/a", "w/b")
-    assert (number(members["a"], "w/a"), number(members["a"], "w/b")) == (0, before), "what a had goes on as it was"
+    assert number(members["a"], "w/a") == 0, "what a had continues as it was"
+    assert number(members["a"], "w/b") == before, "what a had continues as it was"
 
 
 def test_one_agent_starting_fresh_does_not_rename_the_others_on_its_host():
@@ -582,24 +550,42 @@ def test_renames_and_dropped_agents_are_tracked_across_all_rollbacks_since_an_ep
     assert log.ledger.lineage.given_up_since(3) == frozenset()
 
 
+def ancestry_without_times(log):
+    return msgspec.structs.replace(log.ledger.lineage.ancestry, recent_rollbacks=())
+
+
 def test_an_incarnations_ancestry_excludes_undone_incarnations():
     log = recovering("a", "b")
-    assert log.ledger.lineage.ancestry == Ancestry(incarnation=1)
+    assert ancestry_without_times(log) == Ancestry(incarnation=1)
     roll_back(log)
     begin(log, "a", "b")
     commit(log, 2, OTHER, MANIFEST)
     roll_back(log)
-    assert log.ledger.lineage.ancestry == Ancestry(incarnation=3, through=((2, 2), (1, 1)))
+    assert ancestry_without_times(log) == Ancestry(incarnation=3, through=((2, 2), (1, 1)))
     begin(log, "a", "b")
     roll_back(log)
-    assert log.ledger.lineage.ancestry == Ancestry(incarnation=4, through=((2, 2), (1, 1)))
+    assert ancestry_without_times(log) == Ancestry(incarnation=4, through=((2, 2), (1, 1)))
     roll_back(log, epoch=1)
-    assert log.ledger.lineage.ancestry == Ancestry(incarnation=5, through=((1, 1),), replies_unknown=True)
+    assert ancestry_without_times(log) == Ancestry(incarnation=5, through=((1, 1),), replies_unknown=True)
     again = Ledger(log.ledger.state.cluster)
     again.load(log.ledger.dump())
     assert again.lineage.ancestry == log.ledger.lineage.ancestry
     roll_back(log, epoch=0)
-    assert log.ledger.lineage.ancestry == Ancestry(incarnation=6, replies_unknown=True)
+    assert ancestry_without_times(log) == Ancestry(incarnation=6, replies_unknown=True)
+
+
+def test_the_ancestry_dates_the_rollbacks_of_the_hour_before_the_last():
+    log = recovering("a", "b")
+    roll_back(log)
+    log.at += UNDONE_CALLS_ALERT_NS
+    roll_back(log, epoch=0)
+    roll_back(log, epoch=1)
+    ancestry = log.ledger.lineage.ancestry
+    started_at = {number: record.started_at for number, record in log.ledger.state.rollbacks.items()}
+    assert [rollback.incarnation for rollback in ancestry.recent_rollbacks] == [3, 4]
+    assert ancestry.undone_at(incarnation=1, epoch=1) == started_at[4]
+    assert ancestry.undone_at(incarnation=1, epoch=0) == started_at[3], "the last rollback did not go back that far"
+    assert ancestry.undone_at(incarnation=4, epoch=1) is None
 
 
 def test_forgotten_incarnation_history_is_reported():
@@ -655,11 +641,6 @@ def move(log, agent, to):
     assert roll_back(log)["ok"]
 
 
-def begin(log, *names):
-    fence(log)
-    restored(log, *names)
-
-
 def test_renames_count_from_the_last_rollback_to_the_start():
     log = recovering("a", "b")
     assert roll_back(log, renames=(("w/a", "w/m"),))["ok"]
@@ -679,7 +660,8 @@ def test_one_rollback_carries_the_renames_of_many_restores():
 
 
 def test_skipped_input_is_remembered_while_an_earlier_epoch_is_kept():
-    log, named = recovering("a"), tuple(f"{index:016x}" for index in range(128))
+    log = recovering("a")
+    named = tuple(f"{index:016x}" for index in range(128))
     for _ in range(LEFT_OUT_KEPT_MAX // len(named)):
         assert roll_back(log, automatic=False, leave_out=named)["ok"]
     assert roll_back(log, automatic=False, leave_out=())["code"] == "left-out-full"

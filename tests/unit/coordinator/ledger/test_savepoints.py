@@ -11,9 +11,9 @@ from coordinator.ledger.commands import COMMAND_VERSION, LATER_KINDS, VERSIONS
 from coordinator.ledger.records import LEDGER_FORMAT
 from protocol.errors import RecoveryError
 from protocol.limits import EPOCH_HISTORY_MAX, SAVEPOINTS_MAX
-from tests.unit.coordinator.ledger.test_ledger import MANIFEST, OTHER, SNAPSHOT, Log, cluster, found, sealed
-from tests.unit.coordinator.ledger.test_rollbacks import commit, fence, recovering, restored, roll_back
-from tests.unit.protocol.test_ids import HOSTILE
+from tests.unit.coordinator.ledger.ledger_rig import MANIFEST, OTHER, SNAPSHOT, Log, cluster, found, sealed
+from tests.unit.coordinator.ledger.rollback_rig import commit, fence, recovering, restored, roll_back
+from tests.unit.protocol.illegal_names import HOSTILE
 
 
 def pin(log, epoch, name):
@@ -45,7 +45,8 @@ def test_an_invalid_or_reserved_name_never_enters_the_ledger(name):
     text = encode_command(PinCommand(id=("c1.1", 99), term=1, epoch=1, name="x"), at=1)
     before = log.ledger.dump()
     result = parse_result(log.ledger.apply(json.dumps({**json.loads(text), "name": name})))
-    assert (result["ok"], result["code"]) == (False, "malformed")
+    assert result["ok"] is False
+    assert result["code"] == "malformed"
     assert log.ledger.dump() == before
 
 
@@ -57,10 +58,8 @@ def test_only_a_committed_epoch_that_is_remembered_gets_a_name():
     log.report(1, "a")
     log.seal(1)
     refused = pin(log, 1, "x")
-    assert (refused["code"], refused["sentence"]) == (
-        "not-committed",
-        "epoch 1 is sealed: only a committed epoch can be named",
-    )
+    assert refused["code"] == "not-committed"
+    assert refused["sentence"] == "epoch 1 is sealed: only a committed epoch can be named"
     log.commit(1)
     log.start()
     log.abort(2)
@@ -76,7 +75,8 @@ def test_name_in_use_is_refused_saying_for_which_epoch_and_stays():
     pin(log, 1, "x")
     commit(log, 2, OTHER, MANIFEST)
     refused = pin(log, 2, "x")
-    assert (refused["code"], refused["epoch"]) == ("name-taken", 1)
+    assert refused["code"] == "name-taken"
+    assert refused["epoch"] == 1
     assert "savepoint x is epoch 1" in refused["sentence"]
     assert log.ledger.savepoints.get("x").epoch == 1
     assert log.ledger.savepoints.names_of(2) == ()
@@ -216,7 +216,8 @@ def test_a_fork_begins_without_names_and_has_its_own():
 
 
 def test_savepoints_are_in_the_dump_and_digest_regardless_of_creation_order():
-    one, other = committed(), committed()
+    one = committed()
+    other = committed()
     for log, names in ((one, ("a", "b", "c")), (other, ("c", "a", "b"))):
         for name in names:
             log.ledger.apply(encode_command(PinCommand(id=(f"c.{name}", 1), term=1, epoch=1, name=name), at=5))

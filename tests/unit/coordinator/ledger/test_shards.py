@@ -7,7 +7,7 @@ from coordinator.ledger.commands import EVEN_SHARES, RebalanceCommand, ReleaseCo
 from coordinator.ledger.shards import record_former_host
 from protocol.limits import SHARD_STAYS_MAX
 from protocol.shards import Shards
-from tests.unit.coordinator.ledger.test_ledger import cluster
+from tests.unit.coordinator.ledger.ledger_rig import cluster
 
 ALL = Shards.all_of(["c"])
 SOME = ALL.first("c", 10)
@@ -58,7 +58,8 @@ def test_the_second_epoch_takes_released_shards_unless_their_host_is_lost(lost):
     log.commit(epoch)
     replica = Ledger("shop")
     replica.load(log.ledger.dump())
-    assert (counts(log)["a"], replica.state.suspended_shards().count("c")) == ((1024, 0) if lost else (1014, 10))
+    assert counts(log)["a"] == (1024 if lost else 1014)
+    assert replica.state.suspended_shards().count("c") == (0 if lost else 10)
 
 
 @pytest.mark.parametrize("wrong", [{"behind": 1}, {"shards": Shards.all_of(["other"])}])
@@ -82,11 +83,9 @@ def test_old_shard_placements_drop_the_host_name_and_keep_their_shards():
     state = Ledger("shop").state
     for number in range(2 * SHARD_STAYS_MAX):
         record_former_host(state, f"host-{number}", SOME if number else ALL, number)
-    assert (len(state.shard_stays), state.shard_stays[0].host, state.shard_stays[0].shards) == (
-        SHARD_STAYS_MAX,
-        "",
-        ALL,
-    )
+    assert len(state.shard_stays) == SHARD_STAYS_MAX
+    assert state.shard_stays[0].host == ""
+    assert state.shard_stays[0].shards == ALL
 
 
 def test_an_older_coordinator_stops_only_at_a_registration_with_hosts():

@@ -31,16 +31,19 @@ async def test_pages_have_each_entry_once_also_if_several_have_one_instant():
             await audit.order(AuditEntry(kind="order", at_ms=now - number // 3, what=str(number)))
             audit.refused(AuditEntry(kind="refusal", at_ms=now - number // 3 * HOUR_MS // 2, what=str(number)))
         for kind in ("order", "refusal"):
-            seen, before = [], 1 << 62
+            seen = []
+            before = 1 << 62
             while before:
                 page = read(audit, (kind,), before=before, limit=7)
-                seen, before = seen + [int(entry.what) for entry in page.entries], page.before.get(kind)
+                seen = seen + [int(entry.what) for entry in page.entries]
+                before = page.before.get(kind)
             assert sorted(seen) == list(range(100))
         assert len(read(audit, ("order",), since=now - 1).entries) == 6
 
 
 async def test_age_alone_removes_entries():
-    store, now = MemoryStore("shop"), now_ms()
+    store = MemoryStore("shop")
+    now = now_ms()
     for days in (KEPT_DAYS + 1, KEPT_DAYS - 1, 0):
         async with aclosing(Closing(store, KEYS)) as audit:
             await audit.order(AuditEntry(kind="order", at_ms=now - days * DAY_MS, what=str(days)))
@@ -56,7 +59,8 @@ async def test_an_entry_that_was_changed_or_moved_is_reported_and_not_shown():
     data = store.get(key, size_max=1000)
     store.put(f"{key}0", data)
     store.replace(key, data.replace(b"ann", b"bob"))
-    assert (read(store).entries, read(store).unverified) == ([], [key, f"{key}0"])
+    assert read(store).entries == []
+    assert read(store).unverified == [key, f"{key}0"]
 
 
 async def test_a_failing_store_blocks_no_command_and_loses_no_entry(monkeypatch, caplog):
@@ -82,7 +86,8 @@ async def test_a_failing_store_blocks_no_command_and_loses_no_entry(monkeypatch,
 
 async def test_an_object_that_the_store_refuses_forever_blocks_no_other(monkeypatch, caplog):
     monkeypatch.setattr(module, "RETRY_SECONDS", 0.01)
-    store, first = MemoryStore("shop"), []
+    store = MemoryStore("shop")
+    first = []
 
     def refuse(operation, key):
         first[:] = first or [key]
@@ -101,16 +106,19 @@ async def test_an_object_that_the_store_refuses_forever_blocks_no_other(monkeypa
 async def test_a_hanging_store_blocks_no_command_and_overflow_is_counted(monkeypatch, caplog):
     monkeypatch.setattr(module, "WAIT_SECONDS_MAX", 0.01)
     monkeypatch.setattr(module, "UNWRITTEN_MAX", 2)
-    store, over = MemoryStore("shop"), threading.Event()
+    store = MemoryStore("shop")
+    over = threading.Event()
     store.before_operation = lambda *_: over.wait(60)
     async with aclosing(Closing(store, KEYS)) as audit:
         for _ in range(5):
             entry = AuditEntry(kind="order", at_ms=now_ms())
             await audit.order(entry, await audit.order(entry))
-        assert (audit.last_error, audit.lost) == ("the store is slow", 3)
+        assert audit.last_error == "the store is slow"
+        assert audit.lost == 3
         over.set()
         await until(lambda: not audit._unwritten)
-    assert (audit.lost, caplog.text.count("audit entries are being dropped: the store is slow")) == (3, 1)
+    assert audit.lost == 3
+    assert caplog.text.count("audit entries are being dropped: the store is slow") == 1
 
 
 def test_a_participant_that_reports_many_callers_uses_up_only_its_own_rows():
@@ -119,8 +127,11 @@ def test_a_participant_that_reports_many_callers_uses_up_only_its_own_rows():
         tally.add(AuditEntry(kind="refusal", at_ms=1, name=f"n{number}", server="p1"), reported=True)
     tally.add(AuditEntry(kind="refusal", at_ms=2, name="n1", server="c1", what="real"))
     *_, rest, real = tally.entries
-    assert (len(tally.entries), real.what) == (ROWS_PER_CALLER_MAX + 2, "real")
-    assert (rest.name, rest.what, rest.count) == ("", FURTHER, 2 * ROWS_MAX - ROWS_PER_CALLER_MAX)
+    assert len(tally.entries) == ROWS_PER_CALLER_MAX + 2
+    assert real.what == "real"
+    assert rest.name == ""
+    assert rest.what == FURTHER
+    assert rest.count == 2 * ROWS_MAX - ROWS_PER_CALLER_MAX
 
 
 async def test_a_command_does_not_wait_to_rewrite_its_entry_at_a_store_that_limits_rewrites(monkeypatch):

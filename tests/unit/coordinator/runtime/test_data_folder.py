@@ -15,7 +15,9 @@ def test_a_new_folder_is_private_and_remembers_whose_it_is(tmp_path):
     with DataDir(path, cluster="shop", coordinator="c1"):
         assert path.stat().st_mode & 0o777 == 0o700
         written = json.loads((path / "identity.json").read_text())
-        assert (written["cluster"], written["id"].split()[0], written["format"]) == ("shop", "c1", 7)
+        assert written["cluster"] == "shop"
+        assert written["id"].split()[0] == "c1"
+        assert written["format"] == 7
     with DataDir(path, cluster="shop", coordinator="c1"):
         pass
 

@@ -38,7 +38,8 @@ def test_a_modified_ledger_copy_or_one_with_another_secret_is_ignored():
 
 @pytest.mark.parametrize(("source", "target"), [(1, 2), (2, 1)])
 def test_store_copy_leaves_the_later_copy_of_the_ledger(source, target):
-    source, target = with_copy(source), with_copy(target)
+    source = with_copy(source)
+    target = with_copy(target)
     Copier(source, target, KEYS, repair=True).run(dict(list_sizes(source, "")), lambda *_: None)
     assert read_copy(target, KEYS).numbers.session == 2
 
@@ -110,13 +111,15 @@ def test_a_log_that_restarts_while_it_is_copied_is_copied_again(tmp_path, log, m
 def test_only_changes_are_copied_and_an_unfinished_backup_leaves_the_last_one_whole(tmp_path, log):
     with closing(sqlite3.connect(log / "archive.sqlite")) as database:
         database.executescript("PRAGMA journal_mode = WAL; CREATE TABLE steps AS SELECT 1")
-        assert (back_up(tmp_path), back_up(tmp_path)) == (2, 0)
+        assert back_up(tmp_path) == 2
+        assert back_up(tmp_path) == 0
         database.executescript("INSERT INTO steps VALUES (2)")  # only in its write-ahead log
         assert back_up(tmp_path) == 1
         (log / "1.log").write_text("one two")
         back_up(tmp_path, finish=False)
     files = restored_from_backup(tmp_path)
-    assert (sorted(files), files["1.log"].read_text()) == (["1.log", "archive.sqlite"], "one")
+    assert sorted(files) == ["1.log", "archive.sqlite"]
+    assert files["1.log"].read_text() == "one"
     with closing(sqlite3.connect(files["archive.sqlite"])) as database:
         assert database.execute("SELECT * FROM steps").fetchall() == [(1,), (2,)]
 

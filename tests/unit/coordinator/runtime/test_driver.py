@@ -175,7 +175,8 @@ async def test_a_proposal_that_fails_comes_back_as_refused_or_ambiguous(made, fa
     made.machine.answers[TimerFired] = lambda _: [Propose(command=COMMAND)]
     made.driver.feed(TimerFired())
     event = await made.machine.wait_event(kind)
-    assert (event.id, event.reason) == (COMMAND.id, str(failure))
+    assert event.id == COMMAND.id
+    assert event.reason == str(failure)
     assert '"at":1' in made.group.submitted[0]
 
 
@@ -276,7 +277,8 @@ async def test_a_store_that_hangs_counts_as_failed_and_keeps_only_its_thread(mon
 
 
 async def test_closing_neither_waits_for_nor_reports_probes():
-    asked, ended = asyncio.Event(), []
+    asked = asyncio.Event()
+    ended = []
 
     async def no_answer(address):
         try:

@@ -71,6 +71,10 @@ async def log():
 
 
 async def test_epoch_progress_is_published_step_by_step(log):
+    """Two participants take one epoch from its start to its commit.
+
+    Each phase must publish one event, with the members and durations that the API shows.
+    """
     log.apply(StartCommand, topology=1, reason="test", deadline_ns=1_000_000_000)
     assert epoch_short(log.ledger.epochs.get(1))["duration_ms"] is None
     reports = tuple(
@@ -91,9 +95,12 @@ async def test_epoch_progress_is_published_step_by_step(log):
         "epoch-committed",
     ]
     told = log.events.since(0)[1][5]
-    assert (told["epoch"], told["participants"]) == (1, ["p1", "p2"])
+    assert told["epoch"] == 1
+    assert told["participants"] == ["p1", "p2"]
     last = log.events.since(0)[1][-1]
-    assert (last["epoch"], last["duration_ms"], last["at_ms"]) == (1, 9, 5_000)
+    assert last["epoch"] == 1
+    assert last["duration_ms"] == 9
+    assert last["at_ms"] == 5_000
     shown = epoch_full(log.ledger.epochs.get(1))
     assert shown["members"]["p1"] | {"phase": "reported", "reported_ms": 3, "session": 1} == shown["members"]["p1"]
     assert shown["phases"] == {"assemble": 1.5}
@@ -110,7 +117,9 @@ async def test_rollback_progress_is_published_from_start_to_end(log):
     log.apply(RestoredCommand, incarnation=2, restored=notes)
     assert log.told()[-4:] == ["rollback-begun", "fence-raised", "participants-restored", "rollback-done"]
     shown = rollback(log.ledger.state.rollback)
-    assert (shown["state"], shown["restored_count"], shown["cause"]) == ("done", 2, "p2 lost")
+    assert shown["state"] == "done"
+    assert shown["restored_count"] == 2
+    assert shown["cause"] == "p2 lost"
 
 
 async def test_losses_leaves_and_aborts_are_reported_with_their_cause(log):
@@ -125,7 +134,9 @@ async def test_losses_leaves_and_aborts_are_reported_with_their_cause(log):
     assert log.told()[-3:] == ["participant-leaving", "topology-changed", "participant-left"]
     assert log.events.since(0)[1][-1]["participant"] == "p1"
     shown = {participant["id"]: participant for participant in participants(log.ledger, None)["participants"]}
-    assert (shown["p2"]["state"], shown["p2"]["cause"], shown["p2"]["up"]) == ("lost", "silent for 3 s", None)
+    assert shown["p2"]["state"] == "lost"
+    assert shown["p2"]["cause"] == "silent for 3 s"
+    assert shown["p2"]["up"] is None
     aborted = epoch_full(log.ledger.epochs.get(1))
     assert aborted["abort"]["cause"] == "silent for 3 s"
 

@@ -33,7 +33,9 @@ def test_a_json_line_is_one_document():
     text = line("a\nb", as_json=True, trace=True)
     assert "\n" not in text
     document = json.loads(text)
-    assert (document["level"], document["message"], document["coordinator"]) == ("warning", "a\nb", "c1")
+    assert document["level"] == "warning"
+    assert document["message"] == "a\nb"
+    assert document["coordinator"] == "c1"
     assert "ValueError" in document["trace"]
 
 

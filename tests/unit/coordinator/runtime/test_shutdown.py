@@ -11,7 +11,8 @@ from protocol.keys import ClusterKeys
 
 
 async def test_the_request_proves_a_token_without_carrying_it():
-    keys, seen = ClusterKeys.from_secret(bytes(range(32))), []
+    keys = ClusterKeys.from_secret(bytes(range(32)))
+    seen = []
     token = keys.token("viewer")
 
     async def status(request):

@@ -36,7 +36,9 @@ class Plain(Agent, kind="plain", state_version=3):
 
 def test_an_agent_has_the_id_of_kind_and_name():
     assert Plain("main").id == "plain/main"
-    assert (Plain.kind, Plain.state_version, Plain.serializer) == ("plain", 3, "msgpack")
+    assert Plain.kind == "plain"
+    assert Plain.state_version == 3
+    assert Plain.serializer == "msgpack"
     assert repr(Plain("main")) == "<agent plain/main>"
 
 

@@ -5,11 +5,11 @@ import math
 import msgspec
 import pytest
 
-from participant.agents import context as context_module
 from participant.agents.agent import Agent, handler
 from participant.agents.context import Context
 from participant.agents.failures.policies import DeadLetter, DeadLettered
 from participant.agents.hosting.host import decode_envelope
+from participant.agents.messaging import outgoing
 from participant.agents.messaging.messages import child_id
 from protocol.errors import IllegalName, LimitExceeded, LocalProtocolError, Unsavable
 from protocol.limits import MESSAGE_BYTES_MAX
@@ -53,7 +53,9 @@ def test_sends_leave_at_turn_commit_in_order_and_encoded():
     ]
     for envelope, data in result.sends:
         assert decode_envelope(data) == envelope
-        assert (envelope.source, envelope.type, envelope.version) == ("sender/main", "Out", 1)
+        assert envelope.source == "sender/main"
+        assert envelope.type == "Out"
+        assert envelope.version == 1
 
 
 def test_nothing_leaves_when_the_handler_raises():
@@ -74,8 +76,10 @@ def test_message_ids_derive_from_their_parent():
         ctx.after(1, Do())
         ctx.send("ledger/b", Out([1]))
 
-    first, again = sender(act), sender(act)
-    one, two = first.handle(Do()), again.handle(Do())
+    first = sender(act)
+    again = sender(act)
+    one = first.handle(Do())
+    two = again.handle(Do())
     ids = [envelope.id for envelope, _ in one.sends]
     assert ids == [envelope.id for envelope, _ in two.sends]
     parent = (1).to_bytes(16, "big")
@@ -184,7 +188,7 @@ def test_context_is_unusable_after_its_turn():
 
 
 def test_an_endless_loop_of_sends_ends_with_an_error(monkeypatch):
-    monkeypatch.setattr(context_module, "SENDS_MAX", 10)
+    monkeypatch.setattr(outgoing, "SENDS_MAX", 10)
 
     def act(ctx):
         while True:
@@ -196,7 +200,7 @@ def test_an_endless_loop_of_sends_ends_with_an_error(monkeypatch):
 
 
 def test_remembered_targets_are_bounded(monkeypatch):
-    monkeypatch.setattr(context_module, "TARGETS_REMEMBERED_MAX", 3)
+    monkeypatch.setattr(outgoing, "TARGETS_REMEMBERED_MAX", 3)
 
     def act(ctx):
         for n in range(10):

@@ -86,7 +86,8 @@ def test_the_wrapper_of_another_library_stays_and_ours_never_runs_twice(patches,
     with patches:
         ours = library.method
         theirs = library.method = functools.wraps(ours)(adding("theirs")(ours))
-    assert (library.method, library().method()) == (theirs, "theirs original")
+    assert library.method == theirs
+    assert library().method() == "theirs original"
     with patches:
         assert library().method() == "ours theirs original"
     assert library.method is theirs
@@ -123,4 +124,5 @@ def test_holders_in_several_threads_always_see_one_replacement(patches, library)
         thread.start()
     for thread in threads:
         thread.join()
-    assert (seen, library.method) == ({"ours original"}, original)
+    assert seen == {"ours original"}
+    assert library.method == original

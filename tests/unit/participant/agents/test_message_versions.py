@@ -9,16 +9,14 @@ import msgspec
 import pydantic
 import pytest
 
-from participant.agents.agent import Agent, handler
-from participant.agents.messaging.messages import MessageRegistry, message
+from participant.agents.messaging.messages import message
 from participant.agents.versions.catalog import decode_catalog
-from participant.agents.versions.policy import MessageVersions
 from participant.logs.inputs import check_same, digests_with
 from protocol.control.catalogs import Catalog, CatalogStatus
 from protocol.errors import Refused
 from protocol.limits import CATALOG_CHARS_MAX, ROLLOUT_GRACE_NS
+from tests.unit.participant.agents.releases import TILL, Release, rollout
 
-TILL = "till/a"
 ORDER = ("order", str, "")
 CENTS = ("cents", int | None, None)
 
@@ -39,33 +37,6 @@ RECORDS = [dataclasses.make_dataclass, msgspec.defstruct, positional_struct, mod
 OldRefund = msgspec.defstruct("Refund", [ORDER])
 NewRefund = msgspec.defstruct("Refund", [ORDER, CENTS])
 Ping = msgspec.defstruct("Ping", [])
-
-
-class Release:
-    """One version of a program whose till handles these types."""
-
-    def __init__(self, handled):
-        class Till(Agent, kind="till"):
-            @handler
-            def on_message(self, ctx, received: handled): ...
-
-        self.registry = MessageRegistry.of_agents([Till])
-        self.versions = MessageVersions([Till], self.registry)
-        self.live = CatalogStatus(Catalog(("till",), self.versions.catalog), live=True)
-        self.gone = CatalogStatus(self.live.catalog, live=False)
-
-    def outcome(self, sent):
-        mismatch = self.versions.mismatch(TILL, *MessageRegistry().encode(sent))
-        if mismatch is None:
-            return "handled"
-        return "held" if mismatch.in_rollout else "undone"
-
-
-def rollout(old_types, new_types):
-    releases = Release(old_types), Release(new_types)
-    for release in releases:
-        release.versions.update([other.live for other in releases], 0)
-    return releases
 
 
 @pytest.mark.parametrize("record", RECORDS)

@@ -72,7 +72,10 @@ def test_fields_survive_a_rollback_and_the_turns_of_the_old_code(serializer):
         world.epoch(1)
         world.handle(Add("ignored"))
     cart = deploy(world, new).host.agent
-    assert (cart.items, cart.coupon, cart.names, dict(cart.latest)) == (4, "jam", ["tea", "jam"], {"jam": 2})
+    assert cart.items == 4
+    assert cart.coupon == "jam"
+    assert cart.names == ["tea", "jam"]
+    assert dict(cart.latest) == {"jam": 2}
     assert not hasattr(cart, "never_set")
 
 
@@ -178,7 +181,9 @@ def test_an_unknown_field_of_a_record_follows_it_through_changes_and_moves(recor
     run(world, lambda cart: cart.lines.extend([old_line(cents=1), old_line(cents=1)]))
     cart = deploy(world, cart_of(new_line)).host.agent
     assert cart.lines == [*lines[2:], new_line(cents=1), new_line(cents=1)]
-    assert (cart.removed, cart.by_day, cart.by_name["tea"]) == (lines[1], {1: lines}, new_line(cents=2, note="green"))
+    assert cart.removed == lines[1]
+    assert cart.by_day == {1: lines}
+    assert cart.by_name["tea"] == new_line(cents=2, note="green")
 
 
 REBUILDS = {

@@ -10,7 +10,7 @@ from participant.agents.messaging.messages import MessageRegistry
 from participant.agents.versions.policy import Mismatch
 from protocol.envelope import Envelope
 from protocol.epochs.dead_letters import Letter
-from tests.unit.participant.agents.test_message_versions import TILL, Release, rollout
+from tests.unit.participant.agents.releases import TILL, Release, rollout
 
 
 def refund_class(*, is_new):

@@ -31,7 +31,9 @@ def test_a_late_record_of_an_earlier_run_voids_nothing():
 
 def test_position_from_another_process_restarts_the_stream_once():
     (event,) = without_buffer("b1-3")
-    assert (event.name, without_buffer(event.id), without_buffer("")) == ("restarted", [], [])
+    assert event.name == "restarted"
+    assert without_buffer(event.id) == []
+    assert without_buffer("") == []
     buffer = Buffer("chat/a", "b2")
     buffer.take(item("a", 1))
     assert [later_event.name for later_event in buffer.after("b1-3")] == ["restarted", "item"]

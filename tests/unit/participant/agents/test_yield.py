@@ -52,7 +52,8 @@ def test_a_handler_that_yields_fails_its_message(function):
 def test_decorator_may_drive_a_generator_handler(caplog):
     world = world_with(running)
     world.handle(Prompt())
-    assert (world.host.agent.runs, caplog.text) == (1, "")
+    assert world.host.agent.runs == 1
+    assert caplog.text == ""
 
 
 def test_generator_hook_or_handler_causes_a_warning(caplog):

@@ -20,7 +20,8 @@ from protocol.errors import StoreError
 from protocol.limits import LEDGERS_CARRIED_MAX
 from protocol.outputs.output import FencingToken
 
-OURS, THEIRS = "p1/aaaa", "p2/bbbb"
+OURS = "p1/aaaa"
+THEIRS = "p2/bbbb"
 
 
 def reach(**changes: bool) -> LedgerCoverage:

@@ -144,7 +144,8 @@ def test_replaying_the_log_rebuilds_the_ledger_and_fences_old_writers(operations
     claim_ids = (b"%d" % number for number in itertools.count())
     highest = (0, 0)
     for operation, number, incarnation, session, state in operations:
-        token, fence = f"t{number}", FencingToken("p1", incarnation, session)
+        token = f"t{number}"
+        fence = FencingToken("p1", incarnation, session)
         before = dict(ledger.entries)
         changes = []
         try:

@@ -75,9 +75,9 @@ def test_among_equal_steps_the_one_nobody_will_request_is_used_first():
     left = undone(one, two, three, over=("m2",))
     assert [left.find(wanted(place), known=False).token for place in ("a", "b", "c")] == ["t2", "t3", "t1"]
     assert left.find(wanted("d"), known=False) == Assignment("d"), "each is given once"
-    anew = left.find(wanted("t1", "m1"), known=True)
-    assert anew.entry is None
-    assert anew.token not in {"t1", "t2", "t3"}, "the world outside knows its own token for something else"
+    fresh_match = left.find(wanted("t1", "m1"), known=True)
+    assert fresh_match.entry is None
+    assert fresh_match.token not in {"t1", "t2", "t3"}, "the world outside knows its own token for something else"
 
 
 def test_differing_results_of_finished_turns_need_an_operator():
@@ -97,7 +97,8 @@ def test_incomparable_arguments_need_an_operator():
     ):
         left = undone(done("t1", "m1", arguments=theirs), over=("m1",))
         found = left.find(wanted("new", arguments=ours, has_distinct_arguments=has_distinct_arguments), known=False)
-        assert (found.token, bool(found.unclear)) == ("new", unclear)
+        assert found.token == "new"
+        assert bool(found.unclear) == unclear
 
 
 def test_a_keyed_result_matches_only_that_key():

@@ -82,7 +82,8 @@ def test_digests_and_ids_depend_on_the_whole_request():
     assert not any(came_with_token("till/a", identifier) for identifier in ids)
     without = {message_id for boot in ("ff" * 16, "0e" * 16) for message_id in islice(process_message_ids(boot), 150)}
     assert not any(came_with_token(OUTSIDE, message_id) for message_id in without)
-    assert (len(ids), len(without)) == (4, 300)
+    assert len(ids) == 4
+    assert len(without) == 300
     assert token_hash("a", "t") != token_hash("b", "t")
 
 

@@ -32,7 +32,9 @@ def cut(epoch, position):
     ("log", "position"),
     [
         pytest.param([JoinRecord(0, 0), taken(), taken(), cut(5, 2), MarkRecord(4, 1), JoinRecord(6, 2)], 2, id="cut"),
-        pytest.param([taken(), cut(3, 1), JoinRecord(5, 2), taken(), cut(6, 4), JoinRecord(7, 4)], 3, id="was away"),
+        pytest.param(
+            [taken(), cut(3, 1), JoinRecord(5, 2), taken(), cut(6, 4), JoinRecord(7, 4)], 3, id="was unavailable"
+        ),
         pytest.param([JoinRecord(0, 0), taken(), cut(3, 2)], 3, id="is still away"),
         pytest.param([taken(), JoinRecord(6, 0), cut(7, 1)], 0, id="its cut is deleted"),
         pytest.param([JoinRecord(0, 0), cut(5, 1), taken(), JoinRecord(5, 3, 1, "new")], 4, id="another cluster"),
@@ -44,20 +46,25 @@ def test_the_log_says_where_the_input_after_epoch_5_begins(log, position):
 
 def test_the_preview_finds_what_is_named_among_more_than_it_lists():
     log = [*(taken(f"m{index}") for index in range(2000)), taken()]
-    choice, plan = InputExclusion(("m1999", "00" * 16, "m2000")), RestorePlan(epoch=0, agents=())
+    choice = InputExclusion(("m1999", "00" * 16, "m2000"))
+    plan = RestorePlan(epoch=0, agents=())
     found = later_inputs(lambda: enumerate(log, 1), 0, choice.rules(0, 2))
     inputs = choice.preview(plan, {"a": found}).inputs
-    assert (inputs.count, inputs.left_out, len(inputs.listed)) == (2001, 2, LEAVE_OUT_TOKENS_MAX)
+    assert inputs.count == 2001
+    assert inputs.left_out == 2
+    assert len(inputs.listed) == LEAVE_OUT_TOKENS_MAX
     assert (*(row.token for row in inputs.listed if row.left_out), *inputs.unknown) == choice.tokens
     unsure = choice.preview(plan, {"a": found, "b": "it is not running"})
-    assert (unsure.problems(), "m2000" in unsure.notes[-1]) == ((), True)
+    assert unsure.problems() == ()
+    assert "m2000" in unsure.notes[-1]
 
 
 def test_the_preview_says_when_input_may_come_again_in_another_order():
     def warns(choice, **logs):
         return any("may overtake it" in note for note in choice.preview(RestorePlan(epoch=1, agents=()), logs).notes)
 
-    some, none = LaterInputs(count=2), LaterInputs(count=1, left_out=1)
+    some = LaterInputs(count=2)
+    none = LaterInputs(count=1, left_out=1)
     assert warns(InputExclusion(), a=some, b=some)
     assert warns(InputExclusion(), a=none, b="it is not running")
     assert not warns(InputExclusion(), a=some, b=none)
@@ -68,7 +75,8 @@ def test_cancel_command_persists_and_the_largest_input_still_fits_a_channel():
     sieve = InputFilter([LeftOut(2, 5)], {})
     assert sieve.rule_for(1, message(version=SIGNAL)) is None
     marked, data = sieve.marked(1, (message(body=bytes(MESSAGE_BYTES_MAX - 70)), b""))
-    assert (why_left_out(marked), len(data) <= MESSAGE_BYTES_MAX) == ("left out by the restore to epoch 5", True)
+    assert why_left_out(marked) == "left out by the restore to epoch 5"
+    assert len(data) <= MESSAGE_BYTES_MAX
 
 
 def test_caller_cannot_set_the_left_out_header():

@@ -104,7 +104,8 @@ def test_a_flipped_bit_anywhere_is_noticed():
 def test_two_swapped_batches_are_noticed():
     """Misdirected writes: both batches are whole."""
     data, ends = segment([b"\x00"], [b"\x01"], [b"\x02"])
-    first, second = data[ends[1].size : ends[2].size], data[ends[2].size :]
+    first = data[ends[1].size : ends[2].size]
+    second = data[ends[2].size :]
     with pytest.raises(CorruptLog):
         read(data[: ends[1].size] + second + first)
 
@@ -125,7 +126,8 @@ def test_sectors_that_were_never_written_are_a_torn_tail(missing: int):
     torn = bytearray(data)
     torn[max(start, ends[1].size) : start + 512] = bytes(len(torn[max(start, ends[1].size) : start + 512]))
     batches, end = read(bytes(torn))
-    assert (len(batches), end) == (1, ends[1])
+    assert len(batches) == 1
+    assert end == ends[1]
 
 
 def test_legitimately_zero_sectors_do_not_hide_damage():
@@ -152,7 +154,8 @@ def test_damage_before_a_good_batch_is_a_hole_even_if_it_looks_torn():
 def test_data_past_the_end_recorded_by_the_next_segment_is_ignored():
     data, ends = segment([b"\x01"], [b"\x02"])
     batches, end = read(data, size=ends[1].size)
-    assert (len(batches), end) == (1, ends[1])
+    assert len(batches) == 1
+    assert end == ends[1]
     assert len(read(data + b"garbage", size=len(data))[0]) == 2
 
 

@@ -131,7 +131,10 @@ def test_read_only_turn_logs_no_change_and_an_append_logs_only_the_addition():
     assert look.changes == []
     ((name, payload, removed),) = last.changes
     _, (kept, new) = msgspec.msgpack.decode(payload)
-    assert (name, removed, kept[0], type(new)) == ("items", LIST_EDITS, 0, bytes)
+    assert name == "items"
+    assert removed == LIST_EDITS
+    assert kept[0] == 0
+    assert type(new) is bytes
     assert len(payload) < len(first.changes[0][1]) / 10
 
 
@@ -152,6 +155,10 @@ def test_an_agent_with_custom_state_is_captured_once_a_turn():
 
 
 def test_positions_markers_acknowledgements_and_outputs_are_recovered():
+    """The log gets a repeated position, three turns that send, a marker, an acknowledgement and a delivery.
+
+    Recovery must find exactly the items that are unacknowledged, because the channel resends those.
+    """
     world = World()
     writer = world.writer
     writer.process_started(3, 7, {"worker/a": 1}, "0.1")

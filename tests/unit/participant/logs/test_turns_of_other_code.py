@@ -11,15 +11,7 @@ from participant.logs.turns.records import TurnRecord, decode_records, encode_re
 from participant.logs.turns.replay import BrokenLog
 from protocol.errors import RecoveryError
 from tests.support.fakes.turnlog_world import Whole, Worker, World, body_of, replayed
-
-ORDERS = ("count", "name", "append", "append", "edit", "shrink", "table", "note", "key", "unkey", "clear", "keynote")
-
-
-class InCents(Worker, kind="worker", state_version=2):
-    @staticmethod
-    @migration(1)
-    def _to_cents(state):
-        return {**state, "count": 100 * state["count"]}
+from tests.unit.participant.logs.migrated_agents import ORDERS, InCents, do, fields, world_of
 
 
 class Raises(Worker, kind="worker", state_version=2):
@@ -34,22 +26,6 @@ class Loud(Whole, kind="whole", state_version=2):
     @migration(1)
     def _louder(state):
         return {"capture": [word.upper() for word in state["capture"]]}
-
-
-def world_of(cls, *, logged=True):
-    return World(logged=logged, made=[cls("a")])
-
-
-def do(world, *orders, agent="worker/a"):
-    world.arrive(agent, orders)
-    assert world.run(agent)
-    world.flush()
-
-
-def fields(world):
-    agent = world.hosts["worker/a"].agent
-    plain = {name: getattr(agent, name, None) for name in ("count", "name", "items", "table", "note")}
-    return plain | {"numbers": dict(agent.numbers), "notes": dict(agent.notes)}
 
 
 def as_released(world, versions):
@@ -67,7 +43,8 @@ def as_released(world, versions):
 
 @pytest.mark.parametrize("seed", range(12))
 def test_new_code_finds_what_the_old_code_had_and_migrates_it_once(seed):
-    random, old = Random(seed), world_of(Worker)
+    random = Random(seed)
+    old = world_of(Worker)
     for _ in range(25):
         size = random.choice((1, 3, 3, 400))
         words = ["x" * random.choice((1, 60)) + str(random.randrange(size * 3)) for _ in range(size)]
@@ -79,7 +56,8 @@ def test_new_code_finds_what_the_old_code_had_and_migrates_it_once(seed):
 
 
 def test_an_agent_with_custom_state_is_migrated_after_its_turns():
-    old, new = world_of(Whole), world_of(Loud, logged=False)
+    old = world_of(Whole)
+    new = world_of(Loud, logged=False)
     for word in ("one", "two"):
         do(old, ("say", word, 0), agent="whole/a")
     replayed(old, new)
@@ -87,16 +65,20 @@ def test_an_agent_with_custom_state_is_migrated_after_its_turns():
 
 
 def test_a_log_with_turns_of_two_versions_fits_only_the_newer_code():
-    old, new = world_of(Worker), world_of(InCents)
+    old = world_of(Worker)
+    new = world_of(InCents)
     do(old, ("count", "", 7), ("key", "old", 1))
     replayed(old, new)
-    new.batches, new.next, new.arrived = list(old.batches), old.next, old.arrived
+    new.batches = list(old.batches)
+    new.next = old.next
+    new.arrived = old.arrived
     do(new, ("count", "", 5), ("key", "new", 2))
 
     again = world_of(InCents, logged=False)
     replayed(new, again)
     assert fields(again) == fields(new)
-    assert (fields(again)["count"], fields(again)["numbers"]) == (705, {"old": 1, "new": 2})
+    assert fields(again)["count"] == 705
+    assert fields(again)["numbers"] == {"old": 1, "new": 2}
     with pytest.raises(RecoveryError, match="worker/a: it needs code with state_version 2, and its class has 1") as no:
         replayed(new, world_of(Worker, logged=False))
     assert not isinstance(no.value, BrokenLog)
@@ -113,7 +95,8 @@ def test_a_migration_that_raises_for_all_does_not_fit():
 def test_turns_of_a_release_that_named_no_version_fit_only_the_version_of_their_process():
     old = world_of(Worker)
     do(old, ("count", "", 7))
-    released, same = as_released(old, {"worker/a": 1}), world_of(Worker, logged=False)
+    released = as_released(old, {"worker/a": 1})
+    same = world_of(Worker, logged=False)
     replayed(released, same)
     assert fields(same)["count"] == 7
     with pytest.raises(RecoveryError, match="its turns need code with state_version 1, and its class has 2"):
@@ -122,7 +105,8 @@ def test_turns_of_a_release_that_named_no_version_fit_only_the_version_of_their_
 
 def test_turns_on_a_state_too_large_to_log_fit_only_their_own_version(monkeypatch):
     monkeypatch.setattr(logged_state, "LOGGED_STATE_BYTES_MAX", 3)
-    old, same = world_of(Worker), world_of(Worker, logged=False)
+    old = world_of(Worker)
+    same = world_of(Worker, logged=False)
     do(old, ("count", "", 7))
     replayed(old, same)
     assert fields(same)["count"] == 7

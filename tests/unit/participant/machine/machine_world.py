@@ -251,7 +251,8 @@ class World:
                     return
 
     def persist(self) -> None:
-        later, self.later = self.later, []
+        later = self.later
+        self.later = []
         for node, epoch in later:
             node.step(LocalPersisted(epoch=epoch, snapshot=f"b3:{node.name}{epoch}", timings={"record": 1}))
 

@@ -40,7 +40,8 @@ def test_activity_from_a_failed_epoch_counts_toward_the_next_one(meter):
     assert not meter.poll(1, now, 0).changed
     meter.dropped(2)
     report = meter.poll(1, now, 0)
-    assert (report.epoch, report.due) == (1, "10 turns")
+    assert report.epoch == 1
+    assert report.due == "10 turns"
 
 
 def test_a_new_leader_gets_the_report_again_if_it_wants_any(meter):

@@ -8,7 +8,8 @@ from protocol.control.hosts import Hosts, hosts_of
 from protocol.members import Member
 from protocol.shards import Shards
 
-A, B = "http://127.0.0.1:1", "https://b.example:2"
+A = "http://127.0.0.1:1"
+B = "https://b.example:2"
 MEMBERS = (
     Member(id="a", session=1, address="ws://127.0.0.1:1", agents=("desk/a",)),
     Member(

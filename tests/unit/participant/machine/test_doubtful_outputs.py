@@ -16,7 +16,8 @@ def of_type(cls, effects):
 
 
 def test_only_the_doubtful_output_of_a_mixed_batch_is_set_aside():
-    doubtful, plain = doubtful_id(bytes(16), b"\x01"), bytes(16)
+    doubtful = doubtful_id(bytes(16), b"\x01")
+    plain = bytes(16)
     outbox = Outbox(["receipts"], durability="turn")
     outputs = [(identity, "receipts", b"\x01") for identity in (plain, doubtful)]
     outbox.step(OutputsEmitted(agent="account/ann", outputs=outputs), 0)

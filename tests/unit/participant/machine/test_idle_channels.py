@@ -60,7 +60,8 @@ def test_a_message_after_the_cut_makes_its_receiver_record_first() -> None:
     start(world, 1, "a")
     world["a"].pay("b", 5)
     world.run()
-    assert (world["b"].recorded[1][1], world["b"].balance) == (100, 105)
+    assert world["b"].recorded[1][1] == 100
+    assert world["b"].balance == 105
 
 
 def test_an_idle_channel_keeps_what_came_between_the_two_cuts() -> None:
@@ -126,7 +127,8 @@ def test_a_channel_that_has_not_moved_is_not_described_again() -> None:
 def test_the_cut_is_bit_for_bit_that_with_all_markers(seed: int) -> None:
     cuts = []
     for defer in (False, True):
-        world, dice = World("abcd"), random.Random(seed)
+        world = World("abcd")
+        dice = random.Random(seed)
         for step in range(16):
             if step == 10:
                 start(world, 1, defer=defer)
@@ -144,10 +146,12 @@ def test_the_cut_is_bit_for_bit_that_with_all_markers(seed: int) -> None:
 
 def test_overlapping_epochs_are_consistent_over_a_network_that_loses_and_reorders() -> None:
     for seed in range(150):
-        world, dice = World("abc", max_concurrent_epochs=3), random.Random(seed)
+        world = World("abc", max_concurrent_epochs=3)
+        dice = random.Random(seed)
         ordered = dict.fromkeys("abc", 0)
         for _ in range(70):
-            (name, other), what = dice.sample("abc", 2), dice.randrange(12)
+            (name, other) = dice.sample("abc", 2)
+            what = dice.randrange(12)
             if what < 2:
                 world[name].pay(other, dice.randint(1, 9))
             elif what < 4 and ordered[name] < 3:

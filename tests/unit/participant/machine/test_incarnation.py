@@ -89,7 +89,8 @@ def restore(incarnation: int, *, session: int = 1, term: int = 1, world: World |
 
 
 def test_an_incarnation_takes_its_ancestry_from_the_restore_command():
-    first, second = Ancestry(incarnation=1), Ancestry(incarnation=2, through=((1, 5),))
+    first = Ancestry(incarnation=1)
+    second = Ancestry(incarnation=2, through=((1, 5),))
     machine = ParticipantMachine("a")
     assert machine.ancestry is None
     machine.step(ControlArrived(message=Registered(term=1, session=1, incarnation=1, lease_ns=1, ancestry=first)), 1)
@@ -362,7 +363,9 @@ def test_start_command_during_a_restore_is_refused_immediately(loaded: bool) -> 
         restored(world["a"])
     world["a"].control(StartEpoch, incarnation=2, epoch=4, topology=world.version + 1, deadline_ns=10**9)
     (failed,) = world["a"].sent_controls(EpochFailed)
-    assert (failed.epoch, failed.incarnation, failed.phase) == (4, 2, "order")
+    assert failed.epoch == 4
+    assert failed.incarnation == 2
+    assert failed.phase == "order"
     assert f"a is in topology 0, the epoch in {world.version + 1}" in failed.cause
     assert world["a"].recorded == {}
     # The one after works.

@@ -34,11 +34,11 @@ def test_a_renewal_counts_from_when_it_was_asked_for(rule):
     assert not lease.holds(T + EFFECT_LEASE_NS)
 
 
-@pytest.mark.parametrize(("rule", "goes_on"), [("strict", False), ("lenient", True)])
-def test_only_a_lenient_lease_continues_without_an_answer(rule, goes_on):
+@pytest.mark.parametrize(("rule", "continues"), [("strict", False), ("lenient", True)])
+def test_only_a_lenient_lease_continues_without_an_answer(rule, continues):
     lease = under(rule)
     lease.unanswered(T, 1)
-    assert lease.holds(T) == goes_on
+    assert lease.holds(T) == continues
 
 
 @pytest.mark.parametrize("rule", ["strict", "lenient"])
@@ -57,7 +57,8 @@ def test_a_raised_fence_ends_the_lease_until_the_leader_answers_or_the_next_inca
 
 
 def test_a_new_host_waits_longer_than_the_last_lease_of_an_old_one():
-    old, new = under("strict"), under("strict")
+    old = under("strict")
+    new = under("strict")
     old.renewed(T)
     new.began(T, 2)
     end = T + new.others_left_ns(T, moved=False)
@@ -66,7 +67,8 @@ def test_a_new_host_waits_longer_than_the_last_lease_of_an_old_one():
 
 
 def test_there_is_no_lease_wait_in_the_first_incarnation_or_without_takeover():
-    first, lenient = under("strict"), under("lenient")
+    first = under("strict")
+    lenient = under("lenient")
     first.began(T, 1)
     lenient.began(T, 2)
     assert first.others_left_ns(T, moved=True) == 0

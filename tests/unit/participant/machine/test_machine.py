@@ -102,7 +102,8 @@ def test_commands_for_another_session_or_a_lower_term_are_ignored() -> None:
     world["a"].control(StartEpoch, term=2, incarnation=1, epoch=1, topology=1, deadline_ns=1)
     world["a"].control(Registered, term=2, incarnation=1, lease_ns=1)
     counts = world["a"].machine.statistics()
-    assert (counts["orders_foreign"], counts["orders_stale"]) == (1, 2)
+    assert counts["orders_foreign"] == 1
+    assert counts["orders_stale"] == 2
     assert not world["a"].recorded
 
 
@@ -586,7 +587,8 @@ def test_a_participant_abandons_an_epoch_that_makes_no_progress() -> None:
     world.advance_time(200)
     assert world["a"].machine.open_epochs == ()
     (failed,) = world["a"].sent_controls(EpochFailed)
-    assert (failed.phase, failed.epoch) == ("deadline", 1)
+    assert failed.phase == "deadline"
+    assert failed.epoch == 1
     assert "no marker came from b" in failed.cause
     assert [drop.epoch for drop in world["a"].dropped] == [1]
 
@@ -622,7 +624,8 @@ def test_a_start_command_in_a_topology_that_is_not_here_fails_at_once() -> None:
     world = World("ab")
     world["a"].control(StartEpoch, incarnation=1, epoch=1, topology=9, deadline_ns=1)
     (failed,) = world["a"].sent_controls(EpochFailed)
-    assert (failed.phase, failed.cause) == ("order", "a is in topology 1, the epoch in 9")
+    assert failed.phase == "order"
+    assert failed.cause == "a is in topology 1, the epoch in 9"
 
 
 def test_a_session_that_changes_while_recording_fails_the_epoch() -> None:
@@ -672,7 +675,8 @@ def test_progress_is_reported_with_the_channels_that_are_open() -> None:
     world = World("abc")
     world.start(1, "a")
     (recorded,) = world["a"].sent_controls(EpochProgress)
-    assert (recorded.phase, recorded.open_channels) == ("channels", ("b", "c"))
+    assert recorded.phase == "channels"
+    assert recorded.open_channels == ("b", "c")
     world["a"].flush()
     world.deliver(1)
     world["b"].flush()
@@ -716,7 +720,9 @@ def test_end_of_stream_closes_its_channel_for_an_open_epoch() -> None:
     world["a"].flush()
     world.deliver()
     (channel,) = world["b"].channels[1].channels
-    assert (channel.received, channel.closed_at, len(channel.items)) == (0, 1, 1)
+    assert channel.received == 0
+    assert channel.closed_at == 1
+    assert len(channel.items) == 1
 
 
 def test_a_timer_is_set_only_when_something_is_due_earlier() -> None:
@@ -784,7 +790,8 @@ def test_a_later_incarnation_begins_with_nothing_of_the_earlier_one() -> None:
     world["a"].step(LocalRestored(incarnation=2, state="b3:x"))
     assert [drop.epoch for drop in world["a"].dropped] == [1]
     assert world["a"].machine.statistics()["unrouted"] == 0
-    assert (world["a"].machine.incarnation, world["a"].machine.topology) == (2, None)
+    assert world["a"].machine.incarnation == 2
+    assert world["a"].machine.topology is None
     assert world["a"].machine.open_epochs == ()
     assert world["a"].machine.outgoing_bytes == 0
     world["a"].control(TopologyChanged, incarnation=2, version=2, members=world.members())
@@ -799,7 +806,8 @@ def test_older_epoch_is_dropped_at_the_limit_with_a_reason() -> None:
     world.start(1, "a")
     world.start(2, "a")
     (failed,) = world["a"].sent_controls(EpochFailed)
-    assert (failed.epoch, failed.phase) == (1, "channels")
+    assert failed.epoch == 1
+    assert failed.phase == "channels"
     assert "a newer epoch started" in failed.cause
     assert world["a"].machine.open_epochs == (2,)
 

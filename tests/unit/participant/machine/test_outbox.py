@@ -82,7 +82,9 @@ def test_an_output_is_held_with_its_agent_until_the_epoch_that_has_its_turn_is_c
     box = Outbox(["receipts"])
     (held,) = box.step(emitted(1, 2), 0)
     assert isinstance(held, HoldOutputs)
-    assert (held.agent, held.first, [output.payload for output in held.outputs]) == (BUYER, 1, [b"\1", b"\2"])
+    assert held.agent == BUYER
+    assert held.first == 1
+    assert [output.payload for output in held.outputs] == [b"\1", b"\2"]
     assert box.step(CutTaken(epoch=Epoch(1)), 0) == []
     assert numbers(box.step(emitted(3), 0)) == []
     assert numbers(box.step(EpochCommitted(epoch=Epoch(1)), 0)) == [1, 2]
@@ -140,7 +142,8 @@ def test_one_batch_at_a_time_goes_to_a_sink_and_the_rest_follows_in_order():
     assert numbers([first, second]) == list(range(1, count + 1))
     assert box.waiting == 10
     box.step(answered(second), 0)
-    assert (box.waiting, box.waiting_bytes) == (0, 0)
+    assert box.waiting == 0
+    assert box.waiting_bytes == 0
 
 
 def test_a_batch_is_cut_by_bytes_too_but_never_empty():
@@ -168,7 +171,8 @@ def test_sinks_do_not_wait_for_each_other():
 def test_a_failing_sink_is_retried_with_doubling_pauses_and_reported_once():
     box = Outbox(["receipts"])
     batch = released(box, 1)
-    now, pause = 0, RETRY_NS
+    now = 0
+    pause = RETRY_NS
     told = 0
     for _ in range(15):
         effects = box.step(BatchFailed(sink="receipts", batch=batch.batch, reason="down"), now)
@@ -207,7 +211,8 @@ def rejected(batch: DeliverBatch, *receipts: Receipt | None) -> BatchRejected:
 def test_a_rejected_batch_is_halved_until_only_its_bad_outputs_are_set_aside(bad, size_max, attempts_max):
     box = Outbox(["receipts"])
     batch = released(box, *range(1, 257))
-    taken, aside = [], []
+    taken = []
+    aside = []
     for _ in range(attempts_max):
         if bad.intersection(numbers([batch])) or len(batch.outputs) > size_max:
             effects = box.step(rejected(batch), 0)
@@ -221,7 +226,8 @@ def test_a_rejected_batch_is_halved_until_only_its_bad_outputs_are_set_aside(bad
     assert taken == [number for number in range(1, 257) if number not in bad]
     assert [int.from_bytes(effect.output.id, "big") for effect in aside] == sorted(bad)
     assert all(effect.must_be_kept and effect.reason == "too large" for effect in aside)
-    assert (box.waiting_bytes, box.statistics()["failures"]) == (0, 0)
+    assert box.waiting_bytes == 0
+    assert box.statistics()["failures"] == 0
 
 
 def test_outputs_with_a_receipt_are_not_sent_again_after_a_rejection():
@@ -249,7 +255,8 @@ def test_a_refused_output_is_set_aside_and_the_others_continue():
     batch = released(box, 1, 2, 3)
     effects = box.step(answered(batch, DELIVERED, Receipt(Outcome.REFUSED, "no such column"), DUPLICATE), 0)
     (aside,) = [effect for effect in effects if isinstance(effect, PutOutputAside)]
-    assert (aside.output.payload, aside.reason) == (b"\2", "no such column")
+    assert aside.output.payload == b"\2"
+    assert aside.reason == "no such column"
     assert box.waiting == 0
     assert {name: box.statistics()[name] for name in ("delivered", "duplicate", "refused")} == {
         "delivered": 1,

@@ -76,7 +76,8 @@ def test_each_setting_is_an_argument_with_its_type_and_default() -> None:
 
 
 def test_each_argument_is_described_exactly_once() -> None:
-    arguments, settings = sections(Participant)[1]["Args"], described(ParticipantConfig)
+    arguments = sections(Participant)[1]["Args"]
+    settings = described(ParticipantConfig)
     assert sorted([*arguments, *settings, "unknown"]) == sorted(inspect.signature(Participant).parameters)
     assert all(settings.values())
 

@@ -14,7 +14,9 @@ class World:
     address = "ws://10.0.0.1:7600"
 
     def __init__(self, **sessions):
-        self.silent, self.due, self.heartbeats = {}, [], 0
+        self.silent = {}
+        self.due = []
+        self.heartbeats = 0
         self.watch = PeerWatch("p1", self, self, self.beat)
         self.enter(**sessions)
 
@@ -24,7 +26,8 @@ class World:
 
     def look(self, times=1):
         for _ in range(times):
-            (callback,), self.due = self.due, []
+            (callback,) = self.due
+            self.due = []
             callback()
         return [alert.peer for alert in self.watch.alerts()]
 
@@ -47,10 +50,13 @@ def test_silent_peer_and_its_return_are_each_reported_once_immediately(caplog):
     world = World(p2=2, p3=3)
     world.silent = {"p2": "no answer"}
     assert world.look(PEER_SILENT_CHECKS - 1) == []
-    assert (world.look(), world.heartbeats) == (["p2"], 1)
-    assert (world.look(20), world.heartbeats) == (["p2"], 1)
+    assert world.look() == ["p2"]
+    assert world.heartbeats == 1
+    assert world.look(20) == ["p2"]
+    assert world.heartbeats == 1
     world.silent = {}
-    assert (world.look(), world.heartbeats) == ([], 2)
+    assert world.look() == []
+    assert world.heartbeats == 2
     assert caplog.messages == [
         "p1 at ws://10.0.0.1:7600 hears nothing from p2 at ws://p2:1: no answer; messages between them wait",
         "p1 can reach p2 again",

@@ -4,10 +4,13 @@ from participant.runtime.cluster.hosting.release import next_pause
 
 
 def attempts_in_a_day(*, released: bool) -> int:
-    count, pause, time = 0, 0.0, 0.0
+    count = 0
+    pause = 0.0
+    time = 0.0
     while time < 24 * 3600:
         pause = next_pause(pause, released=released)
-        count, time = count + 1, time + pause
+        count = count + 1
+        time = time + pause
     return count
 
 

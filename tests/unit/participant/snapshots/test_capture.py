@@ -106,7 +106,9 @@ def test_state_round_trips_through_an_epoch():
     world, agent = store(fill)
     snapshot = world.epoch(1)["store/main"]
     assert content(world.restored(Store("main"), snapshot).agent) == content(agent)
-    assert (snapshot.state_version, snapshot.running, snapshot.dead) == (4, False, False)
+    assert snapshot.state_version == 4
+    assert snapshot.running is False
+    assert snapshot.dead is False
     assert [field.name for field in snapshot.fields][:2] == ["orders", "counts"]
     with pytest.raises(AttributeError):
         _ = world.restored(Store("main"), snapshot).agent.never
@@ -158,7 +160,8 @@ def test_a_cut_excludes_a_running_turn_and_keeps_its_message_first_in_the_mailbo
     coroutine.send(None)
     assert agent.spent == 995
     snapshot = world.epoch(1)["store/main"]
-    assert (snapshot.running, snapshot.mailbox_count) == (True, 2)
+    assert snapshot.running is True
+    assert snapshot.mailbox_count == 2
     host = world.restored(Store("main"), snapshot)
     assert content(host.agent) == before
     assert [envelope.type for envelope, _ in host.mailbox] == ["Slow", "Do"]
@@ -169,6 +172,10 @@ def test_a_cut_excludes_a_running_turn_and_keeps_its_message_first_in_the_mailbo
 
 
 def test_mailbox_and_timers_are_part_of_the_cut():
+    """An agent has ten queued messages and three timers at the cut. Its mailbox is cleared during the capture.
+
+    It is restored under another clock, so timers must be stored as remaining time.
+    """
     world, agent = store()
     world.now = 5_000_000_000
 
@@ -182,7 +189,8 @@ def test_mailbox_and_timers_are_part_of_the_cut():
     mailbox = list(world.host.mailbox)
     world.now += 1_500_000_000
     snapshot = world.epoch(1, during=world.host.mailbox.clear)["store/main"]
-    assert (snapshot.mailbox_count, snapshot.timers_count) == (10, 3)
+    assert snapshot.mailbox_count == 10
+    assert snapshot.timers_count == 3
     assert decode_mailbox(world.read(snapshot.mailbox), "mailbox") == [envelope for envelope, _ in mailbox]
     left = [left for left, _ in decode_timers(world.read(snapshot.timers), "timers")]
     assert left == [0, 500_000_000, 1_500_000_000]
@@ -203,7 +211,8 @@ def test_a_stopped_agent_stays_stopped():
     snapshot = world.epoch(1)["fragile/main"]
     assert snapshot.dead
     host = world.restored(Fragile("main"), snapshot)
-    assert (host.stopped, len(host.mailbox)) == (True, 1)
+    assert host.stopped is True
+    assert len(host.mailbox) == 1
 
 
 def test_nothing_is_written_again_when_nothing_has_changed():
@@ -296,6 +305,10 @@ def test_overlays_are_merged_and_a_field_is_rewritten_when_much_has_changed():
 
 
 def test_overlapping_epochs_hold_each_their_own_cut():
+    """Two captures are interleaved with each other and with turns, and the later one finishes first.
+
+    Each must hold the state at its own cut. Committing them out of order must not corrupt the next epoch.
+    """
     world, agent = store(fill)
     first_content = content(agent)
     first = world.capturer.freeze(1, world.hosts.values(), now=0)
@@ -303,7 +316,8 @@ def test_overlapping_epochs_hold_each_their_own_cut():
     second_content = content(agent)
     second = world.capturer.freeze(2, world.hosts.values(), now=0)
     turn(world, agent, lambda a, ctx: (setattr(a, "spent", 2), a.orders.pop("k8"), a.log.append("y")))
-    later, earlier = second.slices(), first.slices()
+    later = second.slices()
+    earlier = first.slices()
     for _ in range(3):
         for slices in (later, earlier):
             world.drive(iter([next(slices)]))
@@ -322,7 +336,8 @@ def test_overlapping_epochs_hold_each_their_own_cut():
 def test_three_open_cuts_keep_what_each_still_needs():
     """Reading the oldest must not let go of what the newer ones need."""
     world, agent = store(lambda a, ctx: a.counts.update({1: 0}))
-    frozen, contents = [], []
+    frozen = []
+    contents = []
     for number in (1, 2, 3):
         turn(world, agent, lambda a, ctx, n=number: (a.counts.update({1: n, n + 10: n}), setattr(a, "spent", n)))
         contents.append(content(agent))
@@ -340,7 +355,8 @@ def test_an_epoch_compares_with_the_base_that_it_was_frozen_over():
     """
     world, agent = store(fill)
     world.epoch(1)
-    frozen, contents = {}, {}
+    frozen = {}
+    contents = {}
     for number in (2, 3, 4):
         turn(world, agent, lambda a, ctx, n=number: (a.counts.update({n: -n}), a.log.append(str(n))))
         contents[number] = content(agent)
@@ -405,6 +421,10 @@ def test_an_unknown_epoch_may_end():
 
 
 def test_the_local_snapshot_names_channels_and_unrouted_messages():
+    """One channel has recorded two messages and another epoch's marker, one is empty, and one message has no route.
+
+    The marker counts as an item but not as a message. All of it must survive encoding.
+    """
     world, _ = store(fill)
     messages = [world.envelope(Do(n))[1] for n in range(3)]
     items = (encode_message_item(messages[0]), encode_marker_item(4), encode_message_item(messages[1]))
@@ -455,7 +475,7 @@ def test_encoding_steps_and_the_cut_are_small():
 
 
 def test_memory_for_an_epoch_is_a_small_part_of_the_state():
-    """Packs are given away while encoding goes on."""
+    """Packs are given away while encoding continues."""
     agents = [Store(f"s{n}") for n in range(20)]
     world = AgentWorld(*agents)
     source = random.Random(3)
@@ -480,7 +500,7 @@ def test_memory_for_an_epoch_is_a_small_part_of_the_state():
 
 @pytest.mark.parametrize("encoded", [True, False], ids=["encoded", "aborted before it was encoded"])
 def test_a_long_run_of_aborted_epochs_is_not_remembered_one_by_one(encoded: bool):
-    """A store is away for hours: what is kept of the past grows with the keys that changed, not with the epochs."""
+    """A store is down for hours: what is kept of the past grows with the keys that changed, not with the epochs."""
     world, agent = store(fill)
     world.epoch(1)
     cells = world.host.state.cells

@@ -36,7 +36,9 @@ def test_an_array_round_trips_with_dtype_shape_and_elements(array):
         return schema.load(schema.encode(value, "a/b", "x"))
 
     for copy in (back(np.ndarray, array), back(Passage, Passage(array)).vector, back(Any, {"a": [array]})["a"][0]):
-        assert (copy.dtype, copy.shape, copy.tobytes()) == (array.dtype, array.shape, array.tobytes())
+        assert copy.dtype == array.dtype
+        assert copy.shape == array.shape
+        assert copy.tobytes() == array.tobytes()
         assert copy.flags.writeable
 
 
@@ -75,7 +77,8 @@ def test_the_safetensors_library_reads_a_stored_array(dtype):
 
 
 def test_saving_allocates_only_the_result_and_comparing_nothing():
-    array, form = np.ones(1_000_000), whole_form(Schema(np.ndarray))
+    array = np.ones(1_000_000)
+    form = whole_form(Schema(np.ndarray))
     tracemalloc.start()
     try:
         stored = form.save(array, "a/b", "x")
@@ -91,7 +94,8 @@ def test_tensors_round_trip_as_safetensors():
     torch = pytest.importorskip("torch", reason="torch is too large for the lock file: pip install torch")
     from safetensors.torch import load
 
-    grid, schema = torch.arange(12.0).reshape(3, 4), Schema(torch.Tensor)
+    grid = torch.arange(12.0).reshape(3, 4)
+    schema = Schema(torch.Tensor)
     tensors = [grid.to(getattr(torch, dtype)) for dtype in arrays.SAFETENSORS_DTYPES]
     tensors += [grid.T, grid[1:, 2], grid[1, 1], grid[:0], grid[0].expand(2, 4), (grid * 1j).conj()]
     for tensor in tensors:
@@ -99,9 +103,12 @@ def test_tensors_round_trip_as_safetensors():
         copies += Schema(Any).load(Schema(Any).encode([tensor], "a/b", "x"))
         copies += [] if tensor.is_complex() else [load(stored_file(tensor))["value"]]
         for copy in copies:
-            assert (copy.dtype, copy.shape, copy.tolist()) == (tensor.dtype, tensor.shape, tensor.tolist())
+            assert copy.dtype == tensor.dtype
+            assert copy.shape == tensor.shape
+            assert copy.tolist() == tensor.tolist()
     for refused in (grid.clone().requires_grad_(), grid.to_sparse(), grid.to("meta"), torch.nn.Parameter(grid), GRID):
         with pytest.raises(Unsavable, match=r"detach|dense|declared type is Tensor"):
             schema.encode(refused, "a/b", "x")
-    model, weights = torch.nn.BatchNorm1d(3), Schema(dict[str, torch.Tensor])
+    model = torch.nn.BatchNorm1d(3)
+    weights = Schema(dict[str, torch.Tensor])
     model.load_state_dict(weights.load(weights.encode(dict(model.state_dict()), "a/b", "x")))

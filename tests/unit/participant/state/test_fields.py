@@ -82,7 +82,10 @@ def failing(action):
 
 def test_a_value_has_its_default_and_takes_what_a_turn_sets():
     cluster, shop = world()
-    assert (shop.spent, shop.title, shop.names, shop.place) == (0, None, ["first"], Point(0, 0))
+    assert shop.spent == 0
+    assert shop.title is None
+    assert shop.names == ["first"]
+    assert shop.place == Point(0, 0)
     turn(cluster, shop, lambda a: setattr(a, "spent", 7))
     assert shop.spent == 7
 
@@ -179,7 +182,8 @@ def test_what_a_turn_set_and_then_changed_in_place_is_saved_as_changed():
         names.append("b")
 
     turn(cluster, shop, change)
-    assert (shop.orders["o"].cents, shop.names) == (5, ["a", "b"])
+    assert shop.orders["o"].cents == 5
+    assert shop.names == ["a", "b"]
 
 
 def test_an_outside_reference_cannot_modify_state():
@@ -197,7 +201,8 @@ def test_an_outside_reference_cannot_modify_state():
     kept[0].cents = 1000
     kept[1].append("leak")
     turn(cluster, shop, lambda a: (a.orders["o"], a.names))
-    assert (shop.orders["o"].cents, shop.names) == (1, ["a"])
+    assert shop.orders["o"].cents == 1
+    assert shop.names == ["a"]
 
 
 def test_an_object_inserted_in_place_cannot_modify_state_later():
@@ -224,7 +229,9 @@ def test_an_object_inserted_in_place_cannot_modify_state_later():
         kept["order"].cents = 99
         turn(cluster, shop, look)
     assert seen == 3 * [(["first", "second"], {"a": 1}, 1)]
-    assert (shop.names, shop.table, shop.orders["o"]) == (["first", "second"], {"a": 1}, Order("o", 1))
+    assert shop.names == ["first", "second"]
+    assert shop.table == {"a": 1}
+    assert shop.orders["o"] == Order("o", 1)
 
 
 @pytest.mark.parametrize("length", [0, 3, 100])
@@ -318,7 +325,8 @@ def test_reads_outside_of_a_turn_give_copies_of_mutable_values():
     shop.names.append("leak")
     shop.orders["o"].cents = 1000
     turn(cluster, shop, lambda a: (a.orders["o"], a.names))
-    assert (shop.names, shop.orders["o"].cents) == (["first"], 1)
+    assert shop.names == ["first"]
+    assert shop.orders["o"].cents == 1
 
 
 @pytest.mark.parametrize(
@@ -358,7 +366,8 @@ def test_init_may_set_first_values():
 
     account = Account("a", 100)
     AgentWorld(account)
-    assert (account.balance, dict(account.notes)) == (100, {"n": ["a"]})
+    assert account.balance == 100
+    assert dict(account.notes) == {"n": ["a"]}
 
 
 def test_a_keyed_field_is_a_mapping_inside_a_turn():
@@ -469,7 +478,8 @@ def test_a_cut_keeps_the_old_value_whatever_later_turns_do():
     cut = cluster.clock.cut()
     turn(cluster, shop, lambda a: (setattr(a, "spent", 2), a.counts.pop(1), a.counts.update({2: 20, 3: 3})))
     turn(cluster, shop, lambda a: (setattr(a, "spent", 3), a.counts.update({1: 100})))
-    spent, counts = shop._cc_cells["spent"], shop._cc_cells["counts"]
+    spent = shop._cc_cells["spent"]
+    counts = shop._cc_cells["counts"]
     assert spent.stored_at(cut) == 1
     at_cut = {key: counts.stored_at(cut, key) for key in counts.keys_at(cut)}
     assert {key: old for key, old in at_cut.items() if old is not MISSING} == {1: 1, 2: 2}
@@ -483,7 +493,9 @@ def test_two_open_cuts_each_keep_their_own_value():
     turn(cluster, shop, lambda a: setattr(a, "spent", 1))
     second = cluster.clock.cut()
     turn(cluster, shop, lambda a: setattr(a, "spent", 2))
-    assert (cell.stored_at(first), cell.stored_at(second), shop.spent) == (0, 1, 2)
+    assert cell.stored_at(first) == 0
+    assert cell.stored_at(second) == 1
+    assert shop.spent == 2
 
 
 def test_the_keys_changed_between_two_cuts_are_known():

@@ -68,7 +68,8 @@ def run(*turns: Callable[[Agent], object]) -> Agent:
 
 
 def save_message(chat):
-    chat.history, chat.message = chat.message.lines, None
+    chat.history = chat.message.lines
+    chat.message = None
 
 
 def keep(get):

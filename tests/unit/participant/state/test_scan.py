@@ -16,8 +16,10 @@ class Memory(Agent):
 
 @pytest.mark.parametrize("scans", [1, 0.03])
 def test_a_scan_follows_writes_removals_commits_and_rollbacks(scans):
-    memory, draw = Memory("a"), random.Random(1)
-    state, notes = memory._cc_state, memory.notes
+    memory = Memory("a")
+    draw = random.Random(1)
+    state = memory._cc_state
+    notes = memory.notes
     state.adopt(CutClock())
     for turn in range(400):
         state.begin()

@@ -57,7 +57,9 @@ def test_batches_that_wait_together_share_a_frame():
     end.put(items(1, 2))
     end.put(items(3, 1))
     (frame,) = end.frames(NOW)
-    assert (frame.first_seq, frame.count, frame.last_seq) == (1, 3, 3)
+    assert frame.first_seq == 1
+    assert frame.count == 3
+    assert frame.last_seq == 3
     assert split_items(frame.body, 3) == items(1, 3)
     assert end.frames(NOW) == []
 
@@ -85,7 +87,8 @@ def test_no_frame_holds_more_items_than_the_bound():
 
 
 def test_digest_does_not_depend_on_batches():
-    one, many = SendingEnd(C), SendingEnd(C)
+    one = SendingEnd(C)
+    many = SendingEnd(C)
     one.put(items(1, 6))
     for number in range(1, 7):
         many.put(items(number, 1))
@@ -442,7 +445,8 @@ def test_no_item_is_accepted_after_an_undelivered_end_of_stream():
 
 
 def test_both_ends_agree_on_every_cut_position():
-    sender, receiver = SendingEnd(C, frame_bytes=40), ReceivingEnd(C)
+    sender = SendingEnd(C, frame_bytes=40)
+    receiver = ReceivingEnd(C)
     for first in range(1, 20, 3):
         sender.put(items(first, 3))
         for frame in sender.frames(NOW):

@@ -192,7 +192,8 @@ def test_codec_accepts_a_replayed_frame(codec):
 
 
 def test_frames_from_unknown_senders_leave_no_state():
-    codec, stranger = FrameCodec("demo", KEYS), FrameCodec("demo", ClusterKeys.from_secret(bytes(range(1, 33))))
+    codec = FrameCodec("demo", KEYS)
+    stranger = FrameCodec("demo", ClusterKeys.from_secret(bytes(range(1, 33))))
     for number in range(50):
         with pytest.raises(ForgedFrame):
             codec.verify_and_open(stranger.encode(**(FIELDS | {"source": f"p{number}"})))
@@ -201,7 +202,8 @@ def test_frames_from_unknown_senders_leave_no_state():
 
 def test_the_memory_of_channels_is_bounded(monkeypatch):
     monkeypatch.setattr("protocol.channels.frames.CHANNELS_REMEMBERED_MAX", 8)
-    sender, receiver = FrameCodec("demo", KEYS), FrameCodec("demo", KEYS)
+    sender = FrameCodec("demo", KEYS)
+    receiver = FrameCodec("demo", KEYS)
     for number in range(50):
         receiver.verify_and_open(sender.encode(**(FIELDS | {"source": f"p{number}"})))
     assert len(sender._leaving) <= 8

@@ -120,5 +120,7 @@ def test_sends_and_acknowledgements_stay_within_their_limits():
     receiver = ReceivingEnd(CHANNEL)
     receiver.accept(1, ITEMS[:5])
     receiver.advance(ITEMS[:5])
-    assert (receiver.ack(3), receiver.ack_due) == (3, True)
-    assert (receiver.ack(), receiver.ack_due) == (5, False)
+    assert receiver.ack(3) == 3
+    assert receiver.ack_due is True
+    assert receiver.ack() == 5
+    assert receiver.ack_due is False

@@ -66,7 +66,9 @@ def test_a_page_is_bounded_in_rows_and_in_bytes_and_never_empty():
 def test_a_row_that_is_far_too_long_loses_its_longest_parts_and_says_how_much():
     (cut,) = page_of([row(1, "t", result="x" * (4 << 20), why="because", arguments="y" * 1000)], 1).rows
     assert cut["result"] == {"left_out_bytes": (4 << 20) + 2}
-    assert (cut["why"], cut["token"], cut["arguments"]) == ("because", "t", "y" * 1000)
+    assert cut["why"] == "because"
+    assert cut["token"] == "t"
+    assert cut["arguments"] == "y" * 1000
 
 
 def test_the_more_informative_row_wins():
@@ -108,7 +110,7 @@ def test_walking_the_pages_shows_every_row_once_in_order(holdings: list[set[int]
         seen += [int(entry["token"][1:]) for entry in page.rows]
         if not page.more:
             break
-        assert page.rows, "a page that says that there is more goes on somewhere"
+        assert page.rows, "a page that says that there is more continues somewhere"
         assert len(page.rows) <= limit
         before = int(page.rows[-1]["token"][1:])
     assert seen == sorted(set().union(*holdings), reverse=True)

@@ -39,7 +39,8 @@ def test_each_head_is_what_a_plain_decoder_gives():
 
 def test_only_rows_that_have_changed_are_decoded_again():
     heads = HeadDecoder()
-    old, new = decoded(heads, b=1, c=1), decoded(heads, b=2, c=1)
+    old = decoded(heads, b=1, c=1)
+    new = decoded(heads, b=2, c=1)
     assert new.outgoing[1] is old.outgoing[1]
     assert new.incoming[1] is old.incoming[1]
 

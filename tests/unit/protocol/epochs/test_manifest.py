@@ -39,8 +39,11 @@ from protocol.keys import ClusterKeys
 
 DATA = Path(__file__).parents[2] / "data"
 KEYS = ClusterKeys.from_secret(bytes(range(32)))
-D1, D2, D3 = digest(b"1"), digest(b"2"), digest(b"3")
-P1, P2 = digest(b"pack 1"), digest(b"pack 2")
+D1 = digest(b"1")
+D2 = digest(b"2")
+D3 = digest(b"3")
+P1 = digest(b"pack 1")
+P2 = digest(b"pack 2")
 
 
 def a_snapshot(**changes):
@@ -187,13 +190,15 @@ def test_format_1_encoding_is_stable(name, data):
 def test_effect_ledgers_are_in_the_document_where_there_are_any():
     """Those of the golden bytes above have none; older builds read past them."""
     plain = a_snapshot()
-    assert (plain.ledger, plain.agents[0].ledgers) == (msgspec.UNSET, ())
+    assert plain.ledger == msgspec.UNSET
+    assert plain.agents[0].ledgers == ()
     agent = msgspec.structs.replace(plain.agents[0], ledgers=("b/0123456789abcdef", "c@7"))
     data = encode_local_snapshot(a_snapshot(ledger="a/fedcba9876543210", agents=(agent,)))
     assert b'"ledger":"a/fedcba9876543210"' in data
     assert b'"ledgers":["b/0123456789abcdef","c@7"]' in data
     found = decode_local_snapshot(data)
-    assert (found.ledger, found.agents[0].ledgers) == ("a/fedcba9876543210", agent.ledgers)
+    assert found.ledger == "a/fedcba9876543210"
+    assert found.agents[0].ledgers == agent.ledgers
     for wrong in ("", "x" * 129, 7, None):
         with pytest.raises(ObjectCorrupt, match="ledger"):
             decode_local_snapshot(respelled(data, ledger=wrong))

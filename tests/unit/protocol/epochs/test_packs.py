@@ -72,10 +72,12 @@ def test_readers_share_a_decoded_index_but_each_verifies_its_own_copy():
 def test_what_shrinks_is_compressed_and_what_does_not_is_stored():
     noise = os.urandom(5000)
     _, _, (small, text, random) = packed(b"x" * 20, TEXT, noise)
-    assert (small.method, small.stored) == (pack_module.STORED, 20)
+    assert small.method == pack_module.STORED
+    assert small.stored == 20
     assert text.method == pack_module.ZSTD
     assert text.stored < len(TEXT) // 4
-    assert (random.method, random.stored) == (pack_module.STORED, 5000)
+    assert random.method == pack_module.STORED
+    assert random.stored == 5000
 
 
 def test_duplicate_chunk_is_stored_once():

@@ -1,31 +1,15 @@
 """What chunks cost at a remote store, and that damage and repacking are found there as anywhere."""
 
-import os
-
 import pytest
 
 from protocol.epochs import packs
 from protocol.epochs.digests import pack_key
-from protocol.epochs.manifest import ChunkRef
-from protocol.epochs.packs import ChunkReader, PackBuilder, remember_index, repack
+from protocol.epochs.packs import ChunkReader, remember_index, repack
 from protocol.errors import ObjectCorrupt, ObjectMissing, StoreError
 from protocol.ports import map_parallel
 from protocol.storage import remote_reads
 from tests.support.fakes.high_latency_store import DistantStore
-
-
-def stored(store, count, size=10_000):
-    builder, chunks = PackBuilder(1), [os.urandom(size) for _ in range(count)]
-    for chunk in chunks:
-        builder.add(chunk)
-    data, name, entries = builder.finish()
-    store.put(pack_key(name), data)
-    return data, [ChunkRef(entry.digest, name, entry.bytes) for entry in entries], chunks
-
-
-def read(store, refs):
-    reader = ChunkReader(store).expect(refs)
-    return [reader.read(ref) for ref in refs]
+from tests.unit.protocol.epochs.sample_packs import read, stored
 
 
 def test_chunks_of_many_packs_cost_one_round_trip():

@@ -18,13 +18,15 @@ def test_a_walk_lists_every_object_of_the_epoch_with_its_owner():
 
 
 def test_a_second_walk_skips_what_the_first_has_seen():
-    store, seen = made_epoch(MemoryStore("demo")).write().store, Seen()
+    store = made_epoch(MemoryStore("demo")).write().store
+    seen = Seen()
     list(walk_epoch(store, 7, seen=seen))
     assert [stored_object.key for stored_object in walk_epoch(store, 7, seen=seen)] == [manifest_key(7)]
 
 
 def test_a_missing_object_ends_every_walk_with_an_error():
-    made, seen = made_epoch(MemoryStore("demo")).write(), Seen()
+    made = made_epoch(MemoryStore("demo")).write()
+    seen = Seen()
     made.store.delete(snapshot_key(made.manifest.members[0].snapshot))
     for _ in range(2):
         with pytest.raises(ObjectMissing):

@@ -1,4 +1,4 @@
-"""Segments of the history: what is found in them, at what cost, and what tidying leaves."""
+"""Segments of the history: what is found in them, at what cost, and what compaction leaves."""
 
 import random
 from pathlib import Path
@@ -6,45 +6,19 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from protocol.envelope import OUTSIDE, Envelope
 from protocol.errors import ObjectCorrupt
-from protocol.headers import LABEL
-from protocol.history import compaction as tidying
+from protocol.history import compaction
 from protocol.history.compaction import CompactionJob, compact
 from protocol.history.names import TOMBSTONES, TURNS
 from protocol.history.reader import HistoryReader
-from protocol.history.records import COMMITTED, FORGOTTEN, Lineage, Turn, encode_turn
-from protocol.history.segments import OpenBlock, Segment, encode_segment, put_segment
+from protocol.history.records import COMMITTED, Lineage
+from protocol.history.segments import Segment, put_segment
 from protocol.history.tasks import TaskQuery, TaskReader
 from protocol.offline.history import Lookup
 from protocol.restore.ancestry import Ancestry
 from protocol.storage import MemoryStore
 from protocol.storage.listing import list_sizes
-
-DAY = 86_400_000_000
-
-
-def turn(number, agent="order/1", token="", *, incarnation=1, after=0, outcome=COMMITTED):
-    identity = random.Random(number).randbytes(16) if number % 16 == 0 else number.to_bytes(16, "big")
-    message = Envelope(
-        identity, OUTSIDE, agent, "Order", 1, msgspec.msgpack.encode(number), token=token or f"t{number}"
-    )
-    return Turn(number, 1000, incarnation, after, message, outcome, "", 1)
-
-
-def write(store, turns, links=None, prefix=TURNS):
-    blocks, growing = [], OpenBlock()
-    for turn in turns:
-        if growing.add(turn, encode_turn(turn)):
-            blocks.append(growing.sealed())
-            growing = OpenBlock()
-    key, data = encode_segment(prefix, blocks + [growing.sealed() for _ in growing.records[:1]], links or {})
-    store.put(key, data)
-    return key
-
-
-def forget(store, agent, number, **where):
-    write(store, [turn(number, agent, outcome=FORGOTTEN, **where)], prefix=TOMBSTONES)
+from tests.unit.protocol.history.sample_history import DAY, forget, of_case, turn, write
 
 
 def numbers(store, agent="order/1", links=None, before=0, limit=10_000):
@@ -66,7 +40,8 @@ def test_pages_and_tasks_are_those_of_a_plain_list_before_and_after_merging(stor
     draw = random.Random(seed)
     turns = [turn(number, f"order/{draw.randrange(5)}", f"task {draw.randrange(40)}") for number in range(1, 3000)]
     for host in range(3):  # their segments overlap in time, and some records are there twice
-        own, at = turns[host::3], 0
+        own = turns[host::3]
+        at = 0
         while at < len(own):
             size = draw.choice((1, 2, 5, 300))
             write(store, own[max(0, at - draw.choice((0, 0, 2))) : at + size])
@@ -77,10 +52,11 @@ def test_pages_and_tasks_are_those_of_a_plain_list_before_and_after_merging(stor
             pages.insert(0, numbers(store, "order/2", before=pages[0][0], limit=97))
         assert [x for page in pages for x in page] == [x.number for x in turns if x.message.target == "order/2"]
         found, more = HistoryReader(store, list_sizes, {}).of_task("task 7")
-        assert (found, more) == ([turn_record for turn_record in turns if turn_record.message.token == "task 7"], False)
+        assert found == [turn_record for turn_record in turns if turn_record.message.token == "task 7"]
+        assert more is False
         before = len(list(store.list(TURNS)))
         list(a_pass(store))
-    assert before < 2 * tidying.MERGED_AT
+    assert before < 2 * compaction.MERGED_AT
 
 
 def test_a_segment_of_format_1_is_read(store):
@@ -89,7 +65,8 @@ def test_a_segment_of_format_1_is_read(store):
         store.put(TURNS + path.name, path.read_bytes())
     task = Lookup(store, list_sizes, {}).task("order-4711")
     assert [(turn.agent, turn.depth) for turn in task.turns] == [("shop/main", 0), ("stock/main", 1), ("post/main", 1)]
-    assert ([step.result for step in task.turns[0].steps], task.usage.cost) == (["food", "shelf 7"], 0.0031)
+    assert [step.result for step in task.turns[0].steps] == ["food", "shelf 7"]
+    assert task.usage.cost == 0.0031
     assert {(step.how, step.runs) for step in task.turns[0].steps} == {(None, None)}
     assert all_pages(store, state="failed", kind="stock") == [("order-4711", "failed")]
 
@@ -97,8 +74,11 @@ def test_a_segment_of_format_1_is_read(store):
 def test_query_reads_a_small_part_of_a_large_history(store):
     for first in range(1, 40_000, 10_000):
         write(store, (turn(number, f"order/{number % 5000}") for number in range(first, first + 10_000)))
-    whole, read, get_range = sum(size for _, size in list_sizes(store, "")), [], store.get_range
-    store.get, store.get_range = None, lambda key, offset, size: read.append(size) or get_range(key, offset, size)
+    whole = sum(size for _, size in list_sizes(store, ""))
+    read = []
+    get_range = store.get_range
+    store.get = None
+    store.get_range = lambda key, offset, size: read.append(size) or get_range(key, offset, size)
     assert numbers(store, "order/7") == list(range(7, 40_000, 5000))
     assert len(read) <= 4 * 2 + 8
     assert sum(read) < whole / 4
@@ -127,10 +107,12 @@ def test_a_forgotten_agent_is_hidden_at_once_and_purged_however_the_work_is_inte
         forget(store, "order/1", 4)
         work = a_pass(store, thorough=True)
         done = [next(work, True) for _ in range(steps)][-1:] == [True]
-        assert (numbers(store), numbers(store, "order/2")) == ([5], [2, 6])
+        assert numbers(store) == [5]
+        assert numbers(store, "order/2") == [2, 6]
         list(a_pass(store, thorough=True))
         assert list(store.list(TOMBSTONES)) == []
-        assert (numbers(store), numbers(store, "order/2")) == ([5], [2, 6])
+        assert numbers(store) == [5]
+        assert numbers(store, "order/2") == [2, 6]
         if done:
             return
     pytest.fail("the pass has no end")
@@ -143,7 +125,8 @@ def test_a_forgetting_that_can_be_undone_purges_nothing(store):
     assert numbers(store) == []
     assert numbers(store, links={2: (1, 3)}) == [1]
     list(a_pass(store, thorough=True, epoch=4, links={2: (1, 3)}))
-    assert (numbers(store), list(store.list(TOMBSTONES))) == ([1], [])
+    assert numbers(store) == [1]
+    assert list(store.list(TOMBSTONES)) == []
 
 
 def test_old_records_are_also_deleted_from_a_segment_that_has_new_ones(store):
@@ -175,7 +158,8 @@ def test_a_damaged_segment_is_reported_and_keeps_no_other_from_being_read_or_mer
         list(a_pass(store))
     assert len(list(store.list(TURNS))) == 2
     found = Lookup(store, list_sizes, {}).agent("order/1", "", before=0, limit=50)
-    assert (len(found.turns), [missing.participant for missing in found.unanswered]) == (8, [key])
+    assert len(found.turns) == 8
+    assert [missing.participant for missing in found.unanswered] == [key]
 
 
 def test_a_damaged_segment_is_replaced_when_it_is_put_again(store):
@@ -188,7 +172,8 @@ def test_a_damaged_segment_is_replaced_when_it_is_put_again(store):
 
 def test_a_large_segment_with_the_bytes_of_another_one_is_reported_as_damaged(store, monkeypatch):
     monkeypatch.setattr("protocol.history.segments._READ_AT_ONCE", 64)
-    older, newer = write(store, [turn(1)]), write(store, [turn(2)])
+    older = write(store, [turn(1)])
+    newer = write(store, [turn(2)])
     store.replace(newer, store.get(older, size_max=1 << 20))
     reader = HistoryReader(store, list_sizes, {})
     reader.of_agent("order/1", before=0, limit=10)
@@ -196,7 +181,8 @@ def test_a_large_segment_with_the_bytes_of_another_one_is_reported_as_damaged(st
 
 
 def all_pages(store, links=None, **wanted):
-    rows, more = [], True
+    rows = []
+    more = True
     while more:
         page, more = TaskReader(store, list_sizes, links or {}).page(TaskQuery(**wanted))
         rows += [(row.token, row.state) for row in page]
@@ -204,18 +190,15 @@ def all_pages(store, links=None, **wanted):
     return rows
 
 
-def of_case(number, case, outcome, kind="order", **where):
-    record = turn(case, f"{kind}/{case}", f"t{case}", outcome=outcome, **where)
-    message = msgspec.structs.replace(record.message, headers=((f"{LABEL}third", str(case % 3)),))
-    return msgspec.structs.replace(record, number=number, message=message)
-
-
 @pytest.mark.parametrize("seed", range(3))
 def test_pages_of_tasks_are_what_the_records_say_however_blocks_overlap(store, seed):
-    draw, records, last = random.Random(seed), [], {}
+    draw = random.Random(seed)
+    records = []
+    last = {}
     states = {"dead-letter": "failed", "waiting": "waiting", "retried": "running", COMMITTED: "done"}
     for number in range(1, 1500):
-        case, outcome = draw.randrange(1, 400), draw.choice(list(states))
+        case = draw.randrange(1, 400)
+        outcome = draw.choice(list(states))
         if last.get(case) != COMMITTED:
             records.append(of_case(number, case, outcome, "odd" if case % 2 else "even", after=number // 100))
             last[case] = outcome
@@ -228,7 +211,9 @@ def test_pages_of_tasks_are_what_the_records_say_however_blocks_overlap(store, s
     for _ in range(2):
         for state in ("", *states.values()):
             since, until = draw.choice([(0, 9999), sorted(draw.sample(range(1500), 2))])
-            kind, prefix, third = draw.choice(["", "odd"]), draw.choice(["", "t1"]), draw.choice(["", "2"])
+            kind = draw.choice(["", "odd"])
+            prefix = draw.choice(["", "t1"])
+            third = draw.choice(["", "2"])
             messages = [record.message for record in standing[::-1] if since <= record.number <= until]
             expected = {
                 message.token: now[message.token]
@@ -244,7 +229,8 @@ def test_pages_of_tasks_are_what_the_records_say_however_blocks_overlap(store, s
 def test_a_page_of_tasks_reads_the_records_of_its_own_rows_only(store, monkeypatch):
     write(store, [of_case(case, case, "waiting") for case in range(1, 3000)])
     write(store, [of_case(3000 + case, case, COMMITTED) for case in range(2, 3000)])
-    read, turns = [], Segment.turns
+    read = []
+    turns = Segment.turns
     monkeypatch.setattr(Segment, "turns", lambda self, block: read.append(block) or turns(self, block))
     assert all_pages(store, state="waiting", kind="order") == [("t1", "waiting")]
     assert len(read) == 1
@@ -264,5 +250,6 @@ def test_small_segments_of_restarts_do_not_make_a_page_open_several_large_ones(s
     open_segment = TaskReader._open
     monkeypatch.setattr(TaskReader, "_open", lambda self, entry: opened.append(entry.key) or open_segment(self, entry))
     tasks, more = TaskReader(store, list_sizes, {}).page(TaskQuery(limit=50))
-    assert ([task.token for task in tasks], more) == ([f"t{number}" for number in range(9002, 8952, -1)], True)
+    assert [task.token for task in tasks] == [f"t{number}" for number in range(9002, 8952, -1)]
+    assert more is True
     assert set(opened) == set(keys[2:])

@@ -10,7 +10,7 @@ from protocol.history.tasks import TaskQuery, TaskReader
 from protocol.offline.history import Lookup
 from protocol.storage import MemoryStore
 from protocol.storage.listing import list_sizes
-from tests.unit.protocol.history.test_history_files import DAY, forget, of_case, turn, write
+from tests.unit.protocol.history.sample_history import DAY, forget, of_case, turn, write
 
 
 def paid(number, **options):
@@ -37,8 +37,12 @@ def test_totals_cover_all_turns_without_decoding_them(count, monkeypatch):
 
     totals, missing = Lookup(store, list_sizes, {}).totals("batch")
 
-    assert (totals.turns, totals.outcomes, totals.state, missing) == (count, {COMMITTED: count}, "done", [])
-    assert (totals.usage.input_tokens, totals.usage.cost) == (10 * count, count / 1000)
+    assert totals.turns == count
+    assert totals.outcomes == {COMMITTED: count}
+    assert totals.state == "done"
+    assert missing == []
+    assert totals.usage.input_tokens == 10 * count
+    assert totals.usage.cost == count / 1000
     assert totals.ended_ms - totals.began_ms == pytest.approx(count / 1000)
     assert decoded == []
 
@@ -59,7 +63,9 @@ def test_duplicates_rollbacks_retries_and_forgotten_agents_count_correctly(talli
     task = Lookup(store, list_sizes, {2: (1, 1)}).task("batch", limit=10)
 
     assert task.outcomes == {COMMITTED: 599 + 60 + 1, "dead-letter": 1}
-    assert (task.state, task.turn_count, len(task.turns)) == ("failed", 599 + 2 + 60 + 1, 10)
+    assert task.state == "failed"
+    assert task.turn_count == 599 + 2 + 60 + 1
+    assert len(task.turns) == 10
     assert task.usage.input_tokens == 10 * (599 + 2 + 100)
 
 
@@ -74,7 +80,8 @@ def test_pages_have_each_turn_once_even_if_hosts_use_the_same_numbers(limit):
     after = 0
     while after is not None:
         page = lookup.task("batch", after=after, limit=limit)
-        assert (page.turn_count, page.state) == (18, "running")
+        assert page.turn_count == 18
+        assert page.state == "running"
         agents += [shown.agent for shown in page.turns]
         after = page.after
     assert len(agents) == len(set(agents)) == 19
@@ -93,7 +100,8 @@ def test_a_page_of_recent_tasks_reads_no_more_of_a_longer_history(monkeypatch):
         write_calls(store, segments)
         for filters in ({}, {"state": "done"}, {"kind": "order"}, {"labels": {"third": "1"}}):
             rows, more = TaskReader(store, list_sizes, {}).page(TaskQuery(**filters))
-            assert (len(rows), more) == (50, True)
+            assert len(rows) == 50
+            assert more is True
         costs.append([len(made) for made in calls])
         for made in calls:
             made.clear()
@@ -107,7 +115,9 @@ def test_a_recent_task_keeps_its_old_failure_and_is_found_without_reading_all_su
     write(store, [paid(DAY + 1)])
 
     rows, _ = TaskReader(store, list_sizes, {}).page(TaskQuery())
-    assert (rows[0].token, rows[0].state, rows[0].first.number) == ("batch", "failed", 5)
+    assert rows[0].token == "batch"
+    assert rows[0].state == "failed"
+    assert rows[0].first.number == 5
     summaries = count_calls(monkeypatch, "summary")
     assert TaskReader(store, list_sizes, {}).page(TaskQuery(state="failed")) == (rows[:1], False)
     assert len(summaries) == 2

@@ -40,7 +40,10 @@ def test_state_is_decoded_into_plain_values(made):
     """A base, an overlay that changes bob, and a key that has gone; a value that was never set is left out."""
     state = reader_of(made).state("bank/main")
     assert state.fields == {"accounts": {"ann": {"cents": 5}, "bob": {"cents": 7}, "eve": {"cents": 0}}, "spent": 12}
-    assert (state.participant, state.state_version, state.running, state.dead) == ("a", 3, True, False)
+    assert state.participant == "a"
+    assert state.state_version == 3
+    assert state.running is True
+    assert state.dead is False
 
 
 def test_pickled_state_is_shown_by_its_size_and_never_loaded(made):

@@ -11,4 +11,5 @@ def test_messages_in_flight_belong_to_their_target_and_a_pickle_is_only_describe
     flying = [(row.agent, row.key, int(row.value["id"], 16)) for row in rows_of(reader) if row.kind == "in_flight"]
     assert flying == [("shop/x", 0, 4), ("shop/x", 1, 5)]
     _, state = rows_of(reader, ["tool/opaque"])
-    assert (state.value["opaque"], state.value["size"]) == ("cloudpickle", len(PICKLE))
+    assert state.value["opaque"] == "cloudpickle"
+    assert state.value["size"] == len(PICKLE)

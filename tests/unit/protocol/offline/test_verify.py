@@ -112,7 +112,8 @@ def test_a_shallow_check_reads_no_pack_but_sees_that_each_is_there(made):
     gone = made.manifest.packs[0]
     made.store.delete(pack_key(gone))
     finding = only(verified(made, deep=False))
-    assert (finding.kind, finding.key) == ("missing", pack_key(gone))
+    assert finding.kind == "missing"
+    assert finding.key == pack_key(gone)
 
 
 # --- the manifest ----------------------------------------------------------------------------------------------------
@@ -120,7 +121,8 @@ def test_a_shallow_check_reads_no_pack_but_sees_that_each_is_there(made):
 
 def test_an_epoch_without_a_manifest_is_missing(made):
     finding = only(verified(made))
-    assert (finding.kind, finding.key) == ("missing", manifest_key(7))
+    assert finding.kind == "missing"
+    assert finding.key == manifest_key(7)
     assert only(verify_epoch(made.store, 0, KEYS)).kind == "missing"
 
 
@@ -166,7 +168,9 @@ def test_a_manifest_of_another_epoch_under_this_key_is_reported(made):
     made.store.put(manifest_key(8), made.data)
     report = verify_epoch(made.store, 8, KEYS)
     finding = only(report)
-    assert (finding.kind, finding.expected, finding.found) == ("manifest", "8", "7")
+    assert finding.kind == "manifest"
+    assert finding.expected == "8"
+    assert finding.found == "7"
 
 
 def test_a_manifest_of_another_cluster_is_foreign(made):
@@ -233,7 +237,9 @@ def test_a_missing_local_snapshot_is_reported_once_and_the_rest_is_checked(made)
     made.store.delete(snapshot_key(member.snapshot))
     report = verified(made)
     finding = only(report)
-    assert (finding.kind, finding.participant, finding.key) == ("missing", "b", snapshot_key(member.snapshot))
+    assert finding.kind == "missing"
+    assert finding.participant == "b"
+    assert finding.key == snapshot_key(member.snapshot)
     assert report.counts["messages_in_mailboxes"] == 2
 
 
@@ -242,7 +248,8 @@ def test_a_local_snapshot_that_was_changed_or_swapped_is_corrupt_by_its_digest(m
     first, second = (snapshot_key(member.snapshot) for member in made.manifest.members)
     made.store.replace_for_test(first, made.store.get(second, size_max=10_000))
     finding = only(verified(made))
-    assert (finding.kind, finding.participant) == ("corrupt", "a")
+    assert finding.kind == "corrupt"
+    assert finding.participant == "a"
     assert "expected digest" in finding.detail
 
 
@@ -274,8 +281,10 @@ def test_agents_that_are_not_where_the_manifest_says_are_reported(made):
         manifest_key(7), sign_manifest(msgspec.structs.replace(made.manifest, members=members), KEYS)
     )
     finding = only(verified(made))
-    assert (finding.kind, finding.participant) == ("agents", "a")
-    assert (finding.expected, finding.found) == ("bank/main, ghost/x", "bank/main, tool/opaque")
+    assert finding.kind == "agents"
+    assert finding.participant == "a"
+    assert finding.expected == "bank/main, ghost/x"
+    assert finding.found == "bank/main, tool/opaque"
 
 
 def test_two_members_with_the_same_agent_are_an_invalid_topology(made):
@@ -294,7 +303,8 @@ def test_a_row_of_the_channel_table_that_its_ends_did_not_report_is_reported(mad
         for row in documents.channel_table(made.snapshots)
     )
     finding = only(verified(made.write(changes={"channels": rows})))
-    assert (finding.kind, finding.channel) == ("channel-table", "a->b")
+    assert finding.kind == "channel-table"
+    assert finding.channel == "a->b"
     assert "messages 2" in finding.expected
     assert "messages 3" in finding.found
 
@@ -310,7 +320,8 @@ def test_a_channel_row_of_a_non_member_is_reported(made):
     rows = documents.channel_table(made.snapshots)
     rows = (*rows, msgspec.structs.replace(rows[0], source="x", target="y"))
     finding = only(verified(made.write(changes={"channels": rows})))
-    assert (finding.kind, finding.channel) == ("channel-table", "x->y")
+    assert finding.kind == "channel-table"
+    assert finding.channel == "x->y"
 
 
 @pytest.mark.parametrize(
@@ -346,11 +357,13 @@ def test_a_channel_that_was_never_closed_is_incomplete(made):
 def test_a_pack_that_is_not_listed_and_one_that_is_not_needed_are_reported(made):
     needed = documents.packs_of(made.snapshots.values())
     report = verified(made.write(changes={"packs": needed[:1]}))
-    assert (only(report).kind, only(report).key) == ("packs", pack_key(needed[1]))
+    assert only(report).kind == "packs"
+    assert only(report).key == pack_key(needed[1])
     made = made_epoch(MemoryStore("demo"))
     (surplus,) = made.pack(b"nobody names this")
     finding = only(verified(made.write(changes={"packs": tuple(sorted((*needed, surplus.pack)))})))
-    assert (finding.kind, finding.key) == ("packs", pack_key(surplus.pack))
+    assert finding.kind == "packs"
+    assert finding.key == pack_key(surplus.pack)
 
 
 def test_a_missing_pack_is_reported_once_not_for_each_chunk(made):
@@ -358,7 +371,8 @@ def test_a_missing_pack_is_reported_once_not_for_each_chunk(made):
     gone = made.snapshots["a"].agents[0].mailbox[0].pack
     made.store.delete(pack_key(gone))
     finding = only(verified(made))
-    assert (finding.kind, finding.key) == ("missing", pack_key(gone))
+    assert finding.kind == "missing"
+    assert finding.key == pack_key(gone)
 
 
 def test_a_disk_that_fails_is_a_finding_with_its_errno(made):
@@ -371,7 +385,9 @@ def test_a_disk_that_fails_is_a_finding_with_its_errno(made):
 
     made.store.before_operation = broken
     finding = only(verified(made))
-    assert (finding.kind, finding.key, finding.detail) == ("unreadable", pack_key(gone), "EIO: I/O error")
+    assert finding.kind == "unreadable"
+    assert finding.key == pack_key(gone)
+    assert finding.detail == "EIO: I/O error"
 
 
 def test_every_damaged_chunk_is_reported_with_pack_owner_and_place(made):
@@ -383,7 +399,8 @@ def test_every_damaged_chunk_is_reported_with_pack_owner_and_place(made):
     made.store.replace_for_test(pack_key(mailbox.pack), bytes(data))
     report = verified(made)
     whole, *chunks = report.findings
-    assert (whole.kind, whole.expected) == ("corrupt", mailbox.pack)
+    assert whole.kind == "corrupt"
+    assert whole.expected == mailbox.pack
     assert {finding.kind for finding in chunks} == {"corrupt"}
     assert {finding.participant for finding in chunks} == {"a"}
     assert [finding.detail.partition(":")[0] for finding in chunks] == [
@@ -413,7 +430,8 @@ def test_a_reference_to_a_chunk_that_its_pack_has_not_is_reported(made):
     ref = made.snapshots["b"].incoming[0].chunks[0]
     report = incoming(made, chunks=(ChunkRef(digest(b"no such"), ref.pack, 5),))
     finding = only(report)
-    assert (finding.kind, finding.channel) == ("corrupt", "a->b")
+    assert finding.kind == "corrupt"
+    assert finding.channel == "a->b"
     assert "not in this pack's index" in finding.detail
 
 
@@ -422,13 +440,17 @@ def test_a_reference_to_a_chunk_that_its_pack_has_not_is_reported(made):
 
 def test_recorded_items_are_counted_again(made):
     finding = only(incoming(made, messages=3))
-    assert (finding.kind, finding.channel, finding.expected, finding.found) == ("content", "a->b", "3", "2")
+    assert finding.kind == "content"
+    assert finding.channel == "a->b"
+    assert finding.expected == "3"
+    assert finding.found == "2"
 
 
 def test_recorded_bytes_that_are_no_items_are_reported(made):
     refs = made.pack(b"garbage")
     finding = only(incoming(made, chunks=refs))
-    assert (finding.kind, finding.channel) == ("content", "a->b")
+    assert finding.kind == "content"
+    assert finding.channel == "a->b"
     assert "recorded items" in finding.detail
 
 
@@ -458,7 +480,10 @@ def test_a_recording_that_is_the_whole_stream_is_hashed_again(made):
     again.change("a", outgoing=(msgspec.structs.replace(out, digest=lie),))
     again.packs |= made.packs
     finding = only(changed(again, "b", incoming=(msgspec.structs.replace(good, digest=lie),)))
-    assert (finding.kind, finding.channel, finding.expected, finding.found) == ("digest", "a->b", lie, good.digest)
+    assert finding.kind == "digest"
+    assert finding.channel == "a->b"
+    assert finding.expected == lie
+    assert finding.found == good.digest
 
 
 def test_a_recording_from_before_a_stream_was_resumed_is_hashed_from_there(made):
@@ -481,7 +506,10 @@ def test_a_recording_from_before_a_stream_was_resumed_is_hashed_from_there(made)
     again.change("a", outgoing=(msgspec.structs.replace(out, digest=lie),))
     again.packs |= made.packs
     finding = only(changed(again, "b", incoming=(msgspec.structs.replace(good, digest=lie),)))
-    assert (finding.kind, finding.channel, finding.expected, finding.found) == ("digest", "a->b", lie, good.digest)
+    assert finding.kind == "digest"
+    assert finding.channel == "a->b"
+    assert finding.expected == lie
+    assert finding.found == good.digest
 
 
 @pytest.mark.parametrize(
@@ -495,14 +523,16 @@ def test_a_recording_from_before_a_stream_was_resumed_is_hashed_from_there(made)
 def test_counts_of_an_agent_that_do_not_fit_are_reported(made, change, place):
     first, second = made.snapshots["a"].agents
     finding = only(changed(made, "a", agents=(msgspec.structs.replace(first, **change), second)))
-    assert (finding.kind, finding.participant) == ("content", "a")
+    assert finding.kind == "content"
+    assert finding.participant == "a"
     assert place in finding.detail
 
 
 def test_messages_that_nobody_hosts_are_counted_again(made):
     (mail,) = made.pack(encoded(envelope(1)))
     finding = only(changed(made, "b", unrouted=(mail,), unrouted_count=2))
-    assert (finding.kind, finding.participant) == ("content", "b")
+    assert finding.kind == "content"
+    assert finding.participant == "b"
 
 
 @pytest.mark.parametrize("shape", ["keyed", "value"])
@@ -510,7 +540,8 @@ def test_a_value_that_cannot_be_decoded_is_reported(made, shape):
     refs = made.pack(b"\xc1 no msgpack")
     field = FieldRef(name="f", shape=shape, segments=(refs,))
     finding = only(changed(made, "b", agents=(AgentSnapshot(id="shop/x", fields=(field,)),)))
-    assert (finding.kind, finding.participant) == ("content", "b")
+    assert finding.kind == "content"
+    assert finding.participant == "b"
     assert "field f of shop/x" in finding.detail
 
 

@@ -29,7 +29,8 @@ def test_returned_agent_has_former_hosts_since_an_earlier_epoch():
 
 
 def test_an_agent_that_moved_once_is_tracked_in_all_later_incarnations():
-    at_a, at_b = {"w/a": "a"}, {"w/a": "b"}
+    at_a = {"w/a": "a"}
+    at_b = {"w/a": "b"}
     stays = through(at_a, at_b, at_b, at_b, at_a, at_a)
     assert stays == {"w/a": {"a": 5, "b": 4}}
     assert elsewhere(stays, ("w/a",), "a", 3) == {"b": ("w/a",)}

@@ -66,7 +66,10 @@ def test_an_older_state_is_migrated_when_the_chain_is_whole(manifest):
     line = one(
         SavedAgent(id="x/1", participant="p9"), AgentCode(kind="x", state_version=3, migrations=(1, 2)), manifest
     )
-    assert (line.fate, line.steps, line.saved_version, line.version) == ("migrated", ("1 to 2", "2 to 3"), 1, 3)
+    assert line.fate == "migrated"
+    assert line.steps == ("1 to 2", "2 to 3")
+    assert line.saved_version == 1
+    assert line.version == 3
 
 
 def test_a_gap_in_the_chain_and_a_downgrade_are_refused_and_reported(manifest):
@@ -121,9 +124,12 @@ def test_the_plan_depends_on_present_hosts_and_the_kinds_they_adopt(manifest):
     code = [AgentCode(kind="x")]
     here = {"x/1": "p1", "x/9": "p1"}
     found = fates(plan_of(manifest, saved, code, here=here))
-    assert (found["x/1"], found["x/2"], found["x/9"]) == ("matched", "unclaimed", "missing")
+    assert found["x/1"] == "matched"
+    assert found["x/2"] == "unclaimed"
+    assert found["x/9"] == "missing"
     found = fates(plan_of(manifest, saved, code, here=here, takes=["x"]))
-    assert (found["x/1"], found["x/2"]) == ("matched", "matched")
+    assert found["x/1"] == "matched"
+    assert found["x/2"] == "matched"
 
 
 def test_effects_after_the_epoch_are_counted_and_listed_within_a_bound(manifest):
@@ -136,7 +142,9 @@ def test_effects_after_the_epoch_are_counted_and_listed_within_a_bound(manifest)
 
     plan = plan_of(manifest, outputs_after=outputs, effects_after=lambda _: [])
     assert asked == [manifest.epoch]
-    assert (plan.outputs_after, plan.effects_after, len(plan.outside)) == (LISTED_MAX + 5, 0, LISTED_MAX)
+    assert plan.outputs_after == LISTED_MAX + 5
+    assert plan.effects_after == 0
+    assert len(plan.outside) == LISTED_MAX
     assert plan_of(manifest).outputs_after is None
 
 

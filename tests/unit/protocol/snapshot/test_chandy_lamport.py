@@ -36,7 +36,8 @@ from protocol.snapshot.chandy_lamport import (
 from tests.support.fakes.snapshot_world import NOW, World, channel
 
 C1, C2, C3 = (channel(f"p{n}", "q") for n in (1, 2, 3))
-OUT1, OUT2 = channel("q", "p1"), channel("q", "p2")
+OUT1 = channel("q", "p1")
+OUT2 = channel("q", "p2")
 M = encode_message_item(b"m")
 
 
@@ -45,7 +46,8 @@ class Q:
 
     def __init__(self, incoming=(C1, C2, C3), outgoing=(OUT1, OUT2), **settings) -> None:
         self.machine = SnapshotMachine(ParticipantId("q"), **settings)
-        self.incoming, self.outgoing = incoming, outgoing
+        self.incoming = incoming
+        self.outgoing = outgoing
         self.last = dict.fromkeys(incoming, 0)
         self.step(TopologySet(incoming=incoming, outgoing=outgoing))
 
@@ -239,7 +241,7 @@ def test_marker_with_a_repeated_sequence_number_is_not_recorded_for_another_epoc
 
 
 def test_recording_shares_item_bytes_but_not_the_callers_list():
-    """What is recorded is the immutable bytes; a list that the driver goes on using may change."""
+    """What is recorded is the immutable bytes; a list that the driver continues using may change."""
     q = Q()
     q.start(1)
     run = [M]
@@ -368,7 +370,8 @@ def test_one_message_in_two_open_epochs_is_in_both():
     five = closed(q.marker(C1, 5))
     assert four.items == (M,)
     assert five.items == (M, encode_marker_item(Epoch(4))), "the other epoch's marker is an item of the stream"
-    assert (five.received, five.closed_at) == (0, 2)
+    assert five.received == 0
+    assert five.closed_at == 2
     assert four.items[0] is five.items[0], "recorded without copying"
 
 
@@ -605,7 +608,8 @@ def test_stuck_epoch_below_the_remembered_ones_is_dropped_with_them():
 def test_mark_that_rises_within_a_step_ends_each_epoch_once(event: Event):
     """The older epoch goes with the remembered ones while the same step deals with both."""
     q = Q(incoming=(C1,))
-    newer, older = 4 * ABORTED_EPOCHS_REMEMBERED_MAX, 1
+    newer = 4 * ABORTED_EPOCHS_REMEMBERED_MAX
+    older = 1
     q.start(newer)
     q.start(older)
     for epoch in range(3, 3 + 2 * ABORTED_EPOCHS_REMEMBERED_MAX, 2):

@@ -66,15 +66,19 @@ def test_good_channel_passes():
 def test_each_fault_of_a_channel_is_reported(outgoing: dict, incoming: dict, kind: str, number: int | None):
     found = check_channel(C, msgspec.structs.replace(OUT, **outgoing), msgspec.structs.replace(IN, **incoming))
     assert found is not None
-    assert (found.kind, found.number, found.channel) == (kind, number, C)
+    assert found.kind == kind
+    assert found.number == number
+    assert found.channel == C
     assert found.detail
 
 
 def test_missing_ends_are_incomplete_and_say_whose():
-    no_sender, no_receiver = check_channel(C, None, IN), check_channel(C, OUT, None)
+    no_sender = check_channel(C, None, IN)
+    no_receiver = check_channel(C, OUT, None)
     assert no_sender is not None
     assert no_receiver is not None
-    assert (no_sender.kind, no_receiver.kind) == ("incomplete", "incomplete")
+    assert no_sender.kind == "incomplete"
+    assert no_receiver.kind == "incomplete"
     assert "a did not report" in no_sender.detail
     assert "b never closed it" in no_receiver.detail
 
@@ -96,7 +100,8 @@ def test_a_report_from_a_non_member_is_foreign():
     snapshots[ParticipantId("z")] = snapshots[ParticipantId("a")]
     found = check_cut(world.topology, snapshots)
     assert found is not None
-    assert (found.kind, found.participant) == ("foreign", "z")
+    assert found.kind == "foreign"
+    assert found.participant == "z"
 
 
 @pytest.mark.parametrize(
@@ -114,7 +119,8 @@ def test_report_of_another_cut_is_foreign(fields: dict[str, Any]):
     world, snapshots = good()
     found = check_cut(world.topology, changed(snapshots, "b", **fields))
     assert found is not None
-    assert (found.kind, found.participant) == ("foreign", "b")
+    assert found.kind == "foreign"
+    assert found.participant == "b"
     assert str(next(iter(fields.values()))) in found.detail
 
 
@@ -132,7 +138,8 @@ def test_channel_that_does_not_exist_is_foreign(fields: dict[str, Any]):
     world, snapshots = good()
     found = check_cut(world.topology, changed(snapshots, "b", **fields))
     assert found is not None
-    assert (found.kind, found.participant) == ("foreign", "b")
+    assert found.kind == "foreign"
+    assert found.participant == "b"
     assert found.channel is not None
 
 
@@ -148,7 +155,8 @@ def test_channel_that_is_missing_from_a_report_is_incomplete():
 def test_first_violation_is_the_same_whatever_order_the_reports_came_in():
     world, snapshots = good()
     bad = changed(changed(snapshots, "a", outgoing=()), "b", session=7, outgoing=())
-    forwards, backwards = dict(sorted(bad.items())), dict(sorted(bad.items(), reverse=True))
+    forwards = dict(sorted(bad.items()))
+    backwards = dict(sorted(bad.items(), reverse=True))
     assert check_cut(world.topology, forwards) == check_cut(world.topology, backwards)
     assert [v.kind for v in violations(world.topology, bad)] == ["foreign", "incomplete", "incomplete"]
 

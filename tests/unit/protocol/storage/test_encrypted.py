@@ -17,7 +17,7 @@ from protocol.storage.keyring import add_key
 from protocol.storage.repair import put_content
 from protocol.storage.rotation import encrypt_store
 from tests.support.fakes.high_latency_store import DistantStore
-from tests.unit.protocol.epochs.test_remote_packs import read, stored
+from tests.unit.protocol.epochs.sample_packs import read, stored
 
 DATA = random.Random(1).randbytes(2 * BLOCK_BYTES + 5)
 KEY = pack_key(digest(DATA))
@@ -40,7 +40,8 @@ def store(keyring):
 @pytest.mark.parametrize("size", [0, 1, BLOCK_BYTES - 1, BLOCK_BYTES, BLOCK_BYTES + 1, len(DATA)])
 def test_every_range_is_that_of_the_plain_bytes(store, size):
     store.put(KEY, DATA[:size])
-    assert (store.size(KEY), store.get(KEY, size_max=size)) == (size, DATA[:size])
+    assert store.size(KEY) == size
+    assert store.get(KEY, size_max=size) == DATA[:size]
     assert DATA[:16] not in store.inner.get(KEY, size_max=ALL)
     edges = [at for at in (0, 1, BLOCK_BYTES - 1, BLOCK_BYTES, BLOCK_BYTES + 1, size) if at <= size]
     for start, end in ((start, end) for start in edges for end in edges if start <= end):
@@ -106,7 +107,8 @@ def test_a_missing_key_is_not_damage_and_heals_when_the_keyring_comes(store, key
 
 
 def test_nobody_writes_plain_objects_by_mistake(tmp_path, keyring, monkeypatch):
-    plain, secret = open_store(str(tmp_path), "shop"), tmp_path / "cluster.secret"
+    plain = open_store(str(tmp_path), "shop")
+    secret = tmp_path / "cluster.secret"
     add_key(keyring)
     with pytest.raises(ConfigError, match="is not encrypted"):
         open_store(str(tmp_path), "shop", secret_file=secret)

@@ -15,9 +15,9 @@ from protocol.errors import ConfigError, ObjectConflict, ObjectCorrupt, ObjectMi
 from protocol.ports import PutResult
 from protocol.storage import FilesystemStore, MemoryStore, ensure_format, open_store
 from protocol.storage.system import SystemCalls
+from tests.unit.protocol.storage.sample_files import DATA, files
 
 KEY = "packs/ab/abcdef"
-DATA = b"data" * 100
 ROOT = Path(__file__).parents[4]
 
 
@@ -79,10 +79,6 @@ def failing(code):
 @pytest.fixture
 def store(tmp_path):
     return open_store(str(tmp_path), "demo")
-
-
-def files(folder):
-    return sorted(str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file())
 
 
 # --- order, modes, names ---------------------------------------------------------------------------------------------
@@ -228,12 +224,10 @@ def test_an_error_of_the_disk_carries_errno_and_path_leaves_nothing_and_heals(tm
         broken.put("epochs/1", DATA)
     error = caught.value
     assert type(error) is StoreError
-    assert (error.operation, error.key, error.errno_name, error.definite) == (
-        "put",
-        "epochs/1",
-        errno.errorcode[code],
-        True,
-    )
+    assert error.operation == "put"
+    assert error.key == "epochs/1"
+    assert error.errno_name == errno.errorcode[code]
+    assert error.definite is True
     assert f"{tmp_path}/demo/epochs/1" in str(error)
     assert os.strerror(code) in str(error)
     assert files(tmp_path) == ["demo/format.json"]
@@ -268,7 +262,8 @@ def test_a_failed_fsync_of_the_folder_is_indefinite_and_the_next_put_writes_agai
         if [call[0] for call in system.calls].count("sync") == 2:
             raise OSError(errno.EIO, "I/O error")
 
-    system.act, system.at = second_sync_fails, "sync"
+    system.act = second_sync_fails
+    system.at = "sync"
     with pytest.raises(StoreError, match="may not survive a power failure") as caught:
         broken.put("epochs/1", DATA)
     assert not caught.value.definite

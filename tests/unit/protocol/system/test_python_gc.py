@@ -16,7 +16,8 @@ def _as_it_was():
 
 def test_gc_stays_disabled_until_the_last_holder_is_done():
     gc.enable()
-    first, second = collector_off(), collector_off()
+    first = collector_off()
+    second = collector_off()
     first.__enter__()
     second.__enter__()
     assert not gc.isenabled()

@@ -30,6 +30,7 @@ def test_two_clock_readings_share_a_boot_and_do_not_go_backwards():
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a monotonic clock that stands still in sleep")
 def test_the_time_asleep_counts_even_if_this_python_has_no_name_for_that_clock(monkeypatch):
-    asleep, boottime = 3600 * 10**9, 7
+    asleep = 3600 * 10**9
+    boottime = 7
     monkeypatch.setattr(time, "clock_gettime_ns", lambda clock: 5 + asleep * (clock == boottime))
     assert uptime_ns() == 5 + asleep

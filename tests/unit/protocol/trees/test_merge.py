@@ -6,7 +6,9 @@ from participant.runtime.workspaces.folder import Folder
 from protocol.trees.merge import apply, overlay, revert
 from tests.support.folders import FOLDER, Blobs, write
 
-A, B, C = b"a", b"bb", b"ccc"
+A = b"a"
+B = b"bb"
+C = b"ccc"
 CASES = {
     "other files": ({"d/x": A}, {"d/x": B}, {"d/x": A, "d/y": C}, {"d/x": B, "d/y": C}, []),
     "the same change": ({"x": A}, {"x": B}, {"x": B, "y": C}, {"x": B, "y": C}, []),

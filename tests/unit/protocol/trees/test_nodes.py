@@ -16,18 +16,21 @@ def test_the_bytes_are_as_the_format_says():
     kept = Blobs()
     tree_of(kept, [(b"a", b"hi")])
     [(name, file), (_, node)] = kept.items()
-    assert (file, node) == (b"\0hi", b"\x01\x91\x94\xc4\x01a\xa4file\x02\xd9\x43" + name.encode())
+    assert file == b"\0hi"
+    assert node == b"\x01\x91\x94\xc4\x01a\xa4file\x02\xd9\x43" + name.encode()
 
 
 def test_one_more_file_in_a_huge_folder_makes_a_few_small_blobs():
-    kept, seen = Blobs(), set()
+    kept = Blobs()
+    seen = set()
     files = [(b"%05d" % number, b"x") for number in range(10_000)]
     assert set(blobs(kept.get, tree_of(kept, files), seen)) == set(kept)
     tree = tree_of(kept, [(b"0", b"new"), *files])
     assert sum(len(kept[name]) for name in blobs(kept.get, tree, seen)) < 50_000
     assert seen == set(kept)
     assert [path for path, _ in walk(kept.get, tree)] == [b"0", *dict(files)]
-    assert (find(kept.get, tree, b"0").size, find(kept.get, tree, b"0/0")) == (3, None)
+    assert find(kept.get, tree, b"0").size == 3
+    assert find(kept.get, tree, b"0/0") is None
 
 
 @pytest.mark.parametrize("names", [[b".."], [b"."], [b""], [b"a/b"], [b"/a"], [b"a\0"], [b"a", b"a"], [b"b", b"a"]])

@@ -10,6 +10,7 @@ import {
   ErrorNote,
   Heading,
   html,
+  isOperator,
   Loaded,
   navigate,
   Note,
@@ -20,11 +21,12 @@ import {
   TaskLink,
   UndoneNote,
 } from "../parts.js";
+import { Send } from "../send.js";
 import { isConversation, LINES_PER_PAGE, Transcript } from "../transcript.js";
-import { Branch, entriesOf, Message, summarize, Tree } from "../tree.js";
+import { Branch, entriesOf, isBookkeeping, Message, summarize, Tree } from "../tree.js";
 import { TurnList } from "../turns.js";
 import { useEffect, useState } from "../vendor/hooks.js";
-import { busyPath, busyRow, Cancel, Resume, Waiting, waitsFor } from "../waiting.js";
+import { awaitedMessages, busyPath, busyRow, Cancel, Resume, Waiting, waitsFor } from "../waiting.js";
 import { agentState } from "./agents.js";
 
 export const path = "agents/:kind/:name";
@@ -266,12 +268,14 @@ function Changes({ agent, query: { at, since: chosenSince, offset } }) {
   } else {
     result = { error: now.error ?? baseline.error };
   }
+  const isShown = (row) => !row.path?.some(isBookkeeping);
+  const hiddenCount = result.data?.changes.filter((row) => !isShown(row)).length;
   const tools = html`
     <${EpochSelect} label="From" name="since" value=${since && String(since)} now=${false} />
     <${EpochSelect} label="To" name="at" value=${at} />
   `;
   return html`
-    <${Card} title="Changes" count=${result.data?.count} tools=${tools}>
+    <${Card} title="Changes" count=${result.data && result.data.count - hiddenCount} tools=${tools}>
       ${large.length > 0 && html`
         <${Note} tone="warn">Too large to compare with the present: ${large.join(", ")}. Choose two epochs.<//>
       `}
@@ -281,7 +285,7 @@ function Changes({ agent, query: { at, since: chosenSince, offset } }) {
             <${Loaded} from=${result}>
               ${({ changes: rows, count }) => html`
                 <${Table}
-                  rows=${rows}
+                  rows=${rows.filter(isShown)}
                   id=${(row, index) => `${row.path}-${index}`}
                   empty=${html`<${Empty} title="Nothing has changed">Choose an earlier epoch to look further back.<//>`}
                   columns=${[
@@ -457,6 +461,8 @@ export function View({ kind, name, query }) {
   );
   const counts = { mailbox: data?.mailbox_count, timers: data?.timers_count };
   const ownTabs = tab === "transcript" || isConversation(data?.fields) ? ["transcript"] : [];
+  const maySend = isOperator() && !appState.status.stopped;
+  const [isSending, setSending] = useState(false);
   const absent = result.error?.code === "no-agent";
   return html`
     <${Heading}
@@ -465,12 +471,16 @@ export function View({ kind, name, query }) {
       badges=${state && html`<${Badge} word=${state} />`}
       about=${about}
     >
+      ${maySend && html`
+        <button type="button" aria-expanded=${isSending} onClick=${() => setSending(!isSending)}>Send a message</button>
+      `}
       ${busy && html`<${Cancel} row=${busy} />`}
       ${state === "stopped" && html`<${Resume} agent=${agent} />`}
     <//>
     ${data?.stop_reason && html`<${Note} tone="bad"><strong>It has stopped.</strong> ${data.stop_reason}<//>`}
     ${result.liveError && html`<${ErrorNote} error=${result.liveError} />`}
     ${(!absent || appState.status.stopped) && html`<${Waiting} agent=${agent} />`}
+    ${maySend && isSending && html`<${Send} key=${agent} agent=${agent} awaited=${awaitedMessages(busy)} />`}
     <nav class="tabs" aria-label="Parts of the agent">
       ${["state", ...ownTabs, "changes", "mailbox", "timers", "history", "stream"].map(
         (tabName) => html`

@@ -1,5 +1,6 @@
 // All agents, a page at a time.
 import { appState, useApi, v1 } from "../api.js";
+import { Find } from "../find.js";
 import { plural } from "../format.js";
 import {
   AgentLink,
@@ -9,6 +10,7 @@ import {
   Heading,
   html,
   Loaded,
+  navigate,
   Pagination,
   routeTo,
   routeWith,
@@ -26,6 +28,7 @@ const FILTERS = {
   busy: ["In a turn", { busy: 1 }],
   awake: ["Awake", { asleep: 0 }],
   asleep: ["Asleep", { asleep: 1 }],
+  state: ["By state"],
 };
 
 export function agentState(row) {
@@ -82,16 +85,21 @@ export const AgentTable = ({ rows, empty, query }) => html`
   />
 `;
 
-/** `hrefFor` returns the URL for a choice. */
-export function KindSelect({ kind, hrefFor }) {
+/** The hosted kinds, and these others. */
+function useKinds(others) {
   const hosts = useApi(v1("participants"), { every: 15_000 }).data?.participants ?? [];
-  const kinds = [
+  return [
     ...new Set(
       hosts
         .flatMap((host) => [...Object.keys(host.shards ?? {}), ...Object.keys(host.agent_versions ?? {})])
-        .concat(kind ?? []),
+        .concat(others),
     ),
   ].sort();
+}
+
+/** `hrefFor` returns the URL for a choice. */
+export function KindSelect({ kind, hrefFor }) {
+  const kinds = useKinds(kind ? [kind] : []);
   return html`
     <select
       aria-label="Kind"
@@ -104,7 +112,7 @@ export function KindSelect({ kind, hrefFor }) {
   `;
 }
 
-export function View({ query: { kind, show = "", after } }) {
+function Activity({ query: { kind, show = "", after } }) {
   const result = useApi(v1("agents", { ...FILTERS[show]?.[1], kind, after, limit: 50 }));
   let empty;
   if (show === "busy" && appState.status.stopped) {
@@ -117,16 +125,6 @@ export function View({ query: { kind, show = "", after } }) {
     `;
   }
   return html`
-    <${Heading} title="Agents">
-      <${KindSelect} kind=${kind} hrefFor=${(query) => routeWith({ ...query, after: "" })} />
-    <//>
-    <nav class="tabs" aria-label="Which agents">
-      ${Object.entries(FILTERS).map(
-        ([key, [label]]) => html`
-          <a href=${routeWith({ show: key, after: "" })} aria-current=${key === show ? "page" : null}>${label}</a>
-        `,
-      )}
-    </nav>
     ${show === "busy" && html`
       <p class="dim">
         Turns that sleep while they wait are not listed here, but
@@ -141,5 +139,43 @@ export function View({ query: { kind, show = "", after } }) {
         `}
       <//>
     <//>
+  `;
+}
+
+function ChooseKind() {
+  // A stopped program lists no hosted kinds. Its first agents show some, and any other can be typed.
+  const first = useApi(appState.status.stopped && v1("agents", { limit: 1000 }), { every: 0 }).data?.agents ?? [];
+  const kinds = useKinds(first.map((row) => row.agent.split("/")[0]));
+  function choose(event) {
+    event.preventDefault();
+    navigate(routeWith({ kind: event.target.kind.value.trim() }));
+  }
+  return html`
+    <${Card} title="Choose a kind">
+      <div class="item">
+        <form class="row" onSubmit=${choose}>
+          ${kinds.map((kind) => html`<a class="button" href=${routeWith({ kind })}>${kind}</a>`)}
+          ${appState.status.stopped && html`<input name="kind" aria-label="Another kind" placeholder="Another kind" />`}
+        </form>
+      </div>
+    <//>
+  `;
+}
+
+export function View({ query }) {
+  const { kind, show = "" } = query;
+  const ByState = kind ? Find : ChooseKind;
+  return html`
+    <${Heading} title="Agents">
+      <${KindSelect} kind=${kind} hrefFor=${(choice) => routeTo("agents", { ...choice, show })} />
+    <//>
+    <nav class="tabs" aria-label="Which agents">
+      ${Object.entries(FILTERS).map(
+        ([key, [label]]) => html`
+          <a href=${routeTo("agents", { kind, show: key })} aria-current=${key === show ? "page" : null}>${label}</a>
+        `,
+      )}
+    </nav>
+    <${show === "state" ? ByState : Activity} query=${query} />
   `;
 }

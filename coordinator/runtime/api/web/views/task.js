@@ -1,6 +1,6 @@
 // A task (all turns caused by one input): its progress, what needs a person, and its turns on a time axis.
 import { appState, useApi, v1 } from "../api.js";
-import { capitalize, formatDuration, formatNumber, plural } from "../format.js";
+import { capitalize, formatDuration, formatNumber, plural, taskTitle } from "../format.js";
 import {
   AgentLink,
   ApiText,
@@ -19,7 +19,17 @@ import {
   Time,
   toneOf,
 } from "../parts.js";
-import { Controls, hasPending, liveKinds, Progress, progressOf, recordedKinds, shownState, totalOf } from "../progress.js";
+import {
+  Controls,
+  hasOnlyTimers,
+  hasPending,
+  liveKinds,
+  Progress,
+  progressOf,
+  recordedKinds,
+  shownState,
+  totalOf,
+} from "../progress.js";
 import { Outcome, outcomeOf, StepBadges, stepName, stepOutcome, TurnDetail } from "../turns.js";
 import { Waiting } from "../waiting.js";
 import { Children, Waits } from "../workflow.js";
@@ -246,8 +256,24 @@ function Turns({ task: { turns, after }, chosen }) {
   `;
 }
 
+/** The API lists children by agent. Returns the task's first agent, if that agent's children are those of this task. */
+function parentIn({ token, roots: [root], turns }, paged) {
+  const own = turns.filter((turn) => turn.agent === root && !turn.undone);
+  // Only a workflow has sends among its steps.
+  if (own.some((turn) => turn.steps.some((step) => step.kind === "send"))) {
+    return root;
+  }
+  // A workflow's turn may be shortened, or on another page. Its task is named after it.
+  const shortened = own.filter((turn) => turn.left_out);
+  if (token === root && (paged || shortened.length > 0)) {
+    return root;
+  }
+  // An agent may have started more workflows than its record has room for.
+  return shortened.some((turn) => turn.sends.length >= turn.steps.length) && root;
+}
+
 export function View({ token, query }) {
-  const history = useApi(v1(["tasks", token], { limit: TURNS, after: query.after }));
+  const history = useApi(v1(["tasks", token], { limit: TURNS, after: query.after, progress: 1 }));
   const live = useApi(!appState.status.stopped && v1(["task-status", token]));
   const task = history.data;
   const status = live.data;
@@ -256,12 +282,11 @@ export function View({ token, query }) {
   const labels = { ...task?.labels, ...status?.labels };
   const kinds = status ? liveKinds(status) : task && recordedKinds(task);
   const isRetrying = status?.waits.some((wait) => wait.kind === "retry");
-  const running = status ? !status.finished : hasPending(kinds ?? {});
+  const running = (status ? !status.finished : hasPending(kinds ?? {})) && !hasOnlyTimers(kinds);
   const first = !query.after && task?.turns[0];
   const ownSteps = task?.turns.filter((turn) => !turn.depth && !turn.undone).flatMap((turn) => turn.steps) ?? [];
   const statusText = status?.status || ownSteps.findLast((step) => step.kind === "status")?.arguments;
-  // Only a workflow has sends among its steps.
-  const parent = (paged || first?.left_out || ownSteps.some((step) => step.kind === "send")) && task?.roots[0];
+  const parent = task && parentIn(task, paged);
   const children = useApi(
     parent &&
       v1("tasks", { parent, since_ms: Math.floor(task.began_ms), limit: CHILDREN, before: query.children, progress: 1 }),
@@ -269,15 +294,15 @@ export function View({ token, query }) {
   );
   const childCount = totalOf(children.data?.children ?? {});
   const about =
-    first && html`${first.message.type} to <${AgentLink} id=${first.agent} />, <${Time} ms=${task.began_ms} exact />`;
+    first && html`Task ${token} at <${AgentLink} id=${first.agent} />, <${Time} ms=${task.began_ms} exact />`;
   const undone = state === "undone";
   const heading = html`
     <${Heading}
-      title="Task ${token}"
+      title=${first ? taskTitle({ type: first.message.type, agent: first.agent }) : `Task ${token}`}
       up=${["Tasks", routeTo("tasks")]}
       about=${about}
       badges=${state && html`
-        <${Badge} word=${shownState(state, status?.kinds, isRetrying)} />
+        <${Badge} word=${shownState(state, status?.kinds ?? (state === "done" ? kinds : {}), isRetrying)} />
         ${statusText && html`<span>${statusText}</span>`}
         <${Labels} of=${labels} />
       `}

@@ -1,7 +1,7 @@
 // All tasks, a page at a time, by state, kind, time, token and labels.
 import { appState, useApi, v1 } from "../api.js";
 import { BulkButton } from "../bulk.js";
-import { formatDuration, questionText } from "../format.js";
+import { formatDuration, questionText, taskTitle } from "../format.js";
 import {
   AgentLink,
   ApiText,
@@ -20,7 +20,7 @@ import {
   Table,
   Time,
 } from "../parts.js";
-import { BriefProgress, hasPending, progressOf, shownState } from "../progress.js";
+import { BriefProgress, hasOnlyTimers, hasPending, progressOf, shownState } from "../progress.js";
 import { useState } from "../vendor/hooks.js";
 import { KindSelect } from "./agents.js";
 
@@ -64,9 +64,12 @@ export const Labels = ({ of = {}, hrefFor = (query) => routeTo("tasks", query) }
     `,
   );
 
-const isUnfinished = (row) => ["running", "waiting", "paused"].includes(row.state) || hasPending(row.kinds);
+const titleOf = (row) => (row.agent ? taskTitle(row) : row.token);
+const hasDueWork = (row) => hasPending(row.kinds) && !hasOnlyTimers(row.kinds);
+const isUnfinished = (row) => ["running", "waiting", "paused"].includes(row.state) || hasDueWork(row);
 const canRetry = (row) => row.retryable && row.state !== "cancelled";
-const canCancel = (row) => isUnfinished(row) && row.state !== "cancelled";
+// A done task may have a timer, such as a renewal. Only its own page cancels it.
+const canCancel = (row) => isUnfinished(row) && !["done", "cancelled"].includes(row.state);
 
 function durationOf(row) {
   const until = isUnfinished(row) && !appState.status.stopped ? Date.now() : row.changed_ms;
@@ -89,17 +92,22 @@ function Checkbox({ token, selected, onSelect }) {
 function BulkActions({ rows, selected, filters, onDone }) {
   const checked = rows.filter((row) => selected.includes(row.token));
   const targets = checked.length ? checked : rows;
-  let scope = checked.length ? "selected" : "all on this page";
-  let selection = { tokens: targets.map((row) => row.token) };
-  if (filters && !checked.length) {
-    scope = "all that match";
-    selection = filters;
-  }
+  const usesFilters = filters && !checked.length;
+  const scopeOfRows = checked.length ? "selected" : "all on this page";
+  const selectionFor = (applies) =>
+    usesFilters ? { ...filters, except_done: true } : { tokens: targets.filter(applies).map((row) => row.token) };
   return Object.entries({ retry: canRetry, cancel: canCancel })
     .filter(([, applies]) => targets.some(applies))
     .map(
-      ([action]) => html`
-        <${BulkButton} key=${action} action=${action} selection=${selection} scope=${scope} onDone=${onDone} />
+      ([action, applies]) => html`
+        <${BulkButton}
+          key=${action}
+          action=${action}
+          selection=${selectionFor(applies)}
+          scope=${usesFilters ? "all that match" : scopeOfRows}
+          titles=${new Map(rows.map((row) => [row.token, titleOf(row)]))}
+          onDone=${onDone}
+        />
       `,
     );
 }
@@ -117,8 +125,8 @@ export const TaskTable = ({ rows, empty, hrefFor, selected, onSelect }) => html`
             ${onSelect && (canRetry(row) || canCancel(row)) && html`
               <${Checkbox} token=${row.token} selected=${selected} onSelect=${onSelect} />
             `}
-            <a href=${routeTo(["tasks", row.token])}>${row.token}</a>
-            ${row.agent && html`<div class="dim small">${row.type} to ${row.agent}</div>`}
+            <a href=${routeTo(["tasks", row.token])}>${titleOf(row)}</a>
+            ${row.token !== titleOf(row) && html`<div class="dim small token">${row.token}</div>`}
           `,
         ],
         [
@@ -255,7 +263,7 @@ export function View({ query }) {
   return html`
     <${Heading}
       title="Tasks"
-      about="A task is all the work caused by one input. The most recently changed come first. Tasks older than the history are not listed, even if they are still waiting."
+      about="A task is all the work caused by one input. The most recently changed come first."
     >
       ${mayAct && result.data && html`
         <${BulkActions} rows=${result.data.tasks} selected=${selected} filters=${filters} onDone=${() => setSelected([])} />

@@ -11,7 +11,7 @@ from coordinator.cli.display.output import format_time
 from coordinator.cli.root import root
 from protocol.errors import ConfigError
 from protocol.offline.times import epoch_at, in_words, read_time
-from tests.unit.coordinator.cli.test_commands import ABORTED, COMMITTED
+from tests.unit.coordinator.cli.sample_answers import ABORTED, COMMITTED
 
 NOW = datetime(2026, 3, 29, 10, tzinfo=UTC)
 """In Berlin the clocks were set forward in the night before."""

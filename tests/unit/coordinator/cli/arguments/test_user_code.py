@@ -40,4 +40,5 @@ def test_each_spelling_is_understood_and_a_function_may_import_later(tmp_path):
 def test_what_cannot_be_loaded_is_reported_with_its_option(place, said):
     with pytest.raises(Failure, match=f"--app {place} cannot be loaded: .*{said}") as caught:
         load("--app", place, "rules")
-    assert (caught.value.exit, "such as shop:rules" in caught.value.hint) == (Exit.USAGE, True)
+    assert caught.value.exit == Exit.USAGE
+    assert "such as shop:rules" in caught.value.hint

@@ -26,7 +26,8 @@ def client(*addresses: str, token: str | None = None, timeout: float = 5.0) -> C
 
 
 def test_a_connection_failure_lists_every_coordinator_and_its_error() -> None:
-    first, second = closed_port(), closed_port()
+    first = closed_port()
+    second = closed_port()
     with pytest.raises(Failure) as raised:
         client(f"127.0.0.1:{first}", f"127.0.0.1:{second}").get("status")
     assert raised.value.exit is Exit.UNREACHABLE
@@ -72,7 +73,8 @@ def test_an_endless_election_is_reported_as_unreachable_with_the_api_message(api
     api.refuse("GET", "/v1/status", 503, "no-leader", "no coordinator is currently the leader")
     with pytest.raises(Failure) as raised:
         client(api.address, timeout=0.5).get("status")
-    assert (raised.value.exit, raised.value.code) == (Exit.UNREACHABLE, "no-leader")
+    assert raised.value.exit == Exit.UNREACHABLE
+    assert raised.value.code == "no-leader"
     assert raised.value.message == "no coordinator is currently the leader"
 
 
@@ -82,7 +84,8 @@ def test_non_idempotent_write_is_not_retried_once_sent(api: FakeApi, second_api:
     second_api.on("POST", "/v1/epochs", {"epoch": 2})
     with pytest.raises(Failure) as raised:
         client(api.address, second_api.address).call("POST", "epochs", body={}, repeatable=False)
-    assert (raised.value.exit, raised.value.code) == (Exit.UNREACHABLE, "unknown-outcome")
+    assert raised.value.exit == Exit.UNREACHABLE
+    assert raised.value.code == "unknown-outcome"
     assert "epoch list" in raised.value.hint
     assert second_api.asked == []
 
@@ -221,7 +224,8 @@ def test_a_strict_read_fails_without_a_quorum(api: FakeApi) -> None:
     api.refuse("GET", "/v1/status", 503, "no-quorum", "no quorum of coordinators answered")
     with pytest.raises(Failure) as raised:
         client(api.address, timeout=0.3).read("status", strict=True)
-    assert (raised.value.exit, raised.value.code) == (Exit.UNREACHABLE, "no-quorum")
+    assert raised.value.exit == Exit.UNREACHABLE
+    assert raised.value.code == "no-quorum"
 
 
 def test_a_coordinator_that_is_not_ready_is_skipped(api: FakeApi, second_api: FakeApi) -> None:

@@ -61,7 +61,8 @@ def test_a_manifest_signed_with_another_secret_exits_with_4_and_state_is_not_sho
     options = ("--store", made.folder / "store", "--secret-file", made.secret_file)
     assert cli(*VERIFY, "3", *options).code == 4
     ended = cli("epoch", "state", "3", "buyer/main", *options)
-    assert (ended.code, ended.out) == (4, "")
+    assert ended.code == 4
+    assert ended.out == ""
     assert "signature" in ended.err
 
 
@@ -84,7 +85,9 @@ def test_a_sound_epoch_says_so_and_that_its_signature_was_not_checked(cli: Cli, 
     assert signed.code == 0
     assert "verified" in signed.out
     document = cli(*VERIFY, "3", "--store", made.folder / "store", "--json").document
-    assert (document["ok"], document["signature"], document["epoch"]) == (True, "not checked", 3)
+    assert document["ok"] is True
+    assert document["signature"] == "not checked"
+    assert document["epoch"] == 3
 
 
 def test_nothing_is_written_and_no_coordinator_is_asked(
@@ -184,7 +187,8 @@ def test_an_empty_report_does_not_count_as_valid(cli: Cli, api: FakeApi) -> None
     api.on("POST", "/v1/epochs/3/verify", {}, {"epoch": 3, "ok": True, "findings": [], "counts": {"chunks": 9}})
     assert cli("--coordinators", api.address, *VERIFY, "3").code == 4
     ended = cli("--coordinators", api.address, *VERIFY, "3", "--shallow")
-    assert (ended.code, api.asked[-1].body) == (0, {"deep": False})
+    assert ended.code == 0
+    assert api.asked[-1].body == {"deep": False}
     assert "chunks" in ended.out
 
 

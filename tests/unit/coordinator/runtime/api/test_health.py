@@ -5,7 +5,7 @@ import pytest
 from coordinator.ledger import ForgetCommand, MarkLostCommand
 from coordinator.runtime.api import health, views
 from coordinator.runtime.api.health import elections
-from tests.unit.coordinator.ledger.test_rollbacks import fence, recovering, restored, roll_back
+from tests.unit.coordinator.ledger.rollback_rig import fence, recovering, restored, roll_back
 
 
 def check_of(log, name):
@@ -59,4 +59,5 @@ def test_elections_are_reported_and_frequent_ones_are_a_problem(seconds_ago, tol
         {"kind": kind, "at_ms": -1000 * ago} for ago in seconds_ago for kind in ("leader-elected", "epoch-started")
     ]
     found = elections(events, 0)
-    assert (bool(found["summary"]), found["frequent"]) == (told, frequent)
+    assert bool(found["summary"]) == told
+    assert found["frequent"] == frequent

@@ -6,7 +6,7 @@ from coordinator.ledger import Ledger
 from coordinator.ledger.records import TopologyRecord
 from coordinator.runtime.api.views import CHANNELS_LISTED_MAX, STUCK_AFTER_SECONDS, status, stuck, topology
 from protocol.members import Member
-from tests.unit.coordinator.ledger.test_ledger import sealed
+from tests.unit.coordinator.ledger.ledger_rig import sealed
 
 
 def ledger_of(*members: Member) -> Ledger:
@@ -33,6 +33,12 @@ def test_a_small_topology_is_shown_whole():
 
 
 def test_a_sealed_epoch_is_stuck_when_the_leader_has_trouble_or_elsewhere_when_it_takes_long():
+    """An epoch is sealed and does not commit.
+
+    The leader knows its error at once. Another coordinator has only the ledger, so it must go by the time since the
+    seal.
+    """
+
     class Live:
         def last_error(self, epoch: int) -> str:
             return f"the parts of {epoch} are gone"

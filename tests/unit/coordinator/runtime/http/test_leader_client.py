@@ -29,6 +29,7 @@ async def test_closed_leader_client_forwards_nothing_and_redirects_clients():
 
         with pytest.raises(ApiError) as refusal:
             await client.pass_on(request, reads=True)
-        assert (refusal.value.status, refusal.value.code) == (503, "no-leader")
+        assert refusal.value.status == 503
+        assert refusal.value.code == "no-leader"
         assert [event async for event in client.events(request, "/v1/events", 30)] == []
     assert asked == ["/v1/status", "/v1/events"]

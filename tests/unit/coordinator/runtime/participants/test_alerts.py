@@ -34,7 +34,8 @@ def test_a_flood_of_one_alert_kind_hides_no_other_and_is_fully_counted():
 def test_kinds_of_newer_builds_are_shown_within_limits():
     totals = {f"new{number}": 1 for number in range(100)}
     found = bounded(Alerts(listed=(Alert(kind="new0", detail="x" * 9_999),) * 999, totals=totals))
-    assert (len(found.listed), len(found.listed[0].detail)) == (ALERTS_LISTED_MAX, ALERT_DETAIL_CHARS_MAX)
+    assert len(found.listed) == ALERTS_LISTED_MAX
+    assert len(found.listed[0].detail) == ALERT_DETAIL_CHARS_MAX
     assert [check["ok"] for check in alert_checks(alerts({"p": found}, {}))] == [False] * KINDS_MAX
 
 

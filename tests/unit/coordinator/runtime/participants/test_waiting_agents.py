@@ -65,7 +65,8 @@ def test_the_status_adds_up_live_participants_only():
     board.on_heartbeat("p2", beat(2, "y", more=5))
     board.on_heartbeat("gone", beat(3, "z"))
     found = board.document([record("p1", 1), record("p2", 2), record("p4", 4)])
-    assert (found["count"], found["questions"]) == (7, 2)
+    assert found["count"] == 7
+    assert found["questions"] == 2
     assert [(agent["participant"], agent["agent"]) for agent in found["agents"]] == [("p1", "a/x"), ("p2", "a/y")]
     assert board.participant(4) == {"waiting": [], "waiting_count": 0, "questions": 0}
 
@@ -76,7 +77,8 @@ def test_participant_reports_are_bounded():
     for session in range(1, PARTICIPANTS_MAX + 50):
         board.on_heartbeat("p", Heartbeat(session=session, waiting=many, waiting_count=-5))
         if session == 3:
-            assert (len(board.of(3).agents), board.of(3).total) == (WAITING_LISTED_MAX, 0)
+            assert len(board.of(3).agents) == WAITING_LISTED_MAX
+            assert board.of(3).total == 0
     assert board.of(1).total == 0
     records = [record(f"p{session}", session) for session in range(PARTICIPANTS_MAX, PARTICIPANTS_MAX + 40)]
     document: Any = board.document(records)

@@ -96,9 +96,14 @@ OPERATIONS = st.sampled_from(["add", "add", "cut", "trim", "clear", "term", "syn
 @settings(max_examples=100)
 @given(st.lists(st.tuples(OPERATIONS, st.integers(0, 60)), max_size=25))
 def test_any_sequence_of_operations_reads_back_as_it_was_synced(operations):
+    """The journal and a plain list get the same random operations.
+
+    Raft relies on synced entries and votes, so a power loss must leave exactly the last synced content.
+    """
     files = disk()
     journal = filled(files, 1)
-    model, synced = journal[:], content(journal)
+    model = journal[:]
+    synced = content(journal)
     term = 1
     for operation, number in operations:
         if operation == "add":
@@ -126,7 +131,8 @@ def test_any_sequence_of_operations_reads_back_as_it_was_synced(operations):
             files.lose_power()
             journal = opened(files)
             assert content(journal) == synced
-            model, term = list(synced[0]), max(term, synced[1])
+            model = list(synced[0])
+            term = max(term, synced[1])
     journal.sync()
     assert opened(files)[:] == model == journal[:]
 

@@ -41,7 +41,8 @@ def test_an_isolated_follower_reports_no_leader_and_starts_no_term(world):
     assert deaf.raft._getLeader() is None
     world.stalled.clear()
     run(world, 1)
-    assert (terms(world), deaf.raft._getLeader().id) == (before, leader.name)
+    assert terms(world) == before
+    assert deaf.raft._getLeader().id == leader.name
 
 
 def test_a_leader_that_is_gone_is_replaced_in_one_term_within_the_election_timeout(world):
@@ -59,7 +60,8 @@ def test_a_leader_that_receives_nothing_is_replaced_and_does_not_disrupt_its_suc
     world.stalled = {(first.name, leader.name), (second.name, leader.name)}
     run(world, 4)
     assert roles(world)[0] is not leader
-    assert (roles(world)[0].raft.leads, max(terms(world))) == (True, term + 1)
+    assert roles(world)[0].raft.leads is True
+    assert max(terms(world)) == term + 1
 
 
 def test_a_follower_that_was_partitioned_in_a_later_term_comes_back_in(world):

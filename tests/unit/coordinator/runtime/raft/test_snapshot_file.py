@@ -132,7 +132,9 @@ def test_a_missing_snapshot_or_journal_beside_the_other_is_refused():
 
 
 def test_a_full_disk_costs_no_entries_and_is_retried_later(monkeypatch):
-    files, now, taken = disk(), [0.0], []
+    files = disk()
+    now = [0.0]
+    taken = []
     store = SnapshotStore(files, IDENTITY, take=lambda: taken.append(1) or "[]", restore=print, now=lambda: now[0])
 
     def full(name: str, data: bytes) -> None:

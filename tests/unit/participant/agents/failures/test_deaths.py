@@ -2,7 +2,9 @@
 
 from participant.agents.failures.deaths import CRASHED, KILLED, NOT_COUNTED, UNKNOWN, CrashMark, State, after_death
 
-OPEN, WAITS, RUNS = State.OPEN, State.WAITS, State.RUNS
+OPEN = State.OPEN
+WAITS = State.WAITS
+RUNS = State.RUNS
 
 
 def blamed_after(*deaths, cause=CRASHED):
@@ -61,7 +63,8 @@ def test_blame_needs_more_crashes_among_constantly_changing_turns():
 
 
 def test_two_alternating_poison_messages_are_both_found():
-    first, second = {"a": RUNS}, {"b": RUNS}
+    first = {"a": RUNS}
+    second = {"b": RUNS}
     assert blamed_after({"a": OPEN, "b": OPEN}, first, second, first, second, second) == ["a", "b"]
 
 

@@ -33,7 +33,11 @@ def test_the_last_attempt_triggers_the_fallback_policy():
     assert isinstance(decided(Retry(attempts=2), 1), RetryAfter)
     letter = decided(Retry(attempts=2), 2)
     assert isinstance(letter, DeadLettered)
-    assert (letter.agent, letter.message, letter.data, letter.attempts, letter.at) == ("c/d", ENVELOPE, b"data", 2, 100)
+    assert letter.agent == "c/d"
+    assert letter.message == ENVELOPE
+    assert letter.data == b"data"
+    assert letter.attempts == 2
+    assert letter.at == 100
     assert letter.reason == "ValueError: no"
     assert isinstance(decided(Retry(attempts=1, then=Stop()), 1), Stopped)
 

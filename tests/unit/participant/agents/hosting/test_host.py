@@ -69,7 +69,9 @@ def test_messages_are_handled_in_order_one_turn_at_a_time():
         host.begin_turn(0)
     assert turn.start() is None
     turn.commit(0)
-    assert (host.agent.done, len(host.mailbox), host.turns) == (1, 2, 1)
+    assert host.agent.done == 1
+    assert len(host.mailbox) == 2
+    assert host.turns == 1
 
 
 def test_a_handler_that_never_awaits_runs_without_a_coroutine_for_the_driver():
@@ -99,7 +101,9 @@ async def test_a_handler_that_awaits_gives_a_coroutine_and_hides_its_work_until_
     worker.gate.set()
     await task
     turn.commit(0)
-    assert (worker.done, worker.notes["x"], len(host.mailbox)) == (1, ["early", "late"], 0)
+    assert worker.done == 1
+    assert worker.notes["x"] == ["early", "late"]
+    assert len(host.mailbox) == 0
     assert cell.stored_at(cut) == 0
 
 
@@ -132,7 +136,9 @@ def test_after_the_last_attempt_the_message_is_a_dead_letter_and_the_next_is_han
     world.now = world.host.wait_until
     letter = world.run_next()
     assert isinstance(letter, DeadLettered)
-    assert (letter.attempts, letter.reason, letter.agent) == (2, "ValueError: no", "worker/main")
+    assert letter.attempts == 2
+    assert letter.reason == "ValueError: no"
+    assert letter.agent == "worker/main"
     world.run_next()
     assert worker.done == 10
 
@@ -147,7 +153,10 @@ def test_a_stopped_agent_keeps_its_message_and_handles_nothing_more():
     world.put(Do(1))
     assert isinstance(world.run_next(), Stopped)
     host = world.host
-    assert (host.stopped, len(host.mailbox), host.ready(10**18), host.next_wake()) == (True, 1, False, None)
+    assert host.stopped is True
+    assert len(host.mailbox) == 1
+    assert host.ready(10**18) is False
+    assert host.next_wake() is None
 
 
 @pytest.mark.parametrize(
@@ -190,7 +199,7 @@ def test_on_start_is_the_first_turn_and_its_message_id_is_stable():
         ids.append(result.sends[0][0].id)
         assert world.host.agent.started == 1
     assert ids[0] == ids[1]
-    assert ids[0] != ids[2], "an agent that begins anew among others does other work"
+    assert ids[0] != ids[2], "an agent that starts from scratch among others does other work"
 
 
 def test_a_plain_on_start_works_too_and_the_default_does_nothing():
@@ -266,7 +275,9 @@ async def test_an_abandoned_turn_leaves_state_and_mailbox_as_they_were():
     with pytest.raises(asyncio.CancelledError):
         await task
     turn.abandon()
-    assert (worker.done, len(world.host.mailbox), world.host.turn) == (0, 1, None)
+    assert worker.done == 0
+    assert len(world.host.mailbox) == 1
+    assert world.host.turn is None
     assert world.host.ready(0)
 
 
@@ -386,14 +397,18 @@ def field(data: bytes, shape: str = "value") -> SavedField:
 
 def test_a_load_takes_state_mailbox_timers_and_whether_it_was_stopped():
     world = AgentWorld(Worker())
-    (_, first), (_, second) = world.envelope(Do(1)), world.envelope(Do(2))
+    (_, first) = world.envelope(Do(1))
+    (_, second) = world.envelope(Do(2))
     host = world.host
     host.load({"done": field(b"\x07")}, mailbox=[first], timers=[(5, second)], dead=False, now=100)
-    assert (host.agent.done, dict(host.agent.notes)) == (7, {})
+    assert host.agent.done == 7
+    assert dict(host.agent.notes) == {}
     assert [data for _, data in host.mailbox] == [first]
     assert host.next_wake() == 105
     host.load({}, dead=True)
-    assert (host.agent.done, host.stopped, host.ready(10**18)) == (0, True, False)
+    assert host.agent.done == 0
+    assert host.stopped is True
+    assert host.ready(10**18) is False
 
 
 @pytest.mark.parametrize(

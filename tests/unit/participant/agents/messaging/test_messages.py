@@ -56,7 +56,8 @@ def test_messages_carry_name_and_version_but_no_class_path():
     registry = MessageRegistry([Order, NewOrder])
     assert registry.encode(Order("a", 1)) == ("Order", 1, msgspec.msgpack.encode({"id": "a", "cents": 1}))
     name, version, body = registry.encode(NewOrder("a", ["x"]))
-    assert (name, version) == ("order", 2)
+    assert name == "order"
+    assert version == 2
     assert b"NewOrder" not in body
     assert registry.decode(name, version, body) == NewOrder("a", ["x"])
 
@@ -94,7 +95,8 @@ def test_two_registries_know_nothing_of_each_other():
 
 
 def test_a_type_is_known_from_when_it_is_first_sent():
-    registry, listed = MessageRegistry(), MessageRegistry([Order])
+    registry = MessageRegistry()
+    listed = MessageRegistry([Order])
     sent = registry.encode(Order("a"))
     assert sent == listed.encode(Order("a"))
     assert registry.decode(*sent) == Order("a")
@@ -362,7 +364,8 @@ class Urgent(Rush, frozen=True):
 def test_a_generic_class_is_known_by_its_arguments():
     registry = MessageRegistry([Page[Order], Page[int]])
     name, version, body = registry.encode(Page[int]([1]))
-    assert (name, registry.decode(name, version, body)) == ("Page[int]", Page([1]))
+    assert name == "Page[int]"
+    assert registry.decode(name, version, body) == Page([1])
     assert registry.encode(Page([Order("a")]))[0] == "Page[Order]"
     with pytest.raises(Unsavable, match=r"it may be Page\[Order\] or Page\[int\]"):
         registry.encode(Page([]))
@@ -395,12 +398,14 @@ def test_type_arguments_of_a_send_only_generic_are_inferred_from_values(sent, na
     registry = MessageRegistry()
     registry.encode(Page([True]))
     encoded = registry.encode(sent)
-    assert (encoded[0], registry.decode(*encoded)) == (name, sent)
+    assert encoded[0] == name
+    assert registry.decode(*encoded) == sent
 
 
 def test_subclass_is_sent_whole_and_resolved_through_its_base():
     name, version, body = MessageRegistry([Order]).encode(Urgent("a", 5, "noon", "ann"))
-    assert (name, version) == ("Urgent", 1)
+    assert name == "Urgent"
+    assert version == 1
     assert MessageRegistry([Order]).decode(name, version, body) == Urgent("a", 5, "noon", "ann")
     with pytest.raises(UndecodableMessage, match="no handler for"):
         MessageRegistry([NewOrder]).decode(name, version, body)
@@ -429,7 +434,9 @@ def test_posted_json_keeps_the_digits_of_a_decimal():
     registry = MessageRegistry([Priced, Bill])
     text = b'{"priced":{"theAmount":0.12345678901234567890,"more":[1.50]},"total":1.10,"rate":2}'
     bill = registry.decode(*registry.encode_json("Bill", 0, text))
-    assert (str(bill.priced.amount), str(bill.total), bill.rate) == ("0.12345678901234567890", "1.10", 2.0)
+    assert str(bill.priced.amount) == "0.12345678901234567890"
+    assert str(bill.total) == "1.10"
+    assert bill.rate == 2.0
     assert type(bill.priced.more[0]) is float
     with pytest.raises(UndecodableMessage, match="no field 'nota'; do you mean 'note'"):
         registry.encode_json("Priced", 0, b'{"theAmount":1,"nota":"x"}')

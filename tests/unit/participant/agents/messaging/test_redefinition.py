@@ -58,7 +58,8 @@ def test_agents_with_both_classes_are_refused_with_the_remedy(run_cell):
 
 
 def test_state_of_the_new_class_is_refused_with_the_remedy(run_cell):
-    (old, _), (new, _) = run_cell(), run_cell()
+    (old, _) = run_cell()
+    (new, _) = run_cell()
     with pytest.raises(Unsavable, match="its class was defined again"):
         Schema(list[old]).encode([new("a")], "a/b", "orders")
 

@@ -10,7 +10,7 @@ from participant.snapshots.loading import load_agent
 from protocol.errors import RecoveryError
 from tests.support.fakes.agents_world import AgentWorld
 from tests.support.fakes.turnlog_world import ALLOWED, Do, Pickled, Whole, Worker, replayed
-from tests.unit.participant.logs.test_turns_of_other_code import ORDERS, InCents, do, fields, world_of
+from tests.unit.participant.logs.migrated_agents import ORDERS, InCents, do, fields, world_of
 
 
 class JsonWorker(Worker, kind="worker", serializer="json"):

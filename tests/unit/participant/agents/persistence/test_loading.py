@@ -148,8 +148,10 @@ def test_unrestored_capture_metadata_only_causes_a_warning(made_by, caplog):
         def capture(self):
             return self.state | {"by": self.by}
 
-    first, second = Signed(), Signed()
-    first.by, second.by = made_by, "this one"
+    first = Signed()
+    second = Signed()
+    first.by = made_by
+    second.by = "this one"
     world = AgentWorld(first)
     world.handle(Do())
     other = AgentWorld(second)

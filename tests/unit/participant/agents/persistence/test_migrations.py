@@ -78,7 +78,9 @@ def test_an_epoch_of_migrated_state_is_of_the_new_version_and_needs_no_migration
     world, snapshot = old_state("a")
     host = world.restored(V3("main"), snapshot)
     again = AgentWorld()
-    again.clock, again.registry, again.hosts = host.state.clock, host.registry, {host.id: host}
+    again.clock = host.state.clock
+    again.registry = host.registry
+    again.hosts = {host.id: host}
     from participant.snapshots.capture import Capturer
 
     again.capturer = Capturer(host.state.clock)
@@ -86,7 +88,8 @@ def test_an_epoch_of_migrated_state_is_of_the_new_version_and_needs_no_migration
     assert after.state_version == 3
     world.packs.update(again.packs)
     agent = world.restored(V3("main"), after).agent
-    assert (agent.total_cents, agent.orders[0]) == (150, Order(150, "USD"))
+    assert agent.total_cents == 150
+    assert agent.orders[0] == Order(150, "USD")
 
 
 def test_keyed_state_with_overlays_and_removed_keys_is_whole_before_its_migration():
@@ -122,7 +125,9 @@ def test_keyed_state_with_overlays_and_removed_keys_is_whole_before_its_migratio
     assert field.removed
     agent = world.restored(Bigger("main"), snapshot).agent
     assert len(agent.items) == 999
-    assert (agent.items["7"], agent.items.get("8"), agent.items["9"]) == (-1, None, 9)
+    assert agent.items["7"] == -1
+    assert agent.items.get("8") is None
+    assert agent.items["9"] == 9
 
 
 def test_an_agent_with_custom_state_is_migrated_too():
@@ -187,7 +192,8 @@ def test_pickled_fields_come_to_a_migration_as_they_were_and_only_where_that_is_
     with pytest.raises(RecoveryError, match="allow_cloudpickle is off"):
         world.restored(Pickled2("main"), snapshot)
     agent = world.restored(Pickled2("main"), snapshot, allow_own_pickle()).agent
-    assert (agent.number, agent.many["b"]) == (5, Live(7))
+    assert agent.number == 5
+    assert agent.many["b"] == Live(7)
 
 
 # --- refused ----------------------------------------------------------------------------------------------------------
@@ -386,7 +392,9 @@ def test_two_messages_that_claim_one_old_name_are_refused():
 
 def test_a_class_can_be_described_without_an_instance():
     code = V3.__cleancut_code__()
-    assert (code.kind, code.state_version, code.migrations) == ("shop", 3, (1, 2))
+    assert code.kind == "shop"
+    assert code.state_version == 3
+    assert code.migrations == (1, 2)
     assert set(code.fields) == {
         ("total_cents", "value", "msgpack"),
         ("orders", "keyed", "msgpack"),
@@ -398,7 +406,9 @@ def test_a_class_can_be_described_without_an_instance():
 def test_a_json_message_is_checked_against_its_type_and_newest_version():
     world = AgentWorld(V1("main"))
     name, version, body = world.registry.encode_json("Note", 0, b'{"text": "hi"}')
-    assert (name, version, msgspec.msgpack.decode(body)) == ("Note", 1, {"text": "hi"})
+    assert name == "Note"
+    assert version == 1
+    assert msgspec.msgpack.decode(body) == {"text": "hi"}
     from protocol.errors import UndecodableMessage
 
     for bad in (b"{}", b'{"text": 7}', b"[]", b"nonsense", b""):

@@ -1,4 +1,4 @@
-"""Trails through their pages, and the past of an agent."""
+"""Replay histories through their pages, and the past of an agent."""
 
 import random
 
@@ -41,7 +41,13 @@ def test_a_page_is_written_only_after_a_nondeterministic_event():
 
 
 def test_an_always_failing_step_writes_few_pages_and_a_lost_page_loses_no_failure():
-    history, of, journal = fresh(), event(0).of, {}
+    """A step fails 100 times, and the last page of its history is lost on the way to the ledger.
+
+    The next page must carry the count and the last errors, so that a restart does not reset the retries.
+    """
+    history = fresh()
+    of = event(0).of
+    journal = {}
     for attempt in range(1, 101):
         history.record_failure(
             of,
@@ -58,7 +64,10 @@ def test_an_always_failing_step_writes_few_pages_and_a_lost_page_loses_no_failur
     again.add(event(0))
     again.write(journal, MESSAGE)
     found = failed_calls_in(journal.values())[of]
-    assert (found.began, found.course.runs, found.reason, found.failed_with) == (1, 100, "error 100", "error 99")
+    assert found.began == 1
+    assert found.course.runs == 100
+    assert found.reason == "error 100"
+    assert found.failed_with == "error 99"
 
 
 def test_when_the_first_of_a_batch_is_skipped_the_rest_does_not_join_the_batch_before():
@@ -74,8 +83,13 @@ def test_when_the_first_of_a_batch_is_skipped_the_rest_does_not_join_the_batch_b
 
 @pytest.mark.parametrize("seed", range(50))
 def test_replay_history_is_rebuilt_from_journal_and_ledger_despite_lost_pages(seed):
+    """Sixty random operations write pages to the journal and the ledger, lose pages and restart.
+
+    After each write, a history that is rebuilt from the stored pages must equal the live one.
+    """
     chance = random.Random(seed)
-    journal, ledger = {}, []
+    journal = {}
+    ledger = []
     history = fresh()
     for number in range(60):
         match chance.choice(["see", "see", "see", "pass over", "cut", "claim", "lose", "fail", "restart"]):
@@ -99,7 +113,8 @@ def test_replay_history_is_rebuilt_from_journal_and_ledger_despite_lost_pages(se
                     history.failed(lambda _: chance.random() < 0.3)
                 history.write(journal, MESSAGE)
                 history, before = fresh(pages_of(journal), ledger), history
-                assert (history.events, history.failures) == (before.events, before.failures)
+                assert history.events == before.events
+                assert history.failures == before.failures
 
 
 def after(history):

@@ -12,7 +12,8 @@ BERLIN = ZoneInfo("Europe/Berlin")
 
 
 def following(schedule, start, count):
-    rule, at = read_schedule(schedule, BERLIN), moment_ns(datetime.fromisoformat(start), 0)
+    rule = read_schedule(schedule, BERLIN)
+    at = moment_ns(datetime.fromisoformat(start), 0)
     found = []
     for _ in range(count):
         at = next_time(rule, at, at)

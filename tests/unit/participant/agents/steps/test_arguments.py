@@ -108,7 +108,8 @@ class Search(pydantic.BaseModel):
 
 def test_the_texts_in_a_set_of_a_model_are_sorted_and_all_else_keeps_its_order():
     """Texts have other hashes in each process."""
-    tags, years = sorted("abcdefghijklmnop"), {8, 1, 2024}
+    tags = sorted("abcdefghijklmnop")
+    years = {8, 1, 2024}
     search = Search(words=["z", "a"], filters={"all": [None, Filter(tags=tags, years=years)]})
     found = msgspec.msgpack.decode(encoded_intent("a/b", "search", search))
     as_before = search.model_dump(mode="json")["filters"]["all"][1]["years"]

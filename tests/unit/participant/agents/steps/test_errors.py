@@ -25,7 +25,8 @@ class Refusal(ValueError):
 
     def __init__(self, *, response: object, status: int) -> None:
         super().__init__()
-        self.response, self.status = response, status
+        self.response = response
+        self.status = status
 
     def __str__(self) -> str:
         return f"{self.status} from {type(self.response).__name__}"
@@ -55,14 +56,18 @@ OverloadOverHttp = type("Overload", (Overload, OSError), {"__module__": __name__
 )
 def test_error_class_text_arguments_and_attributes_round_trip(error):
     again = decode_error(encode_error(error))
-    assert (type(again), str(again), again.args, vars(again)) == (type(error), str(error), error.args, vars(error))
+    assert type(again) is type(error)
+    assert str(again) == str(error)
+    assert again.args == error.args
+    assert vars(again) == vars(error)
     assert getattr(again, "errno", None) == getattr(error, "errno", None)
 
 
 def test_what_cannot_be_saved_is_left_out_and_the_text_stays():
     again = decode_error(encode_error(Refusal(response=object(), status=429)))
     assert isinstance(again, Refusal)
-    assert (str(again), vars(again)) == ("429 from object", {"status": 429})
+    assert str(again) == "429 from object"
+    assert vars(again) == {"status": 429}
     assert str(decode_error(encode_error(again))) == "429 from object"
 
 
@@ -72,7 +77,8 @@ def test_a_missing_class_is_restored_as_its_nearest_base_without_imports():
     del gone
     gc.collect()
     again = decode_error(data)
-    assert (type(again), str(again)) == (LookupError, "no such order")
+    assert type(again) is LookupError
+    assert str(again) == "no such order"
     assert "this" not in sys.modules
 
 
@@ -113,7 +119,8 @@ def test_a_validation_error_of_pydantic_comes_back_as_one(check):
     error = raised_by(check)
     data = encode_error(error)
     again = decode_error(data)
-    assert (type(again), str(again)) == (pydantic.ValidationError, str(error))
+    assert type(again) is pydantic.ValidationError
+    assert str(again) == str(error)
     assert [failure["loc"] for failure in again.errors()] == [failure["loc"] for failure in error.errors()]
     assert b"hunter2" not in data
 
@@ -158,21 +165,26 @@ def test_arguments_and_attributes_that_can_be_saved_keep_their_types(value):
 def test_built_in_errors_keep_their_details(function, name):
     error = raised_by(function)
     again = decode_error(encode_error(error))
-    assert (type(again), str(again), getattr(again, name)) == (type(error), str(error), getattr(error, name))
+    assert type(again) is type(error)
+    assert str(again) == str(error)
+    assert getattr(again, name) == getattr(error, name)
 
 
 def test_http_response_keeps_its_numbers_but_no_text():
     response = types.SimpleNamespace(status_code=429, key="secret", lock=object())
     data = encode_error(Refusal(response=response, status=1))
     again = decode_error(encode_error(decode_error(data)))
-    assert (again.response.status_code, b"secret" in data) == (429, False)
+    assert again.response.status_code == 429
+    assert b"secret" not in data
     with pytest.raises(AttributeError, match=r"not with key\. Catch it inside the step's function"):
         again.response.key  # noqa: B018 - it raises
 
 
 def test_the_cause_stays_also_if_errors_refer_to_each_other():
-    error, cause = RuntimeError("wrapped"), ConnectionResetError(errno.ECONNRESET, "reset")
-    error.__cause__, cause.__cause__ = cause, error
+    error = RuntimeError("wrapped")
+    cause = ConnectionResetError(errno.ECONNRESET, "reset")
+    error.__cause__ = cause
+    cause.__cause__ = error
     vars(error).update({f"again{number}": error for number in range(20)})
     data = encode_error(error)
     assert len(data) < 500_000

@@ -4,7 +4,7 @@ import pytest
 
 from participant.agents.replay.history import RecordedCall, Traits
 from participant.agents.steps.matching import Matcher
-from tests.unit.participant.agents.steps.test_matching import call, pay
+from tests.unit.participant.agents.steps.step_calls import call, pay
 
 
 def last_run(*runs):
@@ -12,13 +12,20 @@ def last_run(*runs):
 
     A word's digits are a timestamp, and its ``deps`` follow a ``/``. ``!`` pays, and ``?`` is interrupted.
     """
-    earlier, ends, answers, has_acted = {}, {}, {}, False
+    earlier = {}
+    ends = {}
+    answers = {}
+    has_acted = False
     for run in runs:
-        matcher, got, acted_before = Matcher(earlier.values(), {**ends}, by_order=False), [], has_acted
+        matcher = Matcher(earlier.values(), {**ends}, by_order=False)
+        got = []
+        acted_before = has_acted
         for number, word in enumerate(run.split()):
             new = call(pay, text := word.strip("!?"))
             prompt, has_object, _ = text.encode().partition(b"/")
-            new.matches_by_input, new.objects_digest, new.ordinal = True, text.encode().strip(b"0123456789"), number
+            new.matches_by_input = True
+            new.objects_digest = text.encode().strip(b"0123456789")
+            new.ordinal = number
             new.bound_values_digest = has_object and prompt
             if not matcher.match_in_lane(new):
                 if matcher.inputs.was_lent(new):
@@ -78,17 +85,23 @@ def test_each_input_matching_rule_gives_its_result(runs, got):
 
 @pytest.mark.parametrize(("has_acted", "ordinal"), [(True, 0), (False, 1)])
 def test_a_run_that_may_have_paid_waits_for_a_reworded_record_of_another_lane(has_acted, ordinal):
-    old, new = call(pay, "ann"), call(pay, "Ann", lane=".1")
+    old = call(pay, "ann")
+    new = call(pay, "Ann", lane=".1")
     made = RecordedCall(
         old.position, old.intent, Traits(old.bound_values_digest, old.owner, "", True, 0, 0, 0, objects_digest=b"ann")
     )
-    new.matches_by_input, new.objects_digest = True, b"Ann"
+    new.matches_by_input = True
+    new.objects_digest = b"Ann"
     Matcher([made], {old.position: old.intent}, by_order=False).match_by_position(new, has_acted=has_acted)
-    assert (new.ordinal, new.has_borrowed_record) == (ordinal, has_acted)
+    assert new.ordinal == ordinal
+    assert new.has_borrowed_record == has_acted
 
 
 def test_a_run_with_a_new_token_finds_its_record_in_another_lane_and_behind_an_unknown_call():
-    new, position = call(pay, "new token", lane=".1"), ("step", "pay", 1, b"")
+    new = call(pay, "new token", lane=".1")
+    position = ("step", "pay", 1, b"")
     made = RecordedCall(position, b"old token", Traits(b"ann", new.owner, ".2", True, 0, 0, 0, objects_digest=b"ann"))
-    new.matches_by_input, new.bound_values_digest, new.objects_digest = True, b"ann", b"ann"
+    new.matches_by_input = True
+    new.bound_values_digest = b"ann"
+    new.objects_digest = b"ann"
     assert Matcher([made], {position: made.intent}, by_order=False).match_by_position(new) is made

@@ -3,20 +3,11 @@
 import functools
 
 from participant.agents.replay.history import RecordedCall, Traits
-from participant.agents.steps.matching import Matcher, differs_only_in_name
-from participant.agents.steps.options import step_call
+from participant.agents.steps.comparison import differs_only_in_name
+from participant.agents.steps.matching import Matcher
+from participant.agents.steps.options import StepOptions, step_call
 from participant.agents.steps.rules import EVERYTHING, TurnSteps
-
-
-def pay(cents):
-    return cents
-
-
-def call(function, *arguments, lane="", steps=None):
-    settings = {"name": None, "retry": None, "resolve": None, "idempotent": False, "diverged": "refuse"}
-    made = step_call("a/b", steps or TurnSteps(), function, arguments, {}, intent=EVERYTHING, **settings)
-    made.lane = lane
-    return made
+from tests.unit.participant.agents.steps.step_calls import call, pay
 
 
 def matcher(earlier, *, by_order=False):
@@ -66,13 +57,14 @@ def test_bound_values_distinguish_calls():
 
 
 def test_a_turn_without_a_replay_history_keeps_the_order_of_its_calls():
-    found, steps = matcher({0: call(pay, 5), 1: call(pay, 7)}, by_order=True), TurnSteps()
+    found = matcher({0: call(pay, 5), 1: call(pay, 7)}, by_order=True)
+    steps = TurnSteps()
     assert ordinals(found, call(pay, 7, steps=steps), call(pay, 5, steps=steps)) == [0, 1]
 
 
 def named(name, cents, function=pay):
     settings = {"retry": None, "resolve": None, "idempotent": False, "diverged": "refuse"}
-    made = step_call("a/b", TurnSteps(), function, (cents,), {}, name=name, intent=EVERYTHING, **settings)
+    made = step_call("a/b", TurnSteps(), function, (cents,), {}, StepOptions(name=name, intent=EVERYTHING, **settings))
     return RecordedCall(
         made.position,
         made.intent,
@@ -87,7 +79,8 @@ def test_a_step_that_differs_only_in_its_name_is_a_twin():
 
 
 def test_step_stays_pending_until_replay_reaches_its_twin():
-    old, new = named("old", 7), named("new", 7)
+    old = named("old", 7)
+    new = named("new", 7)
     assert Matcher([old, new], by_order=False).may_reach(old, [old, new], lambda _: True)
     assert not Matcher([old], by_order=False).may_reach(old, [old, new], lambda _: True)
 
@@ -109,7 +102,8 @@ def test_a_call_renames_only_a_step_of_its_lane_with_its_arguments_and_another_n
 
 
 def test_abandoned_call_releases_a_guessed_position_to_one_equal_call():
-    found, sooner = matcher({0: call(pay, 5)}), call(pay, 900)
+    found = matcher({0: call(pay, 5)})
+    sooner = call(pay, 900)
     assert ordinals(found, sooner) == [0]
     assert [bool(found.release_guess(sooner, has_begun=True)) for _ in range(2)] == [True, False]
     assert not found.unmatched
@@ -117,20 +111,23 @@ def test_abandoned_call_releases_a_guessed_position_to_one_equal_call():
 
 
 def test_abandoned_call_keeps_its_own_position():
-    found, same = matcher({0: call(pay, 5)}), call(pay, 5)
+    found = matcher({0: call(pay, 5)})
+    same = call(pay, 5)
     ordinals(found, same)
     assert found.release_guess(same, has_begun=True) is None
 
 
 def test_call_keeps_a_guessed_position_if_it_may_have_run_with_its_token():
-    found, other = matcher({0: call(functools.partial(pay, 5))}), call(functools.partial(pay, 900))
+    found = matcher({0: call(functools.partial(pay, 5))})
+    other = call(functools.partial(pay, 900))
     assert ordinals(found, other) == [0]
     assert found.release_guess(other, has_begun=True) is None
     assert found.release_guess(other, has_begun=False) is not None
 
 
 def test_position_returns_to_the_call_that_finished_there_despite_a_recorded_guess():
-    sooner, fallback = call(pay, 900), call(pay, 5)
+    sooner = call(pay, 900)
+    fallback = call(pay, 5)
     found = Matcher(matcher({0: sooner}).earlier.values(), {fallback.position: fallback.intent}, by_order=False)
     assert ordinals(found, sooner) == [0]
     found.release_guess(sooner, has_begun=True)

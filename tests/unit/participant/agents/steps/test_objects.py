@@ -118,15 +118,18 @@ BANK = Account(threading.Lock())
 
 class Shop:
     def __init__(self):
-        self.bank, self.other = Account(threading.Lock()), Account(threading.Lock())
+        self.bank = Account(threading.Lock())
+        self.other = Account(threading.Lock())
 
 
 def test_a_client_that_the_agent_or_its_module_has_had_from_the_start_is_known_by_its_name_and_plain_attributes():
     def digest(client, fixtures):
         return compared(client.debit, (500,), {}, declared=False, fixtures=fixtures).objects
 
-    before, after = Shop(), Shop()
-    then, now = Fixtures(before), Fixtures(after)
+    before = Shop()
+    after = Shop()
+    then = Fixtures(before)
+    now = Fixtures(after)
     assert same_objects(digest(BANK, then), digest(BANK, now)) is True
     assert same_objects(recorded := digest(before.bank, then), digest(after.bank, now)) is True
     assert same_objects(recorded, digest(after.other, now)) is None
@@ -186,7 +189,8 @@ def test_functions_of_one_name_are_distinguished_however_the_step_gets_them(func
 
 
 def test_only_changed_values_and_not_changed_code_make_a_different_step():
-    old, new = FUNCTIONS["operator"]("ann"), FUNCTIONS["operator"]("bob")
+    old = FUNCTIONS["operator"]("ann")
+    new = FUNCTIONS["operator"]("bob")
     assert same_objects(objects(Card(("ann", old)).debit), objects(Card(("ann", new)).debit)) is None
     assert same_objects(objects(Card(("ann", old)).debit), objects(Card(("bob", new)).debit)) is False
     assert same_objects(HOLDERS["closure"](debit), HOLDERS["closure"](refund)) is None
@@ -220,7 +224,8 @@ class Brand(enum.Enum):
     @classmethod
     def _missing_(cls, value):
         member = object.__new__(cls)
-        member._name_, member._value_ = "OTHER", value
+        member._name_ = "OTHER"
+        member._value_ = value
         return member
 
 
@@ -232,7 +237,8 @@ def test_members_of_an_enum_without_a_name_of_their_own_count_by_their_values(cl
 
 class Customer:
     def __init__(self, name):
-        self.name, self.lock = name, threading.Lock()
+        self.name = name
+        self.lock = threading.Lock()
 
 
 class Closable(Customer):
@@ -256,7 +262,8 @@ def of_a_fixture(fixture, change=lambda fixture: None):
 def till():
     made = Account(Customer("nobody"))
     made.known = {name: Customer(name) for name in ("ann", "bob")}
-    made.waiting, made.basket = collections.deque(), collections.defaultdict(int)
+    made.waiting = collections.deque()
+    made.basket = collections.defaultdict(int)
     return made
 
 
@@ -306,26 +313,34 @@ def test_c_extension_data_in_a_fixture_compares_as_unknown(data):
 
 class Pool:
     def __init__(self):
-        self.lock, self.idle, self.served, self.name = threading.Lock(), [], 0, f"pool at {id(self)}"
+        self.lock = threading.Lock()
+        self.idle = []
+        self.served = 0
+        self.name = f"pool at {id(self)}"
 
 
 class Session:
     def __init__(self):
-        self.url, self.pool = "https://bank.example", Pool()
+        self.url = "https://bank.example"
+        self.pool = Pool()
 
     def close(self): ...
 
 
 class Client(Payer):
     def __init__(self):
-        self.pool, self.queue, self.sockets, self.workers = Pool(), queue.Queue(), [], ThreadPoolExecutor(1)
+        self.pool = Pool()
+        self.queue = queue.Queue()
+        self.sockets = []
+        self.workers = ThreadPoolExecutor(1)
         self.prices = dict.fromkeys(range(1000))
         self.socket = self.session = None
 
 
 def test_a_client_is_equal_whatever_its_sockets_and_pools_have_done():
     def use(client, times, opened):
-        client.socket, client.session = opened, Session()
+        client.socket = opened
+        client.session = Session()
         for _ in range(times):
             client.pool.served += 1
             client.session.pool.served += 1
@@ -337,7 +352,8 @@ def test_a_client_is_equal_whatever_its_sockets_and_pools_have_done():
         before = of_a_fixture(Client(), lambda client: use(client, 1, one))
         assert same_objects(before, of_a_fixture(Client(), lambda client: use(client, 3, other))) is True
         assert same_objects(of_a_fixture(one), of_a_fixture(other)) is True
-    one, other = sqlite3.connect(":memory:"), sqlite3.connect(":memory:")
+    one = sqlite3.connect(":memory:")
+    other = sqlite3.connect(":memory:")
     assert same_objects(of_a_fixture(one), of_a_fixture(other)) is True
     one.close()
     other.close()

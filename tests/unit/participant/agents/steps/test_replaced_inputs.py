@@ -4,7 +4,7 @@ from participant.agents.replay.history import RecordedCall, Traits
 from participant.agents.steps.heuristics.fresh import Fresh, Now, find_variables
 from participant.agents.steps.identity import Fingerprint, Identity, encode_identity
 from participant.agents.steps.matching import Matcher
-from tests.unit.participant.agents.steps.test_matching import call, pay
+from tests.unit.participant.agents.steps.step_calls import call, pay
 
 
 def request(name, now):

@@ -1,14 +1,17 @@
 """Steps and questions before anything happens: names, places, intents, and what is refused."""
 
 import functools
+import inspect
 from typing import Any
 
 import msgspec
 import pydantic
 import pytest
 
+from participant.agents.context import Context
 from participant.agents.failures.policies import Retry
-from participant.agents.steps.options import ask_call, step_call
+from participant.agents.steps import signatures
+from participant.agents.steps.options import StepOptions, ask_call, step_call
 from participant.agents.steps.rules import (
     EVERYTHING,
     IN_STEP,
@@ -47,7 +50,7 @@ def called(function: Any = charge, *arguments: Any, calls: TurnSteps | None = No
         "diverged": "refuse",
     }
     keywords = settings.pop("keywords", {})
-    return step_call("a/b", calls or TurnSteps(), function, arguments, keywords, **{**defaults, **settings})
+    return step_call("a/b", calls or TurnSteps(), function, arguments, keywords, StepOptions(**defaults | settings))
 
 
 def test_positions_are_counted_per_name_in_call_order():
@@ -61,7 +64,8 @@ def test_positions_are_counted_per_name_in_call_order():
 def test_a_key_stands_for_a_step_in_place_of_its_ordinal():
     calls = TurnSteps()
     by_place, keyed, other = (called(charge, calls=calls, **more) for more in ({}, {"key": "o1"}, {"key": ("o", 1)}))
-    assert (by_place.key, keyed.ordinal) == (b"", 0)
+    assert by_place.key == b""
+    assert keyed.ordinal == 0
     assert len({by_place.position, keyed.position, other.position}) == 3
     assert called(charge, calls=calls).ordinal == 1, "those with a key do not count"
     assert called(charge, key={"b": 1, "a": 2}).key == called(charge, key={"a": 2, "b": 1}).key
@@ -83,10 +87,12 @@ def test_a_function_that_takes_a_key_is_given_it():
 
     for function, arguments in ((put, ()), (store, (1,)), (anything, (1,)), (functools.partial(put, value=1), ())):
         call = called(function, *arguments, name="put", key="k")
-        assert (call.keywords, call.key) == ({"key": "k"}, b"")
+        assert call.keywords == {"key": "k"}
+        assert call.key == b""
     for function, arguments in ((put, ("k", 1)), (functools.partial(store, key="k"), (1,)), (charge, ("o1", 5))):
         call = called(function, *arguments, name="put", key="mine")
-        assert (call.keywords, bool(call.key)) == ({}, True)
+        assert call.keywords == {}
+        assert bool(call.key) is True
 
 
 def test_a_step_is_named_after_its_function_wherever_that_is():
@@ -240,11 +246,15 @@ def test_externally_supplied_results_must_match_the_type():
 
 
 def test_questions_are_checked_like_steps():
+    """Two valid questions are followed by invalid ones. A refused question must not use up a position in the turn."""
     settings: dict[str, Any] = {"answer": bool, "timeout": None, "intent": EVERYTHING, "diverged": "refuse"}
     calls = TurnSteps()
     first = ask_call("a/b", calls, "ship it?", **settings)
     second = ask_call("a/b", calls, {"ship": "it?"}, **{**settings, "timeout": 1.5})
-    assert (first.ordinal, second.ordinal, first.timeout_ns, second.timeout_ns) == (0, 1, None, 1_500_000_000)
+    assert first.ordinal == 0
+    assert second.ordinal == 1
+    assert first.timeout_ns is None
+    assert second.timeout_ns == 1_500_000_000
     assert first.intent != second.intent
     assert ask_call("a/b", TurnSteps(), "other words", **{**settings, "intent": "ship"}).intent == (
         ask_call("a/b", TurnSteps(), "ship it?", **{**settings, "intent": "ship"}).intent
@@ -274,3 +284,13 @@ def test_external_input_is_validated_and_unknown_fields_are_refused():
         encode_given(schema, {"score": -5}, "answer")
     with pytest.raises(Unsavable, match="no field 'nota'; do you mean 'note'"):
         encode_given(schema, {"score": 5, "nota": "x"}, "answer")
+
+
+def test_step_options_have_the_names_and_defaults_of_the_public_signature():
+    parameters = inspect.signature(Context.step).parameters.values()
+    public = {parameter.name: parameter.default for parameter in parameters if parameter.kind is parameter.KEYWORD_ONLY}
+    assert msgspec.structs.asdict(StepOptions()) == public
+
+
+def test_type_checkers_know_every_step_option():
+    assert {"name", *signatures._Options.__annotations__} == set(StepOptions.__struct_fields__)

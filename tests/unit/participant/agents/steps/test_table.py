@@ -6,7 +6,7 @@ import pytest
 from participant.agents.failures.failed_steps import next_round
 from participant.agents.replay.history import Traits, encode
 from participant.agents.steps import table
-from participant.agents.steps.options import ask_call, step_call
+from participant.agents.steps.options import StepOptions, ask_call, step_call
 from participant.agents.steps.rules import EVERYTHING, REFUSE, StepDiverged, StepUndecided, TurnSteps, finished_of
 from participant.agents.steps.table import (
     COPYING,
@@ -64,7 +64,7 @@ def step(function=charge, cents=5, **options):
         "intent": EVERYTHING,
         "diverged": REFUSE,
     }
-    call = step_call("till/a", TurnSteps(), function, (cents,), {}, **given | options)
+    call = step_call("till/a", TurnSteps(), function, (cents,), {}, StepOptions(**given | options))
     call.position_id = token_at(call.position, 0)
     return call
 
@@ -179,7 +179,8 @@ def test_result_for_other_arguments_needs_operator_approval():
 
 
 def test_decision_for_a_step_with_another_spelling():
-    call, old = step(key="now"), step(key="then", cents=7)
+    call = step(key="now")
+    old = step(key="then", cents=7)
     spelling = LegacyEncoding(old.name, old.key, old.intent)
     assert verdict(call, spelling=spelling) == Do(call.position_id)
     assert verdict(call, entry(old, State.RELEASED), spelling=spelling) == Do(call.position_id)
@@ -190,7 +191,8 @@ def test_decision_for_a_step_with_another_spelling():
 
 
 def test_decision_for_another_spelling_in_a_later_round():
-    call, old = step(key="now"), step(key="then")
+    call = step(key="now")
+    old = step(key="then")
     ends = journal(entry(old, State.FAILED))
     next_round(ends, ends[old.position])
     assert verdict(call, spelling=LegacyEncoding(old.name, old.key, old.intent), journal=ends) == Move(
@@ -228,13 +230,15 @@ def test_recorded_error_is_replayed_even_after_an_operator_settles_the_step():
 
 
 def test_decision_for_a_step_with_another_key():
-    call, alike = step(key="o1"), finished_of(entry(step()))
+    call = step(key="o1")
+    alike = finished_of(entry(step()))
     assert verdict(call, alike=alike) == Recorded(alike)
     assert verdict(call, entry(call), alike=alike) == Do(call.position_id)
 
 
 def test_decision_with_an_unmatched_step():
-    call, old = step(), entry(step(refund))
+    call = step()
+    old = entry(step(refund))
     assert verdict(call, passes_steps=True) == Need(Source.LEFT_OVER)
     why = parked(verdict(call, passes_steps=True, left_over=[old]), StepDiverged)
     assert why.token == old.token
@@ -281,7 +285,8 @@ def test_calls_may_be_unknown_after_a_move_or_in_any_gap():
 
 
 def test_decision_for_an_unknowable_outcome_in_a_gap():
-    call, gap = step(), Gap(name="recover/7", why="a backup was put back", at=100)
+    call = step()
+    gap = Gap(name="recover/7", why="a backup was put back", at=100)
     assert "a backup was put back (recover/7)" in verdict(call, gap=gap).doubt
     assert verdict(call, entry(call, State.RELEASED, ended_at=99), gap=gap).doubt, "it may have been tried again"
     assert verdict(call, entry(call, State.RELEASED, ended_at=100), gap=gap) == Do(call.position_id)
@@ -308,7 +313,8 @@ def test_interrupted_copy_is_completed_without_running_the_step():
 
 
 def test_decision_for_a_new_cancelled_step():
-    call, facts = step(), {"cancelled": True, "renamed": True, "passes_steps": True}
+    call = step()
+    facts = {"cancelled": True, "renamed": True, "passes_steps": True}
     why = parked(verdict(call, left_over=[entry(step(refund))], **facts), StepDiverged)
     same, another = (entry(step(refund), accepted=said) for said in (why.intent, LEFT_OVER))
     assert verdict(call, left_over=[same], **facts) == Copy(call.position_id, b"receipt")

@@ -15,14 +15,16 @@ HOUR = 3600 * 10**9
 @pytest.fixture
 def sleep(monkeypatch):
     """Lets the machine sleep, as the system shows it: the loop's time stands still, and the uptime does not."""
-    slept, real = [0], time.clock_gettime_ns
+    slept = [0]
+    real = time.clock_gettime_ns
     monkeypatch.setattr(time, "clock_gettime_ns", lambda which: real(which) + sum(slept))
     monkeypatch.setattr(clock, "_SUSPEND_CHECK_NS", 10_000_000)
     return slept.append
 
 
 async def test_timers_that_became_due_during_sleep_fire_in_their_order_and_others_wait(sleep):
-    made, fired = LoopClock(), asyncio.Queue()
+    made = LoopClock()
+    fired = asyncio.Queue()
     timers = {hours: made.call_at(hours * HOUR, lambda hours=hours: fired.put_nowait(hours)) for hours in (3, 9, 1, 2)}
     timers[2].cancel()
     sleep(8 * HOUR)
@@ -35,7 +37,8 @@ async def test_timers_that_became_due_during_sleep_fire_in_their_order_and_other
 
 
 async def test_a_timer_that_is_not_due_after_sleep_waits_only_for_the_rest(sleep):
-    made, fired = LoopClock(), asyncio.Event()
+    made = LoopClock()
+    fired = asyncio.Event()
     at = HOUR + 200_000_000
     made.call_at(at, fired.set)
     sleep(HOUR)

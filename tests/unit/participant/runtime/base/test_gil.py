@@ -36,7 +36,8 @@ def test_threads_that_need_no_gil_do_not_slow_the_loop_down():
 
 
 def test_only_a_loop_that_stays_busy_pauses(monkeypatch):
-    now, slept = [0], []
+    now = [0]
+    slept = []
     monkeypatch.setattr(gil, "monotonic_ns", lambda: now[0])
     monkeypatch.setattr(gil, "thread_time_ns", lambda: 0)
     monkeypatch.setattr(gil, "sleep", slept.append)

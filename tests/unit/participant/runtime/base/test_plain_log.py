@@ -61,7 +61,9 @@ def test_a_record_that_needs_nothing_is_left_to_the_programs_formatter(caplog):
     keep_logs_plain()
     record = logging.LogRecord("x", logging.ERROR, "", 1, "agent %s", ("a/1",), (ValueError, ValueError("Zoë"), None))
     assert logging.getLogger("cleancut.participant").filter(record)
-    assert (record.msg, record.args, record.exc_text) == ("agent %s", ("a/1",), None)
+    assert record.msg == "agent %s"
+    assert record.args == ("a/1",)
+    assert record.exc_text is None
 
 
 @dataclass

@@ -16,23 +16,29 @@ def run(thread, function, *arguments):
 
 
 async def test_work_is_done_in_order_and_an_error_goes_to_its_own_caller():
-    thread, done = SerialThread("test log"), []
+    thread = SerialThread("test log")
+    done = []
     ends = [run(thread, done.append, 1), run(thread, divmod, 1, 0), run(thread, done.append, 2), run(thread, len, done)]
     *_, error, _, count = await asyncio.gather(*ends, return_exceptions=True)
-    assert (done, type(error), count) == ([1, 2], ZeroDivisionError, 2)
+    assert done == [1, 2]
+    assert type(error) is ZeroDivisionError
+    assert count == 2
     thread.shutdown()
     with pytest.raises(RuntimeError, match="test log has ended"):
         await run(thread, int)
 
 
 async def test_work_that_is_cancelled_continues_only_if_it_has_begun():
-    thread, begun, go_on, done = SerialThread("test log"), threading.Event(), threading.Event(), []
-    first = run(thread, lambda: (begun.set(), go_on.wait(), done.append("first")))
+    thread = SerialThread("test log")
+    begun = threading.Event()
+    proceed = threading.Event()
+    done = []
+    first = run(thread, lambda: (begun.set(), proceed.wait(), done.append("first")))
     second = run(thread, done.append, "second")
     await until(begun.is_set)
     first.cancel()
     second.cancel()
-    go_on.set()
+    proceed.set()
     assert await run(thread, list, done) == ["first"]
     thread.shutdown()
 
@@ -55,7 +61,8 @@ async def test_low_latency_thread_results_reach_the_loop_in_order(system, monkey
         monkeypatch.delattr(os, "eventfd", raising=False)
     elif system == "without a free descriptor":
         monkeypatch.setattr(os, "eventfd", no_descriptor_is_left, raising=False)
-    thread, outcomes = LowLatencyThread("test log"), []
+    thread = LowLatencyThread("test log")
+    outcomes = []
 
     def then(future):
         outcomes.append((type(future.exception() or future.result()), threading.current_thread()))
@@ -73,7 +80,10 @@ async def test_low_latency_thread_results_reach_the_loop_in_order(system, monkey
 @pytest.mark.skipif(not hasattr(os, "eventfd"), reason="only Linux has eventfd")
 @pytest.mark.parametrize("end", ["shutdown", "forgotten"])
 async def test_low_latency_thread_bypasses_the_loops_socket_and_leaks_no_descriptor(end, monkeypatch):
-    made, closed, eventfd, close = [], [], os.eventfd, os.close
+    made = []
+    closed = []
+    eventfd = os.eventfd
+    close = os.close
     monkeypatch.setattr(os, "eventfd", lambda *arguments: made.append(eventfd(*arguments)) or made[-1])
     monkeypatch.setattr(os, "close", lambda descriptor: close(descriptor) or closed.append(descriptor))
     thread = LowLatencyThread("test log")

@@ -102,7 +102,9 @@ async def test_pages_of_several_participants_continue_where_they_ended(tmp_path:
     for name in ("p1", "p2"):
         await (await effects_of(tmp_path, 5, name)).aclose()
     page = folder_reader.effects_page(tmp_path, limit=3)
-    assert (page["participants"], page["more"], len(page["effects"])) == (["p1", "p2"], True, 3)
+    assert page["participants"] == ["p1", "p2"]
+    assert page["more"] is True
+    assert len(page["effects"]) == 3
     page = folder_reader.effects_page(tmp_path, limit=30, before=page["effects"][-1]["cursor"])
     assert page["more"] is False
     assert 1 <= len(page["effects"]) <= 7
@@ -211,7 +213,9 @@ def test_concurrent_drops_that_keep_file_names_are_not_mistaken_for_damage(
             PartName.INPUTS: RecordRun(number, 1, b"\xa1x"),
         }
         log.write(runs, sync=True)
-    names, drops, read = sorted((tmp_path / "p1" / "log").iterdir()), [4, 3, 2], LogFiles.read
+    names = sorted((tmp_path / "p1" / "log").iterdir())
+    drops = [4, 3, 2]
+    read = LogFiles.read
 
     def overtaken(self: LogFiles, part: PartName, after: int, before: int | None = None) -> Any:
         if drops and after + 2 == drops[-1]:
@@ -220,7 +224,8 @@ def test_concurrent_drops_that_keep_file_names_are_not_mistaken_for_damage(
 
     monkeypatch.setattr(LogFiles, "read", overtaken)
     page = folder_reader.history_page(tmp_path / "p1", "buyer/a")
-    assert ([turn["number"] for turn in page.rows], drops) == ([4, 5, 6], [])
+    assert [turn["number"] for turn in page.rows] == [4, 5, 6]
+    assert drops == []
     assert sorted((tmp_path / "p1" / "log").iterdir()) == names
     log.close()
 
@@ -234,7 +239,9 @@ def test_segments_that_an_epoch_covered_may_be_gone(tmp_path: Path):
     assert page.more is False
     assert 1 < len(page.rows) < 41
     (agent,) = folder_reader.logged_agents(tmp_path)
-    assert (agent["agent"], agent["participant"], agent["turns"]) == ("buyer/a", "p1", len(page.rows) - 1)
+    assert agent["agent"] == "buyer/a"
+    assert agent["participant"] == "p1"
+    assert agent["turns"] == len(page.rows) - 1
     sorted((tmp_path / "p1" / "log").iterdir())[1].unlink()
     with pytest.raises(ObjectCorrupt, match="those between are missing"):
         folder_reader.history_page(tmp_path / "p1", "buyer/a", limit=1_000)
@@ -253,5 +260,6 @@ def test_the_participant_that_has_the_turns_is_found_among_several(tmp_path: Pat
     log_turns(tmp_path / "p2", "buyer/b", 2)
     found = folder_reader.history_document(tmp_path, "buyer/b")
     assert found is not None
-    assert (found["participant"], len(found["turns"])) == ("p2", 3)
+    assert found["participant"] == "p2"
+    assert len(found["turns"]) == 3
     assert folder_reader.history_document(tmp_path, "buyer/c") is None

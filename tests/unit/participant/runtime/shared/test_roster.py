@@ -20,7 +20,8 @@ class Witness(Part):
     """Notes what it is told, and who the roster has at that moment."""
 
     def __init__(self, roster):
-        self.roster, self.told = roster, []
+        self.roster = roster
+        self.told = []
 
     def added(self, hosts):
         self.told.append(("added", names(hosts), names(self.roster.hosts)))
@@ -40,7 +41,9 @@ def names(hosts):
 def test_components_are_notified_after_each_roster_change():
     a, b, c, d = hosts_of("abcd")
     roster = Roster([a])
-    part, same_list, notes = Witness(roster), roster.hosts, ShardNotes()
+    part = Witness(roster)
+    same_list = roster.hosts
+    notes = ShardNotes()
     roster.subscribe([part])
     roster.add([b, c])
     roster.remove([b])
@@ -68,7 +71,8 @@ def test_returning_declared_agents_keep_their_declaration_order():
 
 
 def test_the_host_of_a_forgotten_agents_outputs_is_saved_but_is_no_agent():
-    roster, holder = Roster(()), forgotten_host("guest/a", REGISTRY, CutClock())
+    roster = Roster(())
+    holder = forgotten_host("guest/a", REGISTRY, CutClock())
     roster.add([holder])
     assert roster.hosts == [holder]
     assert roster.get("guest/a") is None

@@ -82,7 +82,8 @@ def test_hard_links_carry_no_write_outside_and_a_private_file_stays_private(fold
     for path in (tmp_path / "outside", *(folder.path / str(number) for number in range(9))):
         path.hardlink_to(folder.path / "key")
     assert len(put_back(folder, tree)) == 1
-    assert (read(folder.path), (tmp_path / "outside").read_bytes()) == ({"key": b"old"}, b"new")
+    assert read(folder.path) == {"key": b"old"}
+    assert (tmp_path / "outside").read_bytes() == b"new"
     assert (folder.path / "key").stat().st_mode & 0o777 == 0o600
 
 
@@ -107,7 +108,8 @@ def test_a_change_within_one_tick_is_found_and_later_nothing_is_read(folder, blo
     tree = folder.save()
     assert not blobs
     folder.forget()
-    assert (folder.save(), len(blobs)) == (tree, 3)
+    assert folder.save() == tree
+    assert len(blobs) == 3
 
 
 def test_an_insertion_into_a_large_file_stores_little_and_needs_little_memory(folder, blobs):
@@ -116,7 +118,8 @@ def test_an_insertion_into_a_large_file_stores_little_and_needs_little_memory(fo
     assert first == "b3:2335d4b0837ddd4b89d7be03bec30c6e8b9e361323b39d1e0e8b78b2e15fcb78", (
         "large files are cut at other places than before"
     )
-    known, new = set(blobs), []
+    known = set(blobs)
+    new = []
     blobs.put = lambda name, blob: name in known or new.append(len(blob))
     write(folder.path, {"large": data[: 3 * MIB] + bytes(1000) + data[3 * MIB :]})
     tracemalloc.start()

@@ -69,7 +69,8 @@ def test_a_value_is_converted_to_the_declared_type(declared, given, wanted, capl
 
 
 def test_a_value_assigned_to_a_model_is_converted():
-    model, schema = Model(status=""), Schema(Model)
+    model = Model(status="")
+    schema = Schema(Model)
     model.status = Status.PAID
     assert repr(schema.decode(schema.encode(model, "a/b", "x")).status) == "'paid'"
 
@@ -98,5 +99,7 @@ def test_fields_and_keys_have_the_declared_type():
         by_price = keyed(Decimal, int)
 
     shop = Shop("a")
-    shop.status, shop.by_status[Status.PAID], shop.by_price[5] = Status.PAID, Level.HIGH, 1
+    shop.status = Status.PAID
+    shop.by_status[Status.PAID] = Level.HIGH
+    shop.by_price[5] = 1
     assert repr((shop.status, dict(shop.by_status), dict(shop.by_price))) == "('paid', {'paid': 3}, {Decimal('5'): 1})"

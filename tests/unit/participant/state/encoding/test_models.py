@@ -175,7 +175,10 @@ def test_an_excluded_field_is_kept_if_it_can_be_saved_and_has_its_default_else()
         point: Point | None = pydantic.Field(default=None, exclude=True)
 
     copy = again(Client(url="u", retries=3, connection=lambda: None, point=Point(1)))
-    assert (copy.url, copy.retries, copy.connection, copy.point) == ("u", 3, None, None)
+    assert copy.url == "u"
+    assert copy.retries == 3
+    assert copy.connection is None
+    assert copy.point is None
 
 
 def test_validation_aliases_read_renamed_fields():
@@ -201,7 +204,9 @@ def test_validation_aliases_read_renamed_fields():
     old = Old(total=7)
     for new in (Alias, Validator):
         copy = Schema(new).load(Schema(Old).encode(old, "", "x"))
-        assert (copy.cents, copy.note, copy.model_fields_set) == (7, "-", {"cents"})
+        assert copy.cents == 7
+        assert copy.note == "-"
+        assert copy.model_fields_set == {"cents"}
         assert released(old, new).cents == 7
 
     class Neither(pydantic.BaseModel):

@@ -42,7 +42,8 @@ def test_fields_round_trip_and_other_attributes_are_rebuilt():
     basket = Basket(["tea"])
     basket.total = 7
     copy = again({"b": (basket, 1)}, dict[str, tuple[Basket, int]])["b"][0]
-    assert (copy.items, copy.total) == (["tea", "bag"], 7)
+    assert copy.items == ["tea", "bag"]
+    assert copy.total == 7
     assert copy.sizes
 
 
@@ -108,14 +109,18 @@ def test_a_model_round_trips():
     order._seen = 3
     copy = again(order)
     assert copy.model_dump(exclude_unset=True) == order.model_dump(exclude_unset=True)
-    assert (copy.cents, copy._seen, copy.more, copy.at.hour) == (50, 3, [1], 9)
+    assert copy.cents == 50
+    assert copy._seen == 3
+    assert copy.more == [1]
+    assert copy.at.hour == 9
     assert copy._lock is not None
 
 
 def test_a_model_that_a_released_version_saved_by_name_is_read():
     saved = msgspec.msgpack.encode({"order_id": "o", "cents": 100, "url": None, "at": "2027-03-01T09:00:00Z"})
     order = Schema(Order).decode(saved)
-    assert (order.order_id, order.at.hour) == ("o", 9)
+    assert order.order_id == "o"
+    assert order.at.hour == 9
 
 
 def test_a_model_gets_the_default_of_a_field_that_came_with_newer_code():
@@ -131,7 +136,9 @@ def test_a_model_gets_the_default_of_a_field_that_came_with_newer_code():
         Schema(New).decode(data)
     New.model_fields["must"].default = "x"
     copy = Schema(New).decode(data)
-    assert (copy.name, copy.tags, copy.model_fields_set) == ("a", "new", {"name"})
+    assert copy.name == "a"
+    assert copy.tags == "new"
+    assert copy.model_fields_set == {"name"}
 
 
 def test_a_model_rebuilds_its_private_attributes_on_load():
@@ -146,7 +153,8 @@ def test_a_model_rebuilds_its_private_attributes_on_load():
     client = Client(name="a")
     client.name = "b"
     copy = again(client)
-    assert (copy.name, copy._connection()) == ("b", "b")
+    assert copy.name == "b"
+    assert copy._connection() == "b"
 
 
 def test_a_subclass_in_a_model_keeps_its_class():
@@ -171,7 +179,8 @@ BERLIN = zoneinfo.ZoneInfo("Europe/Berlin")
 def test_a_repeated_daylight_saving_hour_is_distinguished():
     second = datetime.datetime(2027, 10, 31, 2, 30, tzinfo=BERLIN, fold=1)
     copy = again({"at": second}, dict[str, Any])["at"]
-    assert (copy.utcoffset(), copy.tzinfo.key) == (datetime.timedelta(hours=1), "Europe/Berlin")
+    assert copy.utcoffset() == datetime.timedelta(hours=1)
+    assert copy.tzinfo.key == "Europe/Berlin"
 
 
 def test_display_shows_time_and_zone(monkeypatch):
@@ -212,7 +221,9 @@ def test_a_zone_that_another_library_made_of_the_same_database_becomes_a_zone_in
     for hours in (1, 2):
         at = datetime.datetime(2027, 10, 31, 2, 30, tzinfo=OfAnotherLibrary(hours, **named))
         copy = again(at)
-        assert (copy.hour, copy.utcoffset(), copy.tzinfo) == (2, at.utcoffset(), BERLIN)
+        assert copy.hour == 2
+        assert copy.utcoffset() == at.utcoffset()
+        assert copy.tzinfo == BERLIN
     wrong = OfAnotherLibrary(3, **named)
     with pytest.raises(Unsavable, match="zone"):
         again(datetime.datetime(2027, 3, 1, tzinfo=wrong))

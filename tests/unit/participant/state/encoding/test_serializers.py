@@ -107,7 +107,9 @@ def test_python_only_state_round_trips_through_an_epoch():
     snapshot = world.epoch(1)["pickler/main"]
     assert {field.serializer for field in snapshot.fields} == {"cloudpickle"}
     restored = world.restored(Pickler("main"), snapshot, allow_pickle(signed(), KEYS, allow_cloudpickle=True)).agent
-    assert (restored.thing, dict(restored.things), restored.count) == (agent.thing, dict(agent.things), 1)
+    assert restored.thing == agent.thing
+    assert dict(restored.things) == dict(agent.things)
+    assert restored.count == 1
     assert restored.thing.function(1) == 2
 
 
@@ -128,7 +130,8 @@ def test_a_turn_over_pickled_state_rolls_back():
 
     agent.action = change
     assert isinstance(world.handle(Do()), DeadLettered)
-    assert (agent.thing.n, agent.things["a"].n) == (1, 2)
+    assert agent.thing.n == 1
+    assert agent.things["a"].n == 2
 
 
 def test_what_cloudpickle_refuses_is_refused_where_it_is_set():

@@ -25,7 +25,8 @@ KINDS = pytest.mark.parametrize("kind", ["dataclass", "struct", "model"])
 
 @KINDS
 def test_posted_fields_that_the_type_lacks_are_reported_at_every_level(kind):
-    pay, ignored = record(kind, cents=0), []
+    pay = record(kind, cents=0)
+    ignored = []
     text = b'{"a": [{"cents": 5, "livemode": true, "data": {"x": 1}}]}'
     assert Schema(dict[str, list[pay]]).decode_json(text, ignored) == {"a": [pay(cents=5)]}
     assert ignored == ["a[0].livemode", "a[0].data"]
@@ -67,7 +68,8 @@ def test_a_class_that_forbids_more_fields_refuses_them():
 
 @KINDS
 def test_what_older_code_wrote_under_another_name_causes_a_warning_once(kind, caplog):
-    old, schema = record(kind, amount=0), Schema(list[record(kind, cents=0)])
+    old = record(kind, amount=0)
+    schema = Schema(list[record(kind, cents=0)])
     data = Schema(list[old]).encode([old(amount=500)], "", "")
     assert [schema.read(data)[0].cents for _ in range(2)] == [0, 0]
     assert caplog.text.count("values are dropped: amount") == 1
@@ -76,7 +78,8 @@ def test_what_older_code_wrote_under_another_name_causes_a_warning_once(kind, ca
 @KINDS
 def test_a_new_field_and_a_time_with_a_zone_cause_no_warning(kind, caplog):
     noon = datetime.datetime(2026, 1, 1, 12, tzinfo=zoneinfo.ZoneInfo("Europe/Berlin"))
-    old, new = record(kind, at=noon, daily=noon.timetz()), record(kind, at=noon, daily=noon.timetz(), note="")
+    old = record(kind, at=noon, daily=noon.timetz())
+    new = record(kind, at=noon, daily=noon.timetz(), note="")
     assert Schema(new).read(Schema(old).encode(old(), "", "")) == new()
     assert not caplog.text
 

@@ -10,7 +10,9 @@ from participant.runtime.api.calling import silent_servers
 async def test_only_requests_to_a_server_that_has_stopped_answering_are_given_up(monkeypatch):
     monkeypatch.setattr(silent_servers, "_QUIET_SECONDS", 0.001)
     monkeypatch.setattr(silent_servers, "_PATIENCE_SECONDS", 0.01)
-    servers, reply, pings = silent_servers.SilentServers(), asyncio.Event(), []
+    servers = silent_servers.SilentServers()
+    reply = asyncio.Event()
+    pings = []
 
     async def request(url):
         async def ping():
@@ -34,7 +36,8 @@ async def test_only_requests_to_a_server_that_has_stopped_answering_are_given_up
 async def test_a_burst_extends_the_time_for_a_ping(monkeypatch):
     monkeypatch.setattr(silent_servers, "_QUIET_SECONDS", 0.001)
     monkeypatch.setattr(silent_servers, "_PATIENCE_SECONDS", 0.001)
-    servers, reply = silent_servers.SilentServers(), asyncio.Event()
+    servers = silent_servers.SilentServers()
+    reply = asyncio.Event()
 
     async def slow_ping():
         await asyncio.sleep(0.05)

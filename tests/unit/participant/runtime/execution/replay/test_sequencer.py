@@ -25,4 +25,4 @@ async def test_completion_is_a_race_if_another_call_still_awaits_its_position(ki
     order._deliver_new([wait])
 
     assert given.is_set()
-    assert [sight.of for sight in raced] == ([wait.position] if unplaced else [])
+    assert [event.of for event in raced] == ([wait.position] if unplaced else [])

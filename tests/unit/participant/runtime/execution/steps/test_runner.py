@@ -181,8 +181,8 @@ async def test_deeper_of_two_late_reported_rollbacks_wins():
     assert await world.steps.prune(9) == 0
 
 
-@pytest.mark.parametrize("goes_on", [True, False], ids=["this very process", "somebody else"])
-async def test_ledger_takeover_during_open_fences_only_another_process(goes_on):
+@pytest.mark.parametrize("is_same_process", [True, False], ids=["this very process", "somebody else"])
+async def test_ledger_takeover_during_open_fences_only_another_process(is_same_process):
     """By this process in its next incarnation it is no reason to end; by another one it is."""
     world = World()
     later = FencingToken("p1", 2, 1)
@@ -190,11 +190,11 @@ async def test_ledger_takeover_during_open_fences_only_another_process(goes_on):
     def take() -> None:
         world.effects.opening = None
         world.effects.ledger.admit(later)
-        if goes_on:
+        if is_same_process:
             world.fence = later
 
     world.effects.opening = take
-    if goes_on:
+    if is_same_process:
         assert await world.steps.prune(9) == 0
         assert not world.news.ends
     else:

@@ -16,7 +16,8 @@ class Worker:
 
     def __init__(self, write=None):
         self.written = []
-        self.marks, self.slots = SharedMarks(write or self.written.append), {}
+        self.marks = SharedMarks(write or self.written.append)
+        self.slots = {}
         for mark in CrashRecords(noted=(b"a", b"b")).after_death().after_death().suspects():
             self.slots[mark.message] = self.marks.take()
             self.slots[mark.message].write(mark._replace(deaths=5))

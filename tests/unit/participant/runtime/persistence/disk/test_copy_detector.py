@@ -33,7 +33,8 @@ def shop(tmp_path, caplog, monkeypatch):
 
 def let_time_pass(folder):
     """Until the file system's clock is beyond the slack."""
-    clock, stamped = folder.parent / "clock", next(folder.rglob(ORIGINAL_NAME)).stat().st_ctime_ns
+    clock = folder.parent / "clock"
+    stamped = next(folder.rglob(ORIGINAL_NAME)).stat().st_ctime_ns
     block_until(lambda: clock.touch() or clock.stat().st_ctime_ns > stamped + 2 * _SLACK_NS)
 
 

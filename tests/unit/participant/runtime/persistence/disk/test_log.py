@@ -34,9 +34,14 @@ async def test_log_parts_share_one_sync_and_are_numbered_separately(log, files):
     log.turns.on_durable = reached.append
     numbers = [part.append(record(7)) for part in (log.inputs, log.effects, log.turns, log.inputs)]
     await log.effects.wait_durable()
-    assert (numbers, reached, log.inputs.durable, log.syncs) == ([1, 1, 2, 2], [2], 2, 2)
+    assert numbers == [1, 1, 2, 2]
+    assert reached == [2]
+    assert log.inputs.durable == 2
+    assert log.syncs == 2
     files.lose_power()
-    assert (found_in(files, part=INPUTS), found_in(files), found_in(files, part=EFFECTS)) == ([7, 7], [1, 7], [7])
+    assert found_in(files, part=INPUTS) == [7, 7]
+    assert found_in(files) == [1, 7]
+    assert found_in(files, part=EFFECTS) == [7]
 
 
 async def test_work_that_is_ready_joins_the_sync(log):
@@ -70,14 +75,18 @@ async def test_a_long_queue_is_written_in_order_and_what_came_together_stays_tog
 async def test_a_written_record_outlives_the_process_and_shares_the_next_sync(log, files, monkeypatch):
     monkeypatch.setattr(disk_log, "LOG_UNSYNCED_SECONDS", 3600)
     await log.effects.wait_written(log.effects.append(record(5), start=False))
-    assert (found_in(files, part=EFFECTS), log.effects.durable, log.syncs) == ([5], 0, 1)
+    assert found_in(files, part=EFFECTS) == [5]
+    assert log.effects.durable == 0
+    assert log.syncs == 1
     await log.turns.wait_durable(log.turns.append(record(2)))
-    assert (log.effects.durable, log.syncs) == (1, 2)
+    assert log.effects.durable == 1
+    assert log.syncs == 2
 
 
 async def test_only_a_short_record_is_written_without_the_thread_and_never_ahead_of_others(log, files, monkeypatch):
     monkeypatch.setattr(disk_log, "LOG_UNSYNCED_SECONDS", 3600)
-    writes, write = [], log.home.write
+    writes = []
+    write = log.home.write
     monkeypatch.setattr(log.home, "write", lambda runs, sync: (writes.append(sync), write(runs, sync=sync)))
     await log.effects.wait_written(log.effects.append(record(1), start=False))
     assert writes == []
@@ -85,12 +94,14 @@ async def test_only_a_short_record_is_written_without_the_thread_and_never_ahead
     assert writes == [False]
     log.effects.append(record(3))
     await log.effects.wait_written(log.effects.append(record(4), start=False))
-    assert (writes, found_in(files, part=EFFECTS)) == ([False, True], [1, 2, 3, 4])
+    assert writes == [False, True]
+    assert found_in(files, part=EFFECTS) == [1, 2, 3, 4]
 
 
 @pytest.mark.parametrize("may_wait", [True, False])
 async def test_a_write_that_fails_on_the_event_loop_is_dealt_with_by_the_thread(log, files, may_wait):
-    files.space.may_wait, files.space.pause_seconds = may_wait, 0
+    files.space.may_wait = may_wait
+    files.space.pause_seconds = 0
     await log.effects.wait_written(log.effects.append(record(1), start=False))
     files.fail_next_append = errno.ENOSPC
     with nullcontext() if may_wait else pytest.raises(LogPoisoned, match="ENOSPC"):
@@ -131,7 +142,9 @@ async def test_a_failure_reaches_all_waiters_and_each_part_once(log, files):
         await log.turns.wait_durable()
     with pytest.raises(LogPoisoned):
         await log.turns.drop(9)
-    assert (len(failures), log.turns.durable, found_in(files)) == (2, 1, [1])
+    assert len(failures) == 2
+    assert log.turns.durable == 1
+    assert found_in(files) == [1]
 
 
 async def test_closing_writes_what_waits(log, files):

@@ -34,12 +34,14 @@ from tests.support.fakes.logs_world import (
 def test_written_records_are_there_after_a_power_loss_and_numbers_continue():
     files = disk()
     log, found = opened(files)
-    assert (found, log.extent(TURNS).next) == ([], 1)
+    assert found == []
+    assert log.extent(TURNS).next == 1
     written(log, 1, 2, 3)
     written(log, 4)
     files.lose_power()
     log, found = opened(files, session=2)
-    assert (found, log.extent(TURNS).next) == ([1, 2, 3, 4], 5)
+    assert found == [1, 2, 3, 4]
+    assert log.extent(TURNS).next == 5
     written(log, 5)
     assert found_in(files) == [1, 2, 3, 4, 5]
 
@@ -103,7 +105,7 @@ def test_a_read_only_open_syncs_nothing():
 
 
 def test_writes_of_a_fenced_process_are_not_read():
-    """It was suspended; its successor began another segment; it goes on where it was."""
+    """It was suspended; its successor began another segment; it continues where it was."""
     files = disk()
     zombie, _ = opened(files)
     written(zombie, 1)
@@ -139,7 +141,8 @@ def test_segment_created_concurrently_by_an_older_process_requires_a_restart():
 
 def test_nothing_is_acknowledged_once_somebody_else_has_the_folder():
     """The record may be in the file; the successor sees it or not; nobody was told."""
-    files, owner = disk(), SimulatedOwner()
+    files = disk()
+    owner = SimulatedOwner()
     log, _ = opened(files, owner=owner)
     written(log, 1)
     owner.taken = True
@@ -185,7 +188,8 @@ def test_records_are_dropped_segment_by_segment_but_not_the_newest():
     log.drop(TURNS, 4)
     assert found_in(files) == [4, 5, 6, 7]
     log.drop(TURNS, 1_000)
-    assert (found_in(files), files.names()) == ([7], [segment_name(6), segment_name(7)])
+    assert found_in(files) == [7]
+    assert files.names() == [segment_name(6), segment_name(7)]
     written(log, 8)
     assert found_in(files, after=7) == [8]
 
@@ -216,9 +220,11 @@ def test_a_crash_at_each_call_of_a_drop_loses_nothing_else():
             survived = files.operations < files.die_at
             files.lose_power()
             again, found = opened(files, session=2, after=5)
-            assert (found, numbers_in(again, INPUTS)) == ([6, 7], list(range(1, 8)))
+            assert found == [6, 7]
+            assert numbers_in(again, INPUTS) == list(range(1, 8))
             again.drop(TURNS, 6)
-            assert (found_in(files), found_in(files, part=INPUTS)) == ([6, 7], list(range(1, 8)))
+            assert found_in(files) == [6, 7]
+            assert found_in(files, part=INPUTS) == list(range(1, 8))
             assert len(files.names()) <= 6
         if survived:
             break
@@ -257,7 +263,9 @@ def test_a_reader_overtaken_by_the_writer_at_any_call_reads_all_retained_records
         """The writer begins three segments and drops turns just after the reader's call number `at`."""
 
         def __init__(self, at):
-            self.files, self.calls, self.at = disk(), 0, at
+            self.files = disk()
+            self.calls = 0
+            self.at = at
             self.where = self.files.where
             self.writer, _ = opened(self.files, segment_bytes=1)
             for number in (1, 2, 3):
@@ -321,14 +329,17 @@ def test_a_power_loss_may_tear_a_batch_that_waited_for_the_sync_of_the_next():
 
 def test_after_a_failed_sync_all_that_was_not_durable_is_written_again():
     files = disk()
-    files.space.may_wait, files.space.pause_seconds = True, 0
+    files.space.may_wait = True
+    files.space.pause_seconds = 0
     log, _ = opened(files)
     written(log, 1)
     written(log, 5, parts=(EFFECTS,), sync=False)
     files.fail_next_sync = errno.EIO
     written(log, 2)
     files.lose_power()
-    assert (found_in(files), found_in(files, part=EFFECTS), len(files.names())) == ([1, 2], [5], 2)
+    assert found_in(files) == [1, 2]
+    assert found_in(files, part=EFFECTS) == [5]
+    assert len(files.names()) == 2
 
 
 def test_records_that_are_needed_and_gone_are_an_error():
@@ -528,7 +539,8 @@ def test_a_file_that_vanished_is_an_error_with_its_path_not_a_new_file(tmp_path)
 def test_a_folder_is_closed_by_one_thread_at_a_time(tmp_path, monkeypatch):
     folder = LocalFolder(tmp_path, "p1")
     folder.take_over(WriterId(1, 1))
-    close, locked = os.close, []
+    close = os.close
+    locked = []
     monkeypatch.setattr(os, "close", lambda file: locked.append(folder._taking.locked()) or close(file))
     folder.close()
     folder.close()
@@ -572,7 +584,8 @@ def test_a_folder_that_cannot_be_made_is_reported_with_errno_and_path(tmp_path):
 
 
 def test_a_process_is_not_fenced_by_its_own_later_incarnation(tmp_path):
-    folder, successor = LocalFolder(tmp_path, "p1"), LocalFolder(tmp_path, "p1")
+    folder = LocalFolder(tmp_path, "p1")
+    successor = LocalFolder(tmp_path, "p1")
     folder.take_over(WriterId(4, 4))
     folder.take_over(WriterId(3, 4))
     assert folder.highest() == WriterId(4, 4)
@@ -631,7 +644,8 @@ def test_a_reader_that_the_writer_has_overtaken_sees_no_hole(tmp_path):
 def test_a_start_reads_the_effects_only_once_although_its_first_write_comes_before_their_ledger(monkeypatch):
     files = disk()
     written(opened(files)[0], 1, 2, parts=(TURNS, EFFECTS))
-    read, names = type(files).read, []
+    read = type(files).read
+    names = []
     monkeypatch.setattr(type(files), "read", lambda self, name: names.append(name) or read(self, name))
     log, _ = opened(files, session=2)
     written(log, 3, parts=(TURNS, EFFECTS))
@@ -648,7 +662,8 @@ def test_a_start_reads_the_segments_of_earlier_processes_once_for_all_parts_unle
     files = disk()
     for session in (1, 2, 3):
         written(opened(files, session=session)[0], session, size=size // 3 if session == 1 else 0, parts=PartName)
-    read, names = type(files).read, []
+    read = type(files).read
+    names = []
     monkeypatch.setattr(type(files), "read", lambda self, name: names.append(name) or read(self, name))
     log, turns = opened(files, session=4)
     assert turns == numbers_in(log, INPUTS) == numbers_in(log, EFFECTS) == [1, 2, 3]

@@ -1,0 +1,1 @@
+"""A fixture for final errors, deadlines, retries and children of workflows."""

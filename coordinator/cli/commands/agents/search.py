@@ -1,0 +1,124 @@
+"""``cleancut agent list --where``: finds agents by their state in one epoch."""
+
+from __future__ import annotations
+
+import importlib
+import json
+import sys
+from contextlib import redirect_stdout
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from coordinator.cli.arguments.command_line import command_with
+from coordinator.cli.arguments.user_code import agents_of, load
+from coordinator.cli.display.output import format_time, note, plural, print_json, print_table, say
+from coordinator.cli.exits import Exit, Failure
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from coordinator.cli.arguments.settings import Session
+
+_APP_SEARCH: Final = "participant.clients.app_search"
+"""Loaded by name, because the two packages do not import each other."""
+_SECONDS: Final = 120.0
+"""The first page waits for an epoch."""
+_PAGE_ROWS: Final = 5_000
+_NAMED_MAX: Final = 1_000
+"""Further unreadable agents are only counted."""
+_PRINTED_MAX: Final = 10
+
+
+def parse_conditions(conditions: tuple[str, ...]) -> dict[str, list[str]]:
+    """Group ``PATH=VALUE`` options by path."""
+    where: dict[str, list[str]] = {}
+    for condition in conditions:
+        path, equals, value = condition.partition("=")
+        path = path.strip()
+        is_other_operator = path.endswith(("<", ">", "!")) or value.startswith("=")
+        if not (path and equals) or is_other_operator:
+            remedy = "For other comparisons, use `cleancut epoch export` and SQL"
+            raise click.UsageError(f"--where takes FIELD=VALUE, not {condition!r}. {remedy}")
+        where.setdefault(path, []).append(value)
+    return where
+
+
+def print_search(session: Session, query: dict[str, Any], limit: int | None, app: str | None) -> None:
+    """Print the matches of a body of ``POST /v1/agents/find``. Raises `Failure` afterwards if some may be missing."""
+    request = partial(_request, session)
+    if app is None:
+        result = _fetch(request, query, limit)
+    else:
+        with redirect_stdout(sys.stderr):  # what the user's code prints must not end up in the list
+            agents = load("--app", app, "agents", agents_of)
+            page_with_class = importlib.import_module(_APP_SEARCH).page_with_class
+            result = _fetch(partial(page_with_class, agents, request), query, limit)
+    if session.as_json:
+        print_json(result)
+    else:
+        _print_result(result, query["fields"])
+    is_stopped = session.offline_logs is not None or session.epochs.uses_store
+    if is_stopped and query["epoch"] is None:
+        note("no new epoch can be taken, so this is the last one. After a crash it lacks the latest turns")
+    if count := result["unreadable_count"]:
+        raise Failure(
+            Exit.FAILED,
+            f"{plural(count, 'agent')} cannot be read, and may be missing from this list",
+            "--app MODULE:NAME applies your code's migrations and defaults; --as-saved reads state as it was saved",
+            code="unreadable",
+            shown=session.as_json,
+        )
+
+
+def _request(session: Session, body: dict[str, Any]) -> dict[str, Any]:
+    page: dict[str, Any] = session.epochs.call(
+        "POST", "agents", "find", body=body, repeatable=True, timeout=session.given.timeout or _SECONDS
+    )
+    return page
+
+
+def _fetch(
+    request: Callable[[dict[str, Any]], dict[str, Any]], query: dict[str, Any], limit: int | None
+) -> dict[str, Any]:
+    """Join the pages, up to `limit` matches."""
+    agents: list[object] = []
+    unreadable: list[object] = []
+    unreadable_count = 0
+    query = query | {"limit": limit or _PAGE_ROWS}
+    while True:
+        page = request(query)
+        if limit is not None:
+            page = _shortened(page, limit - len(agents))
+        agents += page["agents"]
+        unreadable += page["unreadable"][: _NAMED_MAX - len(unreadable)]
+        unreadable_count += len(page["unreadable"])
+        if not page["more"] or len(agents) == limit:
+            return page | {"agents": agents, "unreadable": unreadable, "unreadable_count": unreadable_count}
+        # Agents that only their class can read fill pages too, so small pages could take a request for each of them.
+        query = query | {"epoch": page["epoch"], "after": page["after"], "limit": _PAGE_ROWS}
+
+
+def _shortened(page: dict[str, Any], count: int) -> dict[str, Any]:
+    """End a page after this many matches."""
+    if len(page["agents"]) <= count:
+        return page
+    after = page["agents"][count - 1]["agent"]
+    unreadable = [row for row in page["unreadable"] if row["agent"] < after]
+    return page | {"agents": page["agents"][:count], "unreadable": unreadable, "more": True, "after": after}
+
+
+def _print_result(result: dict[str, Any], paths: list[str]) -> None:
+    rows = [(row["agent"], *(_cell(row["fields"][path]) for path in paths)) for row in result["agents"]]
+    if rows:
+        print_table(("AGENT", *map(str.upper, paths)), rows)
+    note(f"{plural(len(rows), 'agent')} in epoch {result['epoch']}, taken at {format_time(result['taken_at_ms'])}")
+    if result["more"]:
+        say(f"more: {command_with(epoch=result['epoch'], after=result['after'])}")
+    for row in result["unreadable"][:_PRINTED_MAX]:
+        note(f"cannot read {row['agent']}: {row['why']}")
+
+
+def _cell(value: object) -> str | None:
+    return value if value is None or isinstance(value, str) else json.dumps(value, ensure_ascii=False)

@@ -1,0 +1,151 @@
+"""The route that finds agents by their state. It chooses the epoch, and `protocol.offline.agent_search` reads it."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from coordinator.ledger.catalogs import declared_kinds
+from coordinator.runtime.api.operations import TURN_NS_MAX, require_accepted
+from coordinator.runtime.http.errors import ApiError, json_answer, read_object
+from coordinator.runtime.http.leader_client import NoLeader
+
+if TYPE_CHECKING:
+    from aiohttp import web
+
+    from coordinator.ledger import EpochRecord
+    from coordinator.runtime.api.ledger_reader import LedgerReader
+    from coordinator.runtime.api.running import RunningCoordinator
+
+_SECONDS_MAX: Final = 120.0
+"""For an epoch to commit, and again for reading a page."""
+_OPEN_MAX: Final = 256
+"""Each open request holds its body in memory."""
+_OLDER_EPOCH: Final = "see `cleancut status`, or search the epoch `latest`"
+
+
+class AgentSearch:
+    """Handler for ``POST /v1/agents/find``."""
+
+    def __init__(self, service: RunningCoordinator, reader: LedgerReader) -> None:
+        self._service = service
+        self._reader = reader
+        self._taking = asyncio.Lock()
+        """The requests that wait here share the next epoch."""
+        self._reading = asyncio.Lock()
+        """Pages queue here, so that the wait does not count towards their time limit."""
+        self._open = 0
+
+    async def find(self, request: web.Request) -> web.Response:
+        """[Find agents by their state](docs/reference/finding-agents.md) in one epoch. No agent is woken.
+
+        Body:
+            kind: The agents' kind, or an empty string for the only one that has the named fields. Required.
+            where: Field or path -> a value, or a list of values of which one must match.
+            fields: The fields or paths to return.
+            text: true: the values in ``where`` are strings as a person types them, such as ``"true"``.
+            as_saved: true: ignore the state version, types and defaults of the current code.
+            epoch: A number, ``latest`` or a savepoint. Default: a new epoch, or the last one of a stopped cluster.
+            after: The cursor from the page before. It needs that page's ``epoch``.
+            limit: Page size, up to 5,000. Default: 100.
+            declared: Used by the Python client, to describe its class.
+
+        Returns:
+            `protocol.offline.agent_search.FoundPage`.
+
+        Refusals:
+            epoch-gone: Retention has removed the epoch.
+            not-ready: No epoch can be taken, as while a participant is lost.
+            busy: Too many searches are open.
+        """
+        from protocol.offline.agent_search import find_agents, read_query
+
+        service = self._service
+        body = await read_object(
+            request,
+            {
+                "kind": str,
+                "where": dict,
+                "fields": list,
+                "text": bool,
+                "as_saved": bool,
+                "epoch": object,
+                "after": str,
+                "limit": int,
+                "declared": dict,
+            },
+        )
+        query = read_query(body)
+        self._reader.require_ready()
+        if self._needs_leader(query.epoch):
+            return await service.forward.pass_on(request, body=body, seconds_max=_SECONDS_MAX)
+        if self._open >= _OPEN_MAX:
+            raise ApiError(429, "busy", f"{_OPEN_MAX} searches are open", "try again", headers={"Retry-After": "1"})
+        self._open += 1
+        try:
+            record = await self._current_epoch() if query.epoch is None else self._named_epoch(str(query.epoch))
+            kinds = declared_kinds(service.ledger.state)
+            read = partial(find_agents, service.store, record.epoch, query, kinds, sealed=record.manifest)
+            async with self._reading:
+                page = await service.driver.in_thread(read, _SECONDS_MAX, threads=service.driver.search_thread)
+        finally:
+            self._open -= 1
+        return json_answer(msgspec.to_builtins(page))
+
+    def _needs_leader(self, epoch: int | str | None) -> bool:
+        """Whether to forward a request. A replica may not know yet that the first page's epoch has committed."""
+        service = self._service
+        is_stopped = isinstance(service.forward, NoLeader)
+        if service.leads or is_stopped:
+            return False
+        is_known = isinstance(epoch, int) and epoch <= service.ledger.state.committed
+        return not is_known
+
+    def _named_epoch(self, name: str) -> EpochRecord:
+        from protocol.offline.agent_search import epoch_gone
+
+        try:
+            record = self._reader.epoch_named(name)
+        except ApiError as error:
+            if error.code == "forgotten-epoch":
+                raise epoch_gone(int(name)) from None
+            raise
+        if not record.kept:
+            raise epoch_gone(record.epoch)
+        return record
+
+    async def _current_epoch(self) -> EpochRecord:
+        """Return an epoch that starts after this call. If no agent runs, that is the one they will continue from."""
+        ledger = self._service.ledger
+        started_before = ledger.state.epoch
+        async with self._taking:
+            agents_run = self._service.leads and bool(ledger.state.topology.members)
+            if agents_run and ledger.lineage.recovery_epoch <= started_before:
+                return await self._take_epoch()
+        if not ledger.lineage.recovery_epoch:
+            raise ApiError(409, "not-ready", "there is no epoch to search, and no participant runs", "start one")
+        return self._named_epoch(str(ledger.lineage.recovery_epoch))
+
+    async def _take_epoch(self) -> EpochRecord:
+        from protocol.offline.agent_search import EPOCH_REASON
+
+        service = self._service
+        try:
+            number = int(require_accepted(await service.driver.trigger_epoch(EPOCH_REASON, TURN_NS_MAX))["epoch"])
+        except ApiError as error:
+            if error.status != 409:
+                raise
+            raise ApiError(409, "not-ready", f"no epoch can be taken: {error.message}", _OLDER_EPOCH) from None
+
+        def has_ended() -> bool:
+            record = service.ledger.epochs.get(number)
+            return record is None or not record.open
+
+        await service.changes.wait_until(has_ended, _SECONDS_MAX)
+        record = service.ledger.epochs.get(number)
+        if record is None or not record.kept:
+            raise ApiError(409, "not-ready", f"epoch {number} has not committed", _OLDER_EPOCH)
+        return record

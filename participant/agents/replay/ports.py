@@ -1,0 +1,185 @@
+"""What the rules of agents may know of a handler's run, and of the ledger that keeps its replay history.
+
+`participant.runtime.execution.replay.run` explains runs, and implements them with asyncio. The rules see only these
+interfaces, so they do not depend on the runtime. Only type checkers import this module.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Protocol
+
+from participant.state.in_step import HandlerActivity
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Container
+
+    from participant.agents.context import Context
+    from participant.agents.hosting.host import AgentHost
+    from participant.agents.replay.history import RecordedCall, ReplayHistory
+    from participant.agents.steps.matching import Matcher
+    from participant.agents.steps.rules import Call, StepCall, TurnSteps
+    from participant.effects.entries import Entry
+    from protocol.epochs.journal import Position
+    from protocol.history.records import Step
+
+
+class Run(Protocol):
+    """One execution of a handler, or of the function of a step that makes calls itself."""
+
+    step: StepCall | None
+    """In a step's run, the step."""
+    ended_uncommitted: bool
+    """Whether it has failed or was abandoned."""
+    postponed: bool
+    """Whether it was aborted, to start again once the effect ledger is loaded."""
+
+    @property
+    def top(self) -> Run:
+        """The handler's own run."""
+        ...
+
+    @property
+    def cancelled(self) -> bool:
+        """Whether the handler has received a cancellation."""
+        ...
+
+    @property
+    def calls(self) -> TurnSteps:
+        """The turn's steps."""
+        ...
+
+    @property
+    def history(self) -> ReplayHistory:
+        """The replay history, which must already be loaded."""
+        ...
+
+    @property
+    def is_in_ledger(self) -> bool:
+        """Whether the effect ledger has a page of the replay history."""
+        ...
+
+    @property
+    def sequencer(self) -> Progress:
+        """How far the handler has come."""
+        ...
+
+    @property
+    def records(self) -> Records:
+        """What earlier runs have recorded."""
+        ...
+
+    @property
+    def attempt(self) -> Errors:
+        """The errors that the handler has received."""
+        ...
+
+    def calls_made(self) -> list[RecordedCall]:
+        """Return the calls of all runs of the turn that the journal may still lack."""
+        ...
+
+    def failed_calls(self, *, over: bool) -> dict[Position, Step]:
+        """Return the failed calls, and the pending ones: as cancelled if the turn is `over`, else as open."""
+        ...
+
+    def count_abandoned(self) -> int:
+        """Count the steps and questions that are still in progress but no longer wanted."""
+        ...
+
+    def failed(self, error: BaseException, *, permanent: bool) -> None:
+        """Drop the replay events that would make the retry fail too."""
+        ...
+
+    def write_to_journal(self) -> None:
+        """Write the replay histories of this run and its nested runs to the journal."""
+        ...
+
+    def close(self) -> None:
+        """End the run, and interrupt its unfinished calls."""
+        ...
+
+
+class Progress(HandlerActivity, Protocol):
+    """How far a run has come."""
+
+    history: ReplayHistory | None
+    """None until it is loaded."""
+    calls_started: int
+    closed: bool
+    """Whether no more outcomes are delivered."""
+
+
+class Records(Protocol):
+    """What the earlier runs of a turn have recorded."""
+
+    @property
+    def exist(self) -> bool:
+        """Whether an earlier run may have left records."""
+        ...
+
+    @property
+    def matcher(self) -> Matcher:
+        """Matches this run's calls to theirs."""
+        ...
+
+    @property
+    def code_version(self) -> int:
+        """The version of the agent's own code."""
+        ...
+
+    def code_version_of(self, call: Call) -> int:
+        """The version of the agent's code together with the module of a step's function."""
+        ...
+
+    def is_behind(self, calls_started: int) -> bool:
+        """Whether an earlier run has come further than this one."""
+        ...
+
+    def has_unversioned_records(self) -> bool:
+        """Whether some records do not name the version of the code that made them."""
+        ...
+
+
+class Errors(Protocol):
+    """The errors that a run has delivered to its handler."""
+
+    raised: list[tuple[Exception, Position]]
+    final: Container[Position]
+    """In a workflow, the errors that every retry replays."""
+    task_waits: dict[Position, int]
+    """The calls of ``ctx.wait_task``, with their numbers."""
+    saw_failed_task: bool
+
+    def fatal_events(self, error: BaseException, history: ReplayHistory) -> set[Position]:
+        """Return the calls and the timeout that have caused the error which ends the run."""
+        ...
+
+
+class HistoryLedger(Protocol):
+    """The effect ledger operations that a run needs."""
+
+    remote: bool
+    """Whether the ledger is accessed over a network."""
+
+    def incarnation(self) -> int:
+        """Return the cluster's current incarnation (rollback generation)."""
+        ...
+
+    def earlier(self, host: AgentHost, message: bytes) -> list[Entry] | None:
+        """Return this turn's entries from before a crash or rollback, or None while they are loading."""
+        ...
+
+    async def wait_earlier(self, host: AgentHost, message: bytes) -> None:
+        """Wait until `earlier` has a result."""
+        ...
+
+    def when_read(self, host: AgentHost, message: bytes, call: Callable[[], None]) -> None:
+        """Run a callback once `earlier` has a result."""
+        ...
+
+    async def keep(self, context: Context, history: ReplayHistory, *, durable: bool) -> None:
+        """Write a history page if one is due. Without `durable`, it becomes durable with the next step's claim."""
+        ...
+
+    def keep_soon(self, context: Context, history: ReplayHistory, *, durable: bool) -> None:
+        """Schedule `keep`, unless a step's claim writes the page first."""
+        ...

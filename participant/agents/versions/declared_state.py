@@ -1,0 +1,147 @@
+"""Describes the fields of an agent class for searches (`protocol.values.field_types`). No I/O."""
+
+from __future__ import annotations
+
+import enum
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+import msgspec.inspect as types
+from msgspec.structs import replace
+
+from participant.state.encoding.describing import described
+from participant.state.encoding.models import is_pydantic
+from participant.state.encoding.protobuf import is_protobuf
+from participant.state.encoding.schema import encode
+from participant.state.fields import Keyed, Value
+from participant.state.history import MISSING
+from protocol.calls import UNDO_FIELD
+from protocol.values.field_types import NIL, DeclaredState, FieldType, TypeName
+
+if TYPE_CHECKING:
+    from participant.agents.agent import Agent
+    from participant.state.fields import Field
+
+CONSTANT_FACTORIES: Final = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool)
+"""Any other default factory may return a new value each time, as ``uuid4`` does."""
+DEPTH_MAX: Final = 4
+"""Deeper parts are described as ``any``, since a type may contain itself."""
+_DEFAULT_BYTES_MAX: Final = 256
+"""All descriptions share the few kilobytes of a catalog."""
+_SCALARS: Final[dict[type, TypeName]] = {
+    types.BoolType: "bool",
+    types.IntType: "number",
+    types.FloatType: "number",
+    types.DecimalType: "number",
+    types.StrType: "text",
+    types.BytesType: "bytes",
+    types.DateType: "date",
+    types.DateTimeType: "datetime",
+    types.TimeType: "time",
+    types.TimeDeltaType: "duration",
+    types.UUIDType: "uuid",
+}
+
+
+def declared_state(cls: type[Agent], depth: int = DEPTH_MAX) -> DeclaredState:
+    """Describe a class's fields, and their parts down to `depth` levels."""
+    fields = {name: _field(spec, depth) for name, spec in sorted(cls.__cleancut_fields__.items()) if name != UNDO_FIELD}
+    if cls.__cleancut_captures__:
+        fields["capture"] = FieldType(default=None)
+    return DeclaredState(cls.state_version, fields)
+
+
+def _field(spec: Field[Any], depth: int) -> FieldType:
+    if isinstance(spec, Keyed):
+        return FieldType("keyed")
+    if not isinstance(spec, Value) or spec.problem:
+        return FieldType(default=None)
+    is_large = isinstance(spec.default, bytes | str) and len(spec.default) > _DEFAULT_BYTES_MAX
+    try:
+        # The default of a redacted field may be the secret itself.
+        default = None if spec.redact or is_large else _encoded(spec.fresh_default())
+        declared = replace(_type(spec.schema.info, 0 if spec.is_builtin else depth), default=default)
+        msgspec.msgpack.encode(declared)
+    except Exception:  # noqa: BLE001 - a type that cannot be described must not keep its program from starting
+        return FieldType(default=None)
+    return declared
+
+
+def _type(info: types.Type, depth: int) -> FieldType:
+    if depth < 0:
+        return FieldType()
+    match info:
+        case types.Metadata():
+            return _type(info.type, depth)
+        case types.UnionType():
+            members = [member for member in info.types if not isinstance(member, types.NoneType)]
+            return _type(members[0], depth) if len(members) == 1 else FieldType()
+        case types.EnumType() if not issubclass(info.cls, enum.Flag):
+            return _enum({member.name: member.value for member in info.cls})
+        case types.LiteralType():
+            return _enum({repr(value): value for value in sorted(info.values, key=repr)})
+        case types.SetType() | types.FrozenSetType():
+            return FieldType("set", item=_type(info.item_type, depth - 1))
+        case types.CollectionType():
+            return FieldType("list", item=_type(info.item_type, depth - 1))
+        case types.TupleType():
+            return FieldType("list")
+        case types.DictType():
+            return FieldType("map", item=_type(info.value_type, depth - 1))
+        case types.StructType() | types.DataclassType() | types.TypedDictType() | types.NamedTupleType() if depth:
+            return _record(info, depth - 1)
+        case types.CustomType() if is_pydantic(info.cls) and depth:
+            return _model(info.cls, depth - 1)
+        case types.CustomType() if is_protobuf(info.cls):
+            return FieldType("opaque")
+        case _:
+            return FieldType(_SCALARS.get(type(info), "any"))
+
+
+def _enum(choices: dict[str, Any]) -> FieldType:
+    is_plain = all(type(value) in {str, int, type(None)} for value in choices.values())
+    return FieldType("enum", choices=choices) if is_plain else FieldType()
+
+
+def _record(info: Any, depth: int) -> FieldType:  # noqa: ANN401 - a description with fields
+    is_positional = isinstance(info, types.NamedTupleType) or getattr(info, "array_like", False)
+    has_tag = getattr(info, "tag", None) is not None
+    fields = {}
+    for position, field in enumerate(info.fields, int(has_tag)):
+        key = position if is_positional else field.encode_name
+        fields[field.name] = replace(
+            _type(field.type, depth),
+            default=None if field.required else _default(field.default, field.default_factory),
+            saved_as=None if key == field.name else key,
+        )
+    return FieldType("record", fields=fields)
+
+
+def _model(cls: Any, depth: int) -> FieldType:  # noqa: ANN401 - a pydantic model's class
+    fields = {}
+    for name, field in cls.model_fields.items():
+        try:
+            declared = _type(described(field.annotation), depth)
+        except (TypeError, NameError):  # only pydantic can read it
+            declared = FieldType()
+        default = None if field.is_required() else _default(field.default, field.default_factory)
+        fields[name] = replace(declared, default=default)
+    return FieldType("record", fields=fields)
+
+
+def _default(default: object, factory: Any) -> bytes | None:  # noqa: ANN401 - a function, or a library's sentinel
+    if factory in CONSTANT_FACTORIES:
+        return _encoded(factory())
+    return None if callable(factory) else _encoded(default)
+
+
+def _encoded(default: object) -> bytes | None:
+    if default is MISSING or default is msgspec.NODEFAULT:
+        return NIL
+    # The order of a set differs between processes, whose catalogs must be equal.
+    ordered = sorted(default, key=repr) if isinstance(default, set | frozenset) else default
+    try:
+        data = encode(ordered)
+    except Exception:  # noqa: BLE001 - a value's own code may raise anything
+        return None
+    return data if len(data) <= _DEFAULT_BYTES_MAX else None

@@ -1,0 +1,146 @@
+"""Adds an application's own types to the OpenAPI document of the HTTP API.
+
+Each kind gets a copy of the route that posts a message, with its name in the path. The schemas are named:
+
+* ``Message.KIND``: the requests that a kind accepts, told apart by ``type``;
+* ``Reply.KIND.TYPE``: what the handler of one message returns;
+* ``Input.CLASS`` and ``Output.CLASS``: a class as it is sent, and as it is returned.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+from collections.abc import Mapping
+from copy import deepcopy
+from typing import TYPE_CHECKING, Any, Final
+
+from participant.agents.agent import Agent
+from participant.agents.messaging.interface import Accepted, accepted_by
+from participant.sources import Source
+from participant.state.encoding.describing import described
+from participant.state.encoding.json_types import JsonSchema, JsonTypes, any_of, unused_name
+from protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+_SCHEMAS: Final = "#/components/schemas/"
+_JSON: Final = "application/json"
+
+
+def add_application(document: dict[str, Any], app: object) -> None:
+    """Describe the agents and workflows of `app` in `document`.
+
+    Raises:
+        ConfigError: `app` has something other than agents and sources, or no agent.
+    """
+    classes = list(dict.fromkeys(classes_in(app)))
+    if not classes:
+        raise ConfigError("--app", "it holds no agents: specify a list of agents, or of their classes")
+    by_kind: dict[str, list[Accepted]] = {}
+    for cls in classes:
+        for kind in cls.__cleancut_kinds__:  # agents keep their ids when their kind is renamed
+            by_kind.setdefault(kind, []).extend(accepted_by(cls))
+    descriptions = {cls.kind: inspect.cleandoc(cls.__doc__ or "") for cls in classes}
+    routes = _KindRoutes(document, _default_versions(by_kind))
+    for kind, messages in sorted(by_kind.items()):
+        if messages:
+            routes.add(kind, messages, descriptions.get(kind, ""))
+    routes.add_classes()
+
+
+def classes_in(app: object) -> Iterator[type[Agent]]:
+    """Yield the agent classes in the value of ``--app``."""
+    if isinstance(app, Agent):
+        yield type(app)
+    elif isinstance(app, type) and issubclass(app, Agent):
+        yield app
+    elif isinstance(app, Mapping):
+        for key, item in app.items():
+            yield from classes_in(key if isinstance(key, type) else item)
+    elif isinstance(app, list | tuple | set | frozenset):
+        for item in app:
+            yield from classes_in(item)
+    elif not isinstance(app, Source):
+        raise ConfigError("--app", f"{app!r:.100} is not an agent: specify a list of agents, or of their classes")
+
+
+def _default_versions(by_kind: Mapping[str, list[Accepted]]) -> dict[str, int]:
+    """A request without a version means the newest one that a handler of any kind has."""
+    handled = (accepted.message for messages in by_kind.values() for accepted in messages if accepted.has_handler)
+    return dict(sorted((message.name, message.version) for message in handled))
+
+
+class _KindRoutes:
+    def __init__(self, document: dict[str, Any], default_versions: Mapping[str, int]) -> None:
+        self._paths = document["paths"]
+        self._schemas = document["components"]["schemas"]
+        self._untyped = self._paths["/v1/agents/{agent}/messages"]["post"]
+        self._default_versions = default_versions
+        self._inputs = JsonTypes(f"{_SCHEMAS}Input.")
+        self._outputs = JsonTypes(f"{_SCHEMAS}Output.", is_output=True)
+
+    def add(self, kind: str, messages: list[Accepted], description: str) -> None:
+        """Add the route of one kind."""
+        operation = deepcopy(self._untyped)
+        operation.update(operationId=f"send_to_{kind}", tags=[kind], description=description)
+        name = {"name": "name", "in": "path", "required": True, "schema": {"type": "string", "minLength": 1}}
+        # With `raw`, a reply would not have the type that is described here.
+        query = [parameter for parameter in operation["parameters"] if parameter["name"] not in {"agent", "raw"}]
+        operation["parameters"] = [name, *query]
+        request = self._define(f"Message.{kind}", any_of([self._request(accepted) for accepted in messages]))
+        operation["requestBody"]["content"][_JSON]["schema"] = request
+
+        replies = any_of([self._reply(kind, accepted) for accepted in messages])
+        duplicate = {"$ref": f"{_SCHEMAS}TakenMessage"}
+        responses = operation["responses"]
+        responses["200"]["content"] = {_JSON: {"schema": any_of([self._response("answered", replies), duplicate])}}
+        responses["202"]["content"] = {_JSON: {"schema": self._response("pending", {"type": "null"})}}
+        self._paths[f"/v1/agents/{kind}/{{name}}/messages"] = {"post": operation}
+
+    def add_classes(self) -> None:
+        """Add the classes to which the routes refer."""
+        for name, schema in self._inputs.definitions.items():
+            _move_defaults_to_descriptions(schema)
+            self._schemas[f"Input.{name}"] = schema
+        for name, schema in self._outputs.definitions.items():
+            self._schemas[f"Output.{name}"] = schema
+
+    def _define(self, name: str, schema: JsonSchema) -> JsonSchema:
+        name = unused_name(name, self._schemas)
+        self._schemas[name] = schema
+        return {"$ref": _SCHEMAS + name}
+
+    def _request(self, accepted: Accepted) -> JsonSchema:
+        message = accepted.message
+        properties = self._untyped["requestBody"]["content"][_JSON]["schema"]["properties"] | {
+            "type": {"type": "string", "enum": [message.name]},
+            "version": {"type": "integer", "enum": [message.version]},
+            "body": self._inputs.of(message.schema.info, message.name),
+        }
+        del properties["encoded"]
+        required = ["type", "body"]
+        if message.version != self._default_versions.get(message.name, 1):
+            required.append("version")
+        return {"type": "object", "properties": properties, "required": required, "additionalProperties": False}
+
+    def _reply(self, kind: str, accepted: Accepted) -> JsonSchema:
+        try:
+            info = described(accepted.reply)
+        except (TypeError, NameError):
+            info = described(Any)  # such a reply is encoded by the type of its value
+        return self._define(f"Reply.{kind}.{accepted.message.name}", self._outputs.of(info))
+
+    def _response(self, state: str, reply: JsonSchema) -> JsonSchema:
+        untyped = self._schemas["Reply"]
+        properties = untyped["properties"] | {"state": {"type": "string", "enum": [state]}, "reply": reply}
+        return {"type": "object", "properties": properties, "required": untyped["required"]}
+
+
+def _move_defaults_to_descriptions(record: JsonSchema) -> None:
+    """Generators take a field with ``default`` to be always present, and would make the caller write it."""
+    for field in record.get("properties", {}).values():
+        if "default" in field:
+            default = json.dumps(field.pop("default"))
+            field["description"] = f"{field.get('description', '')} Default: {default}.".lstrip()

@@ -1,0 +1,78 @@
+"""Reads the records of one kind's agents in an epoch, and chosen chunks. Memory does not grow with the sleepers.
+
+All functions block, and raise `StoreError`.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from contextlib import suppress
+from heapq import merge
+from itertools import chain, takewhile
+from operator import attrgetter
+from typing import TYPE_CHECKING, TypeAlias
+
+from protocol.epochs.packs import ChunkReader
+from protocol.epochs.sleeper_files import FiledAgent
+from protocol.errors import ObjectCorrupt, ObjectMissing, StoreError
+from protocol.ports import map_parallel
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from protocol.epochs.manifest import AgentSnapshot, ChunkRef
+    from protocol.epochs.stored import StoredEpoch
+    from protocol.ports import ObjectStore
+
+Chunks: TypeAlias = "dict[ChunkRef, bytes | StoreError]"
+"""The bytes of each chunk, or the error that says how it is damaged."""
+
+
+def records_of_kind(epoch: StoredEpoch, kind: str, after: str) -> Iterator[AgentSnapshot]:
+    """Yield the agents with ids above `after` that have state, sorted."""
+    prefix = f"{kind}/"
+    after = max(after, prefix)
+    sources: list[Iterable[AgentSnapshot]] = []
+    for member in epoch.rows:
+        sources.append(record for record in epoch.unfiled(member) if record.id > after)
+        sources.append(map(FiledAgent.record, epoch.filed(member, after, records=True)))
+    of_kind = takewhile(lambda record: record.id.startswith(prefix), merge(*sources, key=attrgetter("id")))
+    # Version 0 is an agent that is forgotten, or not created yet.
+    return (record for record in of_kind if record.state_version)
+
+
+def sample_records(epoch: StoredEpoch) -> Iterator[AgentSnapshot]:
+    """Yield at least one agent of each kind and set of fields."""
+    for member in epoch.rows:
+        yield from epoch.unfiled(member)
+        for view in epoch.views(member):
+            for agent in view.file.summary().samples:
+                yield FiledAgent(agent, None, view, b"").record()
+
+
+def read_chunks(store: ObjectStore, refs: Iterable[ChunkRef]) -> Chunks:
+    """Read many small chunks with few requests. A damaged chunk does not affect the others."""
+    by_pack: defaultdict[str, list[ChunkRef]] = defaultdict(list)
+    for ref in dict.fromkeys(refs):
+        by_pack[ref.pack].append(ref)
+    packs = map_parallel(store, lambda wanted: _read_pack(store, wanted), by_pack.values())
+    return dict(chain.from_iterable(chunks.items() for chunks in packs))
+
+
+def _read_pack(store: ObjectStore, refs: list[ChunkRef]) -> Chunks:
+    reader = ChunkReader(store, only=refs)
+    try:
+        pack = reader.pack(refs[0].pack)
+    except (ObjectCorrupt, ObjectMissing) as error:
+        return dict.fromkeys(refs, error)
+    in_spans: dict[str, bytes] = {}
+    for span in pack.spans(ref.digest for ref in refs):
+        with suppress(ObjectCorrupt):  # reading them one by one tells which is damaged
+            in_spans |= pack.read_span(span)
+    chunks: Chunks = {}
+    for ref in refs:
+        try:
+            chunks[ref] = in_spans.get(ref.digest) or reader.read(ref)
+        except ObjectCorrupt as error:
+            chunks[ref] = error
+    return chunks

@@ -1,0 +1,464 @@
+"""Finds the agents of one kind in an epoch by the values of their fields, a page at a time.
+
+Only the store is read, so no agent wakes and none of the user's code runs. Records are examined in batches: first the
+fields in the conditions are read, and then the requested fields of the matches.
+
+An agent whose value is not certain is reported as *unreadable*, never guessed or skipped. If its class could read it,
+as with a migration, a client that has the class gets its saved fields and decides.
+"""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from itertools import islice
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import msgspec
+
+from protocol.calls import UNDO_FIELD
+from protocol.envelope import MIGRATION_TYPE
+from protocol.epochs.contents import decode_value, msgpack_of
+from protocol.epochs.manifest import AgentSnapshot
+from protocol.epochs.stored import StoredEpoch, read_outline
+from protocol.errors import ConfigError, IllegalName, ObjectCorrupt, ObjectMissing, Refused, StoreError
+from protocol.ids import check_name
+from protocol.limits import MIB
+from protocol.offline.agent_scan import read_chunks, records_of_kind, sample_records
+from protocol.offline.erased_agents import ErasedAgents
+from protocol.offline.field_filter import Condition, FieldPath, UnreadableField, default_of, searchable, without_marks
+from protocol.offline.reader import shown
+from protocol.offline.retained_epochs import is_removed
+from protocol.values.field_types import NIL, DeclaredState, FieldType
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Iterator, Mapping
+
+    from protocol.epochs.manifest import ChunkRef, FieldRef
+    from protocol.offline.agent_scan import Chunks
+    from protocol.ports import ObjectStore
+
+EPOCH_REASON: Final = "somebody searches agents"
+ROWS_MAX: Final = 5_000
+"""The largest page, and the largest batch. Each batch reads the indexes of its packs again."""
+EXAMINED_MAX: Final = 25_000
+"""A page ends after this many agents, so that a request takes about a second even if few match."""
+BYTES_MAX: Final = 4 * MIB
+"""The most that is read of one agent, since decoding holds the GIL. A batch and a page also end at this size."""
+_EXAMINED_BYTES_MAX: Final = 64 * MIB
+"""As `EXAMINED_MAX`, for large agents."""
+_decode_record: Final = msgspec.msgpack.Decoder(AgentSnapshot).decode
+
+
+class AgentQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The body of ``POST /v1/agents/find``."""
+
+    kind: str
+    where: dict[str, Any] = {}
+    fields: list[str] = []
+    text: bool = False
+    as_saved: bool = False
+    epoch: int | str | None = None
+    after: str = ""
+    limit: Annotated[int, msgspec.Meta(ge=1)] = 100
+    declared: DeclaredState | None = None
+
+
+class EncodedField(msgspec.Struct, gc=False):
+    """A saved field, for a client that has the agent's class."""
+
+    shape: str
+    """``value``, ``keyed`` or ``whole``."""
+    segments: list[bytes]
+    """msgpack."""
+    removed: bytes
+    """msgpack of the removed keys."""
+    preserved: bool
+    """Whether the code that saved it lacked the field."""
+
+
+class MatchingAgent(msgspec.Struct, omit_defaults=True, gc=False):
+    """An agent that matches."""
+
+    agent: str
+    """Its id."""
+    fields: dict[str, Any]
+    """The value at each requested path. With ``declared``: each of their fields as msgpack, in base64."""
+
+
+class UnreadableAgent(msgspec.Struct, omit_defaults=True, gc=False):
+    """An agent that may match, but cannot be read."""
+
+    agent: str
+    """Its id."""
+    why: str
+    """The cause."""
+    state_version: int
+    """The version of its saved state."""
+    saved: dict[str, EncodedField] | None = None
+    """With ``declared``: its state, if its class may be able to read that."""
+
+
+class FoundPage(msgspec.Struct, kw_only=True):
+    """A page of a search. It can be empty although more follow."""
+
+    epoch: int
+    """The epoch that was searched."""
+    taken_at_ms: int
+    """When it was taken."""
+    agents: list[MatchingAgent]
+    """Sorted by id."""
+    unreadable: list[UnreadableAgent]
+    """Those in this page's range of ids. They count towards ``limit``."""
+    known_fields: list[str]
+    """The kind's fields that can be searched."""
+    more: bool
+    """Whether there is another page."""
+    after: str | None
+    """The cursor for the next page."""
+
+
+def read_query(body: Mapping[str, object]) -> AgentQuery:
+    """Check the form of a request. Raises `ConfigError`."""
+    try:
+        query = msgspec.convert(body, AgentQuery)
+        if query.kind:
+            check_name("agent kind", query.kind)
+    except (msgspec.ValidationError, IllegalName) as error:
+        raise ConfigError("search", str(error)) from None
+    if isinstance(query.epoch, int) and not 0 < query.epoch < 10**18:
+        raise ConfigError("epoch", f"there is no epoch {query.epoch}; they are numbered from 1")
+    if query.after and query.epoch is None:
+        raise ConfigError("after", "all pages must come from one epoch, so also give the epoch of the first page")
+    return query
+
+
+def parse_paths(query: AgentQuery, fields: Mapping[str, FieldType]) -> tuple[list[Condition], list[FieldPath]]:
+    """Return a query's conditions and its requested paths. Raises `ConfigError`."""
+    conditions = [
+        Condition(FieldPath(path, query.kind, fields), wanted, text=query.text) for path, wanted in query.where.items()
+    ]
+    return conditions, [FieldPath(path, query.kind, fields) for path in query.fields]
+
+
+def epoch_gone(epoch: int) -> Refused:
+    """Build the error for an epoch that is not in the store."""
+    remedy = "search again from the start. For a long search, pin an epoch with `cleancut epoch pin`, and name it"
+    return Refused("epoch-gone", f"retention has removed epoch {epoch}, or it was never committed; {remedy}")
+
+
+def find_agents(
+    store: ObjectStore, epoch: int, query: AgentQuery, kinds: Mapping[str, DeclaredState], *, sealed: str | None = None
+) -> FoundPage:
+    """Return one page. Blocks.
+
+    Args:
+        store: Where the epoch is.
+        epoch: Its number.
+        query: What to find.
+        kinds: What the cluster's code declares. Any other kind is read as it was saved.
+        sealed: The digest of the epoch's manifest in the ledger.
+
+    Raises:
+        ConfigError: The kind, a path or a value is wrong.
+        Refused: ``epoch-gone``.
+        StoreError: The store has failed, or the list of agents itself is damaged.
+    """
+    try:
+        stored = StoredEpoch(store, read_outline(store, epoch, expected=sealed), sleepers=False)
+        page = _prepare(store, stored, query, kinds).page()
+    except (ObjectMissing, ObjectCorrupt):
+        if is_removed(store, epoch):
+            raise epoch_gone(epoch) from None
+        raise
+    # The collector deletes the manifest first. After that, agents look damaged and erased ones are not listed as such.
+    if is_removed(store, epoch):
+        raise epoch_gone(epoch)
+    return page
+
+
+def _prepare(store: ObjectStore, epoch: StoredEpoch, query: AgentQuery, kinds: Mapping[str, DeclaredState]) -> _Search:
+    """Resolve a query's kind and paths. The error for a field that only older code had says how to read it."""
+    try:
+        if not query.kind:
+            query = msgspec.structs.replace(query, kind=_only_kind(epoch, query, kinds))
+        return _Search(store, epoch, query, kinds)
+    except ConfigError as error:
+        if error.setting != "field" or query.as_saved:
+            raise
+        names = {path.partition(".")[0] for path in (*query.where, *query.fields)}
+        for kind, saved in _saved_kinds(epoch).items():
+            is_searched = kind in kinds and query.kind in {"", kind}
+            if is_searched and (former := names.intersection(saved).difference(kinds[kind].fields)):
+                hint = f"Older code has saved {min(former)} in this epoch: read it with --as-saved (HTTP: as_saved)"
+                raise ConfigError("field", f"{error.problem}. {hint}") from None
+        raise
+
+
+def _only_kind(epoch: StoredEpoch, query: AgentQuery, declared: Mapping[str, DeclaredState]) -> str:
+    """Choose among the saved and the declared kinds, for a query that names none."""
+    kinds = _saved_kinds(epoch)
+    if not query.as_saved:
+        kinds |= {kind: state.fields for kind, state in declared.items()}
+    return kind_with_fields(query, kinds)
+
+
+def kind_with_fields(query: AgentQuery, kinds: Mapping[str, Mapping[str, FieldType]]) -> str:
+    """Return the only kind that has all fields of a query. Raises `ConfigError` otherwise."""
+    names = {path.partition(".")[0] for path in (*query.where, *query.fields)}
+    fitting = [kind for kind, fields in kinds.items() if names <= fields.keys()] or list(kinds)
+    if len(fitting) != 1:
+        known = "; ".join(f"{kind} has {', '.join(searchable(kinds[kind])) or 'no field'}" for kind in sorted(fitting))
+        if unknown := names.difference(*kinds.values()):
+            raise ConfigError("field", f"no kind has a field {min(unknown)[:80]!r}: {known}")
+        raise ConfigError("kind", f"name the kind to search, since the fields do not identify one: {known}")
+    return fitting[0]
+
+
+def _saved_kinds(epoch: StoredEpoch) -> dict[str, dict[str, FieldType]]:
+    """Describe each kind's fields from the epoch alone, which has neither types nor defaults."""
+    kinds: dict[str, dict[str, FieldType]] = {
+        name: {} for row in epoch.rows.values() if row.shards for name in row.shards.kinds
+    }
+    for record in sample_records(epoch):
+        fields = kinds.setdefault(record.id.partition("/")[0], {})
+        for field in record.fields:
+            if field.name != UNDO_FIELD:
+                fields[field.name] = FieldType("keyed" if field.shape == "keyed" else "any", default=None)
+    return kinds
+
+
+def _saved_fields(epoch: StoredEpoch, kind: str, declared: Collection[str]) -> dict[str, FieldType]:
+    kinds: dict[str, dict[str, FieldType]] = {name: {} for name in declared}
+    kinds |= _saved_kinds(epoch)
+    if kind not in kinds:
+        raise ConfigError("kind", f"there is no kind {kind!r}; there are {', '.join(sorted(kinds)) or 'none'}")
+    return kinds[kind]
+
+
+class _Search:
+    """Builds one page."""
+
+    def __init__(
+        self, store: ObjectStore, epoch: StoredEpoch, query: AgentQuery, kinds: Mapping[str, DeclaredState]
+    ) -> None:
+        self._store = store
+        self._epoch = epoch
+        self._query = query
+        self._declared = None if query.as_saved else query.declared or kinds.get(query.kind)
+        self._fields = _saved_fields(epoch, query.kind, kinds) if self._declared is None else self._declared.fields
+        self._conditions, self._paths = parse_paths(query, self._fields)
+        self._compared = {condition.path.root for condition in self._conditions}
+        self._returned = {path.root for path in self._paths}
+        self._needed = self._compared | self._returned
+        self._chunks: Chunks = {}
+        """Those of the current batch."""
+        self._verdicts: dict[tuple[Condition, bytes], bool] = {}
+        """For the current batch. Most agents share their value with many others."""
+        self._candidates: dict[str, bytes] = {}
+        """The remaining agents of the batch that may match."""
+        self._examined_bytes = 0
+        self._returned_bytes = 0
+
+    def page(self) -> FoundPage:
+        query = self._query
+        outline = self._epoch.outline
+        erased = ErasedAgents(self._store, outline.epoch)
+        records = (
+            record for record in records_of_kind(self._epoch, query.kind, query.after) if record.id not in erased
+        )
+        limit = min(query.limit, ROWS_MAX)
+        rows: list[MatchingAgent | UnreadableAgent] = []
+        after = None
+        last = ""
+        for examined, (agent, row) in enumerate(self._examine_all(records, ROWS_MAX if query.where else limit + 1), 1):
+            if row is not None:
+                if len(rows) == limit or self._returned_bytes >= BYTES_MAX:
+                    after = last
+                    break
+                rows.append(row)
+                self._returned_bytes += len(msgspec.json.encode(row))
+            last = agent
+            if examined == EXAMINED_MAX or self._examined_bytes >= _EXAMINED_BYTES_MAX:
+                after = last
+                break
+        return FoundPage(
+            epoch=outline.epoch,
+            taken_at_ms=outline.started_at // 1_000_000,
+            agents=[row for row in rows if isinstance(row, MatchingAgent)],
+            unreadable=[row for row in rows if isinstance(row, UnreadableAgent)],
+            known_fields=searchable(self._fields),
+            more=after is not None,
+            after=after,
+        )
+
+    def _examine_all(
+        self, records: Iterator[AgentSnapshot], batch_size: int
+    ) -> Iterator[tuple[str, MatchingAgent | UnreadableAgent | None]]:
+        """Yield each agent's id with its row, or with None if it does not match."""
+        while batch := self._next_batch(islice(records, batch_size)):
+            self._choose_candidates(batch)
+            for agent in batch:
+                candidate = self._candidates.pop(agent, None)
+                yield agent, None if candidate is None else self._row(_decode_record(candidate))
+            batch.clear()  # or two batches would be in memory
+
+    def _next_batch(self, records: Iterator[AgentSnapshot]) -> dict[str, bytes]:
+        """Take some records, and read the fields that are compared.
+
+        They wait in encoded form. As objects they would cause full garbage collections, which stall the whole process.
+        """
+        self._verdicts = {}
+        self._chunks = {}
+        batch = {}
+        refs: dict[ChunkRef, None] = {}
+        size = 0
+        for record in records:
+            batch[record.id] = msgspec.msgpack.encode(record)
+            refs |= dict.fromkeys(self._refs(record, self._compared))
+            size += _size(self._refs(record, self._needed))
+            if size >= BYTES_MAX:
+                break
+        self._examined_bytes += size
+        self._fetch(refs)
+        return batch
+
+    def _choose_candidates(self, batch: dict[str, bytes]) -> None:
+        """Find the agents that may match, and read their requested fields."""
+        refs = []
+        for record in filter(self._may_match, map(_decode_record, batch.values())):
+            self._candidates[record.id] = batch[record.id]
+            refs += self._refs(record, self._returned)
+        self._fetch(refs)
+
+    def _refs(self, record: AgentSnapshot, names: Collection[str]) -> list[ChunkRef]:
+        """Return the chunks that reading these fields will need."""
+        if not names:
+            return []
+        refs = _refs_in([field for field in record.fields if field.name in names])
+        return [*_mailbox_head(record), *(refs if _size(refs) <= BYTES_MAX else ())]
+
+    def _fetch(self, refs: Iterable[ChunkRef]) -> None:
+        self._chunks |= read_chunks(self._store, (ref for ref in refs if ref not in self._chunks))
+
+    def _may_match(self, record: AgentSnapshot) -> bool:
+        """Whether no condition is known to be false."""
+        for condition in self._conditions:
+            try:
+                if not self._holds(condition, record):
+                    return False
+            except (UnreadableField, ObjectCorrupt):
+                continue  # `_row` reports it
+        return True
+
+    def _holds(self, condition: Condition, record: AgentSnapshot) -> bool:
+        data = self._encoded(record, condition.path.root)
+        if (condition, data) not in self._verdicts:
+            self._verdicts[condition, data] = condition.holds(decode_value(data, condition.path.root))
+        return self._verdicts[condition, data]
+
+    def _row(self, record: AgentSnapshot) -> MatchingAgent | UnreadableAgent | None:
+        try:
+            if not all(self._holds(condition, record) for condition in self._conditions):
+                return None
+            encoded = {path.root: self._encoded(record, path.root) for path in self._paths}
+            if self._query.declared is not None:
+                return MatchingAgent(record.id, {name: b64encode(data).decode() for name, data in encoded.items()})
+            values = {name: without_marks(decode_value(data, name)) for name, data in encoded.items()}
+            return MatchingAgent(record.id, {path.text: shown(path.follow(values[path.root])) for path in self._paths})
+        except (UnreadableField, ObjectCorrupt) as error:
+            return UnreadableAgent(record.id, str(error), record.state_version, self._for_class(record))
+
+    def _has_other_version(self, record: AgentSnapshot) -> bool:
+        return self._declared is not None and record.state_version != self._declared.version
+
+    def _encoded(self, record: AgentSnapshot, name: str) -> bytes:
+        """Return the msgpack of the value that the agent's next turn would read."""
+        if self._has_other_version(record):
+            raise UnreadableField(f"its state has version {record.state_version}, which is not that of the code")
+        self._require_migrated(record)
+        for field in record.fields:
+            if field.name != name:
+                continue
+            _require_decodable([field])
+            if field.shape == "keyed":
+                raise UnreadableField(f"it has saved {name} as a keyed field")
+            if field.segments:
+                return msgpack_of(field, self._join(_refs_in([field])), name)
+            return default_of(name, self._fields[name]) if self._declared else NIL
+        for field in record.fields:
+            is_expected = field.name in self._fields or field.preserved or field.name == UNDO_FIELD
+            if not is_expected:
+                raise UnreadableField(f"it has saved {field.name} and no {name}; a renamed field needs a migration")
+        return default_of(name, self._fields[name])
+
+    def _require_migrated(self, record: AgentSnapshot) -> None:
+        """During a migration turn the fields have their defaults, and the real state is in the first message."""
+        if head := _mailbox_head(record):
+            source_target_type = b"".join(map(msgspec.msgpack.encode, (record.id, record.id, MIGRATION_TYPE)))
+            if source_target_type in self._join(head):
+                raise UnreadableField("its migration has not finished; `cleancut status` says if it has failed")
+
+    def _for_class(self, record: AgentSnapshot) -> dict[str, EncodedField] | None:
+        """Return an unreadable agent's state, if the client's class may be able to read it."""
+        if self._query.declared is None:
+            return None
+        fields = [field for field in record.fields if field.name != UNDO_FIELD]
+        try:
+            self._require_migrated(record)
+            _require_decodable(fields)
+            self._fetch_with_next_candidates(_refs_in(fields))
+            return {
+                field.name: EncodedField(
+                    field.shape,
+                    [msgpack_of(field, self._join(segment), field.name) for segment in field.segments],
+                    msgpack_of(field, self._join(field.removed), field.name),
+                    field.preserved,
+                )
+                for field in fields
+            }
+        except (UnreadableField, ObjectCorrupt):
+            return None
+
+    def _fetch_with_next_candidates(self, refs: list[ChunkRef]) -> None:
+        """Read one agent's whole state, and ahead. After a deploy, most sleepers are unreadable for the same reason."""
+        if all(ref in self._chunks for ref in refs):
+            return
+        size = _size(refs)
+        for record in map(_decode_record, self._candidates.values()):
+            more = _refs_in(record.fields)
+            if size + _size(more) > BYTES_MAX:
+                break
+            size += _size(more)
+            refs += more
+        self._examined_bytes += size
+        self._fetch(refs)
+
+    def _join(self, refs: Collection[ChunkRef]) -> bytes:
+        parts = []
+        for ref in refs:
+            chunk = self._chunks[ref]
+            if isinstance(chunk, StoreError):
+                raise UnreadableField(f"its state is damaged ({chunk}); see `cleancut epoch verify`")
+            parts.append(chunk)
+        return b"".join(parts)
+
+
+def _require_decodable(fields: list[FieldRef]) -> None:
+    for field in fields:
+        if field.serializer not in {"msgpack", "json"}:
+            raise UnreadableField(f"its {field.name} is saved with {field.serializer}, which a search never loads")
+    if _size(_refs_in(fields)) > BYTES_MAX:
+        raise UnreadableField(f"its value has over {BYTES_MAX // MIB} MiB; read it with `cleancut epoch state`")
+
+
+def _mailbox_head(record: AgentSnapshot) -> tuple[ChunkRef, ...]:
+    """Return the chunks that would show a migration message. The first may be only the list's header."""
+    return record.mailbox[:2] if record.state_version > 1 else ()
+
+
+def _refs_in(fields: Iterable[FieldRef]) -> list[ChunkRef]:
+    return [ref for field in fields for part in (*field.segments, field.removed) for ref in part]
+
+
+def _size(refs: list[ChunkRef]) -> int:
+    return sum(ref.bytes for ref in refs)

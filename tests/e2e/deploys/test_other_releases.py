@@ -1,0 +1,149 @@
+"""This version beside running processes of releases with another data format, which need a planned stop."""
+
+import asyncio
+import json
+import re
+import signal
+from contextlib import ExitStack
+from http.client import HTTPConnection
+from pathlib import Path
+
+import pytest
+
+from cleancut import BlockingClient, Say
+from simulations.processes.demo.ports import free_ports
+from tests.e2e.deploys.two_releases import LAST_RELEASE, TwoReleases
+from tests.integration.broker import Broker
+from tests.support.clusters.cli_cluster import ROOT
+from tests.support.servers.databases import postgresql_server
+from tests.support.waiting import block_until
+
+pytestmark = pytest.mark.timeout(300)
+
+RELEASES = {"0.4.0": "f819521", "0.5.0": "104bf25"}
+WORKER = Path(__file__).parents[1] / "programs/release_worker.py"
+ASK = """
+import sys
+from cleancut import BlockingClient, Say
+with BlockingClient(**dict([sys.argv[1].split("=", 1)])) as client:
+    print(client.call("order/1", Say("count"), timeout=60))
+"""
+
+
+class Site(TwoReleases):
+    """A cluster with one payment, which stays open until the test finishes it."""
+
+    def start_payment(self, client):
+        client.ingest("order/1", Say("pay"), timeout=90)
+        block_until((self.folder / "payments").exists)
+
+    def finish_payment(self, client):
+        (self.folder / "bank-answers").touch()
+        assert client.call("order/1", Say("count"), timeout=90) == 1
+        assert (self.folder / "payments").read_text() == "paid\n"
+
+    def coordinator(self, code, name):
+        process = self.start(code, name, "-m", "coordinator.cli", "coordinator", "--config", "shop/c1.toml")
+        self.wait_for_log(name, "ready")
+        return process
+
+    def make_cluster(self):
+        seat = "c1=127.0.0.1:{}:{}".format(*free_ports(2))
+        options = ("--cluster", "shop", "--durability", "turn", "--coordinators", seat)
+        self.run(self.old, "-m", "coordinator.cli", "keys", "init", "shop", *options)
+
+
+@pytest.fixture(params=RELEASES)
+def site(request, tmp_path):
+    with ExitStack() as cleanup:
+        yield Site(RELEASES[request.param], tmp_path, cleanup)
+
+
+def probe(port, path):
+    connection = HTTPConnection("127.0.0.1", port, timeout=10)
+    try:
+        connection.request("GET", path)
+        response = connection.getresponse()
+        return response.status, json.loads(response.read())
+    except ConnectionError:
+        return 0, {}
+    finally:
+        connection.close()
+
+
+def start_newcomer(site, *settings):
+    """Start a worker of this version, which must wait. Return its port."""
+    (port,) = free_ports(1)
+    site.start(site.new, "newcomer", WORKER, *settings, "id=w2", f"listen=127.0.0.1:{port}")
+    site.wait_for_log("newcomer", "w2 waits, and starts by itself")
+    block_until(lambda: probe(port, "/livez")[0] == 200)
+    status, document = probe(port, "/healthz")
+    assert status == 503
+    assert "another release" in document["reasons"][0]
+    return port
+
+
+def test_the_releases_here_are_the_newest_three():
+    released = re.findall(r"^\| \[([\d.]+)\]\S+ \| commit (\w+) \|$", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
+    assert released[0][1] == LAST_RELEASE
+    assert dict(released[1:3]) == RELEASES
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("ending", [signal.SIGTERM, signal.SIGKILL], ids=["stopped", "killed"])
+def test_a_worker_of_a_database_waits_for_the_last_worker_of_an_earlier_release(site, ending):
+    server = site.cleanup.enter_context(postgresql_server())
+    url = f"postgresql://postgres@127.0.0.1:{server.port}/postgres"
+    old = site.start(site.old, "old", WORKER, f"database={url}")
+    with BlockingClient(database=url) as client:
+        site.start_payment(client)
+        port = start_newcomer(site, f"database={url}")
+        site.finish_payment(client)
+        site.run(site.new, "-m", "coordinator.cli", "status", f"--database={url}")
+        assert old.poll() is None
+        assert probe(port, "/healthz")[0] == 503
+        old.send_signal(ending)
+        block_until(lambda: probe(port, "/healthz")[0] == 200, seconds=90)
+        site.finish_payment(client)
+    for arguments in ((WORKER, f"database={url}"), ("-c", ASK, f"database={url}")):
+        assert site.start(site.old, "late", *arguments).wait(60) == 1
+        site.wait_for_log("late", "and this version of Cleancut reads up to")
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("service", ["broker", "database"])
+def test_a_worker_waits_for_coordinators_of_its_release_and_they_spare_a_member_of_another(site, service):
+    settings = ["folder=shop"]
+    if service == "broker":
+        (site.folder / "broker").mkdir()
+        broker = Broker(site.folder / "broker")
+        asyncio.run(broker.start())
+        site.cleanup.callback(broker.kill)
+        settings.append(f"transport={broker.url}")
+    else:
+        server = site.cleanup.enter_context(postgresql_server())
+        settings.append(f"log=postgresql://postgres@127.0.0.1:{server.port}/postgres")
+    site.make_cluster()
+    coordinator = site.coordinator(site.old, "old-coordinator")
+    old = site.start(site.old, "old", WORKER, *settings, "id=w1")
+    with BlockingClient(folder=site.folder / "shop") as client:
+        site.start_payment(client)
+        port = start_newcomer(site, *settings)
+        site.run(site.new, "-m", "coordinator.cli", "status", "--dir=shop")
+        if service == "broker":
+            site.finish_payment(client)  # later, a member without a port gets no input
+        coordinator.kill()
+        coordinator.wait()
+        site.coordinator(site.new, "new-coordinator")
+        site.wait_for_log("old", "speaks protocol version")
+        if service == "database":
+            site.finish_payment(client)
+        assert old.poll() is None
+        assert probe(port, "/healthz")[0] == 503
+        old.kill()
+        old.wait()
+        site.start(site.new, "successor", WORKER, *settings, "id=w1")
+        site.wait_for_log("new-coordinator", "participant-registered participant=w2")
+        site.finish_payment(client)
+    assert site.run(site.old, "-c", ASK, "folder=shop") == "1\n"
+    site.run(site.old, "-m", "coordinator.cli", "participants", "--dir=shop")

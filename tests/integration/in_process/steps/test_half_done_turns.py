@@ -1,0 +1,483 @@
+"""A turn that has used its agent's state and acted outside holds the agent until it ends."""
+
+from contextlib import suppress
+from dataclasses import dataclass
+
+import pytest
+
+from cleancut import Agent, CallTimeout, Context, Happened, NotDone, Rejected, Retry, StepFailed, handler, value
+from cleancut.testing import Cluster
+from tests.support.accounts import (
+    WORLD,
+    Account,
+    Balance,
+    CallingAccount,
+    CancelTimer,
+    Gateway,
+    Later,
+    NestingAccount,
+    PlainAccount,
+    Shop,
+    Withdraw,
+    alerts_of,
+    mail,
+    pay,
+)
+from tests.support.waiting import until
+
+ANN = "account/ann"
+DOWN = ConnectionError("the server is down")
+
+
+@pytest.fixture
+def cluster_of(tmp_path):
+    WORLD.reset()
+
+    def make(*hosts, durability="turn", **settings):
+        return Cluster(
+            hosts=[*hosts, Shop, Gateway], local=tmp_path, durability=durability, idle_after=None, **settings
+        )
+
+    return make
+
+
+async def withdraw(cluster, payee, cents=100):
+    await cluster.send(f"shop/{payee}", Withdraw(payee, cents))
+    await cluster.advance("1s")
+
+
+async def restart(cluster):
+    await cluster.crash("p1")
+    await cluster.resume()
+    await cluster.advance("1s")
+
+
+async def assert_books_agree_after_the_outage(cluster):
+    WORLD.errors.clear()
+    await cluster.advance("61s")
+    assert WORLD.paid == 100
+    assert cluster[ANN].balance == 0
+    assert not cluster.dead_letters
+
+
+# Rule 1: other messages wait.
+
+
+@pytest.mark.parametrize("kind", [Account, PlainAccount, CallingAccount, NestingAccount])
+@pytest.mark.parametrize("crashes", [False, True])
+async def test_a_second_withdrawal_waits_even_if_the_retry_fails_before_the_payment(cluster_of, kind, crashes):
+    WORLD.errors["mail"] = DOWN
+    async with cluster_of(kind) as cluster:
+        await withdraw(cluster, "first")
+        WORLD.errors["start"] = DOWN
+        await withdraw(cluster, "second")
+        if crashes:
+            await restart(cluster)
+        assert await cluster.call(ANN, Balance()) == 100
+        await assert_books_agree_after_the_outage(cluster)
+
+
+async def test_a_payment_that_is_settled_after_a_restart_still_holds_the_agent(cluster_of):
+    WORLD.errors["bank"] = TimeoutError()
+    async with cluster_of(PlainAccount) as cluster:
+        await withdraw(cluster, "first")
+        await withdraw(cluster, "second")
+        await restart(cluster)
+        WORLD.errors["start"] = DOWN
+        (token,) = WORLD.payments
+        await cluster.settle(token, Happened())
+        await cluster.advance("1s")
+        await assert_books_agree_after_the_outage(cluster)
+
+
+async def test_a_refused_connection_does_not_disprove_an_earlier_attempt(cluster_of):
+    WORLD.errors["bank"] = TimeoutError()
+    async with cluster_of(Account) as cluster:
+        await withdraw(cluster, "first")
+        WORLD.errors["connect"] = NotDone()
+        await cluster.advance("5s")
+        await withdraw(cluster, "second")
+        await assert_books_agree_after_the_outage(cluster)
+
+
+@pytest.mark.parametrize("policy", [Retry(attempts=20), Retry(attempts=20, order="sender")])
+async def test_a_timer_that_has_paid_is_not_cancelled_after_a_crash(cluster_of, policy):
+    class Slow(Account, kind="account"):
+        failure = policy
+
+        async def pay(self, ctx, order):
+            await super().pay(ctx, order)
+            await ctx.sleep("5s")
+
+    async with cluster_of(Slow) as cluster:
+        await cluster.send(ANN, Later(Withdraw("first")))
+        await cluster.advance("1s")
+        await cluster.send(ANN, CancelTimer())
+        await restart(cluster)
+        await assert_books_agree_after_the_outage(cluster)
+
+
+@pytest.mark.parametrize(("place", "error"), [("start", DOWN), ("connect", NotDone()), ("connect", StepFailed())])
+async def test_a_turn_that_has_not_acted_is_overtaken(cluster_of, place, error):
+    WORLD.errors[place] = error
+    async with cluster_of(Account, strict=2) as cluster:
+        await withdraw(cluster, "first")
+        await withdraw(cluster, "second", 30)
+        assert cluster[ANN].balance == 70
+
+
+class BooksLast(Account, kind="account"):
+    @handler
+    async def on_withdraw(self, ctx: Context, order: Withdraw) -> None:
+        await self.pay(ctx, order)
+        if order.payee == "first":
+            await ctx.sleep("2s")
+        await ctx.step(mail, order.payee, idempotent=True)
+        self.balance -= order.cents
+
+
+async def test_a_turn_that_has_not_used_the_state_is_overtaken_but_outlasts_an_outage(cluster_of):
+    WORLD.errors["mail"] = DOWN
+    async with cluster_of(BooksLast, strict=2) as cluster:
+        await withdraw(cluster, "first", 70)
+        await cluster.call(ANN, Balance())  # a read beside the turn is no use of the state by that turn
+        await withdraw(cluster, "second", 30)
+        await cluster.advance("15m")
+        assert cluster[ANN].balance == 70
+        await assert_books_agree_after_the_outage(cluster)
+
+
+async def test_overtake_lets_other_senders_pass(cluster_of):
+    class Independent(Account, kind="account"):
+        failure = Retry(attempts=20, overtake=True)
+
+    WORLD.errors["mail"] = DOWN
+    async with cluster_of(Independent, strict=2) as cluster:
+        await withdraw(cluster, "first", 70)
+        await withdraw(cluster, "second", 30)
+        assert cluster[ANN].balance == 70
+
+
+@pytest.mark.parametrize(
+    ("strict", "option", "balance", "warns"),
+    [(True, "idempotent", 70, True), (2, "idempotent", 100, False), (2, "repeatable", 70, False)],
+)
+async def test_an_idempotent_step_without_a_token_counts_at_level_two(
+    cluster_of, caplog, strict, option, balance, warns
+):
+    class Mailer(Account, kind="account"):
+        @handler
+        async def on_withdraw(self, ctx: Context, order: Withdraw) -> None:
+            self.balance -= order.cents
+            await ctx.step(mail, order.payee, **{option: True})
+            WORLD.reach("end", order.payee)
+
+    WORLD.errors["end"] = DOWN
+    async with cluster_of(Mailer, strict=strict) as cluster:
+        await withdraw(cluster, "first")
+        await withdraw(cluster, "second", 30)
+        assert cluster[ANN].balance == balance
+    assert ("[check: idempotent-effect]" in caplog.text) == warns
+
+
+async def test_a_calling_agent_learns_which_turn_holds_the_callee(cluster_of):
+    class Caller(Agent, kind="caller"):
+        @handler
+        async def on_withdraw(self, ctx: Context, order: Withdraw) -> str:
+            with pytest.raises(CallTimeout) as timeout:
+                await ctx.call(ANN, order, timeout=3)
+            return str(timeout.value)
+
+    WORLD.errors["mail"] = DOWN
+    async with cluster_of(Account, Caller) as cluster:
+        await withdraw(cluster, "first")
+        message = await cluster.call("caller/a", Withdraw("second"))
+    assert "Withdraw from shop/first, which has finished pay" in message
+    assert "the server is down" in message
+
+
+# Rule 2: cycles.
+
+
+@dataclass
+class Transfer:
+    to: str
+    timeout: float | None
+
+
+@dataclass
+class Deposit:
+    pass
+
+
+@pytest.mark.parametrize("policy", [Agent.failure, Retry(attempts=10)], ids=["default", "in order"])
+@pytest.mark.parametrize("timeout", [None, 0.1], ids=["no timeout", "timeout before the first probe"])
+@pytest.mark.parametrize("size", [2, 4])
+async def test_a_ring_of_transfers_lets_only_its_own_calls_pass(cluster_of, size, timeout, policy):
+    """Each trader calls the next, so all of them wait in the middle of a transfer.
+
+    The deposits must pass to end the deadlock. A withdrawal must not, because it would see a balance without the
+    transfer.
+    """
+    # Each trader transfers all its money to the next. Withdrawals are queued ahead of the deposits.
+    handled = []
+
+    class Trader(Agent, kind="trader"):
+        balance = value(int, default=100)
+        has_transferred = value(bool, default=False)
+        failure = policy
+
+        @handler
+        async def on_transfer(self, ctx: Context, transfer: Transfer) -> None:
+            self.balance -= 100
+            self.has_transferred = True
+            await ctx.sleep("1s")
+            await ctx.call(transfer.to, Deposit(), timeout=transfer.timeout)
+
+        @handler
+        def on_deposit(self, ctx: Context, _: Deposit) -> None:
+            self.balance += 100
+
+        @handler
+        def on_withdraw(self, ctx: Context, _: Withdraw) -> None:
+            handled.append(self.has_transferred)
+
+    ring = [f"trader/{number}" for number in range(size)]
+    async with cluster_of(Trader, strict=2) as cluster:
+        for number, trader in enumerate(ring):
+            await cluster.send(trader, Transfer(ring[number - 1], timeout))
+            await cluster.send(trader, Withdraw("second"))
+        await cluster.advance("1m")
+        assert [cluster[trader].balance for trader in ring] == [100] * size
+    assert handled == [True] * size
+
+
+async def test_a_turn_that_fails_in_a_wait_for_a_task_lets_that_task_finish(cluster_of):
+    class Waiting(Account, kind="account"):
+        async def pay(self, ctx, order):
+            await super().pay(ctx, order)
+            if order.payee == "first":
+                await ctx.wait_task("other", timeout=5)
+
+    async with cluster_of(Waiting, strict=2) as cluster:
+        await cluster.send("shop/second", Later(Withdraw("second", 30), 2), token="other")
+        await withdraw(cluster, "first", 70)
+        await assert_books_agree_after_the_outage(cluster)
+
+
+# Rules 3 and 4: giving up.
+
+
+@pytest.mark.parametrize(("strict", "policy"), [(True, Agent.failure), (2, Retry(attempts=2))])
+async def test_a_dead_letter_names_the_side_effects(cluster_of, strict, policy):
+    class Limited(Account, kind="account"):
+        failure = policy
+
+    WORLD.errors["mail"] = DOWN
+    async with cluster_of(Limited, strict=strict) as cluster:
+        await withdraw(cluster, "first")
+        await cluster.advance("15m")
+        (letter,) = cluster.dead_letters
+        assert "It had finished pay" in letter.reason
+
+
+@pytest.mark.parametrize("outcome", ["rejected", "cancelled"])
+async def test_a_rejection_or_cancellation_names_the_side_effects(cluster_of, caplog, outcome):
+    WORLD.errors["end"] = Rejected("sold out") if outcome == "rejected" else DOWN
+    async with cluster_of(Account, strict=2) as cluster:
+        await withdraw(cluster, "first")
+        await cluster.cancel(ANN)
+        await withdraw(cluster, "second", 30)
+        assert cluster[ANN].balance == 70
+    assert f"was {outcome}. It had finished pay, mail" in caplog.text
+
+
+async def test_level_two_outlasts_a_long_outage_and_a_restart(cluster_of):
+    WORLD.errors["mail"] = DOWN
+    async with cluster_of(Account, strict=2) as cluster:
+        await withdraw(cluster, "first")
+        await withdraw(cluster, "second")
+        assert not alerts_of(cluster, "held-agent")
+        await cluster.advance("30m")
+        (detail,) = alerts_of(cluster, "held-agent")
+        assert "the server is down" in detail
+        WORLD.errors["start"] = DOWN
+        await restart(cluster)
+        await assert_books_agree_after_the_outage(cluster)
+        assert not alerts_of(cluster, "held-agent")
+
+
+async def test_level_two_stops_the_agent_if_only_a_person_can_help(cluster_of):
+    WORLD.errors["mail"] = StepFailed("no such address")
+    async with cluster_of(Account, strict=2) as cluster:
+        await withdraw(cluster, "first")
+        await withdraw(cluster, "second")
+        assert "It had finished pay" in cluster.stopped[ANN]
+        await restart(cluster)
+        WORLD.errors.clear()
+        await cluster.resume_agent(ANN)
+        await assert_books_agree_after_the_outage(cluster)
+
+
+async def test_level_two_keeps_a_half_done_message_whose_handler_is_gone(cluster_of, monkeypatch):
+    WORLD.errors["mail"] = DOWN
+    async with cluster_of(NestingAccount, strict=2) as cluster:
+        await withdraw(cluster, "first")
+        await withdraw(cluster, "second")
+        with monkeypatch.context() as deploy:
+            deploy.delitem(NestingAccount.__cleancut_handlers__, Withdraw)
+            await restart(cluster)
+            assert "Withdraw" in cluster.stopped[ANN]
+        await restart(cluster)
+        await cluster.resume_agent(ANN)
+        await assert_books_agree_after_the_outage(cluster)
+
+
+async def test_a_step_in_doubt_shows_although_its_turn_has_committed(cluster_of):
+    class Careless(Account, kind="account"):
+        async def pay(self, ctx, order):
+            with suppress(TimeoutError):
+                await ctx.step(pay, order.payee, order.cents)
+
+    WORLD.errors["bank"] = TimeoutError()
+    async with cluster_of(Careless) as cluster:
+        await withdraw(cluster, "first")
+        await cluster.advance("3s")
+        await until(lambda: alerts_of(cluster, "step-in-doubt"), "the step is listed")
+        await restart(cluster)
+        await cluster.advance("3s")
+        await until(lambda: alerts_of(cluster, "step-in-doubt"), "the next process lists it")
+        (token,) = WORLD.payments
+        await cluster.settle(token, Happened())
+        assert not alerts_of(cluster, "step-in-doubt")
+
+
+# Rule 5: after a rollback.
+
+
+async def roll_back(cluster, epoch):
+    await cluster.crash("p1")
+    await cluster.restore(epoch)
+
+
+@pytest.mark.parametrize(("kind", "strict"), [(Account, False), (NestingAccount, False), (CallingAccount, 2)])
+async def test_an_undone_payment_goes_before_a_withdrawal_that_it_had_refused(cluster_of, kind, strict):
+    async with cluster_of(kind, strict=strict, durability="epoch") as cluster:
+        epoch = await cluster.epoch()
+        await cluster.send("shop/first", Later(Withdraw("first"), 2))
+        await cluster.advance("3s")
+        await cluster.send(ANN, Withdraw("second"))
+        await cluster.send(ANN, Withdraw("third", 0))
+        await cluster.idle()
+        # Both inputs are replayed at once, so the second withdrawal now arrives two seconds before the first.
+        await roll_back(cluster, epoch)
+        await cluster.advance("3s")
+        assert not cluster.participants["p1"].retrying
+        await assert_books_agree_after_the_outage(cluster)
+        assert not alerts_of(cluster, "undone-effects")
+
+
+async def test_an_undone_timer_goes_first_however_much_time_it_has_again(cluster_of):
+    async with cluster_of(Account, strict=2, durability="epoch") as cluster:
+        epoch = await cluster.epoch()
+        await cluster.send(ANN, Later(Withdraw("first"), 300))
+        await cluster.advance("301s")
+        await roll_back(cluster, epoch)
+        await cluster.advance("2m")
+        await withdraw(cluster, "second")
+        await assert_books_agree_after_the_outage(cluster)
+
+
+@pytest.mark.parametrize(("strict", "pause", "waits"), [(2, 0, True), (2, 61, False), (True, 0, False)])
+async def test_a_payment_that_never_returns_delays_briefly_and_raises_an_alert(
+    cluster_of, caplog, strict, pause, waits
+):
+    async with cluster_of(Account, strict=strict, durability="epoch") as cluster:
+        epoch = await cluster.epoch()
+        await cluster.send("shop/first", Later(Withdraw("first", 70), 3600))
+        await cluster.advance("61m")
+        await roll_back(cluster, epoch)
+        await cluster.advance(pause)
+        await withdraw(cluster, "second", 30)
+        assert cluster[ANN].balance == (100 if waits else 70)
+        await cluster.advance("15s")
+        assert cluster[ANN].balance == 70
+        (detail,) = alerts_of(cluster, "undone-effects")
+        assert "pay('first', 70)" in detail
+    assert "before a rollback: pay [check: undone-first]" in caplog.text
+
+
+async def roll_back_to_a_new_epoch(cluster):
+    await roll_back(cluster, await cluster.epoch())
+
+
+def use_virtual_wall_clock(cluster, monkeypatch):
+    """Steps and rollbacks are stamped with the real time, which `advance` does not move."""
+    monkeypatch.setattr("participant.runtime.execution.steps.ledger_client.time_ns", cluster.clock.stamp)
+    monkeypatch.setattr("coordinator.runtime.driver.Clock.wall", lambda _: cluster.clock.wall())
+
+
+@pytest.mark.parametrize("interrupt", [restart, roll_back_to_a_new_epoch])
+async def test_the_alert_of_an_old_payment_lasts_for_an_hour_after_its_rollback(cluster_of, monkeypatch, interrupt):
+    """The payment is too old to be part of a replay, so only the time of the rollback makes it worth an alert."""
+    async with cluster_of(Account, strict=2) as cluster:
+        use_virtual_wall_clock(cluster, monkeypatch)
+        epoch = await cluster.epoch()
+        await cluster.send("shop/first", Later(Withdraw("first", 70), 7200))
+        await cluster.advance("150m")
+        await roll_back(cluster, epoch)
+        await cluster.advance("30m")
+        await cluster.epoch()
+
+        await interrupt(cluster)
+        await withdraw(cluster, "second", 30)
+        assert cluster[ANN].balance == 70, "new input does not wait again"
+        await cluster.advance("15s")
+        (detail,) = alerts_of(cluster, "undone-effects")
+        assert "pay('first', 70)" in detail
+
+        await cluster.advance("31m")
+        assert not alerts_of(cluster, "undone-effects")
+        await cluster.epoch()
+        await interrupt(cluster)
+        await cluster.advance("15s")
+        assert not alerts_of(cluster, "undone-effects")
+
+
+@pytest.mark.parametrize("interrupt", [restart, roll_back_to_a_new_epoch])
+async def test_an_old_payment_that_was_reached_again_raises_no_alert_later(cluster_of, monkeypatch, interrupt):
+    async with cluster_of(Account, strict=2) as cluster:
+        use_virtual_wall_clock(cluster, monkeypatch)
+        epoch = await cluster.epoch()
+        await withdraw(cluster, "first", 70)
+        await cluster.advance("30m")
+        await roll_back(cluster, epoch)
+        await cluster.advance("5m")
+        await cluster.epoch()
+
+        await interrupt(cluster)
+        await cluster.advance("15s")
+        assert cluster[ANN].balance == 30
+        assert not alerts_of(cluster, "undone-effects")
+
+
+async def test_a_join_whose_halves_swap_is_not_delayed(cluster_of):
+    class Join(Agent, kind="account"):
+        halves = value(int, default=0)
+
+        @handler
+        async def on_withdraw(self, ctx: Context, _: Withdraw) -> None:
+            self.halves += 1
+            if self.halves == 2:
+                await ctx.step(pay, "both", 100)
+                await ctx.step(mail, "first", idempotent=True)
+
+    async with cluster_of(Join, strict=2, durability="epoch") as cluster:
+        epoch = await cluster.epoch()
+        await cluster.send("shop/first", Later(Withdraw("first"), 1))
+        await cluster.advance("2s")
+        await withdraw(cluster, "second")
+        await roll_back(cluster, epoch)
+        await cluster.advance("1.1s")
+        assert cluster[ANN].halves == 2
+    assert WORLD.paid == 100

@@ -1,0 +1,89 @@
+"""The guide's saga leaves nothing booked, whenever it is cancelled."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from cleancut import Backoff, Retry, StepFailed, WorkflowContext, workflow
+from cleancut.testing import Cluster
+from tests.support.accounts import alerts_of
+
+FOR_A_DAY = Retry(attempts=160, backoff=Backoff(first=1, maximum=600))
+CARS: set[str] = set()
+OUTAGES: set[str] = set()
+UNDO_TOKENS: set[str] = set()
+
+
+async def book_car(traveller: str, token: str) -> None:
+    CARS.add(traveller)
+
+
+async def book_flight(traveller: str, token: str) -> None:
+    raise ConnectionError("the airline is down") if "airline" in OUTAGES else StepFailed("sold out")
+
+
+async def cancel_bookings(traveller: str, token: str) -> None:
+    UNDO_TOKENS.add(token)
+    if "agency" in OUTAGES:
+        raise ConnectionError("the agency is down")
+    CARS.discard(traveller)
+
+
+@workflow(on_cancel="wait")
+async def weekend(ctx: WorkflowContext, traveller: str) -> None:
+    key = str(ctx.uuid())  # makes both calls of undo() one step
+
+    async def undo() -> None:
+        await ctx.step(cancel_bookings, traveller, key=key, intent=traveller, idempotent=True, retry=FOR_A_DAY)
+
+    try:
+        try:
+            async with asyncio.TaskGroup() as group:
+                for book in (book_car, book_flight):
+                    group.create_task(ctx.step(book, traveller, intent=traveller, idempotent=True, retry=FOR_A_DAY))
+        except Exception:
+            await undo()
+            raise
+    except asyncio.CancelledError:
+        if ctx.cancelled:
+            await undo()
+        raise
+
+
+def test_the_guide_shows_this_saga():
+    here = Path(__file__).resolve()
+    saga = next(part for part in here.read_text("utf-8").split("\n\n\n") if part.startswith("@workflow"))
+    assert saga in (here.parents[4] / "docs/long-workflows.md").read_text("utf-8")
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+@pytest.mark.parametrize("phase", ["book_flight", "cancel_bookings"])
+async def test_a_cancellation_does_not_lose_the_compensation(tmp_path, phase, crashes):
+    """The guide's saga is cancelled twice while it retries a booking or a compensation.
+
+    The car must still be released, under one idempotency key, also after a crash.
+    """
+    UNDO_TOKENS.clear()
+    OUTAGES.update({"airline", "agency"})
+    async with Cluster(hosts=[weekend], strict=2, local=tmp_path, durability="turn") as cluster:
+        handle = await cluster.client.start(weekend, "7", "ann")
+        await cluster.advance("2s")
+        if phase == "cancel_bookings":
+            OUTAGES.remove("airline")
+        await cluster.advance("40s")
+        assert {"ann"} == CARS
+        (detail,) = alerts_of(cluster, "retrying")
+        assert phase in detail
+
+        for _ in range(2):  # an impatient customer
+            await handle.cancel()
+            await cluster.advance("5s")
+        if crashes:
+            await cluster.crash("p1")
+            await cluster.resume()
+        OUTAGES.clear()
+        await cluster.advance("5m")
+        assert not alerts_of(cluster, "retrying")
+    assert not CARS
+    assert len(UNDO_TOKENS) == 1

@@ -1,0 +1,160 @@
+"""A rejection drops a turn's messages, but not its side effects. `strict=2` notices a lost compensation."""
+
+import asyncio
+from dataclasses import dataclass
+
+import pytest
+
+from cleancut import Agent, Context, Rejected, StepFailed, WorkflowContext, handler, value, workflow
+from cleancut.sinks import MemorySink
+from cleancut.testing import Cluster
+from tests.support.accounts import alerts_of
+
+HALL = "hall/main"
+ANN = "guest/ann"
+CHECK = "[check: dropped-compensation]"
+
+
+@dataclass
+class Book:
+    pass
+
+
+@dataclass
+class Release:
+    pass
+
+
+class Hall(Agent, kind="hall"):
+    free = value(int, default=1)
+
+    @handler
+    def on_book(self, ctx: Context, _: Book) -> None:
+        self.free -= 1
+
+    @handler
+    def on_release(self, ctx: Context, _: Release) -> None:
+        self.free += 1
+
+
+@workflow
+async def give_back(ctx: WorkflowContext) -> None:
+    await ctx.call(HALL, Release())
+
+
+async def decline() -> None:
+    raise StepFailed("the card is declined")
+
+
+def cluster_for(book, folder, strict=2):
+    """A cluster whose guest runs `book`, and then rejects its message."""
+
+    class Guest(Agent, kind="guest"):
+        seats = value(int, default=0)
+
+        @handler
+        async def on_book(self, ctx: Context, _: Book) -> None:
+            self.seats += 1
+            await book(ctx)
+            raise Rejected("no seat")
+
+        @handler
+        def on_release(self, ctx: Context, release: Release) -> None:
+            ctx.send(HALL, release)
+
+    hosts = [Guest, Hall, give_back]
+    return Cluster(hosts=hosts, local=folder, durability="turn", strict=strict, sinks=[MemorySink("releases")])
+
+
+@pytest.mark.parametrize(
+    "release",
+    [
+        pytest.param(lambda ctx: ctx.send(HALL, Release()), id="send"),
+        pytest.param(lambda ctx: ctx.after(0, Release()), id="timer"),
+        pytest.param(lambda ctx: ctx.emit("releases", Release()), id="output"),
+        pytest.param(lambda ctx: ctx.start(give_back, "ann"), id="workflow"),
+    ],
+)
+async def test_the_agent_stops_and_corrected_code_gives_the_seat_back(release, tmp_path):
+    """The turn must stay open with its reservation, so that the remedy in the error completes the books."""
+    is_corrected = False
+
+    async def book(ctx):
+        await ctx.call(HALL, Book())
+        try:
+            await ctx.step(decline)
+        except StepFailed:
+            if is_corrected:
+                await ctx.call(HALL, Release())
+            else:
+                release(ctx)
+
+    async with cluster_for(book, tmp_path) as cluster:
+        await cluster.send(ANN, Book())
+        await cluster.advance("1s")
+        (alert,) = alerts_of(cluster, "stopped")
+        assert CHECK in alert
+
+        is_corrected = True
+        await cluster.crash("p1")
+        await cluster.resume()
+        await cluster.resume_agent(ANN)
+        await cluster.advance("1s")
+        assert cluster[HALL].free == 1
+        assert cluster[ANN].seats == 0
+
+
+async def test_level_1_rejects_with_a_warning(tmp_path, caplog):
+    async def book(ctx):
+        await ctx.call(HALL, Book())
+        ctx.send(HALL, Release())
+
+    async with cluster_for(book, tmp_path, strict=True) as cluster:
+        with pytest.raises(Rejected, match="no seat"):
+            await cluster.call(ANN, Book())
+    assert CHECK in caplog.text
+
+
+async def send_without_a_side_effect(ctx):
+    await ctx.step(asyncio.sleep, 0, repeatable=True)
+    ctx.send(HALL, Release())
+
+
+async def send_before_the_last_call(ctx):
+    await ctx.call(HALL, Book())
+    ctx.send(HALL, Release())
+    await ctx.call(HALL, Release())
+
+
+async def send_while_a_step_runs(ctx):
+    await ctx.call(HALL, Book())
+    await ctx.call(HALL, Release())
+    payment = asyncio.create_task(ctx.step(decline))
+    ctx.send(HALL, Release())
+    await asyncio.gather(payment, return_exceptions=True)
+
+
+async def cancel_a_timer(ctx):
+    await ctx.call(HALL, Book())
+    await ctx.call(HALL, Release())
+    ctx.cancel_timer("reminder")
+
+
+async def commit_the_send(ctx):
+    if not ctx.committed:
+        await ctx.call(HALL, Book())
+        ctx.send(HALL, Release())
+        await ctx.commit()
+
+
+@pytest.mark.parametrize(
+    "book",
+    [send_without_a_side_effect, send_before_the_last_call, send_while_a_step_runs, cancel_a_timer, commit_the_send],
+)
+async def test_a_correct_rejection_passes(book, tmp_path):
+    async with cluster_for(book, tmp_path) as cluster:
+        await cluster.call(HALL, Release())
+        with pytest.raises(Rejected, match="no seat"):
+            await cluster.call(ANN, Book())
+        await cluster.advance("1s")
+        assert cluster[HALL].free == 2

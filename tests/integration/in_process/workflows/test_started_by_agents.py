@@ -1,0 +1,104 @@
+"""`Context.start`: an agent starts a workflow."""
+
+import pytest
+
+from cleancut import Agent, CallFailed, Context, Rejected, Say, WorkflowContext, handler, value, workflow
+from cleancut.testing import Cluster
+from tests.integration.in_process.workflows.workflow_shop import both_modes
+
+REFUNDS = []
+
+
+@pytest.fixture(autouse=True)
+def _no_refunds():
+    REFUNDS.clear()
+
+
+async def pay(cents: int) -> None:
+    REFUNDS.append(cents)
+
+
+@workflow
+async def refund(ctx: WorkflowContext, customer: str, cents: int) -> str:
+    await ctx.sleep("1d")
+    await ctx.step(pay, cents, intent=cents)
+    return customer
+
+
+class Awaiting(Agent, kind="tenant"):
+    @handler
+    async def on_say(self, ctx: Context, say: Say) -> None:
+        await ctx.start(refund, self.name, self.name, 500, labels={"reason": say.text})
+
+
+class Plain(Agent, kind="tenant"):
+    @handler
+    def on_say(self, ctx: Context, say: Say) -> None:
+        ctx.start(refund, self.name, self.name, 500, labels={"reason": say.text})
+
+
+class Blocking(Agent, kind="tenant"):
+    @handler(blocking=True)
+    def on_say(self, ctx: Context, say: Say) -> None:
+        ctx.start(refund, self.name, self.name, 500, labels={"reason": say.text})
+
+
+@pytest.mark.parametrize("tenant", [Awaiting, Plain, Blocking])
+async def test_the_workflow_is_listed_with_its_labels_and_has_a_result(tenant):
+    async with Cluster(hosts=[tenant, refund], strict=2) as cluster:
+        team = cluster.client
+        await team.call("tenant/ann", Say("moved"), labels={"site": "north"})
+        await cluster.idle()
+        labels = {"site": "north", "reason": "moved"}
+        (run,) = [run async for run in team.workflows(refund, state="open", labels=labels)]
+        await cluster.advance("2d")
+        assert await run.result() == "ann"
+
+
+@both_modes
+async def test_a_name_runs_once_whoever_starts_it_again(durability):
+    async with Cluster(hosts=[Awaiting, refund], durability=durability, strict=2) as cluster:
+        await cluster.epoch()
+        for _ in range(3):
+            await cluster.client.call("tenant/ann", Say("moved"))
+            await cluster.advance("13h")
+            await cluster.crash("p1")
+            await (cluster.resume() if durability == "turn" else cluster.restore())
+        run = await cluster.client.start(refund, "ann", "ann", 500)
+        await cluster.advance("2d")
+        assert await run.result() == "ann"
+        assert (await run.status()).state == "done"
+    assert REFUNDS == [500]
+
+
+async def test_a_rejected_turn_starts_nothing_and_says_so_if_it_has_acted(caplog):
+    class Rejecting(Agent, kind="tenant"):
+        deposit = value(int, default=500)
+
+        @handler
+        async def on_say(self, ctx: Context, say: Say) -> None:
+            await ctx.step(pay, -self.deposit)
+            await ctx.start(refund, self.name, self.name, 500)
+            raise Rejected("no unit is free")
+
+    # Level 2 fails this turn instead, with the check `dropped-compensation`.
+    async with Cluster(hosts=[Rejecting, refund], strict=True) as cluster:
+        with pytest.raises(Rejected):
+            await cluster.client.call("tenant/ann", Say("rent"))
+        await cluster.advance("2d")
+    assert REFUNDS == [-500]
+    assert "not sent, such as refund to refund/ann" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("method", "remedy"), [("start", 'refund, "name", customer, cents'), ("send", "start a workflow with start")]
+)
+async def test_a_wrong_start_names_its_remedy(method, remedy):
+    class Mistaken(Agent, kind="tenant"):
+        @handler
+        def on_say(self, ctx: Context, say: Say) -> None:
+            getattr(ctx, method)(refund, self.name, 500)
+
+    async with Cluster(hosts=[Mistaken, refund], strict=2) as cluster:
+        with pytest.raises(CallFailed, match=remedy):
+            await cluster.client.call("tenant/ann", Say("moved"))

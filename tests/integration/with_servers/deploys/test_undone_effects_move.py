@@ -1,0 +1,63 @@
+"""The alert `undone-effects` comes only from a host that can know whether the side effect was reached again."""
+
+import pytest
+
+from participant.runtime.execution.steps import undone_watch
+from tests.support.accounts import WORLD, Account, Balance, Withdraw
+from tests.support.waiting import until
+
+ANN = "account/ann"
+
+
+@pytest.fixture(autouse=True)
+def prompt_alerts(monkeypatch):
+    WORLD.reset()
+    monkeypatch.setattr(undone_watch, "WAIT_NS", 0)
+    monkeypatch.setattr(undone_watch, "_REFRESH_NS", 0)
+
+
+def alerted_agents(worker):
+    return [alert.agent for alert in worker._running().alerts.collect().listed if alert.kind == "undone-effects"]
+
+
+async def pay_after_an_epoch(site, worker):
+    """Return the epoch, which lacks the payment."""
+    await site.command("policy set --kind manual --pause 0s --keep-last 100")
+    await worker.call(ANN, Withdraw("fee", 0))
+    epoch = (await site.command("epoch trigger --json"))["epoch"]
+    await worker.call(ANN, Withdraw("first"), token="first")
+    return epoch
+
+
+@pytest.mark.parametrize("site", ["database", "raft"], indirect=True)
+async def test_with_a_shared_ledger_the_alert_moves_with_its_agent(site, redis, monkeypatch):
+    monkeypatch.setattr(undone_watch, "_RECENT_NS", 0)  # the payment counts as old
+    ledger = {"effects": redis.url} if site.mode == "raft" else {}
+    old = await site.start("old", hosts=[Account], **ledger)
+    epoch = await pay_after_an_epoch(site, old)
+    await site.command(f"epoch restore {epoch} --leave-out-all --yes")
+    await until(lambda: alerted_agents(old) == [ANN], "the first host reports the payment")
+
+    new = await site.start("new", hosts=[Account], **ledger)
+    await site.command("participants drain old")
+    await until(lambda: alerted_agents(new) == [ANN], "the new host reports it")
+    assert alerted_agents(old) == []
+
+
+@pytest.mark.parametrize("site", ["raft"], indirect=True)
+async def test_a_host_with_its_own_ledger_does_not_report_what_was_repeated_in_its_absence(site, caplog):
+    """The first host pays, and is replaced. Its ledger never learns that the second host has booked that payment."""
+    old = await site.start("old", hosts=[Account])
+    await pay_after_an_epoch(site, old)
+    await site.command("policy set --takeover-after 1s")
+    await site.shop.crash("old")
+    new = await site.start("new", hosts=[Account])
+    await new.call(ANN, Withdraw("first"), token="first", timeout=60)
+
+    returned = await site.start("old", hosts=[Account], allow_lost_input=True)
+    await site.command("participants drain new")
+    assert await returned.call(ANN, Balance()) == 0
+    await returned._running().steps.agents_with_undone()  # waits until the ledger has been read
+    assert alerted_agents(returned) == []
+    assert "cannot tell whether another host has booked that" in caplog.text
+    assert WORLD.paid == 100

@@ -1,0 +1,156 @@
+"""The schemas of an application's types agree with the JSON that agents read and write."""
+
+import datetime
+import enum
+import json
+import uuid
+from dataclasses import dataclass, field, make_dataclass
+from decimal import Decimal
+from typing import Annotated, Any, Generic, Literal, NamedTuple, NotRequired, TypedDict, TypeVar
+
+import msgspec
+import pydantic
+import pytest
+from click.testing import CliRunner
+
+from cleancut import Agent, ConfigError, handler, message, workflow
+from coordinator.cli.commands.development.openapi import openapi
+from participant.clients.openapi import add_application
+from participant.runtime.api.ingress.reply_json import model_json
+from participant.state.encoding.schema import Schema
+
+jsonschema = pytest.importorskip("jsonschema")
+
+T = TypeVar("T")
+
+
+class Plan(enum.Enum):
+    BASIC = "basic"
+
+
+@dataclass
+class Card:
+    number: str
+    plan: Plan = Plan.BASIC
+
+
+@dataclass
+class Voucher:
+    code: int
+
+
+@dataclass
+class Page(Generic[T]):
+    items: list[T]
+
+
+@dataclass
+class Tree:
+    children: "list[Tree | Voucher]" = field(default_factory=list)
+
+
+class Point(NamedTuple):
+    x: int
+    y: int = 0
+
+
+class Options(TypedDict):
+    size: int
+    color: NotRequired[str]
+
+
+class Sparse(msgspec.Struct, rename="camel", omit_defaults=True):
+    first_name: str
+    age: int = 0
+
+
+class Address(pydantic.BaseModel):
+    zip_code: int = pydantic.Field(validation_alias="zip", serialization_alias="postal")
+
+
+class Customer(pydantic.BaseModel):
+    address: Address
+    referrer: "Customer | None" = None
+
+
+def document_of(app):
+    document = json.loads(CliRunner().invoke(openapi).stdout)
+    add_application(document, app)
+    return document
+
+
+def accepts(document, name, value):
+    schema = {"$ref": f"#/components/schemas/{name}", "components": document["components"]}
+    return jsonschema.Draft202012Validator(schema).is_valid(value)
+
+
+def agent_for(handled, returned=None, kind="desk"):
+    class Desk(Agent, kind=kind):
+        @handler
+        def on_message(self, ctx, request: handled) -> returned: ...
+
+    return Desk
+
+
+@pytest.mark.parametrize(
+    ("declared", "valid", "invalid"),
+    [
+        (Annotated[int, msgspec.Meta(gt=0)], 1, 0),
+        (Literal["a", "b"] | None, None, "c"),
+        (Plan, "basic", "BASIC"),
+        (Decimal, "1.10", []),
+        (bytes, "aGk=", 1),
+        (uuid.UUID, str(uuid.UUID(int=1)), 1),
+        (datetime.datetime, "2030-01-31T14:00:00Z", 1),
+        (datetime.timedelta, "PT90S", []),
+        (dict[str, Any], {"a": {"b": 1}}, []),
+        (dict[int, set[bool]], {"1": [True]}, {"1": ["yes"]}),
+        (tuple[int, str], [1, "a"], [1]),
+        (Point, [1], []),
+        (Options, {"size": 1}, {"color": "red"}),
+        (Sparse, {"firstName": "Ann"}, {"first_name": "Ann"}),
+        (Card | Voucher, {"__type__": "Voucher", "code": 1}, {"__type__": "Card", "code": 1}),
+        (tuple[Page[int], Page[str]], [{"items": [1]}, {"items": ["a"]}], [{"items": [1]}, {"items": [1]}]),
+        (Tree, {"children": [{"children": [{"code": 1}]}]}, {"children": [1]}),
+        (Customer, {"address": {"zip": 1}}, {"address": {"postal": 1}}),
+    ],
+)
+def test_schemas_match_what_is_read_and_returned(declared, valid, invalid):
+    document = document_of(agent_for(make_dataclass("Echo", [("value", declared)]), declared))
+    decoded = Schema(declared).decode_json(json.dumps(valid).encode())
+    reply = json.loads(msgspec.json.encode(decoded, enc_hook=model_json))
+    assert accepts(document, "Message.desk", {"type": "Echo", "body": {"value": valid}})
+    assert not accepts(document, "Message.desk", {"type": "Echo", "body": {"value": invalid}})
+    assert accepts(document, "Reply.desk.Echo", reply)
+
+
+def test_a_field_with_a_default_is_optional_only_in_input():
+    document = document_of(agent_for(Card, Card))
+    assert accepts(document, "Input.Card", {"number": "1"})
+    assert not accepts(document, "Output.Card", {"number": "1"})
+
+
+def test_only_an_older_version_must_be_named():
+    old = message("Order")(make_dataclass("Order", [("item", str)]))
+    new = message("Order", version=2)(make_dataclass("Order", [("items", list[str])]))
+    document = document_of([agent_for(old)("main"), {agent_for(new, kind="shop"): print}])
+    assert accepts(document, "Message.shop", {"type": "Order", "body": {"items": []}})
+    assert accepts(document, "Message.desk", {"type": "Order", "version": 1, "body": {"item": "tea"}})
+    assert not accepts(document, "Message.desk", {"type": "Order", "body": {"item": "tea"}})
+
+
+def test_a_workflow_accepts_its_arguments_and_what_it_can_receive():
+    @workflow
+    async def trial(ctx, days: int) -> Card:
+        return await ctx.receive(Card)
+
+    document = document_of(trial)
+    assert accepts(document, "Message.trial", {"type": "trial", "body": {"days": 1}})
+    assert accepts(document, "Message.trial", {"type": "Card", "body": {"number": "1"}})
+    assert not accepts(document, "Message.trial", {"type": "workflow.Expire", "body": {}})
+
+
+@pytest.mark.parametrize("app", [[], [Card], "shop"])
+def test_an_app_without_agents_is_refused(app):
+    with pytest.raises(ConfigError, match="specify a list of agents"):
+        document_of(app)
