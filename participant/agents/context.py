@@ -1112,11 +1112,10 @@ class Context(WorkflowHints):
         warn_once(check.describe(mistake), about)
 
     def fail_turn(self, mistake: str) -> StrictError:
-        """Internal: make sure that the running turn does not commit, and return its error."""
-        assert self.host.turn is not None, "the context is open"
-        handler_context = self.host.turn.context
+        """Internal: make sure that this context's turn does not commit, and return its error."""
+        # Not `host.turn`: if another thread calls this, the agent's next turn may have begun.
         error = StrictError(mistake)
-        calls = handler_context.calls = handler_context.calls or TurnSteps()
+        calls = self.calls = self.calls or TurnSteps()
         calls.broken = calls.broken or error
         return error
 

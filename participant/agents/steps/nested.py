@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
     from participant.agents.context import SinkName
     from participant.agents.ports import StepPermit
+    from participant.state.strict import StrictError
 
 Held: TypeAlias = list[list[Any]]
 """Messages, timers and outputs as plain data, which a step can return."""
@@ -111,6 +112,9 @@ class InnerContext(Context):
     @property
     def cancelled(self) -> bool:
         return self.top.cancelled
+
+    def fail_turn(self, mistake: str) -> StrictError:
+        return self.top.fail_turn(mistake)
 
     def use(self) -> InnerContext:
         """The function is about to take a step, or to do something else that is recorded."""

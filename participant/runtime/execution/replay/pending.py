@@ -67,11 +67,13 @@ class PendingResult(Coroutine[Any, Any, Any]):
             return
         calls = self._context.calls
         if calls is not None:
-            unawaited = calls.unawaited.pop(self._coroutine, None)
-            if any(test.coroutine is self._coroutine for test in calls.truth_tests):
-                return  # that fails the turn
-            if unawaited is not None and not self._context.closed:
+            unawaited = calls.unawaited.get(self._coroutine)
+            was_tested = any(test.coroutine is self._coroutine for test in calls.truth_tests)
+            if unawaited is not None and not was_tested and not self._context.closed:
                 unawaited.report(calls)
+            calls.unawaited.pop(self._coroutine, None)
+            if was_tested:
+                return  # the open coroutine fails the turn
         self._coroutine.close()  # Python's own warning would name one of our functions
 
     def __bool__(self) -> bool:
