@@ -45,6 +45,23 @@ async def test_with_a_shared_ledger_the_alert_moves_with_its_agent(site, redis, 
 
 
 @pytest.mark.parametrize("site", ["raft"], indirect=True)
+async def test_with_own_ledgers_the_agent_and_its_alert_stay_at_their_host_through_a_deploy(site, monkeypatch):
+    """The second host could take the agent while the first restarts, but its ledger does not know of the payment."""
+    monkeypatch.setattr(undone_watch, "_RECENT_NS", 0)  # the payment counts as old
+    old = await site.start("old", hosts=[Account])
+    epoch = await pay_after_an_epoch(site, old)
+    await site.command(f"epoch restore {epoch} --leave-out-all --yes")
+    await until(lambda: alerted_agents(old) == [ANN], "the first host reports the payment")
+
+    other = await site.start("other", hosts=[Account])
+    await old.leave()
+    assert await other.call("account/bob", Balance()) == 100
+    restarted = await site.start("old", hosts=[Account])
+    await until(lambda: alerted_agents(restarted) == [ANN], "it reports the payment again")
+    assert alerted_agents(other) == []
+
+
+@pytest.mark.parametrize("site", ["raft"], indirect=True)
 async def test_a_host_with_its_own_ledger_does_not_report_what_was_repeated_in_its_absence(site, caplog):
     """The first host pays, and is replaced. Its ledger never learns that the second host has booked that payment."""
     old = await site.start("old", hosts=[Account])
