@@ -101,8 +101,10 @@ class SearchPages:
                         why = str(error)
                     await self._backend.pause()
         except TimeoutError:
-            remedy = '. epoch="latest" needs no new epoch' if self._query.epoch is None else ""
-            raise Refused(NOT_REACHED, f"the search has no result after {self._timeout} s: {why}{remedy}") from None
+            remedy = "To search a stopped cluster, use `cleancut agent list --where`"
+            if self._query.epoch is None:
+                remedy += '. In a running one, epoch="latest" needs no new epoch'
+            raise Refused(NOT_REACHED, f"the search has no result after {self._timeout} s: {why}. {remedy}") from None
 
 
 class ClassReader:

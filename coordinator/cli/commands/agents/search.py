@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import json
 import sys
+import time
 from contextlib import redirect_stdout
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -25,6 +26,9 @@ _APP_SEARCH: Final = "participant.clients.app_search"
 """Loaded by name, because the two packages do not import each other."""
 _SECONDS: Final = 120.0
 """The first page waits for an epoch."""
+_RECOVERY_SECONDS: Final = 60.0
+"""Longer than a restart or a takeover usually takes."""
+_RETRY_SECONDS: Final = 0.5
 _PAGE_ROWS: Final = 5_000
 _NAMED_MAX: Final = 1_000
 """Further unreadable agents are only counted."""
@@ -59,8 +63,7 @@ def print_search(session: Session, query: dict[str, Any], limit: int | None, app
         print_json(result)
     else:
         _print_result(result, query["fields"])
-    is_stopped = session.offline_logs is not None or session.epochs.uses_store
-    if is_stopped and query["epoch"] is None:
+    if _is_stopped(session) and query["epoch"] is None:
         note("no new epoch can be taken, so this is the last one. After a crash it lacks the latest turns")
     if count := result["unreadable_count"]:
         raise Failure(
@@ -72,11 +75,28 @@ def print_search(session: Session, query: dict[str, Any], limit: int | None, app
         )
 
 
+def _is_stopped(session: Session) -> bool:
+    return session.offline_logs is not None or session.epochs.uses_store
+
+
 def _request(session: Session, body: dict[str, Any]) -> dict[str, Any]:
-    page: dict[str, Any] = session.epochs.call(
-        "POST", "agents", "find", body=body, repeatable=True, timeout=session.given.timeout or _SECONDS
-    )
-    return page
+    """Ask for a page, and wait out a restart or a deploy, during which no epoch can be taken."""
+    deadline = time.monotonic() + (session.given.timeout or _RECOVERY_SECONDS)
+    is_announced = False
+    while True:
+        try:
+            page: dict[str, Any] = session.epochs.call(
+                "POST", "agents", "find", body=body, repeatable=True, timeout=session.given.timeout or _SECONDS
+            )
+        except Failure as failure:
+            if failure.code != "not-ready" or _is_stopped(session) or time.monotonic() >= deadline:
+                raise
+            if not is_announced:
+                note(f"waiting: {failure.message}")
+                is_announced = True
+            time.sleep(_RETRY_SECONDS)
+        else:
+            return page
 
 
 def _fetch(
