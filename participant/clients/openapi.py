@@ -29,8 +29,8 @@ _SCHEMAS: Final = "#/components/schemas/"
 _JSON: Final = "application/json"
 
 
-def add_application(document: dict[str, Any], app: object) -> None:
-    """Describe the agents and workflows of `app` in `document`.
+def add_application(document: dict[str, Any], app: object) -> list[str]:
+    """Describe the agents and workflows of `app` in `document`. Return warnings for the author of a client.
 
     Raises:
         ConfigError: `app` has something other than agents and sources, or no agent.
@@ -48,6 +48,7 @@ def add_application(document: dict[str, Any], app: object) -> None:
         if messages:
             routes.add(kind, messages, descriptions.get(kind, ""))
     routes.add_classes()
+    return routes.warnings()
 
 
 def classes_in(app: object) -> Iterator[type[Agent]]:
@@ -106,6 +107,14 @@ class _KindRoutes:
             self._schemas[f"Input.{name}"] = schema
         for name, schema in self._outputs.definitions.items():
             self._schemas[f"Output.{name}"] = schema
+
+    def warnings(self) -> list[str]:
+        """Name the replies that only a Python caller can tell apart, because JSON has no class names."""
+        return [
+            f"a reply may hold {first} or {second}, but their JSON looks the same. "
+            'Give each a field with its own constant, such as `outcome: Literal["accepted"] = "accepted"`'
+            for first, second in dict.fromkeys(self._outputs.indistinguishable_members())
+        ]
 
     def _define(self, name: str, schema: JsonSchema) -> JsonSchema:
         name = unused_name(name, self._schemas)

@@ -12,7 +12,7 @@ import inspect
 import re
 from contextlib import suppress
 from enum import Enum
-from itertools import count
+from itertools import combinations, count
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias
 
 import msgspec
@@ -25,7 +25,7 @@ from participant.state.encoding.records import declared_type
 from participant.state.encoding.unknown_fields import name_of
 
 if TYPE_CHECKING:
-    from collections.abc import Container
+    from collections.abc import Container, Iterator
 
 JsonSchema: TypeAlias = dict[str, Any]
 
@@ -72,6 +72,18 @@ class JsonTypes:
                 return self._reference(info, name or name_of(info))
             case _:
                 return _scalar(info)
+
+    def indistinguishable_members(self) -> Iterator[tuple[str, str]]:
+        """Yield the pairs of classes in a union whose JSON has the same fields, with the same types."""
+        for definition in self.definitions.values():
+            # A pydantic model has its unions inline.
+            for schema in (definition, *definition.get("properties", {}).values()):
+                members = schema.get("anyOf", ())
+                names = [member["$ref"].removeprefix(self._prefix) for member in members if "$ref" in member]
+                records = [name for name in names if "properties" in self.definitions[name]]
+                for first, second in combinations(records, 2):
+                    if self.definitions[first]["properties"] == self.definitions[second]["properties"]:
+                        yield first, second
 
     def _reference(self, info: Any, name: str) -> JsonSchema:
         key = getattr(info, "cls", id(info))

@@ -3,9 +3,11 @@
 import datetime
 import enum
 import json
+import sys
 import uuid
 from dataclasses import dataclass, field, make_dataclass
 from decimal import Decimal
+from types import SimpleNamespace
 from typing import Annotated, Any, Generic, Literal, NamedTuple, NotRequired, TypedDict, TypeVar
 
 import msgspec
@@ -154,3 +156,35 @@ def test_a_workflow_accepts_its_arguments_and_what_it_can_receive():
 def test_an_app_without_agents_is_refused(app):
     with pytest.raises(ConfigError, match="specify a list of agents"):
         document_of(app)
+
+
+def warnings_for(returned, monkeypatch):
+    monkeypatch.setitem(sys.modules, "garage", SimpleNamespace(app=[agent_for(Card, returned)]))
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    result = CliRunner().invoke(openapi, ["--app", "garage:app"], catch_exceptions=False)
+    assert "paths" in json.loads(result.stdout)
+    return result.stderr
+
+
+def model(name, fields):
+    return pydantic.create_model(name, **{field_name: (declared, ...) for field_name, declared in fields})
+
+
+@pytest.mark.parametrize("define", [make_dataclass, msgspec.defstruct, model])
+@pytest.mark.parametrize("place", ["reply", "optional", "list", "field"])
+def test_replies_that_look_the_same_in_json_are_named(define, place, monkeypatch):
+    union = define("Accepted", [("bay", int)]) | define("Declined", [("bay", int)])
+    returned = {"reply": union, "optional": union | None, "list": list[union], "field": define("Move", [("to", union)])}
+    assert "Declined, but their JSON looks the same" in warnings_for(returned[place], monkeypatch)
+
+
+@pytest.mark.parametrize("define", [make_dataclass, msgspec.defstruct, model])
+def test_replies_with_a_constant_field_get_no_warning(define, monkeypatch):
+    accepted = define("Accepted", [("outcome", Literal["accepted"])])
+    declined = define("Declined", [("outcome", Literal["declined"])])
+    assert warnings_for(accepted | declined, monkeypatch) == ""
+
+
+@pytest.mark.parametrize("returned", [Card | Voucher, Card | None, Tree, Customer])
+def test_replies_with_different_fields_get_no_warning(returned, monkeypatch):
+    assert warnings_for(returned, monkeypatch) == ""

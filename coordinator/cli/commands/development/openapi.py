@@ -12,6 +12,7 @@ from typing import Final
 import click
 
 from coordinator.cli.arguments.user_code import agents_of, load
+from coordinator.cli.display.output import note
 
 _APPLICATION_TYPES: Final = "participant.clients.openapi"
 """Loaded by name, because the two packages do not import each other."""
@@ -35,6 +36,7 @@ def openapi(app: tuple[str, ...]) -> None:
     with redirect_stdout(sys.stderr):  # what a module prints must not end up in the document
         agents = [load("--app", place, "agents", agents_of) for place in app]
     document = json.loads(text)
-    importlib.import_module(_APPLICATION_TYPES).add_application(document, agents)
+    for warning in importlib.import_module(_APPLICATION_TYPES).add_application(document, agents):
+        note(f"warning: {warning}")
     # Unlike `json`, msgspec writes valid JSON for an infinite default.
     click.echo(msgspec.json.format(msgspec.json.encode(document), indent=1))
