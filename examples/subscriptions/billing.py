@@ -59,7 +59,8 @@ class Subscription(Agent, kind="subscription"):
     async def on_subscribe(self, ctx: Context, subscribe: Subscribe) -> None:
         if self.standing != "ended":
             raise Rejected("you have a subscription already")
-        self.price = price_of(subscribe.plan)
+        # A step records the price, so a deploy cannot change it while the charge is being retried.
+        self.price = await ctx.step(price_of, subscribe.plan, repeatable=True)
         self.plan = subscribe.plan
         self.standing = "active"
         self.declines = 0

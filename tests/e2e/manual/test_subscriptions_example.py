@@ -71,3 +71,41 @@ def test_the_guide_quotes_the_example():
     assert blocks
     for block in blocks:
         assert (indent(block, "    ") if block.startswith("@handler") else block) in source
+
+
+SIGNUP_AT_A_PRICE = """
+import asyncio, os, sys
+import billing
+from cleancut import Participant, Rejected
+
+folder, price = sys.argv[1:]
+billing.PRICES["basic"] = int(price)
+
+async def charge(customer, cents, *, token):
+    print(cents, token, flush=True)
+    if price == "900":
+        os._exit(0)
+    return True
+
+async def main():
+    billing.charge = charge
+    async with Participant(hosts=billing.app, folder=folder, strict=2) as participant:
+        await participant.call("subscription/ann", billing.Subscribe("basic"), token="signup", timeout=30)
+        try:
+            await participant.call("subscription/bob", billing.Subscribe("gold"), timeout=30)
+        except Rejected as rejection:
+            print(rejection)
+
+asyncio.run(main())
+"""
+
+
+def test_a_signup_that_is_being_charged_keeps_its_price_through_a_deploy(tmp_path):
+    """The first process dies in the bank's request, and the second has a higher price."""
+
+    def run(price):
+        command = [sys.executable, "-c", SIGNUP_AT_A_PRICE, tmp_path, price]
+        return subprocess.check_output(command, cwd=EXAMPLE, env=ENVIRONMENT, text=True).splitlines()
+
+    (request,) = run("900")
+    assert run("1100") == [request, "there is no plan gold"]
