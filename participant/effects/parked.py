@@ -39,3 +39,10 @@ class Parked(Plain, frozen=True, kw_only=True):
     """A change of the code that would end the wait, if one is known."""
     unmatched: bool = False
     """The replay does not reach the step. Otherwise it does, and the step is in doubt or has other arguments."""
+    lacks_outcome: bool = False
+    """The step has diverged from a call that is itself in doubt."""
+
+    @property
+    def awaits_outcome(self) -> bool:
+        """Whether the turn runs again once it is known if the step happened."""
+        return self.cause == "in-doubt" or self.lacks_outcome

@@ -190,6 +190,11 @@ class Stock(Agent, kind="stock"):
             self.shelves[number] = {"sku": f"sku-{number}"}
 
 
+@dataclass
+class Pickup:
+    pass
+
+
 class Payments(Agent, kind="payments"):
     @handler
     async def on_charge(self, ctx: Context, charge: Charge) -> str:
@@ -205,6 +210,16 @@ class Payments(Agent, kind="payments"):
         if ctx.attempt == 1:
             raise OSError("the printer is out of paper")
         return receipt
+
+    @handler
+    async def on_pickup(self, ctx: Context, _: Pickup) -> str:
+        """Its step diverges from one that is in doubt: the first attempt times out, and the second wants another."""
+        is_express = ctx.attempt == 1
+
+        async def book(express, *, token):
+            return await book_courier("pickup", express)
+
+        return await ctx.step(book, is_express, idempotent=True, retry=Retry(attempts=1))
 
 
 class Shipping(Agent, kind="shipping"):

@@ -131,6 +131,16 @@ def test_a_step_in_doubt_or_that_has_diverged_is_settled(shop, tab):
 
 
 @pytest.mark.thorough
+def test_a_diverged_step_without_an_outcome_is_settled_like_one_in_doubt(shop, tab):
+    shop.give("payments/main", "Pickup", "pickup")
+    diverged = tab.item("Steps in doubt", "may or may not have happened with (True,)")
+    tab.expect(diverged.get_by_role("button")).to_have_text(["It happened", "It did not happen"])
+    tab.press("It did not happen", diverged)
+    tab.confirm("Call it")
+    block_until(lambda: shop.api("inputs/pickup?wait=5s")["reply"] == "parcel-pickup")
+
+
+@pytest.mark.thorough
 def test_a_dead_letter_is_retried_or_dropped_and_a_stopped_agent_resumed(shop, tab):
     total = shop.field("books/main", "total")
     (shop.folder / "flooded").touch()

@@ -115,7 +115,8 @@ function StepInDoubt({ row, decide }) {
   };
   const recordedCall = `${row.name}${formatArguments(row.arguments)}`;
   const call = row.call ?? recordedCall;
-  const diverged = row.standing === "diverged";
+  // A step without an outcome has no result to take, so the first question is whether it happened.
+  const diverged = row.standing === "diverged" && row.state !== "claimed";
   // If no turn is waiting, as for a dead letter, the decision is only recorded.
   const when = row.waits ? "now" : "if it handles this message again";
   const rerunButton =

@@ -425,7 +425,7 @@ class OperatorAnswers:
         # The turn may have parked while the decision was being written.
         parked = parked or self._parked().get(token)
         if parked is not None and (
-            command.how == TAKE_RECORDED or parked.cause == "in-doubt" or is_declined(entry.accepted)
+            command.how == TAKE_RECORDED or parked.awaits_outcome or is_declined(entry.accepted)
         ):
             # Resume even if an earlier decision won: either way, the step now has an outcome.
             for host in tuple(self._hosts):

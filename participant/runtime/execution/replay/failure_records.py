@@ -175,6 +175,13 @@ class FailureRecords:
             self._turn.history.record_failure(position, step)
             self._turn_store.persist_soon(durable=False)
 
+    def _arguments_of(self, call: Call) -> str:
+        """The arguments of the latest attempt. A replay may want others, which no service has received so far."""
+        history = self._turn.sequencer.history
+        known = None if history is None else history.failed_calls.get(call.position)
+        is_untried = isinstance(call, StepCall) and not call.claim
+        return known.arguments if known is not None and is_untried else call.shown
+
     def _new_record(self, call: Call | Envelope, state: str) -> tuple[Position, Step]:
         """Return a call's journal position, and a history record without an outcome."""
         if isinstance(call, Envelope):
@@ -190,7 +197,7 @@ class FailureRecords:
             state,
             self._records.start_times.get(position, 0),
             0,
-            call.shown,
+            self._arguments_of(call),
             b"",
             "",
             course=course,

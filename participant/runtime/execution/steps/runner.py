@@ -718,10 +718,10 @@ class StepRunner(Part):
                     turn = parked.get(token)
                     if turn is None:
                         continue
-                    if turn.cause == "diverged":
-                        settled = entry.accepted in {turn.intent, declined(turn.intent)}
-                    else:
+                    if turn.awaits_outcome:
                         settled = entry.state is not State.CLAIMED
+                    else:
+                        settled = entry.accepted in {turn.intent, declined(turn.intent)}
                     if settled:
                         self._listener.step_settled(token)
         except (StoreError, ConfigError, FencedError) as error:
