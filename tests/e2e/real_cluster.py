@@ -43,6 +43,7 @@ MANUAL = {
     "deadline_ms": 15_000,
     "tolerable_failures": 100,
     "recovery": "off",
+    "keep_last": 1000,  # `check_invariants` reads every epoch, and a fast machine takes more than the default 100
 }
 ENDED = ("committed", "aborted")
 
