@@ -17,6 +17,7 @@ from paho.mqtt.client import Client, MQTTv5
 from paho.mqtt.enums import CallbackAPIVersion
 from paho.mqtt.properties import Properties
 
+from cleancut.streams.mqtt_thread import NetworkThread
 from protocol.errors import ConfigError
 
 TOKEN_PROPERTY: Final = "cleancut-token"  # noqa: S105 - the name of a user property
@@ -55,7 +56,7 @@ def properties(packet_type: int, **values: object) -> Properties:
 
 
 class MqttConnection:
-    """Paho's thread makes the callbacks. They only record what has happened, and wake the one waiting task."""
+    """Its `NetworkThread` makes the callbacks. They only record what has happened, and wake the one waiting task."""
 
     def __init__(self, broker: Broker, client_id: str) -> None:
         self._broker = broker
@@ -63,6 +64,7 @@ class MqttConnection:
         self._loop = asyncio.get_running_loop()
         self._changed = asyncio.Event()
         self._acknowledgements: dict[int, list[Any]] = {}
+        self._thread: NetworkThread | None = None
         self.failure = ""
         self.disconnect_code = 0
         """The reason code with which the connection has ended."""
@@ -90,7 +92,9 @@ class MqttConnection:
         await asyncio.to_thread(
             self.client.connect, broker.host, broker.port, 30, clean_start=session is None, properties=session
         )
-        self.client.loop_start()
+        thread = NetworkThread(self.client)
+        thread.start()
+        self._thread = thread
         await self.wait(lambda: self.limits is not None)
 
     def _connected(self, flags: Any, code: Any, limits: object) -> None:  # noqa: ANN401 - paho's types
@@ -149,7 +153,8 @@ class MqttConnection:
     async def close(self) -> None:
         client = self.client
         client.disconnect()
-        await asyncio.to_thread(client.loop_stop)
+        if self._thread is not None:
+            await asyncio.to_thread(self._thread.join)
         # Paho closes its sockets when it is deleted, which these reference cycles would delay.
         client.on_connect = client.on_disconnect = client.on_publish = client.on_message = None
         client.on_subscribe = client.on_unsubscribe = None

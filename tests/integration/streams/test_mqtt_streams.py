@@ -1,15 +1,15 @@
 """`MqttSource` and `MqttSink` on mosquitto."""
 
-import asyncio
 import json
 
+import aiomqtt
 import pytest
-from paho.mqtt.publish import multiple
 
 from cleancut.streams import MqttSource, sessions
 from cleancut.streams.mqtt_source import _Subscription
 from participant.runtime.api.ingress.sources import Sources
 from tests.integration.streams.mqtt_rig import broker, publish
+from tests.support.descriptors import low_descriptors_taken
 from tests.support.programs.stream_shop import Deposit, splits_of, until_booked, until_state, worker
 from tests.support.waiting import until
 
@@ -39,8 +39,18 @@ async def test_crash_before_the_acknowledgement_and_repeated_outputs_count_once(
         await until_booked(shop, range(301))
 
 
+async def test_a_process_with_over_a_thousand_open_files_publishes_and_receives(broker, tmp_path):
+    with low_descriptors_taken():
+        async with start(tmp_path, broker) as shop:
+            await until_state(shop, "reading")
+            await publish(broker, range(10))
+            await until_booked(shop, range(10))
+
+
 async def publish_without_tokens(broker, numbers, topic="orders/ann"):
-    await asyncio.to_thread(multiple, [(topic, number, 1) for number in numbers], "127.0.0.1", broker.port)
+    async with aiomqtt.Client("127.0.0.1", broker.port) as client:
+        for number in numbers:
+            await client.publish(topic, number, qos=1)
 
 
 def risk(shop):

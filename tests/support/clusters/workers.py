@@ -13,7 +13,6 @@ import itertools
 import json
 import os
 import secrets
-import select
 import subprocess
 import sys
 import urllib.request
@@ -22,6 +21,7 @@ from pathlib import Path
 from coordinator.runtime.database.rows import LedgerRows, read_ledger
 from protocol.postgres.cluster import read_cluster
 from protocol.postgres.pool import Pool
+from tests.support.descriptors import is_readable
 from tests.support.programs.worker_program import Where
 from tests.support.servers.redis_server import _die_with_parent
 from tests.support.waiting import block_until
@@ -49,7 +49,7 @@ class Worker:
             )
 
     def _line(self):
-        assert select.select([self.process.stdout], [], [], PATIENCE)[0], f"{self.log.name} does not answer"
+        assert is_readable(self.process.stdout, PATIENCE), f"{self.log.name} does not answer"
         line = self.process.stdout.readline()
         assert line, f"{self.log.name} has ended"
         return json.loads(line)

@@ -2,7 +2,6 @@
 
 import itertools
 import json
-import select
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -13,6 +12,7 @@ import psycopg
 import pytest
 
 from tests.integration.with_servers.database.dumped_shop import Shop, order
+from tests.support.descriptors import is_readable
 from tests.support.programs.shop_program import TILLS, Order, Paid
 from tests.support.servers import backups, databases
 from tests.support.servers.backups import thorough, url_of
@@ -146,7 +146,8 @@ def test_a_copy_charges_nobody_and_never_reaches_its_original(postgres, shop_at,
     block_until(lambda: set(before) <= set(paid(worker)))
     assert {order(worker, -place, way) for place, way in enumerate(("plain", "idempotent", "resolve"), 1)} == {"dry"}
     assert worker.stop() == 0
-    assert staging.lines("bank") == staging.lines("receipts") == select.select(ears, [], [], 0)[0] == []
+    assert staging.lines("bank") == staging.lines("receipts") == []
+    assert not any(map(is_readable, ears))
     assert bucket() == untouched
 
 

@@ -1,0 +1,58 @@
+"""The thread that reads and writes the socket of an `MqttConnection`.
+
+Paho's own thread uses ``select``, which fails for a descriptor above 1,023. A process with many clients has such ones.
+"""
+
+from __future__ import annotations
+
+import select
+import socket
+import ssl
+import threading
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from paho.mqtt.client import Client
+
+_KEEPALIVE_CHECK_MS: Final = 1_000
+
+
+class NetworkThread(threading.Thread):
+    """Serves a connected client through paho's interface for external loops. It ends with the connection."""
+
+    def __init__(self, client: Client) -> None:
+        super().__init__(name="cleancut-mqtt", daemon=True)
+        self._client = client
+        self._wake_reader, self._wake_writer = socket.socketpair()
+        self._wake_writer.settimeout(0)
+        self._wake_lock = threading.Lock()
+        """Keeps a late wake-up from writing to a descriptor that was closed and reused."""
+        client.on_socket_register_write = lambda _client, _data, _socket: self._wake()
+
+    def run(self) -> None:
+        client = self._client
+        try:
+            while (connection := client.socket()) is not None:
+                has_decrypted_bytes = isinstance(connection, ssl.SSLSocket) and connection.pending() > 0
+                if not has_decrypted_bytes:
+                    self._wait(connection.fileno())
+                client.loop_read()
+                client.loop_write()  # also with nothing to write, because only this makes paho wake us again
+                client.loop_misc()
+        finally:
+            client.on_socket_register_write = None
+            with self._wake_lock:
+                self._wake_writer.close()
+            self._wake_reader.close()
+
+    def _wait(self, descriptor: int) -> None:
+        poller = select.poll()
+        poller.register(self._wake_reader, select.POLLIN)
+        poller.register(descriptor, select.POLLIN | (select.POLLOUT if self._client.want_write() else 0))
+        if self._wake_reader.fileno() in dict(poller.poll(_KEEPALIVE_CHECK_MS)):
+            self._wake_reader.recv(4096)
+
+    def _wake(self) -> None:
+        with self._wake_lock, suppress(OSError):  # a wake-up is pending, or the thread has ended
+            self._wake_writer.send(b"\0")

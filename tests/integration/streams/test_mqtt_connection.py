@@ -1,0 +1,57 @@
+"""The thread behind `MqttSource` and `MqttSink`, on mosquitto."""
+
+import asyncio
+import ssl
+import threading
+
+import pytest
+
+from cleancut.streams import mqtt_connection, mqtt_thread
+from coordinator.certificates import make_certificates
+from protocol.ids import coordinator_id
+from tests.integration.broker import Broker
+from tests.support.waiting import until
+
+
+@pytest.fixture(params=["plain", "tls"])
+async def connection(request, tmp_path, monkeypatch):
+    # The periodic check would hide a lost wake-up.
+    monkeypatch.setattr(mqtt_thread, "_KEEPALIVE_CHECK_MS", 60_000)
+    certificates = context = None
+    if request.param == "tls":
+        certificates = tmp_path / "tls"
+        make_certificates(certificates, {coordinator_id(name): ["127.0.0.1"] for name in ("broker", "shop")})
+        context = ssl.create_default_context(cafile=certificates / "ca.pem")
+        context.load_cert_chain(certificates / "shop.pem", certificates / "shop.key")
+    broker = Broker(tmp_path, tls=certificates)
+    await broker.start()
+    connection = mqtt_connection.MqttConnection(mqtt_connection.Broker(broker.url, context), "shop")
+    try:
+        await connection.open()
+        yield connection
+    finally:
+        broker.kill()
+        await connection.close()
+
+
+async def test_each_of_many_requests_wakes_the_thread(connection):
+    for _ in range(300):
+        (code,) = await connection.reason_codes(connection.client.publish("orders", b"1", qos=1).mid)
+        assert not code.is_failure
+
+
+async def test_messages_beyond_the_socket_buffers_and_small_ones_arrive_in_order(connection):
+    sent = [bytes(8_000_000), *(bytes([number]) for number in range(100))]
+    received = []
+    connection.client.on_message = lambda _client, _data, message: received.append(message.payload)
+    await connection.reason_codes(connection.client.subscribe("orders")[1])
+    for payload in sent:
+        connection.client.publish("orders", payload)
+    await until(lambda: len(received) == len(sent))
+    assert received == sent
+
+
+async def test_closing_ends_the_thread(connection):
+    async with asyncio.timeout(30):
+        await connection.close()
+    assert connection._thread not in threading.enumerate()
