@@ -40,7 +40,10 @@ class RemovedWaits:
         """Note that the run has come to a recorded step. Return the waits that this shows to be removed."""
         self._reached_steps.add(encode(step.position))
         lane = step.traits.lane
-        if step.position != self._latest_steps.get(lane):
+        unreached = self._unreached_steps[lane]
+        unreached.discard(step.position)
+        # After a crash, an unfinished step can be listed before the finished ones. It is still reached last.
+        if unreached and step.position != self._latest_steps.get(lane):
             return []
         identity = decode_identity(step.traits.identity)
         if identity is None or identity.place is None or identity.place.waits <= waits_begun:
@@ -71,6 +74,14 @@ class RemovedWaits:
     def _latest_steps(self) -> dict[str, Position]:
         calls = self._past.matcher.earlier.items()
         return {call.traits.lane: position for position, call in calls if position[0] == Kind.STEP}
+
+    @cached_property
+    def _unreached_steps(self) -> defaultdict[str, set[Position]]:
+        by_lane = defaultdict(set)
+        for position, call in self._past.matcher.earlier.items():
+            if position[0] == Kind.STEP:
+                by_lane[call.traits.lane].add(position)
+        return by_lane
 
     @cached_property
     def _waits(self) -> defaultdict[str, list[Position]]:
