@@ -140,8 +140,10 @@ class Waits(WorkloadWithoutTotal):
                 self._cluster.probes.hit(f"waits.held_{case.plan.edit}")
 
     def parked(self, process: ParticipantProcess, turn: Parked) -> None:
-        case = self._cases[turn.agent]
-        case.held(case.running_release, turn.reason)
+        # A worker that is leaving still lists the turn when another release already runs it elsewhere.
+        (host,) = (host for host in process.hosts if host.id == turn.agent)
+        case, release = cast("Any", host.agent).assignment()
+        case.held(release, turn.reason)
 
     def _raise_violations(self) -> None:
         for case in self._cases.values():
