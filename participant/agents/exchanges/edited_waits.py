@@ -316,7 +316,9 @@ class EditedWaits:
         if cause := history.reads.get(key):
             # Code that still has the removed wait comes here before that event.
             return _decode_position(cause) not in history.ahead
-        has_ended = was_met or history.reads.get(_CLOSED + encode(wait))
+        # An expiry follows its timeout to a lower number, and leaves the old deadline behind.
+        has_expired = wait[0] == LIMIT and wait in self._replayed
+        has_ended = was_met or has_expired or history.reads.get(_CLOSED + encode(wait))
         if not has_ended or (wait in self._records and not self._is_of_other_code(wait)):
             return False
         if not (self._is_past_records() and history.at):
