@@ -44,6 +44,8 @@ class EarlierRuns(msgspec.Struct):
     """The step ids of the calls in the effect ledger."""
     began: dict[Position, int] = {}
     """Their wall-clock start times."""
+    open_arguments: dict[Position, str] = {}
+    """The displayed arguments of those that have no outcome."""
     ranks: dict[Position, tuple[int, bytes]] = {}
     """The completion order and intent of each finished step and question."""
     ended: set[Position] = set()
@@ -77,6 +79,8 @@ def read_earlier(
         position = entry.kind.value, entry.name, entry.ordinal, entry.key
         earlier.tokens[position] = entry.token
         earlier.began[position] = entry.claimed_at
+        if not entry.ended:
+            earlier.open_arguments[position] = entry.shown
         if entry.kind is Kind.QUESTION and is_late(history, entry.token):
             continue
         if not took_effect(entry):

@@ -72,9 +72,14 @@ class FailureRecords:
             return ""
         return known.failed_with if known.state == CANCELLED else known.reason
 
-    def record_parked(self, call: Call | None) -> None:
+    def record_parked(self, call: Call | None, parking: Parking) -> None:
         """Record that this call is in doubt, and parks its turn until an operator decides."""
-        if call is not None and call.course is not None and call.course.how == IN_DOUBT:
+        if call is None:
+            return
+        # A diverged call is never dispatched, and an attempt that crashed has left no record.
+        if parking.lacks_outcome and self._records.step_ids.get(call.position) == parking.token:
+            call.course = replace(self.course_so_far(call, parking.token, begun=True), how=IN_DOUBT)
+        if call.course is not None and call.course.how == IN_DOUBT:
             known = self._find_record(call)
             if known is None or (known.state, known.course) != ("open", call.course):
                 self._record(call, "open", 0, "" if known is None or known.state == CANCELLED else known.reason)
@@ -177,10 +182,12 @@ class FailureRecords:
 
     def _arguments_of(self, call: Call) -> str:
         """The arguments of the latest attempt. A replay may want others, which no service has received so far."""
+        if not isinstance(call, StepCall) or call.claim:
+            return call.shown
         history = self._turn.sequencer.history
         known = None if history is None else history.failed_calls.get(call.position)
-        is_untried = isinstance(call, StepCall) and not call.claim
-        return known.arguments if known is not None and is_untried else call.shown
+        last_recorded = call.shown if known is None else known.arguments
+        return self._records.earlier.open_arguments.get(call.position, last_recorded)
 
     def _new_record(self, call: Call | Envelope, state: str) -> tuple[Position, Step]:
         """Return a call's journal position, and a history record without an outcome."""

@@ -1,4 +1,4 @@
-"""A payment times out, and a deploy changes its price. Operators see what the bank got, and each remedy works."""
+"""A payment is in doubt, and a deploy changes its price. Operators see what the bank got, and each remedy works."""
 
 import asyncio
 from types import SimpleNamespace
@@ -9,12 +9,14 @@ from cleancut import Agent, Backoff, Context, DidNotHappen, Participant, Retry, 
 from cleancut.testing import Cluster
 from tests.support.waiting import until
 
-world = SimpleNamespace(price=0, requests=[])
+world = SimpleNamespace(price=0, hangs=False, requests=[])
 
 
 async def charge(cents: int, *, token: str) -> int:
     world.requests.append(cents)
     if cents == 500:
+        if world.hangs:
+            await asyncio.Future()
         raise TimeoutError
     return cents
 
@@ -33,15 +35,19 @@ def buy(desk):
     return desk.call("permit/ann", Say("buy"), token="purchase", timeout=60)
 
 
-@pytest.fixture
-async def desk(folder):
+@pytest.fixture(params=["timeout", "crash"])
+async def desk(request, folder):
     """The participant after the deploy, with the parked turn."""
     world.price = 500
+    world.hangs = request.param == "crash"
     world.requests = []
     async with Participant(hosts=[Permit], folder=folder, strict=2) as before:
         purchase = asyncio.create_task(buy(before))
-        await until(lambda: len(world.requests) > 1)
+        await until(lambda: len(world.requests) >= (1 if world.hangs else 2))
         purchase.cancel()
+        if world.hangs:
+            await before.abort()
+    world.hangs = False
     world.price = 550
     async with Participant(hosts=[Permit], folder=folder, strict=2) as after:
         await until(lambda: after.parked)
