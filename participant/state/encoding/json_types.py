@@ -75,15 +75,13 @@ class JsonTypes:
 
     def indistinguishable_members(self) -> Iterator[tuple[str, str]]:
         """Yield the pairs of classes in a union whose JSON has the same fields, with the same types."""
-        for definition in self.definitions.values():
-            # A pydantic model has its unions inline.
-            for schema in (definition, *definition.get("properties", {}).values()):
-                members = schema.get("anyOf", ())
-                names = [member["$ref"].removeprefix(self._prefix) for member in members if "$ref" in member]
-                records = [name for name in names if "properties" in self.definitions[name]]
-                for first, second in combinations(records, 2):
-                    if self.definitions[first]["properties"] == self.definitions[second]["properties"]:
-                        yield first, second
+        for members in _unions_in(self.definitions):
+            names = [member["$ref"].removeprefix(self._prefix) for member in members if "$ref" in member]
+            # A custom schema may refer to another document.
+            records = [name for name in names if "properties" in self.definitions.get(name, {})]
+            for first, second in combinations(records, 2):
+                if self.definitions[first]["properties"] == self.definitions[second]["properties"]:
+                    yield first, second
 
     def _reference(self, info: Any, name: str) -> JsonSchema:
         key = getattr(info, "cls", id(info))
@@ -137,6 +135,17 @@ def unused_name(wanted: str, taken: Container[str]) -> str:
     legal = re.sub(r"[^A-Za-z0-9.-]", "_", wanted)
     candidates = (legal if number == 1 else f"{legal}{number}" for number in count(1))
     return next(name for name in candidates if name not in taken)
+
+
+def _unions_in(schema: object) -> Iterator[list[JsonSchema]]:
+    """Yield the members of each union at any depth, since a pydantic model has its unions inline."""
+    if isinstance(schema, dict):
+        if isinstance(members := schema.get("anyOf"), list):
+            yield [member for member in members if isinstance(member, dict)]
+        schema = list(schema.values())
+    if isinstance(schema, list):
+        for part in schema:
+            yield from _unions_in(part)
 
 
 def _tuple(items: list[JsonSchema]) -> JsonSchema:

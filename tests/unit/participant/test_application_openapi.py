@@ -171,10 +171,11 @@ def model(name, fields):
 
 
 @pytest.mark.parametrize("define", [make_dataclass, msgspec.defstruct, model])
-@pytest.mark.parametrize("place", ["reply", "optional", "list", "field"])
+@pytest.mark.parametrize("place", ["reply", "optional", "list", "field", "nested"])
 def test_replies_that_look_the_same_in_json_are_named(define, place, monkeypatch):
     union = define("Accepted", [("bay", int)]) | define("Declined", [("bay", int)])
     returned = {"reply": union, "optional": union | None, "list": list[union], "field": define("Move", [("to", union)])}
+    returned["nested"] = define("Moves", [("by_day", dict[str, list[union]])])
     assert "Declined, but their JSON looks the same" in warnings_for(returned[place], monkeypatch)
 
 
@@ -188,3 +189,8 @@ def test_replies_with_a_constant_field_get_no_warning(define, monkeypatch):
 @pytest.mark.parametrize("returned", [Card | Voucher, Card | None, Tree, Customer])
 def test_replies_with_different_fields_get_no_warning(returned, monkeypatch):
     assert warnings_for(returned, monkeypatch) == ""
+
+
+def test_a_union_may_refer_to_another_document(monkeypatch):
+    address = Annotated[dict, pydantic.WithJsonSchema({"$ref": "https://example.com/address.json"})]
+    assert warnings_for(model("Parcel", [("to", address | None), ("anyOf", int)]), monkeypatch) == ""
