@@ -132,6 +132,31 @@ class FullSink(MemorySink):
         return await super().deliver(writer, outputs)
 
 
+async def test_undelivered_receipts_match_the_restored_books():
+    """The deleted record is missing from both. Its payment stays done."""
+    source = CompactedSource()
+    sink = FullSink("receipts")
+    sink.capacity = 0
+    async with Cluster(hosts=[Account], sources=[source], sinks=[sink], strict=2) as cluster:
+        saved = await cluster.epoch()
+        for number in range(3):
+            source.append(number)
+        await cluster.advance(5)
+        await cluster.epoch()
+        assert PAID == [0, 1, 2]
+        source.trim(1)
+        await restore_and_continue(cluster, saved)
+        sink.capacity = 10
+        assert await cluster.retry_dead_letters() == 1
+        await cluster.wait_quiet()
+        await until(lambda: len(cluster.dead_letters) == 2)
+        await cluster.retry_dead_letters(list(receipts_in_doubt(cluster).values()))
+        await cluster.wait_quiet()
+        await until(lambda: len(sink.values) == 2)
+        assert sorted(sink.values) == cluster["account/ann"].numbers == [1, 2]
+        assert PAID == [0, 1, 2]
+
+
 class Clerk(Agent, kind="clerk"):
     @handler
     async def on_deposit(self, ctx: Context, deposit: Deposit) -> None:

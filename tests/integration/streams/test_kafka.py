@@ -379,6 +379,8 @@ async def test_restore_past_deleted_records_repeats_no_batch(kafka, tmp_path, lo
         # Compaction removes 1, the first record of its batch, and the whole batch of 4 and 5.
         for first, keys in ((1, "abc"), (4, "de"), (6, "ade"), (9, "f"), (10, "g")):
             await send_batch(first, keys)
+        # A restore discards undelivered outputs with their turns. test_deleted_records.py covers that order.
+        await until(lambda: b"10" in kafka.values(receipts))
         if loss == "compaction":
             await until(lambda: [int(value) for value in kafka.values(orders)] == [0, 2, 3, *range(6, 11)])
         else:

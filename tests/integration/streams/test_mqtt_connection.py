@@ -5,6 +5,7 @@ import ssl
 import threading
 
 import pytest
+from paho.mqtt.client import CallbackAPIVersion, Client
 
 from cleancut.streams import mqtt_connection, mqtt_thread
 from coordinator.certificates import make_certificates
@@ -55,3 +56,19 @@ async def test_closing_ends_the_thread(connection):
     async with asyncio.timeout(30):
         await connection.close()
     assert connection._thread not in threading.enumerate()
+
+
+async def test_an_idle_connection_sends_keepalives(tmp_path):
+    broker = Broker(tmp_path)
+    await broker.start()
+    events = []
+    client = Client(CallbackAPIVersion.VERSION2)
+    client.on_log = lambda _client, _data, _level, text: events.append(text)
+    try:
+        client.connect("127.0.0.1", broker.port, keepalive=2)
+        thread = mqtt_thread.NetworkThread(client)
+        thread.start()
+        await until(lambda: "Received PINGRESP" in events)
+    finally:
+        broker.kill()
+    await until(lambda: not thread.is_alive())
