@@ -355,6 +355,10 @@ class Rehearsal:
                 why += " here. It will run after the deploy; to keep it out of open turns, use ctx.patched"
         elif seconds:
             why = f"did not reach that point within {seconds:g} s"
+        elif _has_skipped_saved_step(host):
+            why = "waits without a side effect that it had made before the epoch, and can be parked after that wait"
+            if patches := _missing_patches(host):
+                why += f". It has taken the new branch of ctx.patched({patches[0]!r}), so keep that branch"
         else:
             # The effect ledger is read later than the epoch, so it can have steps from beyond a wait.
             why = (
@@ -430,6 +434,22 @@ def _has_later_state(host: AgentHost) -> bool:
         if recorded and host.history_digest not in recorded:
             return True
     return False
+
+
+def _has_skipped_saved_step(host: AgentHost) -> bool:
+    """Whether an unreached side effect is in the epoch itself, so that a newer epoch would not help."""
+    run = None if host.turn is None else existing_run(host.turn.context)
+    if run is None or run.sequencer.history is None:
+        return False
+    return any(record.position in run.records.journal for record in run.unreached.steps())
+
+
+def _missing_patches(host: AgentHost) -> list[str]:
+    """Return the patches whose new branch a turn has taken, and for which this code has not asked."""
+    assert host.turn is not None, "only an open turn skips a step"
+    run = run_of(host.turn.context)
+    taken = (name for name, answer in run.history.patches.items() if answer.is_new)
+    return [name for name in taken if name not in run.records.patches_asked]
 
 
 def _hides_records(context: Context, call: StepCall) -> bool:

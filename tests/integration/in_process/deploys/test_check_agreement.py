@@ -167,6 +167,21 @@ async def test_check_predicts_that_an_open_question_gets_a_new_token(shop, text,
     assert all("new token" in finding for finding in findings.values())
 
 
+@pytest.mark.parametrize("is_reverted", [False, True])
+async def test_check_names_the_patch_that_a_revert_removes(shop, is_reverted):
+    patched = {CLASSIFY: f'if ctx.patched("label"): await ctx.step(str, cents)\n    {CLASSIFY}'}
+    shop.load(patched)
+    async with shop.running() as team:
+        await team.client.start(shop.app.order, "1", 5)
+        await team.ingest("order/1", shop.app.Paid(5))
+        await until(lambda: "pay" in shop.done)
+    finding = (await shop.check({} if is_reverted else patched)).get("untried", "")
+    assert ("ctx.patched('label')" in finding) == is_reverted, finding
+    assert "epoch trigger" not in finding
+    async with shop.running() as team:
+        assert await shop.ships(team) != is_reverted
+
+
 async def test_check_replays_a_long_past_beside_a_background_step_that_is_still_open(shop):
     edits = {
         "from dataclasses": "import asyncio, time, cleancut\nfrom dataclasses",
