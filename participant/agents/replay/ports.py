@@ -81,6 +81,10 @@ class Run(Protocol):
         """Return the failed calls, and the pending ones: as cancelled if the turn is `over`, else as open."""
         ...
 
+    def has_recovered(self) -> bool:
+        """Whether this attempt has moved on from the failures of earlier ones."""
+        ...
+
     def count_abandoned(self) -> int:
         """Count the steps and questions that are still in progress but no longer wanted."""
         ...

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from participant.machine.machine import ParticipantMachine
     from participant.runtime.base.clock import Clock
     from participant.state.strict import Mistakes
+    from protocol.envelope import Envelope
     from protocol.system.disk_space import DiskSpace
 
 log = logging.getLogger("cleancut.participant")
@@ -131,19 +132,24 @@ def carried_alerts(hosts: Sequence[AgentHost]) -> Iterator[Alert]:
             yield Alert(kind=MISSING_CODE, agent=host.id, detail=one_line(detail))
 
 
+def _has_recovered(host: AgentHost, message: Envelope) -> bool:
+    """Whether the running attempt of a failed message has moved on. Such a turn can stay open for days."""
+    if any(question.message_id == message.turn_id for question in host.questions.values()):
+        return True
+    run = None if host.turn is None else host.turn.context.run
+    return run is not None and run.has_recovered()
+
+
 def retry_alerts(hosts: Sequence[AgentHost]) -> Iterator[Alert]:
     """Yield alerts for agents that are retrying failed messages."""
     for host in hosts:
         if host.parked is not None or host.lacks_code or not (host.wait_until or host.retries or host.mailbox):
             continue
         failed = [(retry.message, retry.reason) for retry in host.retrying() if retry.message.attempts]
-        # Keep the alert up while the next attempt runs, which can take a full timeout. The exception is an attempt that
-        # waits for a person's answer: that can take days, and is listed with the questions.
+        # Keep the alert up while the next attempt runs, which can take a full timeout.
         head = host.mailbox[0][0] if host.mailbox else None
-        if head is not None and head.attempts and not host.wait_until and not host.stopped:
-            has_question = any(question.message_id == head.turn_id for question in host.questions.values())
-            if not has_question:
-                failed.append((head, "the next attempt is running"))
+        if head is not None and head.attempts and not (host.wait_until or host.stopped or _has_recovered(host, head)):
+            failed.append((head, "the next attempt is running"))
         if not failed:
             continue
         message, reason = failed[0]

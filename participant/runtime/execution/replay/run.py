@@ -341,6 +341,12 @@ class HandlerRun(RunState):
                 run.failures.add_open(operation, records)
         return records
 
+    def has_recovered(self) -> bool:
+        """Whether a workflow is past its last failure, or the turn waits only for times and messages."""
+        if self.workflow is not None and self.workflow.has_progressed():
+            return True
+        return {kind for kind, *_ in self.sequencer.calls} == {"sleep"}
+
     def overtaking(self, call: Call) -> tuple[HandlerRun, Call] | None:
         """Return the run whose unmatched steps this call would overtake, and the call of that run that does so.
 

@@ -204,8 +204,7 @@ class WorkflowRun:
             return False
         if is_repairable(error) or rejection_in(error) is not None:
             return False
-        has_progressed = self._progress() > self._last_failure.progress
-        attempt = 1 if has_progressed else context.attempt + turn.failed_before
+        attempt = 1 if self.has_progressed() else context.attempt + turn.failed_before
         if attempt >= policy.attempts:
             return False
         if fatal := self._attempt.fatal_events(error, self._history):
@@ -214,6 +213,10 @@ class WorkflowRun:
         is_cause = partial(self._attempt.is_caused_by, error)
         is_final = self.errors.seen() or self.errors.actions_after_own(is_cause) or is_cause(self.mistake)
         return isinstance(error, ExceptionGroup) and not is_final
+
+    def has_progressed(self) -> bool:
+        """Whether this attempt has got further than all failed ones."""
+        return self._progress() > self._last_failure.progress
 
     def _progress(self) -> int:
         return sum(map(_is_result, self._history.events[: self._history.at]))

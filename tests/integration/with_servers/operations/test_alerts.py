@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
+from cleancut import WorkflowContext, workflow
 from participant import Agent, Context, DeadLetter, Retry, Stop, handler
 from participant.agents.failures.policies import Backoff
 from participant.runtime.shared.alerts import retry_alerts
@@ -104,6 +107,64 @@ async def test_the_alert_of_a_retry_lasts_while_the_next_attempt_runs():
         await cluster.send("watched/a", Note(""))
         await cluster.advance(1)
     assert seen == [[], ["retrying"]]
+
+
+@pytest.mark.parametrize(
+    ("fails_in", "then"),
+    [("step", "receive"), ("step", "sleep"), ("step", "child"), ("function", "receive"), ("function", "sleep")],
+)
+async def test_a_workflow_that_has_recovered_is_not_an_alert(fails_in, then):
+    is_down = True
+
+    async def reach_bank():
+        if is_down:
+            raise ConnectionError
+
+    @workflow
+    async def child(ctx: WorkflowContext, note: Note) -> None:
+        await ctx.receive(Forward)
+
+    @workflow
+    async def hire(ctx: WorkflowContext, note: Note) -> None:
+        await (ctx.step(reach_bank, repeatable=True) if fails_in == "step" else reach_bank())
+        match then:
+            case "receive":
+                await ctx.receive(Forward)
+            case "sleep":
+                await ctx.sleep(3600)
+            case "child":
+                await ctx.call("child/a", note)
+
+    async with Cluster(hosts=[hire, child], strict=2) as cluster:
+        await cluster.send("hire/a", Note(""))
+        await cluster.advance(1)
+        assert retrying_in(cluster) == ["hire/a"]
+        is_down = False
+        await cluster.advance(5)
+        assert retrying_in(cluster) == []
+
+
+async def test_a_failing_step_beside_a_wait_stays_an_alert():
+    seen = []
+
+    async def reach_bank():
+        seen.append(retrying_in(cluster))
+        raise ConnectionError
+
+    @workflow
+    async def hire(ctx: WorkflowContext, note: Note) -> None:
+        await ctx.step(str, 1)
+        await asyncio.gather(ctx.receive(Forward), ctx.step(reach_bank, repeatable=True))
+
+    async with Cluster(hosts=[hire], strict=2) as cluster:
+        await cluster.send("hire/a", Note(""))
+        await cluster.advance(2)
+    assert seen[:3] == [[], ["hire/a"], ["hire/a"]]
+
+
+def retrying_in(cluster):
+    alerts = cluster.participants["p1"]._driver.alerts.collect().listed
+    return [alert.agent for alert in alerts if alert.kind == "retrying"]
 
 
 @pytest.mark.parametrize("commits", [False, True])
