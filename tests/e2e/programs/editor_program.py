@@ -60,6 +60,7 @@ async def main():
         revert_late(agent)
     settings = dict(argument.split("=", 1) for argument in sys.argv[2:])
     async with Participant(folder=sys.argv[1], hosts=[Editor], **settings) as team:
+        await team.wait_member()  # a cluster's coordinator may still be starting
         print("ready", flush=True)
         while line := await asyncio.to_thread(sys.stdin.readline):
             token, name, file, text = line.split()
