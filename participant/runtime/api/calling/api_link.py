@@ -240,7 +240,7 @@ class ApiLink:
             except (TimeoutError, aiohttp.ClientError, ValueError) as error:
                 finder.directory.failed(url, time.monotonic(), probe=False)
                 if not connectors.was_not_sent(error):
-                    self.last_failure = f"the host of {agent} at {url}: {describe(error)}"
+                    self._set_failure(f"the host of {agent} at {url}: {describe(error)}")
                     raise Refused(UNKNOWN_OUTCOME, self.last_failure) from None
         rotation = self._rotation
         url = self._rotated_urls(entrance)[0]
@@ -400,17 +400,21 @@ class ApiLink:
             self._endpoints = None  # The folder may have been recreated with a new secret.
         if code in UNKNOWN_REQUEST_CODES:
             reason = f"{reason}: {OLDER_COORDINATOR}"
-        self.last_failure = reason if code == "overloaded" else ""
+        self._set_failure(reason if code == "overloaded" else "")
         return Overloaded(reason) if code == "overloaded" else Refused(code, reason)
 
-    def _failed(self, rotation: int, error: Refused) -> Refused:
-        now = asyncio.get_running_loop().time()
+    def _set_failure(self, reason: str) -> None:
+        """Record why an attempt has failed. The first failure after a success starts the clock of the warning."""
         if not self.last_failure:
-            self._warn_at = now + _WARN_AFTER_SECONDS
-        elif self._patient and self._warn_at is not None and now > self._warn_at:
+            self._warn_at = asyncio.get_running_loop().time() + _WARN_AFTER_SECONDS
+        self.last_failure = reason
+
+    def _failed(self, rotation: int, error: Refused) -> Refused:
+        is_overdue = self._warn_at is not None and asyncio.get_running_loop().time() > self._warn_at
+        if self._patient and self.last_failure and is_overdue:
             self._warn_at = None
             log.warning("a client has waited for %g s and is still retrying: %s", _WARN_AFTER_SECONDS, error)
-        self.last_failure = str(error)
+        self._set_failure(str(error))
         self._endpoints = None
         # Concurrent failures at one coordinator advance the rotation only once.
         if self._rotation == rotation:

@@ -1,7 +1,7 @@
 """What a client's bursts and retries cost a server, counted in connections and requests."""
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import aiohttp
 import pytest
@@ -12,13 +12,13 @@ from cleancut import Agent, CallTimeout, Client, Participant, Say, handler
 from participant.runtime.api.calling import api_link, connectors
 from participant.runtime.api.calling.api_link import ApiLink, Endpoints
 from participant.runtime.base.backoff import Backoff
-from protocol.errors import Refused
+from protocol.errors import Overloaded, Refused
 from tests.support.waiting import until
 
 
 @asynccontextmanager
-async def link_to(server):
-    link = ApiLink(lambda: Endpoints((f"http://127.0.0.1:{server.port}",), "token"), direct=False)
+async def link_to(server, **options):
+    link = ApiLink(lambda: Endpoints((f"http://127.0.0.1:{server.port}",), "token"), direct=False, **options)
     try:
         yield link
     finally:
@@ -116,6 +116,24 @@ async def test_a_backoff_ends_at_the_deadline():
         requests = (link.ask("GET", "work", seconds=1) for _ in range(200))
         errors = await asyncio.gather(*requests, return_exceptions=True)
     assert all(isinstance(error, Refused) for error in errors)
+
+
+@pytest.mark.parametrize("has_recovered", [False, True])
+async def test_the_warning_about_a_long_wait_counts_from_the_last_success(monkeypatch, caplog, has_recovered):
+    overloaded = web.json_response({"error": {"code": "overloaded", "message": "too busy"}}, status=429)
+    replies = [unavailable(), web.json_response({}) if has_recovered else unavailable(), overloaded, unavailable()]
+
+    async def serve(request):
+        # Only the first outage lasts long enough for a warning.
+        monkeypatch.setattr(api_link, "_WARN_AFTER_SECONDS", 0 if len(replies) == 4 else 3600)
+        return replies.pop(0)
+
+    async with RawTestServer(serve) as server, link_to(server, patient=True) as link:
+        while replies:
+            with suppress(Refused, Overloaded):
+                async with link.open("GET", "work", query=None):
+                    pass
+    assert ("is still retrying" in caplog.text) != has_recovered
 
 
 async def test_a_call_to_a_silent_server_ends_at_its_timeout():
