@@ -21,7 +21,7 @@ from participant.runtime.base.clock import LoopClock
 from participant.runtime.base.tasks import TaskSet
 from participant.runtime.execution.replay.earlier import read_earlier
 from participant.runtime.execution.replay.omissions import CALL_OMITTED
-from participant.runtime.execution.replay.patches import recorded_answers
+from participant.runtime.execution.replay.patches import missing_patches, recorded_answers
 from participant.runtime.execution.replay.run import existing_run, run_of
 from participant.runtime.execution.steps.runner import StepRunner
 from participant.runtime.execution.turns.call_environment import CallEnvironment
@@ -355,9 +355,9 @@ class Rehearsal:
                 why += " here. It will run after the deploy; to keep it out of open turns, use ctx.patched"
         elif seconds:
             why = f"did not reach that point within {seconds:g} s"
-        elif _has_skipped_saved_step(host):
+        elif host.turn is not None and _has_skipped_saved_step(host):
             why = "waits without a side effect that it had made before the epoch, and can be parked after that wait"
-            if patches := _missing_patches(host):
+            if patches := missing_patches(run_of(host.turn.context).records):
                 why += f". It has taken the new branch of ctx.patched({patches[0]!r}), so keep that branch"
         else:
             # The effect ledger is read later than the epoch, so it can have steps from beyond a wait.
@@ -378,12 +378,12 @@ class Rehearsal:
         if not self._ended(agent, message):
             return
         what = f"its open turn over {message.type}"
+        has_diverged = CALL_DIVERGED in reason or CALL_OMITTED in reason
         if _is_own(message):
             what = "its migration" if message.type == MIGRATION_TYPE else message.type.replace(RESERVED_PREFIX, "on_")
-        elif self._attempts[message.id]:
-            self._add("untried", agent, f"{what} fails, as it has with the old code: {reason}")
+        elif self._attempts[message.id] and not has_diverged:
+            self._add("untried", agent, f"{what} has failed with the old code too, and now fails with: {reason}")
             return
-        has_diverged = CALL_DIVERGED in reason or CALL_OMITTED in reason
         self._report.needs_patch |= has_diverged
         was_blocked = self._report.refused != self._refused
         is_inconclusive = was_blocked or (self._of_dead_letters and not has_diverged)
@@ -442,14 +442,6 @@ def _has_skipped_saved_step(host: AgentHost) -> bool:
     if run is None or run.sequencer.history is None:
         return False
     return any(record.position in run.records.journal for record in run.unreached.steps())
-
-
-def _missing_patches(host: AgentHost) -> list[str]:
-    """Return the patches whose new branch a turn has taken, and for which this code has not asked."""
-    assert host.turn is not None, "only an open turn skips a step"
-    run = run_of(host.turn.context)
-    taken = (name for name, answer in run.history.patches.items() if answer.is_new)
-    return [name for name in taken if name not in run.records.patches_asked]
 
 
 def _hides_records(context: Context, call: StepCall) -> bool:

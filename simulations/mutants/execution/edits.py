@@ -124,6 +124,10 @@ BUGS: Final[dict[str, tuple[str, Patch]]] = {
         "ctx.patched ignores the records of older code",
         _returns(_UNREACHED, "show_older_code", result=False),
     ),
+    "reverted-answer-parks": (
+        "patched code stops at an answer that reverted code has got",
+        _returns(table, "_is_unused_answer", result=False),
+    ),
     "patched-not-recorded": (
         "ctx.patched decides again in each run",
         _returns(ReplayHistory, "record_patch", result=None),

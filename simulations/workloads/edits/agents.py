@@ -176,7 +176,8 @@ class Buyer(Agent, kind="buyer"):
             case Wait(question=""):
                 await ctx.sleep(0.7)
             case Wait():
-                await ctx.ask(action.question, answer=bool)
+                addition = " The price has changed." if self._order.plan.quoted_payment in receipts else ""
+                await ctx.ask(action.question + addition, answer=bool)
             case Commit():
                 self.status = "committed"
                 await ctx.commit()

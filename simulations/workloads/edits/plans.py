@@ -79,10 +79,12 @@ class Plan(msgspec.Struct, frozen=True):
     """The actions of release 0 and of release 1."""
     asks_at_top: bool
     """Release 1 also calls ``ctx.patched`` in its first line."""
+    quoted_payment: Pay | None = None
+    """A step of the new branch that later questions mention, so that each release asks in its own words."""
 
 
 def generate_plan(random: Prng, order: str, *, strict: bool) -> Plan:
-    """Generate a handler with two to four payments."""
+    """Generate a handler with two to five payments."""
     edit = random.pick(EDITS)
     payments = _generate_payments(random, order, edit, strict=strict)
     actions: list[Action] = []
@@ -110,7 +112,17 @@ def generate_plan(random: Prng, order: str, *, strict: bool) -> Plan:
         _insert(random, edited, lookup)
     if edit == "move-lookup":
         _insert(random, actions, lookup)
-    return Plan(edit, (tuple(actions), tuple(edited)), asks_at_top)
+    quoted = _quoted_payment(edited)
+    ending = () if quoted is None else (Wait(f"{order}: pay the rest?"), Pay(f"{order}/rest", "argument", "struct"))
+    return Plan(edit, ((*actions, *ending), (*edited, *ending)), asks_at_top, quoted)
+
+
+def _quoted_payment(actions: list[Action]) -> Pay | None:
+    if Commit() in actions:
+        return None  # a handler that restarts after its commit no longer has the receipt
+    payments = (action.new[0] for action in actions if isinstance(action, Patched))
+    # Without `strict`, an omitted call does not stop the old code from acting on its answer.
+    return next((payment for payment in payments if payment.spelling != "call"), None)
 
 
 def _generate_payments(random: Prng, order: str, edit: str, *, strict: bool) -> list[Pay]:

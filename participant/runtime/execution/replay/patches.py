@@ -11,6 +11,8 @@ Rules:
       as passed. The old branch is consistent with that commit, wherever the line is.
     * A drain may suspend a turn before the first step of the new branch. If the deploy is then reverted, and the old
       code continues, the old branch is the one that happened. Only in this case does a recorded answer change.
+    * After a revert, the old code may ask a person its own question, and then be parked by the new branch's steps. The
+      patched code cannot use that answer, so the history says which questions were asked without a patch.
 
 A *lane* is the handler or one of its asyncio tasks, with a name that stays the same on replay.
 """
@@ -25,7 +27,7 @@ from msgspec.structs import replace
 from participant.agents.hosting.cancelling import later_turns
 from participant.agents.replay import before_commit
 from participant.agents.replay.history import PatchAnswer
-from protocol.calls import CALL, decode_note
+from protocol.calls import CALL, decode_note, encode
 
 if TYPE_CHECKING:
     from participant.agents.context import Context
@@ -34,6 +36,7 @@ if TYPE_CHECKING:
 
 _LATER_TURNS_MAX: Final = 8
 """Each costs a lookup in the effect ledger, and a handler rarely commits this often without any step."""
+_UNPATCHED: Final = b"cleancut question without patch\0"
 
 
 def committed_answer(context: Context, name: str) -> bool | None:
@@ -80,6 +83,28 @@ def note_new_call(records: RunRecords) -> None:
     for name, answer in records.history.patches.items():
         if answer.is_new and answer.asked_by and name not in records.patches_asked and not _started(records):
             records.history.record_patch(name, replace(answer, was_bypassed=True))
+
+
+def missing_patches(records: RunRecords) -> list[str]:
+    """Return the patches whose new branch a turn has taken, and for which this run has not asked."""
+    top = records.top
+    return [name for name, answer in top.history.patches.items() if answer.is_new and name not in top.patches_asked]
+
+
+def note_question(records: RunRecords, intent: bytes) -> None:
+    """Record the patches that the code lacks when it asks a question."""
+    for name in missing_patches(records):
+        records.top.history.record_read(_unpatched_key(name, intent), b"")
+
+
+def was_asked_without_patch(records: RunRecords, intent: bytes) -> bool:
+    """Whether a question comes from code that lacked a patch which this run has passed."""
+    top = records.top
+    return any(_unpatched_key(name, intent) in top.history.reads for name in top.patches_asked)
+
+
+def _unpatched_key(name: str, intent: bytes) -> bytes:
+    return _UNPATCHED + encode((name, intent))
 
 
 def _started(records: RunRecords) -> list[RecordedCall]:

@@ -76,6 +76,10 @@ class UnreachedSteps:
         steps = (*self.steps(), *self._records.matcher.unmatched_steps(self.is_on_other_branch))
         return list({record.position: record for record in steps}.values())
 
+    def has_side_effects(self) -> bool:
+        """Whether an earlier run has begun a step, an agent call or a send that this run has not reached."""
+        return any(self.steps()) or any(self._records.unreached_requests())
+
     def are_overtaken_by(self, call: Call) -> bool:
         """Whether this call has no recorded outcome and would overtake unmatched steps."""
         if not self._records.matcher.unmatched or call.position in self._records.earlier.ranks:

@@ -59,6 +59,7 @@ from participant.effects.entries import (
 )
 from participant.effects.ledger import Claimed, Known
 from participant.runtime.execution.replay.operation import Operation
+from participant.runtime.execution.replay.patches import was_asked_without_patch
 from participant.runtime.execution.replay.run import HandlerRun, run_of
 from participant.runtime.execution.steps.enum_results import refuse_lost_enum
 from participant.runtime.execution.steps.gate import StepGate, StepSuspended
@@ -277,6 +278,8 @@ class Dispatcher:
         return Facts(
             agent=host.id,
             token_at=partial(self.token_at, host, state.context),
+            lacked_patch=partial(was_asked_without_patch, state.run.records),
+            has_later_effects=state.run.unreached.has_side_effects,
             beginning=host.in_lifecycle_turn,
             unheard=[name for name in host.unreachable_ledgers if name not in self.gaps.closed],
             gap=self.gaps.open,

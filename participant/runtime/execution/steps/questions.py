@@ -16,6 +16,7 @@ from participant.agents.replay.late_answers import is_late, mark_late
 from participant.agents.steps.rules import PLAIN, check_given_enums, encode_given
 from participant.effects.entries import WITHDRAWN, Kind, State, intent_digest, reworded_token
 from participant.effects.ledger import Claimed
+from participant.runtime.execution.replay.patches import note_question
 from participant.runtime.execution.replay.run import run_of
 from participant.runtime.execution.steps.dormant_entries import DormantEntries
 from participant.runtime.execution.steps.interrupted_questions import REPLAY_SECONDS, InterruptedQuestions
@@ -264,6 +265,7 @@ class Questions:
         needs_own_text = run.workflow is not None and call.position in run.workflow.guard.open_at_deploy
         if needs_own_text and call.position in run.records.matcher.inexact:
             call.intent = intent_digest(call.encoded_intent)  # matching may have given it that of the answered text
+        note_question(run.records, call.intent)
         token = _last_wording(host, token)
         while True:
             calls.tokens[token] = None

@@ -18,6 +18,7 @@ from participant.agents.hosting.cancelling import mark_of, why_left_out
 from participant.agents.messaging.messages import MessageRegistry
 from participant.agents.steps.rules import IN_STEP
 from participant.runtime.execution.replay.omissions import CALL_OMITTED
+from participant.runtime.execution.replay.patches import missing_patches
 from participant.runtime.execution.replay.pending import PendingResult
 from participant.runtime.execution.turns.outgoing_call import CALL_DIVERGED
 from participant.state.dropped_fields import check_result
@@ -184,11 +185,10 @@ class Receiver:
         run = self._run
         if not any(words in str(run.calls.broken or error) for words in (CALL_OMITTED, CALL_DIVERGED)):
             return
-        for name, answer in run.history.patches.items():
-            if answer.is_new and name not in run.records.patches_asked:
-                problem = f"under or after ctx.patched({name!r}), it has made a call that this code omits or changes"
-                self._holds.stop_replay(self._context, problem)
-                raise asyncio.CancelledError
+        if names := missing_patches(run.records):
+            problem = f"under or after ctx.patched({names[0]!r}), it has made a call that this code omits or changes"
+            self._holds.stop_replay(self._context, problem)
+            raise asyncio.CancelledError
 
     async def _wait(self, operation: Operation, slot: str, types: _Types, timeout_ns: int | None) -> Envelope | None:
         run = self._run

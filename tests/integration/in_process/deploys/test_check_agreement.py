@@ -182,6 +182,20 @@ async def test_check_names_the_patch_that_a_revert_removes(shop, is_reverted):
         assert await shop.ships(team) != is_reverted
 
 
+@pytest.mark.parametrize(
+    ("edits", "level"),
+    [({}, "untried"), ({'await ctx.call("stock/main", Say("lamps"))': "await ctx.step(ship)"}, "problem")],
+)
+async def test_an_earlier_failure_does_not_hide_an_omitted_call(shop, edits, level):
+    failing = {"(failure=DeadLetter())": "", "cents > 0": "cents < 0", "(read_only=True)": ""}
+    shop.load(failing)
+    async with shop.running() as team:
+        await team.client.start(shop.app.order, "1", 5)
+        await until(lambda: "retrying" in {alert.kind for alert in team._driver.alerts.collect().listed})
+    findings = await shop.check(failing | edits)
+    assert list(findings) == [level], findings
+
+
 async def test_check_replays_a_long_past_beside_a_background_step_that_is_still_open(shop):
     edits = {
         "from dataclasses": "import asyncio, time, cleancut\nfrom dataclasses",

@@ -5,7 +5,7 @@ import contextlib
 
 import pytest
 
-from cleancut import Agent, Backoff, BlockingContext, Context, LocalProtocolError, Retry, Say, handler
+from cleancut import Agent, Backoff, BlockingContext, Context, DidNotHappen, LocalProtocolError, Retry, Say, handler
 from cleancut.testing import Cluster
 from tests.support.waiting import until
 
@@ -279,6 +279,90 @@ async def test_the_new_branch_survives_a_reverted_deploy(shop):
     await shop.deploy(new_checkout)
     assert await shop.finish() is True
     assert PAID == ["insurance", "goods"]
+
+
+async def old_offer(ctx, cents=50):
+    if await ask(ctx, f"Pay {cents}?"):
+        await ctx.step(pay, str(cents))
+    await ask(ctx)
+    return cents
+
+
+async def new_offer(ctx):
+    if ctx.patched("insurance"):
+        await ctx.step(pay, "insurance")
+        return await old_offer(ctx, 60)
+    return await old_offer(ctx)
+
+
+def asked(shop):
+    return [question.question for question in shop.cluster.questions()]
+
+
+def parked(shop):
+    return [turn for host in shop.cluster.participants.values() for turn in host.parked]
+
+
+@pytest.mark.parametrize("meanwhile", [new_offer, old_offer])
+async def test_patched_code_asks_again_if_reverted_code_has_got_the_answer(shop, meanwhile):
+    await shop.order(new_offer)
+    await shop.deploy(old_offer)
+    assert asked(shop) == ["Pay 50?"]
+    await shop.approve()
+    assert parked(shop)
+    await shop.deploy(new_offer)
+    await shop.deploy(meanwhile)
+    await shop.deploy(new_offer)
+    assert asked(shop) == ["Pay 60?"]
+    assert PAID == ["insurance"]
+    await shop.approve()
+    await shop.deploy(new_offer)
+    assert asked(shop) == ["Ship it?"]
+    assert await shop.finish() == 60
+    assert PAID == ["insurance", "60"]
+
+
+async def test_a_restore_keeps_the_second_answer(tmp_path):
+    async with open_shop(tmp_path, "epoch") as shop:
+        await shop.order(new_offer)
+        await shop.deploy(old_offer)
+        await shop.approve()
+        with_first_answer = await shop.cluster.epoch()
+        await shop.deploy(new_offer)
+        await shop.approve()
+        await shop.cluster.restore(with_first_answer)
+        await shop.cluster.idle()
+        assert asked(shop) == ["Ship it?"]
+        assert await shop.finish() == 60
+    assert PAID == ["insurance", "60"]
+
+
+async def test_nobody_is_asked_again_if_reverted_code_has_acted_on_the_answer(shop):
+    await shop.order(new_offer)
+    await shop.deploy(old_offer)
+    await shop.approve()
+    await shop.cluster.participant_of("clerk/main").settle(parked(shop)[0].token, DidNotHappen())
+    await until(lambda: "50" in PAID)
+    await shop.deploy(new_offer)
+    assert "Pay 50?" in parked(shop)[0].reason
+    assert "Pay 60?" not in asked(shop)
+    assert PAID == ["insurance", "50"]
+
+
+async def test_an_unpatched_edit_of_an_answered_question_still_stops_a_patched_turn(shop):
+    def offer(cents):
+        async def body(ctx):
+            if ctx.patched("insurance"):
+                await ask(ctx, f"Pay {cents}?")
+                await ctx.sleep("1h")
+
+        body.__name__ = f"offer of {cents}"
+        return body
+
+    await shop.order(offer(60))
+    await shop.approve()
+    await shop.deploy(offer(70))
+    assert "Pay 60?" in parked(shop)[0].reason
 
 
 async def test_the_old_branch_counts_if_a_reverted_deploy_took_it_before_the_new_one_began(shop):
