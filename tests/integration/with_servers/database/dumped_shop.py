@@ -4,6 +4,7 @@ import subprocess
 import sys
 from collections import Counter
 
+from participant.sinks.file import end_of
 from tests.support.clusters.workers import Workers
 from tests.support.programs.shop_program import TILLS, Order
 from tests.support.waiting import block_until
@@ -34,8 +35,16 @@ class Shop(Workers):
 
     def has_done_each_once(self, orders):
         assert Counter(int(line.split()[0]) for line in self.lines("bank")) == Counter(orders)
-        block_until(lambda: len(self.lines("receipts")) >= len(orders))
+        block_until(lambda: self._committed_receipts() >= len(orders))
         assert len(self.lines("receipts")) == len(orders)
+
+    def _committed_receipts(self):
+        """A kill can still take back a line that the sink's index has not committed."""
+        path = self.folder / "receipts"
+        if not self.lines("receipts"):
+            return 0
+        end = end_of(path, "receipts")
+        return path.read_bytes()[:end].count(b"\n")
 
 
 def order(worker, number, way="resolve"):
