@@ -118,7 +118,9 @@ async def test_a_stopped_program_shows_the_turns_that_its_next_start_would_run(t
     assert await open_turns("behind") == [{}]
     assert (await open_turns("doubt"))[0]["step"] == "in-doubt"
     assert "Close late?" in await cleancut("task", "show", "late")
-    assert "measles" not in str((await cleancut("task", "show", "clinic", "--json"))["turns"][0])
+    turns = (await cleancut("task", "show", "clinic", "--json"))["turns"]
+    (redacted,) = (turn for turn in turns if turn["agent"] == "clinic/a")
+    assert "measles" not in str(redacted)
     if durability == "turn":
         assert await open_turns("late") == await open_turns("commit") == await open_turns("timer") == asks
         assert await open_turns("answered") == await open_turns("broken") == await open_turns("quiet") == []
