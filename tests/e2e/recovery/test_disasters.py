@@ -249,6 +249,47 @@ def test_a_slow_backup_keeps_its_epoch_and_a_cluster_that_runs_rolls_back_to_it(
 
 
 @pytest.mark.thorough
+def test_a_restore_of_a_backup_holds_a_charge_whose_record_has_expired(start, cleancut):
+    """Input outlives the records of steps, so the restored cluster replays an order without knowing of its charge."""
+
+    def recorded():
+        return [step["task"] for step in cleancut("effects list")["effects"]]
+
+    program = start("shop")
+    program.order("a")
+    cleancut(f"policy set {FEW} --kind manual")
+    saved = cleancut("backup copy")["epoch"]
+    program.order("b")
+    assert "b" in recorded()
+    for name in "cde":
+        program.order(name)
+        cleancut("epoch trigger")
+    cleancut("store gc")
+    # A new process expires records at its first epoch, whereas a running one pauses between expiries.
+    program.crash()
+    program = start("shop")
+    has(program, "abcde")
+    cleancut("epoch trigger")
+    block_until(lambda: "b" not in recorded())
+
+    for kind in ("epochs", "snapshots", "packs"):
+        shutil.rmtree(f"shop/store/shop/{kind}")
+    cleancut("store copy copy/store shop/store")
+    cleancut(f"epoch restore {saved} --yes")
+    settled = []
+
+    def settle_and_compare():
+        for step in cleancut("effects list --in-doubt")["effects"]:
+            settled.append(step["task"])
+            cleancut(f"effects settle {step['token']} --result null")
+        return orders(program) == list("abcde")
+
+    block_until(settle_and_compare)
+    assert settled[0] == "b"
+    assert lines("charges") == list("abcde")
+
+
+@pytest.mark.thorough
 def test_a_backup_and_a_recovery_refuse_the_wrong_folder(start, cleancut):
     for name in ("shop", "other"):
         start(name).end()
