@@ -155,6 +155,13 @@ async def test_a_forgotten_agents_replies_leave_the_epochs_and_its_keys_stay(ban
         await pay(bank, "ann's")
 
 
+async def test_a_call_with_the_token_of_plain_input_has_no_reply_and_pays_nothing(bank):
+    await bank.client.ingest(ANN, Pay(), token="plain")
+    with pytest.raises(CallFailed, match="not sent as a call"):
+        await pay(bank, "plain")
+    assert await pay(bank, "next") == 2
+
+
 async def test_keys_and_replies_move_with_their_shards(world):
     agents = [f"account/{number}" for number in range(8)]
     first = await world.host("a", hosts=[Account])
