@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from participant.state.workspace import STARTED_BY
 from protocol.limits import LEFT_PROGRAMS_SECONDS
+from protocol.system.uptime import uptime_ns
 
 log = logging.getLogger("cleancut.participant.files")
 
@@ -50,7 +51,7 @@ def this_process() -> str:
 
 def ticks() -> int:
     """Return the clock ticks since boot, the unit of process start times in ``/proc``."""
-    return int(time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)) * os.sysconf("SC_CLK_TCK"))
+    return uptime_ns() * os.sysconf("SC_CLK_TCK") // 1_000_000_000
 
 
 def wait_for_children(folder: Path, process: str, since: int, *, end: bool) -> None:
