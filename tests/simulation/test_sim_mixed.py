@@ -21,6 +21,11 @@ def test_seeds_pass_and_reach_the_features():
     assert [probe for probe in wanted if not reached[probe]] == []
 
 
+def test_a_retry_gets_the_result_of_a_timed_out_step_from_a_slow_ledger():
+    outcome = run_seed(670350204139012, workload="mixed")
+    assert outcome.ok, outcome.text
+
+
 @pytest.mark.thorough
 def test_a_seed_with_real_threads_gives_the_same_run_under_other_hash_seeds():
     code = (

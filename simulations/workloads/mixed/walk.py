@@ -125,8 +125,8 @@ class MixedWalk(InnerWalk):
         what = self._named(node)
         self._asks(what)
         options: dict[str, Any] = {node.how: True}
-        # With a timeout shorter than one effect ledger write, the step could never start.
-        seconds = max(node.seconds, self._mixed.write_seconds)
+        # A retry must have time to get the recorded result. It writes its history, reads the entry, and claims it.
+        seconds = max(node.seconds, 3 * self._mixed.write_seconds)
         await asyncio.wait_for(self._ctx.step(self._bank.slow, what, 0.2, **options), seconds)
 
     # --- queues and threads -------------------------------------------------------------------------------------------
