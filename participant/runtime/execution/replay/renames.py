@@ -43,7 +43,9 @@ class Renames:
             return
         follows = old.position in ahead and old.position not in records.earlier.failed
         # A new cancellation ends the turn at a renamed step, so that no operator has to decide about it.
-        if follows and not is_newly_cancelled:
+        # If the step already has its outcome, the turn must instead replay up to where it was.
+        ends_here = is_newly_cancelled and call.position not in records.earlier.ended
+        if follows and not ends_here:
             self._borrowed[old.position] = operation, operation.position
             operation.position = old.position
             self._renamed[old.position] = None
