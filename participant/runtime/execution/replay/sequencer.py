@@ -550,6 +550,8 @@ class Sequencer:
         self._polled_at = now
         self._stuck_since = now if self._stuck_since is None else self._stuck_since + frozen_seconds
         if now - self._stuck_since >= REPLAY_TIMEOUT_SECONDS:
+            if self.held and self.cancelled:
+                self._stuck_since = None  # held calls get a timeout of their own, or they would start mid-cleanup
             return fallback()
         # A sleep may have lost its race against the call that is expected.
         if not expects and (expired := [wait for wait in sleeps if wait.position in self._ready]):
