@@ -550,8 +550,10 @@ class Sequencer:
         self._polled_at = now
         self._stuck_since = now if self._stuck_since is None else self._stuck_since + frozen_seconds
         if now - self._stuck_since >= REPLAY_TIMEOUT_SECONDS:
-            if self.held and self.cancelled:
-                self._stuck_since = None  # held calls get a timeout of their own, or they would start mid-cleanup
+            # Held calls get a timeout of their own, or they would start during the cleanup.
+            # That timeout stays expired, so that the later calls of their tasks do not each wait again.
+            if self.held and self.cancelled and fallback != self._release:
+                self._stuck_since = None
             return fallback()
         # A sleep may have lost its race against the call that is expected.
         if not expects and (expired := [wait for wait in sleeps if wait.position in self._ready]):
