@@ -66,8 +66,8 @@ if TYPE_CHECKING:
 
     from participant.agents.hosting.host import AgentHost
     from participant.agents.hosting.reading import ReadContext
-    from participant.runtime.execution.turns.exchanges import Exchanges
-    from participant.runtime.execution.turns.receiving import Receiver
+    from participant.runtime.execution.workflows.exchanges import Exchanges
+    from participant.runtime.execution.workflows.receiving import Receiver
     from protocol.envelope import Envelope
 
 log = logging.getLogger("cleancut.participant.turns")

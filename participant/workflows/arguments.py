@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
     from participant.runtime.execution.replay.run import HandlerRun
-    from participant.runtime.execution.turns.workflow_run import WorkflowRun
+    from participant.runtime.execution.workflows.workflow_run import WorkflowRun
 
 T = TypeVar("T")
 

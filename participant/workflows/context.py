@@ -46,8 +46,8 @@ from protocol.ids import agent_id
 
 if TYPE_CHECKING:
     from participant.runtime.execution.replay.run import HandlerRun
-    from participant.runtime.execution.turns.receiving import Receiver
-    from participant.runtime.execution.turns.sending import Sender
+    from participant.runtime.execution.workflows.receiving import Receiver
+    from participant.runtime.execution.workflows.sending import Sender
 
 F = TypeVar("F", bound=Callable[..., Any])
 M = TypeVar("M")

@@ -26,7 +26,7 @@ from collections import deque
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
-from participant.runtime.execution.turns.guarded_tasks import LoopGuard
+from participant.runtime.execution.scheduling.guarded_tasks import LoopGuard
 from simulations.world.event_queue import SECOND
 
 if TYPE_CHECKING:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from participant.agents.hosting.host import AgentHost
     from participant.agents.hosting.turn import Turn
-    from participant.runtime.execution.turns.scheduler import TurnScheduler
+    from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.event_loop import SimulatedLoop
     from simulations.cluster.participant import ParticipantProcess

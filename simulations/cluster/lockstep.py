@@ -11,7 +11,7 @@ import time
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from participant.runtime.execution.turns.other_threads import ThreadBridge
+from participant.runtime.execution.calls.other_threads import ThreadBridge
 from simulations.cluster.event_loop import RealWorldError
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from participant.agents.replay.lanes import LANE, NO_LANE
 from participant.agents.steps.rules import IN_STEP
-from participant.runtime.execution.turns.blocking import OwnThread
+from participant.runtime.execution.scheduling.blocking import OwnThread
 from participant.state.fields import TURN_CONTEXT
 from simulations.cluster.event_loop import SimulatedLoop
 from simulations.cluster.lockstep import Lockstep

@@ -43,8 +43,8 @@ if TYPE_CHECKING:
     from participant.events import ParticipantEvent
     from participant.machine.events import ChannelsRecorded
     from participant.runtime.api.ingress.input_log import Taken
+    from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from participant.runtime.execution.steps.settlement import Settlement
-    from participant.runtime.execution.turns.scheduler import TurnScheduler
     from participant.runtime.lifecycle.driver import Driver
     from participant.runtime.persistence.disk.folder import LocalFolder
     from protocol.control.messages import Consulted, ToParticipant

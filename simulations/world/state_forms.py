@@ -10,7 +10,7 @@ import msgspec
 
 from participant.agents.agent import handler_never_awaits
 from participant.agents.persistence.migrations import plain_field
-from participant.runtime.execution.turns.scheduler import TurnScheduler
+from participant.runtime.execution.scheduling.scheduler import TurnScheduler
 from participant.state.encoding.model_fields import TYPE, VALUE
 from participant.state.keyed_state import KeyedState
 from participant.state.workspace import WorkspaceField

@@ -8,7 +8,7 @@ import pytest
 
 from participant import Agent, Context, Participant, handler, value
 from participant.agents.hosting.host import AgentHost
-from participant.runtime.execution.turns.mailboxes import Mailboxes
+from participant.runtime.execution.scheduling.mailboxes import Mailboxes
 from participant.snapshots.capture import Capturer
 from participant.snapshots.packing import ChunkWriter
 from protocol.errors import ConfigError

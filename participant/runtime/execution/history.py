@@ -32,7 +32,7 @@ from participant.agents.replay.history import failed_calls_in
 from participant.runtime.base.backoff import Backoff
 from participant.runtime.base.part import Part
 from participant.runtime.base.threads import THREADS_MAX, DaemonThreads, in_thread
-from participant.runtime.execution.turns.suspension import awaited_messages
+from participant.runtime.execution.scheduling.suspension import awaited_messages
 from protocol.calls import ANSWER_TYPE, CALL, CANCELLED, CHILD, decode_answer
 from protocol.control.alerts import INCOMPLETE_HISTORY, Alert, one_line
 from protocol.envelope import MIGRATION_TYPE, Envelope

@@ -59,7 +59,7 @@ if TYPE_CHECKING:
     from participant.config import ParticipantConfig
     from participant.machine.events import Delivery, Effect, Event
     from participant.runtime.base.clock import Cancellable
-    from participant.runtime.execution.turns.pacer import Pacer
+    from participant.runtime.execution.scheduling.pacer import Pacer
     from participant.runtime.shared.observer import Observer
     from participant.runtime.shared.program import Program
     from participant.runtime.shared.resources import Resources
@@ -113,7 +113,7 @@ class Driver(Wiring):
 
     @cached_property
     def _pacer(self) -> Pacer:
-        from participant.runtime.execution.turns.pacer import Pacer
+        from participant.runtime.execution.scheduling.pacer import Pacer
 
         return Pacer(self.core, self.scheduler, self.peers, self.guarded)
 

@@ -14,7 +14,7 @@ from participant.events import (
     TurnDiverged,
 )
 from participant.machine.events import EpochWanted, LogSynced, TurnCommitted
-from participant.runtime.execution.turns.call_environment import CallEnvironment
+from participant.runtime.execution.calls.call_environment import CallEnvironment
 from protocol.errors import FencedError, SnapshotError
 from protocol.system.uptime import read_clocks
 

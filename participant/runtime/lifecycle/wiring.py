@@ -49,16 +49,16 @@ from participant.runtime.cluster.operators.inspection import Inspection
 from participant.runtime.execution.history import Recorder
 from participant.runtime.execution.outputs import OutputDelivery
 from participant.runtime.execution.outside_changes import OutsideChanges
+from participant.runtime.execution.scheduling.held_messages import HeldMessages
+from participant.runtime.execution.scheduling.process_end import ProcessEnd
+from participant.runtime.execution.scheduling.scheduler import TurnScheduler
+from participant.runtime.execution.scheduling.targets import TargetCheck
 from participant.runtime.execution.sleep.sleepers import Sleepers
 from participant.runtime.execution.sleep.sleeping_turns import SleepingTurns
 from participant.runtime.execution.sleep.unused_schedules import UnusedSchedules
 from participant.runtime.execution.sleep.waker import Waker
 from participant.runtime.execution.steps.gaps import GapWatch
 from participant.runtime.execution.steps.runner import StepRunner
-from participant.runtime.execution.turns.held_messages import HeldMessages
-from participant.runtime.execution.turns.process_end import ProcessEnd
-from participant.runtime.execution.turns.scheduler import TurnScheduler
-from participant.runtime.execution.turns.targets import TargetCheck
 from participant.runtime.lifecycle.listeners import (
     DeliveryOutcomes,
     DriverAgentLoader,
@@ -667,7 +667,7 @@ class Wiring(ABC):
         has_shared_turns = resources.shared_log is not None and turn_log is not None
         finds_fatal_messages = checks.FATAL_MESSAGE in self.program.mistakes.enabled
         if observer is None and (config.database or (finds_fatal_messages and has_shared_turns)):
-            from participant.runtime.execution.turns.shared_suspects import SharedSuspects
+            from participant.runtime.execution.scheduling.shared_suspects import SharedSuspects
 
             suspects = SharedSuspects(core, cast("DatabaseFolder", resources.shared_log))
             scheduler.executor.detect_crashes(suspects)

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from participant.agents.agent import Agent, Handler
     from participant.agents.steps.rules import StepCall
-    from participant.runtime.execution.turns.scheduler import TurnScheduler
+    from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from protocol.envelope import Envelope
 
 _ASSUMPTIONS_MAX: Final = 100

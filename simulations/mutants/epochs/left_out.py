@@ -10,7 +10,7 @@ from coordinator.leader import rollbacks as at_leader
 from coordinator.ledger.rollbacks import Rollbacks
 from participant.effects import left_out
 from participant.logs import later_input
-from participant.runtime.execution.turns import cancelling
+from participant.runtime.execution.scheduling import cancelling
 
 if TYPE_CHECKING:
     from simulations.world.patcher import Patcher

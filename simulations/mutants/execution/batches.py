@@ -9,7 +9,7 @@ if TYPE_CHECKING:
 
 
 def _rejects_input(patcher: Patcher) -> None:
-    from participant.runtime.execution.turns import cancelling
+    from participant.runtime.execution.scheduling import cancelling
 
     patcher.method(cancelling, "is_repairable", lambda _: lambda _error: False)
 
@@ -21,7 +21,7 @@ def _keeps_failed_status(patcher: Patcher) -> None:
 
 
 def _drops_priority(patcher: Patcher) -> None:
-    from participant.runtime.execution.turns import calls
+    from participant.runtime.execution.calls import calls
 
     patcher.method(calls, "with_priority", lambda _: lambda headers, _priority: headers)
 

@@ -8,9 +8,9 @@ from participant.agents.calls.deadlocks import Prober
 from participant.agents.calls.journal import RequestIds
 from participant.runtime.api.ingress.reads import Reads
 from participant.runtime.api.ingress.replies import Replies
+from participant.runtime.execution.calls.failure_notices import FailureNotices
+from participant.runtime.execution.scheduling.mailboxes import Mailboxes
 from participant.runtime.execution.turn_log.log import TurnLog
-from participant.runtime.execution.turns.failure_notices import FailureNotices
-from participant.runtime.execution.turns.mailboxes import Mailboxes
 from participant.runtime.persistence.epochs import loader
 from participant.snapshots.keys.loading import KeyLoader
 from participant.snapshots.keys.runs import EMPTY_BLOCK, Block

@@ -17,15 +17,15 @@ from participant.effects.entries import State
 from participant.effects.undone import UndoneEffects
 from participant.runtime.api.ingress import input_log
 from participant.runtime.api.ingress.input_log import InputLog
+from participant.runtime.execution.calls import call_writer
+from participant.runtime.execution.calls.call_writer import CallWriter
 from participant.runtime.execution.replay import nested_records
 from participant.runtime.execution.replay.cancellation import RunCancelling
 from participant.runtime.execution.replay.run import HandlerRun
+from participant.runtime.execution.scheduling.cancelling import Canceller
 from participant.runtime.execution.steps import parking_delay
 from participant.runtime.execution.steps.questions import Questions
 from participant.runtime.execution.steps.running import RunningSteps
-from participant.runtime.execution.turns import call_writer
-from participant.runtime.execution.turns.call_writer import CallWriter
-from participant.runtime.execution.turns.cancelling import Canceller
 from protocol.calls import CALL
 from protocol.epochs.journal import CANCEL, with_call_note
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from participant.agents.exchanges.edited_waits import EditedWaits
 from participant.agents.exchanges.open_deadlines import OpenDeadlines
 from participant.agents.versions.policy import MessageVersions
-from participant.runtime.execution.turns.wait_guard import WaitGuard
+from participant.runtime.execution.workflows.wait_guard import WaitGuard
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -12,11 +12,11 @@ from participant.agents.steps.heuristics.fresh import Fresh
 from participant.agents.steps.identity import Match
 from participant.agents.steps.matching import Matcher
 from participant.agents.steps.rules import Call
+from participant.runtime.execution.calls.outgoing_call import OutgoingCall
 from participant.runtime.execution.replay import identities, patches
 from participant.runtime.execution.replay.omissions import Omissions
 from participant.runtime.execution.replay.records import RunRecords
 from participant.runtime.execution.replay.unreached import UnreachedSteps
-from participant.runtime.execution.turns.outgoing_call import OutgoingCall
 
 if TYPE_CHECKING:
     from collections.abc import Callable

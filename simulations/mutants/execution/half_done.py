@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from participant.agents.failures import half_done
 from participant.agents.failures.undone_first import UndoneWork
-from participant.runtime.execution.turns.executor import TurnExecutor
+from participant.runtime.execution.scheduling.executor import TurnExecutor
 
 if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost

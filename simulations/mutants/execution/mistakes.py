@@ -10,8 +10,8 @@ from participant.agents.failures import dropped_messages
 from participant.agents.hosting import turn
 from participant.runtime.execution.replay.sequencer import Sequencer
 from participant.runtime.execution.replay.unawaited import Unawaited
+from participant.runtime.execution.scheduling import commits
 from participant.runtime.execution.steps import dispatch
-from participant.runtime.execution.turns import commits
 from participant.state import fields, held
 from participant.state.history import Cell
 from participant.state.in_step import ChangeDetector, StepWatch

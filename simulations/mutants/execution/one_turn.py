@@ -12,7 +12,7 @@ from participant.effects import undone
 from participant.runtime.execution.replay import state
 from participant.runtime.execution.replay.attempt import Attempt
 from participant.runtime.execution.replay.children import Children
-from participant.runtime.execution.turns.cancelling import Canceller
+from participant.runtime.execution.scheduling.cancelling import Canceller
 
 if TYPE_CHECKING:
     from simulations.world.patcher import Patcher

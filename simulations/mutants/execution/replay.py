@@ -24,10 +24,10 @@ from participant.runtime.execution.replay import guesses
 from participant.runtime.execution.replay.records import RunRecords
 from participant.runtime.execution.replay.sequencer import Sequencer
 from participant.runtime.execution.replay.unreached import UnreachedSteps
+from participant.runtime.execution.scheduling.executor import TurnExecutor
 from participant.runtime.execution.steps import inner
 from participant.runtime.execution.steps.questions import Questions
 from participant.runtime.execution.steps.runner import StepRunner
-from participant.runtime.execution.turns.executor import TurnExecutor
 
 if TYPE_CHECKING:
     from simulations.world.patcher import Patcher

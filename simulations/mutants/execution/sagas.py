@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Final
 from participant.agents.exchanges.final_errors import FinalErrors
 from participant.agents.exchanges.retry_check import RetryCheck
 from participant.runtime.execution.steps import attempts, running
-from participant.runtime.execution.turns.cancelled_child import CancelledChild
-from participant.runtime.execution.turns.child_calls import ChildCalls
+from participant.runtime.execution.workflows.cancelled_child import CancelledChild
+from participant.runtime.execution.workflows.child_calls import ChildCalls
 
 if TYPE_CHECKING:
     from simulations.world.patcher import Patcher

@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING, Any
 
 from participant.agents.hosting.turn import Turn
 from participant.agents.steps.nested import InnerContext
+from participant.runtime.execution.calls.calls import CallRunner
+from participant.runtime.execution.scheduling import suspension
 from participant.runtime.execution.sleep import waker
 from participant.runtime.execution.steps.dormant_entries import DormantEntries
 from participant.runtime.execution.steps.runner import StepRunner
-from participant.runtime.execution.turns import suspension
-from participant.runtime.execution.turns.calls import CallRunner
 from participant.snapshots import agents
 from protocol.epochs import turn_index
 

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
 def works_on(patcher: Patcher) -> None:
     """Agents of released shards keep running."""
-    from participant.runtime.execution.turns.scheduler import TurnScheduler
+    from participant.runtime.execution.scheduling.scheduler import TurnScheduler
 
     patcher.method(TurnScheduler, "hold", lambda _: lambda _self, _shards: None)
 

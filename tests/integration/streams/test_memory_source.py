@@ -316,7 +316,7 @@ async def test_queue_record_is_acknowledged_only_when_an_epoch_has_it(tmp_path):
 
 
 async def test_reader_pauses_for_a_backlog_on_another_worker(monkeypatch):
-    for module in ("lifecycle.driver", "execution.turns.pacer"):
+    for module in ("lifecycle.driver", "execution.scheduling.pacer"):
         monkeypatch.setattr(f"participant.runtime.{module}.PACING_BYTES", 1_000)
     source = MemorySource("orders", route=lambda record: (remote, Deposit(record.position)))
     async with Cluster([], [], hosts=[Slow], sources=[source]) as cluster:

@@ -19,7 +19,7 @@ from protocol.limits import UNROUTED_BYTES_MAX, UNROUTED_MESSAGES_MAX
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-    from participant.runtime.execution.turns.scheduler import TurnScheduler
+    from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from participant.runtime.shared.core import Core
 
 _RECOUNT_FACTOR: Final = 20

@@ -11,8 +11,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from participant.agents.hosting.host import AgentHost
+    from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from participant.runtime.execution.steps.runner import StepRunner
-    from participant.runtime.execution.turns.scheduler import TurnScheduler
 
 
 def measures(

@@ -74,9 +74,9 @@ if TYPE_CHECKING:
     from participant.runtime.api.ingress.followers import Followers
     from participant.runtime.api.ingress.replies import Replies
     from participant.runtime.api.ingress.streams import Streams
+    from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from participant.runtime.execution.sleep.sleepers import Sleepers
     from participant.runtime.execution.sleep.sleeping_turns import SleepingTurns
-    from participant.runtime.execution.turns.scheduler import TurnScheduler
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.program import Program
     from protocol.control.messages import Ingest

@@ -40,10 +40,10 @@ if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
     from participant.machine.events import Delivery, EnterTopology
     from participant.runtime.api.ingress.input_gate import InputGate
+    from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from participant.runtime.execution.sleep.sleepers import Sleepers
     from participant.runtime.execution.sleep.sleeping_turns import SleepingTurns
     from participant.runtime.execution.turn_log.log import TurnLog
-    from participant.runtime.execution.turns.scheduler import TurnScheduler
     from participant.runtime.persistence.epochs.key_upkeep import KeyUpkeep
     from participant.runtime.shared.core import Core
     from participant.snapshots.keys.runs import ReplyLocation

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from participant.machine.events import EnterTopology
     from participant.runtime.api.ingress.input_gate import InputGate
     from participant.runtime.execution.outputs import OutputDelivery
-    from participant.runtime.execution.turns.scheduler import TurnScheduler
+    from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.program import Program
     from participant.runtime.shared.resources import Resources

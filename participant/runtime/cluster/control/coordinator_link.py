@@ -67,9 +67,9 @@ if TYPE_CHECKING:
     from participant.runtime.execution.history import Recorder
     from participant.runtime.execution.outputs import OutputDelivery
     from participant.runtime.execution.permits.client import PermitClient
+    from participant.runtime.execution.scheduling.held_messages import HeldMessages
     from participant.runtime.execution.steps.gaps import GapWatch
     from participant.runtime.execution.turn_log.log import TurnLog
-    from participant.runtime.execution.turns.held_messages import HeldMessages
     from participant.runtime.persistence.epochs.writer import EpochWriter
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.event_stream import EventStream

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from participant.runtime.cluster.control.retention import Retention
     from participant.runtime.cluster.hosting.folder_check import FolderCheck
     from participant.runtime.cluster.hosting.scrubber import Scrubber
+    from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from participant.runtime.execution.sleep.sleeping_turns import SleepingTurns
-    from participant.runtime.execution.turns.scheduler import TurnScheduler
     from participant.runtime.network.connection.client import Control
     from participant.runtime.shared.alerts import AlertCollector
     from participant.runtime.shared.core import Core

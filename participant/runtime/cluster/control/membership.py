@@ -29,9 +29,9 @@ if TYPE_CHECKING:
     from participant.runtime.cluster.operators.failures import Failures
     from participant.runtime.cluster.operators.inspection import Inspection
     from participant.runtime.execution.outputs import OutputDelivery
+    from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from participant.runtime.execution.steps.runner import StepRunner
     from participant.runtime.execution.turn_log.log import TurnLog
-    from participant.runtime.execution.turns.scheduler import TurnScheduler
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.event_stream import EventStream
     from participant.runtime.shared.program import Program

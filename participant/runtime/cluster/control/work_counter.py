@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from participant.runtime.execution.turns.suspension import waits_for_limit
+from participant.runtime.execution.scheduling.suspension import waits_for_limit
 from protocol.control.work import Work
 
 if TYPE_CHECKING:
-    from participant.runtime.execution.turns.scheduler import TurnScheduler
+    from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from participant.runtime.shared.core import Core
 
 _REUSE_NS_PER_AGENT: Final = 4_000_000

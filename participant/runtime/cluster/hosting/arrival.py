@@ -34,10 +34,10 @@ if TYPE_CHECKING:
     from participant.machine.events import AnnounceEarly, LoadSuspended, ResumeAgents
     from participant.runtime.cluster.hosting.restorer import Restorer
     from participant.runtime.execution.outputs import OutputDelivery
+    from participant.runtime.execution.scheduling.shared_suspects import SharedSuspects
     from participant.runtime.execution.sleep.sleepers import Sleepers
     from participant.runtime.execution.steps.runner import StepRunner
     from participant.runtime.execution.turn_log.log import TurnLog
-    from participant.runtime.execution.turns.shared_suspects import SharedSuspects
     from participant.runtime.persistence.disk.folder import LocalFolder
     from participant.runtime.shared.core import Core
     from protocol.epochs.manifest import AgentSnapshot

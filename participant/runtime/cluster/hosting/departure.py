@@ -25,10 +25,10 @@ if TYPE_CHECKING:
     from participant.machine.events import EndSuspended
     from participant.runtime.api.ingress.input_gate import InputGate
     from participant.runtime.execution.outputs import OutputDelivery
+    from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from participant.runtime.execution.sleep.sleepers import Sleepers
     from participant.runtime.execution.steps.runner import StepRunner
     from participant.runtime.execution.turn_log.log import TurnLog
-    from participant.runtime.execution.turns.scheduler import TurnScheduler
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.program import Program
 

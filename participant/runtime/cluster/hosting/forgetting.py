@@ -28,10 +28,10 @@ if TYPE_CHECKING:
     from participant.machine.events import Delivery
     from participant.runtime.api.ingress.replies import Replies
     from participant.runtime.execution.history import Recorder
+    from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from participant.runtime.execution.sleep.sleepers import Sleepers
     from participant.runtime.execution.steps.runner import StepRunner
     from participant.runtime.execution.turn_log.log import TurnLog
-    from participant.runtime.execution.turns.scheduler import TurnScheduler
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.observer import Observer
     from protocol.agent_selection import AgentPattern

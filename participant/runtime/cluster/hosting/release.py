@@ -26,9 +26,9 @@ if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
     from participant.machine.events import EnterTopology
     from participant.runtime.cluster.hosting.departure import Departure
+    from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from participant.runtime.execution.steps.runner import StepRunner
     from participant.runtime.execution.turn_log.log import TurnLog
-    from participant.runtime.execution.turns.scheduler import TurnScheduler
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.program import Program
 

@@ -37,8 +37,8 @@ from protocol.ports import distant
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable, Iterator
 
+    from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from participant.runtime.execution.sleep.sleepers import Sleepers
-    from participant.runtime.execution.turns.scheduler import TurnScheduler
     from participant.runtime.persistence.epochs.writer import EpochWriter
     from participant.runtime.shared.core import Core
     from participant.snapshots.capture import Capturer

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from participant.runtime.base.threads import in_thread
-from participant.runtime.execution.turns.suspension import awaited_messages, waits_for_limit
+from participant.runtime.execution.scheduling.suspension import awaited_messages, waits_for_limit
 from protocol.control.operator_requests import page_of
 from protocol.control.timer_list import first_filed, overdue, timers_in, timers_page
 from protocol.errors import Refused
@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from participant.agents.hosting.host import AgentHost
+    from participant.runtime.execution.calls.calls import CallRunner
+    from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from participant.runtime.execution.sleep.sleepers import Sleepers
-    from participant.runtime.execution.turns.calls import CallRunner
-    from participant.runtime.execution.turns.scheduler import TurnScheduler
     from participant.runtime.shared.core import Core
     from protocol.control.operator_requests import ListAgents
     from protocol.envelope import Envelope

@@ -42,9 +42,9 @@ if TYPE_CHECKING:
     from participant.runtime.cluster.hosting.forgetting import Forgetting
     from participant.runtime.cluster.hosting.on_demand import OnDemand
     from participant.runtime.execution.outputs import OutputDelivery
+    from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from participant.runtime.execution.sleep.sleepers import Sleepers
     from participant.runtime.execution.turn_log.log import TurnLog
-    from participant.runtime.execution.turns.scheduler import TurnScheduler
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.event_stream import EventStream
     from protocol.control.operator_requests import ForgetMatching

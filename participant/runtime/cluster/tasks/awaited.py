@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from participant.runtime.execution.turns.suspension import awaited_messages, durable_timeouts
+from participant.runtime.execution.scheduling.suspension import awaited_messages, durable_timeouts
 from protocol.control.tasks import TaskWait
 from protocol.limits import REASON_CHARS_MAX
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
     from participant.agents.failures.policies import Retrying
     from participant.agents.hosting.host import AgentHost
-    from participant.runtime.execution.turns.calls import CallRunner
+    from participant.runtime.execution.calls.calls import CallRunner
     from protocol.epochs.sleeping_turns import SleepingTurn
 
 

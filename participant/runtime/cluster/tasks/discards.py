@@ -16,10 +16,10 @@ if TYPE_CHECKING:
 
     from participant.agents.agent import Agent
     from participant.runtime.execution.history import Recorder
+    from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from participant.runtime.execution.sleep.sleepers import Sleepers
     from participant.runtime.execution.steps.token_lookup import TokenLookup
     from participant.runtime.execution.turn_log.log import TurnLog
-    from participant.runtime.execution.turns.scheduler import TurnScheduler
     from participant.runtime.shared.program import Program
 
 

@@ -34,10 +34,10 @@ if TYPE_CHECKING:
     from participant.runtime.cluster.operators.failures import Failures
     from participant.runtime.cluster.tasks.requests import TaskRequests
     from participant.runtime.cluster.tasks.waits import TaskWaits
+    from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from participant.runtime.execution.sleep.sleepers import Sleepers
     from participant.runtime.execution.sleep.sleeping_turns import SleepingTurns
     from participant.runtime.execution.turn_log.log import TurnLog
-    from participant.runtime.execution.turns.scheduler import TurnScheduler
     from participant.runtime.shared.core import Core
     from protocol.control.operator_requests import ProbeTasks
     from protocol.control.tasks import TaskControl

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from participant.agents.exchanges.status import status_of
 from participant.runtime.cluster.operators.failures import stop_reason
 from participant.runtime.cluster.tasks.awaited import Awaited
-from participant.runtime.execution.turns.suspension import waits_for_limit
+from participant.runtime.execution.scheduling.suspension import waits_for_limit
 from protocol.control.task_reports import LocalWork
 from protocol.control.tasks import TaskFailure, TaskQuestion, TaskWait, UnsettledStep
 from protocol.envelope import starts_task, task_of
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from participant.agents.admission.turn_queue import TurnQueue
     from participant.agents.hosting.host import AgentHost
-    from participant.runtime.execution.turns.calls import CallRunner
+    from participant.runtime.execution.calls.calls import CallRunner
     from protocol.envelope import Envelope
     from protocol.epochs.sleeping_turns import SleepingTurn
 

@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
     from participant.runtime.cluster.tasks.requests import TaskRequests
+    from participant.runtime.execution.calls.calls import CallRunner
     from participant.runtime.execution.replay.operation import Operation
-    from participant.runtime.execution.turns.calls import CallRunner
     from participant.runtime.shared.core import Core
     from protocol.envelope import Envelope
 

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from participant.runtime.execution.replay.sequencer import Sequencer
-    from participant.runtime.execution.turns.workflow_timeouts import Timeouts
+    from participant.runtime.execution.workflows.workflow_timeouts import Timeouts
 
 _ANYIO: Final = "anyio._backends._asyncio"
 _KINDS: Final = {"asyncio.futures": PAUSE, "asyncio.tasks": LIMIT, "asyncio.timeouts": LIMIT, _ANYIO: LIMIT}

@@ -70,7 +70,7 @@ if TYPE_CHECKING:
     from participant.agents.steps.rules import Call
     from participant.effects.entries import Entry
     from participant.runtime.execution.replay.operation import Operation
-    from participant.runtime.execution.turns.workflow_run import WorkflowRun
+    from participant.runtime.execution.workflows.workflow_run import WorkflowRun
     from protocol.epochs.journal import FinishedStep, Position
     from protocol.history.records import Step
 

@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from participant.agents.steps.rules import Parking, StepCall, TurnSteps
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.sequencer import Sequencer
-    from participant.runtime.execution.turns.given_up_steps import GivenUpSteps
-    from participant.runtime.execution.turns.receiving import Receiver
-    from participant.runtime.execution.turns.sending import Sender
+    from participant.runtime.execution.workflows.given_up_steps import GivenUpSteps
+    from participant.runtime.execution.workflows.receiving import Receiver
+    from participant.runtime.execution.workflows.sending import Sender
 
 _PARKINGS_CAUGHT_MAX: Final = 100
 """A handler that catches `Parking` this often is cancelled, since its retry loop might never end."""

@@ -27,10 +27,10 @@ if TYPE_CHECKING:
 
     from participant.agents.hosting.host import AgentHost
     from participant.machine.events import EnterTopology
+    from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from participant.runtime.execution.sleep.sleepers import Sleepers
     from participant.runtime.execution.sleep.waker import Waker
     from participant.runtime.execution.steps.runner import StepRunner
-    from participant.runtime.execution.turns.scheduler import TurnScheduler
     from participant.runtime.shared.core import Core
     from protocol.epochs.manifest import AgentSnapshot
     from protocol.epochs.sleeping_turns import SleepingTurn

@@ -181,7 +181,7 @@ async def test_a_step_ends_by_its_timeout():
 
 
 async def test_agents_queue_for_threads_and_open_questions_use_no_thread_slot(monkeypatch):
-    monkeypatch.setattr("participant.runtime.execution.turns.blocking.BLOCKING_TURNS_MAX", 4)
+    monkeypatch.setattr("participant.runtime.execution.scheduling.blocking.BLOCKING_TURNS_MAX", 4)
     together = threading.Barrier(4)
     inside = []
     counts = []

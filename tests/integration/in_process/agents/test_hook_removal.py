@@ -15,7 +15,7 @@ from cleancut.adapters.patches import replace
 from participant import Agent, Context, Participant, handler
 from participant.agents.library_patches import LIBRARY_PATCHES
 from participant.runtime.base.asyncio_internals import default_executor
-from participant.runtime.execution.turns.guarded_tasks import LoopGuard
+from participant.runtime.execution.scheduling.guarded_tasks import LoopGuard
 from participant.runtime.shared.user_code.exits import ExitCalled
 from participant.testing import Cluster
 from tests.support.waiting import until

@@ -7,7 +7,7 @@ import pytest
 
 from cleancut import Agent, BlockingContext, Context, DeadLetter, Say, handler, value
 from cleancut.testing import Cluster
-from participant.runtime.execution.turns import call_requests, calls
+from participant.runtime.execution.calls import call_requests, calls
 from protocol.calls import CallNote
 
 BOOK = []

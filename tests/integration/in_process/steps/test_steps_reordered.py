@@ -15,8 +15,8 @@ from participant import Context, DidNotHappen, Happened, Retry
 from participant.agents.failures.policies import Backoff
 from participant.effects.backend import MemoryEffects
 from participant.effects.entries import State
+from participant.runtime.execution.scheduling.scheduler import TurnScheduler
 from participant.runtime.execution.steps.attempts import StepCaller
-from participant.runtime.execution.turns.scheduler import TurnScheduler
 from participant.testing import Cluster
 from protocol.errors import Unreachable
 from protocol.outputs.output import FencingToken

@@ -16,8 +16,8 @@ from cleancut.testing import Cluster
 from participant.agents.admission import pacing
 from participant.runtime.api.ingress import backpressure
 from participant.runtime.cluster.control.heartbeats import Heartbeats
+from participant.runtime.execution.scheduling import blocking, pacer
 from participant.runtime.execution.sleep import sleepers
-from participant.runtime.execution.turns import blocking, pacer
 from participant.runtime.lifecycle import driver
 from protocol.errors import ConfigError, Overloaded
 

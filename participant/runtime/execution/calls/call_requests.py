@@ -1,0 +1,369 @@
+"""Takes a call between agents from its request to its reply or its error.
+
+Rules:
+    * A request has an entry in its turn's journal. A turn that runs again finds the entry, and does not resend.
+    * A reply is stored in that entry on arrival, whether or not a turn is waiting for it.
+    * An error delivered to the handler stays in the entry, so that replay is deterministic. But if the error ended the
+      attempt before any further step or call, the next attempt waits for the reply again.
+    * A read-only request is resent until it is answered (`participant.runtime.api.ingress.reads`). Its reply is also
+      stored in the replay history, since the other agent could answer differently after a rollback.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from participant.agents.calls.answers import failure_message, value_of
+from participant.agents.calls.deadlocks import Wait
+from participant.agents.calls.errors import (
+    REPAIRABLE,
+    UNTOUCHED,
+    CallCancelled,
+    CallDeadlock,
+    CallFailed,
+    CallTimeout,
+    Rejected,
+)
+from participant.agents.context import Context
+from participant.agents.messaging.messages import too_long
+from participant.agents.steps.errors import decode_error
+from participant.agents.steps.identity import encode_identity
+from participant.effects.entries import intent_digest
+from participant.runtime.execution.calls.call_environment import CallClock, CallEnvironment
+from participant.runtime.execution.calls.call_writer import CallWriter
+from participant.runtime.execution.calls.calling_turn import CallingTurn
+from participant.runtime.execution.calls.deadlock_detector import DeadlockDetector
+from participant.runtime.execution.calls.outgoing_call import OutgoingCall
+from participant.runtime.execution.calls.replacements import ReplacementGuard
+from participant.runtime.execution.replay.run import HandlerRun, run_of
+from protocol import checks
+from protocol.calls import (
+    CALL,
+    CANCELLED,
+    MOVE_TYPE,
+    UNDO_PREFIX,
+    Answer,
+    CallNote,
+    decode_answer,
+    decode_note,
+    encode,
+)
+from protocol.envelope import Envelope
+from protocol.epochs.journal import FinishedStep
+from protocol.limits import (
+    CALL_SECONDS,
+    MESSAGE_BYTES_MAX,
+    PROBE_FIRST_NS,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from participant.agents.context import CallSettings
+    from participant.agents.hosting.task_controls import TaskControls
+    from participant.runtime.execution.replay.operation import Operation
+    from participant.runtime.execution.steps.dispatch import Dispatcher
+
+_ERRORS: Final[dict[str, type[Exception]]] = {
+    cls.__name__: cls for cls in (CallFailed, CallCancelled, CallDeadlock, CallTimeout)
+}
+CALL_NS: Final = CALL_SECONDS * 1_000_000_000
+_CAUSES_MAX: Final = 16
+
+
+class CallRequests:
+    """Serves all calls of one participant's agents."""
+
+    def __init__(
+        self,
+        clock: CallClock,
+        environment: CallEnvironment,
+        writer: CallWriter,
+        deadlocks: DeadlockDetector,
+        replacements: ReplacementGuard,
+        steps: Dispatcher | None,
+    ) -> None:
+        self._clock = clock
+        self._environment = environment
+        self._writer = writer
+        self._deadlocks = deadlocks
+        self._replacements = replacements
+        self._steps = steps
+        self.controls: TaskControls | None = None
+        """The paused and cancelled tasks, or None if there are none."""
+
+    async def await_reply(
+        self, caller: CallingTurn, context: Context, operation: Operation, call: OutgoingCall, settings: CallSettings
+    ) -> Any:  # noqa: ANN401 - the other handler's own type
+        """Send the request if it is new, then return its reply or raise its error."""
+        if context.closed or self._writer.closed:
+            raise asyncio.CancelledError
+        request = operation.request
+        assert request is not None, "it is a call"
+        run = run_of(context)
+
+        # Phase 1: the request. From here on, the call has a journal entry.
+        if not call.is_sent:
+            request = await self._send_if_new(caller, run, operation, call, request)
+
+        # Phase 2: what an earlier run saw here comes first: the reply to a read, a cancellation, or an error.
+        if run.history.reads and (recorded_reply := run.history.reads.get(_read_key(request))):
+            self._writer.update_entry(caller, request.type, request.id, answer=decode_answer(recorded_reply))
+        if run.cancelling.holds(operation) and not context.cancelled:
+            # The request is still sent: the callee may have started on it before a rollback, and may need to clean up.
+            self._writer.cancel_calls(caller.host, [caller.entry(request.type, request.id)])
+            await run.cancelling.hold(operation)
+        run.last_request_id = request.id
+        # Errors of undo requests are not replayed: after a rollback the callee may be able to undo after all.
+        if (recorded := run.records.error_of(operation)) is not None and request.type != MOVE_TYPE:
+            operation.error = recorded
+            raise decode_error(recorded)
+
+        # Phase 3: the wait, unless the entry has an outcome already.
+        note = decode_note(caller.entry(request.type, request.id).result)
+        if not note.since and note.answer is not None and _may_be_sent_again(note.answer):
+            # `attempt_failed` has cleared the time, so this is the retry of a dead letter, whose cause may be fixed.
+            self.send(caller, call, context.within, request, read=False)
+            note = decode_note(caller.entry(request.type, request.id).result)
+        if not note.error and note.answer is None:
+            timeout_ns = settings.timeout_ns
+            if timeout_ns is not None and run.records.was_answered(operation):
+                timeout_ns = max(timeout_ns, CALL_NS)  # after a rollback the other agent may take longer
+            await self._wait(caller, self._begin_wait(caller, request, note), timeout_ns)
+            note = decode_note(caller.entry(request.type, request.id).result)
+
+        # Phase 4: the outcome. An error precedes an answer that came late, because the handler may have acted on it.
+        if note.error:
+            raise _error_for_handler(caller, request, note)
+        return self._result_of(caller, run, call, request, note, settings)
+
+    async def _send_if_new(
+        self, caller: CallingTurn, run: HandlerRun, operation: Operation, call: OutgoingCall, request: Envelope
+    ) -> Envelope:
+        """Send a request, unless it turns out to be that of an earlier run. Return it with its final id."""
+        context = run.context
+        is_read = self._environment.is_read(request, call.message_type) or _read_key(request) in run.history.reads
+        if run.top.records.exist and not (is_read or request.type.startswith(UNDO_PREFIX)):
+            request = await self._match_earlier_runs(run, operation, call, request)
+            if call.is_sent:
+                return request
+        if not is_read:
+            if caller.host.undone_effects is not None and self._steps is not None and not run.history.requests:
+                self._steps.undone.before_new_effect(context)  # side effects that a rollback has undone go first
+            call.record(request.id)
+            # The callee may act on the request, so everything that led to it must be durable first. With logged turns,
+            # the request leaves only after a sync of the same log.
+            await run.store.persist(durable=not caller.host.state.logged)
+            await run.store.record_beginning()
+        if context.cancelled and run.cancelling.holds(operation):
+            await run.cancelling.hold(operation)  # only the cleanup of a cancelled turn may make new calls
+        self.send(caller, call, context.within, request, read=is_read)
+        if run.workflow is not None:
+            run.workflow.children.request_sent(request)
+        return request
+
+    async def _match_earlier_runs(
+        self, run: HandlerRun, operation: Operation, call: OutgoingCall, request: Envelope
+    ) -> Envelope:
+        """Give a request the id of the earlier call that it stands for. If it is new, wait until it may be made."""
+        request_id = await call.confirm_id(operation, request.id)
+        request = operation.request = msgspec.structs.replace(request, id=request_id)
+        # Edited code may have skipped a recorded wait or side effect, and must not do something new in its place.
+        if (workflow := run.top.workflow) is not None and call.is_new(request_id):
+            await workflow.guard.before_new(f"call {request.target}", operation)
+        if checks.OMITTED_EFFECT in run.context.enabled_checks and call.is_new(request_id):
+            await self._replacements.before_call(run, operation, f"a call of {request.target} with {request.type}")
+        return request
+
+    def send(self, caller: CallingTurn, call: OutgoingCall, within: str, request: Envelope, *, read: bool) -> None:
+        """Journal a new request and send it. Read-only requests are sent by `_wait` instead."""
+        host = caller.host
+        data = encode(request)
+        if len(data) > MESSAGE_BYTES_MAX:
+            raise too_long(request.type, len(data))
+        if request.target == host.id and not read:
+            raise CallDeadlock(f"{host.id} calls itself with {request.type}: call the method, or use ctx.send")
+        if problem := self._environment.routing_problem(request.target):
+            raise CallFailed(f"{host.id} cannot call {request.target}: {problem}")
+        note = encode(
+            CallNote(
+                request.target,
+                self._clock.stamp(),
+                call.placed,
+                lane=call.lane,
+                read=read,
+                after_cancel=caller.context.cancelled,
+                ends_with_wait=call.ends_with_wait,
+            )
+        )
+        entry = FinishedStep(
+            caller.context.turn_id,
+            CALL,
+            request.type,
+            0,
+            "open",
+            note,
+            "",
+            call.request.intent,
+            within,
+            request.id,
+            identity=encode_identity(call.identity),
+        )
+        self._writer.write(host, entry, [] if read else [(request, data)])
+
+    def _begin_wait(self, caller: CallingTurn, request: Envelope, note: CallNote) -> Wait:
+        """Return a call's edge in the wait-for graph."""
+        if not note.since:  # a retry gets the whole timeout again
+            note = self._writer.update_entry(caller, request.type, request.id, since=self._clock.stamp())
+        if note.read:
+            caller.reads[request.id] = request
+        # `on_start` and `on_restored` are retried until they succeed, so failing their call again breaks no cycle.
+        insists = caller.host.in_lifecycle_turn and caller.context.attempt > 1
+        return Wait(note.since, request.id, caller.host.id, note.target, request.type, insists)
+
+    async def _wait(self, caller: CallingTurn, wait: Wait, timeout_ns: int | None) -> None:
+        """Wait until a call's entry has an answer, or the error of a timeout or a deadlock."""
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        caller.waits[wait.request] = wait, future
+        timer = None
+        if timeout_ns is not None:
+            # The timeout counts from the recorded start, so that a restart does not extend it.
+            remaining_ns = max(0, timeout_ns - max(0, self._clock.time_of_day() - wait.since))
+            description = f"{wait.target} has not answered {wait.name} within {timeout_ns / 1e9:g} s"
+
+            def expire() -> None:
+                nonlocal timer
+                extra_ns = self._extension(caller, timeout_ns)
+                if (
+                    wait.request in caller.waits
+                    and decode_note(caller.entry(wait.name, wait.request).result).awaits_code
+                ):
+                    del caller.deadlines[wait.request]  # the callee waits for a deploy, however long that takes
+                elif extra_ns:
+                    timer = self._clock.later(extra_ns, expire)
+                    caller.deadlines[wait.request] = self._clock.now() + extra_ns
+                else:
+                    self._writer.fail(caller, wait, CallTimeout, description)
+
+            timer = self._clock.later(remaining_ns, expire)
+            caller.deadlines[wait.request] = self._clock.now() + remaining_ns
+        caller.probed = 0
+        if caller.probe_timer is None:
+            self._deadlocks.probe_after(caller, PROBE_FIRST_NS)
+        try:
+            if wait.request in caller.reads:
+                self._writer.ask_for_reads(caller.host, [caller.reads[wait.request]])
+            await future
+        finally:
+            caller.waits.pop(wait.request, None)
+            caller.reads.pop(wait.request, None)
+            if timer is not None:
+                timer.cancel()
+                caller.deadlines.pop(wait.request, None)
+        if caller.context.closed or self._writer.closed:
+            raise asyncio.CancelledError
+
+    def _extension(self, caller: CallingTurn, timeout_ns: int) -> int:
+        """Return how much longer a call may take. Its callee is in the same task, and cannot answer during a pause."""
+        turn = caller.host.turn
+        if self.controls is None or turn is None or caller.context.cancelled:
+            return 0
+        return self.controls.extension(turn.envelope, timeout_ns, self._clock.now())
+
+    def _result_of(
+        self,
+        caller: CallingTurn,
+        run: HandlerRun,
+        call: OutgoingCall,
+        request: Envelope,
+        note: CallNote,
+        settings: CallSettings,
+    ) -> object:
+        """Return the value of a call's answer, or raise the rejection or the failure that it reports."""
+        answer = note.answer
+        assert answer is not None, "a wait ends with an answer or an error"
+        if answer.read:
+            self._environment.was_read(request)
+        reply = answer.value or answer.error
+        if not reply:  # the callee's turn has failed, or was cancelled
+            description = failure_message(note.target, request.id, answer.reason, read=answer.read)
+            error_type = CallCancelled if answer.reason == CANCELLED else CallFailed
+            note = self._writer.update_entry(
+                caller,
+                request.type,
+                request.id,
+                error=error_type.__name__,
+                sentence=description,
+                entries=caller.entries,
+            )
+            raise _error_for_handler(caller, request, note)
+        if answer.read:
+            run.history.record_read(_read_key(request), encode(answer))
+        run.records.record_reply(reply)
+        module = type(caller.host.agent).__module__
+        try:
+            return value_of(answer, note.target, wanted=settings.answer, request=call.message_type, module=module)
+        except Rejected as rejected:
+            if vars(rejected).get(REPAIRABLE) == UNTOUCHED:
+                # The callee has done nothing, and the cause can be fixed. So `attempt_failed` may reopen the call.
+                if not note.entries:
+                    self._writer.update_entry(caller, request.type, request.id, entries=caller.entries)
+                caller.raised.append((rejected, request.type, request.id))
+            raise
+
+    async def wait_for_answer(
+        self, caller: CallingTurn, entry: FinishedStep, since: int, timeout_ns: int | None
+    ) -> None:
+        """Wait until a child's entry gets an answer. A timeout or a deadlock ends only this wait, and not the call."""
+        target = decode_note(entry.result).target
+        if target == caller.host.id:
+            raise CallDeadlock(f"{target} waits for its own result: give the child another name")
+        await self._wait(caller, Wait(since, entry.key, caller.host.id, target, entry.name), timeout_ns)
+        note = decode_note(caller.entry(entry.name, entry.key).result)
+        if note.error:
+            self._writer.update_entry(caller, entry.name, entry.key, error="", sentence="", entries=0)
+            if note.answer is None:
+                raise _ERRORS[note.error](note.sentence)
+
+    def attempt_failed(self, caller: CallingTurn, error: BaseException) -> None:
+        """If a call's error failed the attempt, clear it so that the next attempt waits for the reply again."""
+        causes = {id(cause) for cause in _causes(error, _CAUSES_MAX)}
+        first_fatal = next((index for index, raised in enumerate(caller.raised) if id(raised[0]) in causes), None)
+        if first_fatal is None:
+            return
+        # Later errors belong to concurrent calls, as in a `gather`.
+        for _, name, request_id in caller.raised[first_fatal:]:
+            note = decode_note(caller.entry(name, request_id).result)
+            # A handler that has since compensated for the error, say with a refund, must not succeed later.
+            is_final = (CALL, "", 0, request_id) in run_of(caller.context).attempt.final
+            if caller.entries <= note.entries and not is_final:
+                # The callee does not retry a failed read, so the caller has to request it again.
+                read_failed = note.answer and note.answer.read and not note.answer.value
+                reread = {"answer": None, "read": True} if read_failed else {}
+                self._writer.update_entry(caller, name, request_id, entries=0, error="", sentence="", since=0, **reread)
+
+
+def _error_for_handler(caller: CallingTurn, request: Envelope, note: CallNote) -> Exception:
+    """Build a call's error, and remember it, so that `CallRequests.attempt_failed` can trace a failure to its call."""
+    error = _ERRORS[note.error](note.sentence)
+    caller.raised.append((error, request.type, request.id))
+    return error
+
+
+def _may_be_sent_again(answer: Answer) -> bool:
+    return bool(answer.error) and vars(decode_error(answer.error)).get(REPAIRABLE) == UNTOUCHED
+
+
+def _read_key(request: Envelope) -> bytes:
+    """The history key of a read. It covers the content, since after a rollback the same id may read something else."""
+    return request.id + intent_digest(request.target.encode() + b"\0" + request.body)
+
+
+def _causes(error: BaseException | None, depth: int) -> Iterator[BaseException]:
+    if error is not None and depth:
+        yield error
+        for cause in (error.__cause__, *(error.exceptions if isinstance(error, BaseExceptionGroup) else ())):
+            yield from _causes(cause, depth - 1)

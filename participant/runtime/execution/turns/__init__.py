@@ -1,1 +1,0 @@
-"""Runs agents' turns and their calls."""

@@ -1,0 +1,71 @@
+"""Makes a workflow's asyncio timeouts durable. `participant.agents.exchanges.deadlines` records them.
+
+Rules:
+    * A timeout counts from its first start, through restarts, evictions and failed attempts.
+    * It runs on the participant's clock as well as on the event loop's, because a test advances only the former.
+    * If it interrupts work and so ends the attempt, the retry gets the whole duration again.
+    * If it interrupts only waits, it is a deadline that has passed. Only an operator's retry restarts it.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from participant.agents.exchanges.deadlines import Deadlines
+from participant.agents.scheduling.schedules import DELAY_SECONDS_MAX, NS_PER_SECOND
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from participant.agents.replay.history import ReplayHistory
+    from participant.runtime.base.clock import Cancellable
+    from participant.runtime.execution.calls.calls import CallRunner
+    from participant.runtime.execution.replay.sequencer import Sequencer
+    from protocol.epochs.journal import Position
+
+
+class Timeouts:
+    """The timeouts of one run, by the positions of their timers."""
+
+    def __init__(self, history: ReplayHistory, sequencer: Sequencer, calls: CallRunner) -> None:
+        self.deadlines = Deadlines(history)
+        self._sequencer = sequencer
+        self._calls = calls
+        self._timers: dict[Position, Cancellable] = {}
+        self._left: dict[Position, int] = {}
+        """The blocks that have ended in time, each with the number of calls that the run had started by then."""
+        self.pending: dict[Position, int] = {}
+        """When each expires, in driver time."""
+        self.passed: set[Position] = set()
+        """Those that have interrupted only waits."""
+
+    def start(self, timer: Position, seconds: float, expire: Callable[[], None]) -> None:
+        """Call `expire` at the timeout's recorded deadline."""
+        # asyncio passes on a deadline, so the duration has lost some microseconds. A test may advance exactly to it.
+        duration = round(round(max(0, min(seconds, DELAY_SECONDS_MAX)), 3) * NS_PER_SECOND)
+        if (guard := self._sequencer.guard) is not None:
+            guard.before_timeout(timer, duration)
+        remaining = self.deadlines.remaining(timer, duration, self._calls.time_of_day())
+        if remaining is not None:
+            self.pending[timer] = self._calls.instant() + remaining
+            self._timers[timer] = self._calls.later(remaining, expire)
+
+    def end(self, timer: Position, *, has_expired: bool) -> None:
+        """Note that a timeout has expired, or that its block has ended."""
+        if self.pending.pop(timer, None) is None:
+            return
+        self._timers.pop(timer).cancel()
+        sequencer = self._sequencer
+        if sequencer.closed:
+            return  # the run was interrupted, and the next one is inside the block again
+        if not has_expired:
+            self._left[timer] = sequencer.calls_started
+            self.deadlines.set_left(timer, is_left=True)
+        elif sequencer.calls and all(kind in {"sleep", "question"} for kind, *_ in sequencer.calls):
+            self.passed.add(timer)
+
+    def attempt_failed(self) -> None:
+        """Keep the deadlines of the blocks that the attempt's error has ended."""
+        for timer, calls_started in self._left.items():
+            if calls_started == self._sequencer.calls_started:
+                self.deadlines.set_left(timer, is_left=False)
