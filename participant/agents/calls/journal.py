@@ -34,7 +34,6 @@ from protocol.epochs.journal import with_call_note
 from protocol.ids import MESSAGE_ID_BYTES
 
 if TYPE_CHECKING:
-    from participant.agents.calls.edits import CallEdits
     from participant.agents.hosting.host import AgentHost
     from protocol.calls import CallNote
     from protocol.envelope import Envelope
@@ -73,8 +72,6 @@ class RequestIds:
         """The encoded identities of the calls of earlier attempts."""
         self.recorded: dict[bytes, tuple[Request, str]] = {}
         """All calls of earlier attempts, with their lanes."""
-        self.edits: CallEdits | None = None
-        """Set at a workflow's first changed call."""
         self._cleanup: list[tuple[bytes, CallNote]] = []
         for entry in host.journals.get(message, {}).values():
             if entry.kind == CALL and entry.shown == within:

@@ -8,8 +8,8 @@ The rows are those of the table in ``docs/reference/steps.md``. Row 7 concerns c
 so `participant.agents.replay.before_commit` applies it before a call gets here.
 
 `participant.agents.steps.evidence` gathers the evidence for steps, questions, tools and nested runs, and
-`participant.agents.calls.edits` for calls to other agents. ``tests/integration/in_process/replay/replay_scenarios`` has
-examples of each row.
+`participant.runtime.execution.edits.edited_calls` for calls to other agents.
+``tests/integration/in_process/replay/replay_scenarios`` has examples of each row.
 """
 
 from __future__ import annotations

@@ -22,6 +22,7 @@ from participant.runtime.base.tasks import TaskSet
 from participant.runtime.execution.calls.call_environment import CallEnvironment
 from participant.runtime.execution.calls.outgoing_call import CALL_DIVERGED
 from participant.runtime.execution.calls.replacements import has_sends
+from participant.runtime.execution.edits.wait_guard import WAITS_EDITED
 from participant.runtime.execution.replay.earlier import read_earlier
 from participant.runtime.execution.replay.omissions import CALL_OMITTED
 from participant.runtime.execution.replay.patches import missing_patches, recorded_answers
@@ -29,7 +30,6 @@ from participant.runtime.execution.replay.run import existing_run, run_of
 from participant.runtime.execution.scheduling.held_messages import HeldMessages
 from participant.runtime.execution.scheduling.scheduler import TurnScheduler
 from participant.runtime.execution.steps.runner import StepRunner
-from participant.runtime.execution.workflows.wait_guard import WAITS_EDITED
 from participant.runtime.shared.user_code.hooks import Hooks
 from participant.testing.check.assumptions import Assumptions, NoSteps
 from protocol.envelope import MIGRATION_TYPE

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from participant.agents.exchanges.edited_waits import EditedWaits
-from participant.agents.exchanges.open_deadlines import OpenDeadlines
 from participant.agents.versions.policy import MessageVersions
-from participant.runtime.execution.workflows.wait_guard import WaitGuard
+from participant.runtime.execution.edits.edited_waits import EditedWaits
+from participant.runtime.execution.edits.open_deadlines import OpenDeadlines
+from participant.runtime.execution.edits.wait_guard import WaitGuard
 
 if TYPE_CHECKING:
     from collections.abc import Callable

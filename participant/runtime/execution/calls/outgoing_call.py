@@ -5,7 +5,8 @@ would make it a second payment.
 
 Rules:
     * A call takes an equal record, or the next one if that is similar (`participant.agents.steps.identity`).
-    * In a workflow, a call that a deploy has edited takes its record (`participant.agents.calls.edits`).
+    * In a workflow, a call that a deploy has edited takes its record
+      (`participant.runtime.execution.edits.edited_calls`).
     * Otherwise, a call of the handler itself has diverged from the handler's next record.
     * Tasks make their calls in any order. So a call waits until the others have had their chance. It has diverged if
       a record of a call to the same agent is still left.
@@ -19,7 +20,6 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from participant.agents.calls.edits import CallEdits
 from participant.agents.calls.journal import Request
 from participant.agents.replay.history import RecordedRequest
 from participant.agents.steps.identify import YEAR, identify_arguments
@@ -27,6 +27,7 @@ from participant.agents.steps.identity import Fingerprint, Identity, Match, comp
 from participant.agents.steps.rules import REFUSE
 from participant.agents.steps.verdicts import Evidence, Verdict, is_edit
 from participant.effects.entries import intent_digest
+from participant.runtime.execution.edits.edited_calls import CallEdits
 from participant.runtime.execution.replay.call_matching import report_edit
 from participant.runtime.execution.replay.identities import TurnSurroundings, in_workflow
 from protocol import checks
@@ -177,7 +178,7 @@ class OutgoingCall:
         else:  # a read-only call has only its journal entry
             recorded = decode_identity(self._ids.identities[request_id])
             follows_deploy = recorded is not None and recorded.situation != self.identity.situation
-        edits = self._ids.edits = self._ids.edits or CallEdits(self._ids, records.is_between_same_waits)
+        edits = records.call_edits = records.call_edits or CallEdits(self._ids, records.is_between_same_waits)
         is_declared = self._diverged is not REFUSE
         verdict = edits.examine(
             self.request, self.identity, request_id, is_declared=is_declared, follows_deploy=follows_deploy
@@ -188,7 +189,7 @@ class OutgoingCall:
 
     def _refuse_if_record_is_taken(self) -> None:
         """Raise if an edited call has taken a record that fits this new call better."""
-        edits = self._ids.edits
+        edits = self._run.records.call_edits
         if edits is not None and edits.examine(self.request, self.identity, None) is Verdict.CONTESTED:
             # The handler holds a wrong reply, so it must not continue even if it catches the error.
             error = self._run.calls.broken = LocalProtocolError(

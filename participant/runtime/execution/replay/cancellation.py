@@ -34,10 +34,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from participant.agents.steps.rules import Call
+    from participant.runtime.execution.edits.renames import Renames
     from participant.runtime.execution.replay.history_store import HistoryStore
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.records import RunRecords
-    from participant.runtime.execution.replay.renames import Renames
     from participant.runtime.execution.replay.state import RunState
     from protocol.epochs.journal import Position
 

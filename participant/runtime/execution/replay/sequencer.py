@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable, Mapping
 
     from participant.agents.replay.history import RecordedCall, ReplayHistory
-    from participant.runtime.execution.workflows.wait_guard import WaitGuard
+    from participant.runtime.execution.edits.wait_guard import WaitGuard
     from participant.state.in_step import ChangeDetector
     from protocol.epochs.journal import Position
 

@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 
     from participant.agents.replay.history import RecordedCall
     from participant.agents.steps.rules import Call
+    from participant.runtime.execution.edits.renames import Renames
     from participant.runtime.execution.replay.cancellation import RunCancelling
     from participant.runtime.execution.replay.records import RunRecords
-    from participant.runtime.execution.replay.renames import Renames
     from participant.runtime.execution.replay.state import RunState
 
 log = logging.getLogger("cleancut.participant.turns")

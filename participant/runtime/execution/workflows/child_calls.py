@@ -24,8 +24,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from participant.agents.calls.answers import failure_message
 from participant.agents.calls.errors import CallCancelled, CallFailed, CallTimeout
-from participant.agents.exchanges.edited_waits import FOREVER, event_of
 from participant.agents.steps.errors import decode_error
+from participant.runtime.execution.edits.edited_waits import FOREVER, event_of
 from protocol.calls import CALL, CANCEL_TYPE, CANCELLED, decode_note
 from protocol.epochs.journal import SEND
 
@@ -34,10 +34,10 @@ if TYPE_CHECKING:
 
     from participant.agents.exchanges.sends import Send
     from participant.runtime.execution.calls.calls import CallRunner
+    from participant.runtime.execution.edits.wait_guard import WaitGuard
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.workflows.sending import Sender
-    from participant.runtime.execution.workflows.wait_guard import WaitGuard
     from protocol.calls import Answer
     from protocol.envelope import Envelope
     from protocol.epochs.journal import FinishedStep, Position

@@ -12,12 +12,12 @@ from functools import lru_cache, partial
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final
 
-from participant.agents.exchanges.edited_waits import FOREVER
 from participant.agents.exchanges.receipts import Receipt, Receipts, refusal_entry
 from participant.agents.hosting.cancelling import mark_of, why_left_out
 from participant.agents.messaging.messages import MessageRegistry
 from participant.agents.steps.rules import IN_STEP
 from participant.runtime.execution.calls.outgoing_call import CALL_DIVERGED
+from participant.runtime.execution.edits.edited_waits import FOREVER
 from participant.runtime.execution.replay.omissions import CALL_OMITTED
 from participant.runtime.execution.replay.patches import missing_patches
 from participant.runtime.execution.replay.pending import PendingResult
@@ -31,10 +31,10 @@ if TYPE_CHECKING:
 
     from participant.agents.messaging.message_types import MessageType
     from participant.agents.versions.policy import Mismatch
+    from participant.runtime.execution.edits.wait_guard import WaitGuard
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.workflows.exchanges import Exchanges
-    from participant.runtime.execution.workflows.wait_guard import WaitGuard
     from participant.state.encoding.schema import Schema
     from participant.state.encoding.unknown_fields import UnknownField
     from protocol.envelope import Envelope

@@ -35,9 +35,9 @@ from protocol.errors import SnapshotError
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from participant.runtime.execution.edits.wait_guard import WaitGuard
     from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.workflows.exchanges import Exchanges
-    from participant.runtime.execution.workflows.wait_guard import WaitGuard
 
 _decode_request: Final = msgspec.msgpack.Decoder(RecordedRequest).decode
 

@@ -25,17 +25,17 @@ from typing import TYPE_CHECKING, Any, cast
 
 from participant.agents.calls.answers import rejection_in
 from participant.agents.calls.errors import is_repairable
-from participant.agents.exchanges.edited_waits import WAIT_KINDS
 from participant.agents.exchanges.final_errors import FAILURE_POSITION, FinalErrors, LastFailure, last_failure
 from participant.agents.exchanges.retry_check import Action, RetryCheck
 from participant.agents.failures.policies import DeadLetter, Retry, Unhandled, is_backpressure
 from participant.agents.hosting.cancelling import CANCELLATION
 from participant.agents.replay.history import LIMIT, PAUSE
+from participant.runtime.execution.edits.edited_waits import WAIT_KINDS
+from participant.runtime.execution.edits.wait_guard import WaitGuard
 from participant.runtime.execution.replay.pending import PendingResult
 from participant.runtime.execution.replay.supervision import abort
 from participant.runtime.execution.workflows.cancelled_child import CancelledChild
 from participant.runtime.execution.workflows.child_calls import ChildCalls
-from participant.runtime.execution.workflows.wait_guard import WaitGuard
 from participant.runtime.execution.workflows.workflow_timeouts import Timeouts
 from protocol.control.alerts import one_line
 from protocol.errors import describe

@@ -22,9 +22,9 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
 
-from participant.agents.exchanges.removed_waits import RemovedWaits
 from participant.agents.replay.history import LIMIT
 from participant.effects.entries import Kind, intent_digest
+from participant.runtime.execution.edits.removed_waits import RemovedWaits
 from protocol.calls import CALL, encode
 from protocol.epochs.journal import OUTPUT, SEND, Position
 

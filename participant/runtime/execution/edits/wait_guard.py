@@ -1,4 +1,4 @@
-"""Holds a workflow whose edited waits are unproven. `participant.agents.exchanges.edited_waits` has the rules.
+"""Holds a workflow whose edited waits are unproven. `edited_waits` has the rules.
 
 Something *new* is a side effect, a question, a call, a send or a wait without a record, the cancellation of a child,
 and the end of the function.
@@ -11,10 +11,10 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from participant.agents.exchanges.edited_waits import FOREVER, EditedWaits
-from participant.agents.exchanges.open_deadlines import OpenDeadlines
 from participant.agents.replay.history import LIMIT
 from participant.effects.entries import Kind, intent_digest
+from participant.runtime.execution.edits.edited_waits import FOREVER, EditedWaits
+from participant.runtime.execution.edits.open_deadlines import OpenDeadlines
 from participant.runtime.execution.replay.sequencer import has_duration
 from participant.state.warn_once import warn_once
 from protocol import checks

@@ -18,8 +18,8 @@ from protocol.calls import encode
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from participant.agents.exchanges.edited_waits import Past
     from participant.agents.replay.history import RecordedCall
+    from participant.runtime.execution.edits.edited_waits import Past
     from protocol.epochs.journal import Position
 
 _PRECEDES: Final = b"cleancut wait precedes\0"
