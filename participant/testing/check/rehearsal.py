@@ -12,6 +12,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, cast
 
 from participant.agents.messaging.messages import RESERVED_PREFIX
+from participant.agents.replay.binding import Moment
+from participant.agents.replay.earlier import read_earlier
 from participant.agents.steps.interrupted import GRAPH_BEGINS
 from participant.agents.steps.rules import StepCall
 from participant.agents.steps.spec import spec_of
@@ -23,7 +25,6 @@ from participant.runtime.execution.calls.call_environment import CallEnvironment
 from participant.runtime.execution.calls.outgoing_call import CALL_DIVERGED
 from participant.runtime.execution.calls.replacements import has_sends
 from participant.runtime.execution.edits.wait_guard import WAITS_EDITED
-from participant.runtime.execution.replay.earlier import read_earlier
 from participant.runtime.execution.replay.omissions import CALL_OMITTED
 from participant.runtime.execution.replay.patches import missing_patches, recorded_answers
 from participant.runtime.execution.replay.run import existing_run, run_of
@@ -334,7 +335,7 @@ class Rehearsal:
                 self._report.patch_answered(host.id, name, is_new=is_new)
             run = existing_run(host.turn.context)
             if unseen and run is not None and run.sequencer.history is not None:
-                self._report.needs_patch |= any(run.unreached.steps())
+                self._report.needs_patch |= any(run.unreached.steps(Moment.COMMIT))
                 is_waiting = not (seconds or self._no_steps.reached.get(host.id))
                 if has_sends(run.context) and is_waiting and (effect := run.omissions.unreached_after_edit()):
                     self._report.needs_patch = True
@@ -441,7 +442,7 @@ def _has_skipped_saved_step(host: AgentHost) -> bool:
     run = None if host.turn is None else existing_run(host.turn.context)
     if run is None or run.sequencer.history is None:
         return False
-    return any(record.position in run.records.journal for record in run.unreached.steps())
+    return any(record.position in run.records.journal for record in run.unreached.steps(Moment.COMMIT))
 
 
 def _hides_records(context: Context, call: StepCall) -> bool:

@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from participant.agents.replay import before_commit
+from participant.agents.replay.binding import Moment
 from participant.agents.replay.history import ReplayHistory
+from participant.agents.replay.unreached import Unreached
 from participant.agents.steps import identify, table
 from participant.agents.steps.comparison import match_of
 from participant.agents.steps.heuristics.fresh import Fresh
@@ -16,7 +18,6 @@ from participant.runtime.execution.calls.outgoing_call import OutgoingCall
 from participant.runtime.execution.replay import identities, patches
 from participant.runtime.execution.replay.omissions import Omissions
 from participant.runtime.execution.replay.records import RunRecords
-from participant.runtime.execution.replay.unreached import UnreachedSteps
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -28,6 +29,13 @@ if TYPE_CHECKING:
 
 def _returns(owner: object, name: str, *, result: object) -> Patch:
     return lambda patcher: patcher.method(owner, name, lambda _: lambda *_arguments, **_keywords: result)
+
+
+def _no_step_binds(moment: Moment) -> Patch:
+    def mutate(steps: Callable[..., Any]) -> Callable[..., Any]:
+        return lambda self, asked, *rest: iter(()) if asked is moment else steps(self, asked, *rest)
+
+    return lambda patcher: patcher.method(Unreached, "steps", mutate)
 
 
 def _equal_record_missed(patcher: Patcher) -> None:
@@ -97,7 +105,7 @@ BUGS: Final[dict[str, tuple[str, Patch]]] = {
     ),
     "call-overtakes-step": (
         "a new agent call does not wait for the recorded steps",
-        _returns(UnreachedSteps, "steps_before_request", result=[]),
+        _no_step_binds(Moment.CALL),
     ),
     "step-overtakes-call": (
         "a new step does not wait for the recorded agent calls",

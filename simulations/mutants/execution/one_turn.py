@@ -6,11 +6,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from participant.agents.replay.attempt import Attempt
 from participant.agents.steps import rules
 from participant.agents.steps.identity import Match
 from participant.effects import undone
 from participant.runtime.execution.replay import state
-from participant.runtime.execution.replay.attempt import Attempt
 from participant.runtime.execution.replay.children import Children
 from participant.runtime.execution.scheduling.cancelling import Canceller
 

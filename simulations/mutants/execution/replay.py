@@ -22,8 +22,8 @@ from participant.agents.steps.matching import Matcher
 from participant.effects.entries import State
 from participant.runtime.execution.replay import guesses
 from participant.runtime.execution.replay.records import RunRecords
+from participant.runtime.execution.replay.run import HandlerRun
 from participant.runtime.execution.replay.sequencer import Sequencer
-from participant.runtime.execution.replay.unreached import UnreachedSteps
 from participant.runtime.execution.scheduling.executor import TurnExecutor
 from participant.runtime.execution.steps import inner
 from participant.runtime.execution.steps.questions import Questions
@@ -77,7 +77,7 @@ def lanes_unnamed(patcher: Patcher) -> None:
 
 def left_over_ignored(patcher: Patcher) -> None:
     """A new step runs although a recorded one is unmatched."""
-    patcher.method(UnreachedSteps, "are_overtaken_by", lambda _: lambda self, call: False)
+    patcher.method(HandlerRun, "is_overtaken_by", lambda _: lambda self, call: False)
 
 
 def code_version_ignored(patcher: Patcher) -> None:

@@ -4,7 +4,7 @@ The outcome and the deadline are recorded in the turn's replay history, so a tur
 still waits again for a recorded status, because a rollback may have brought the task's work back.
 
 The exception is an attempt that fails without having acted on a failed task or a timeout. The next one waits again with
-a new deadline, so that it sees a task that has been repaired (`participant.runtime.execution.replay.attempt`).
+a new deadline, so that it sees a task that has been repaired (`participant.agents.replay.attempt`).
 
 A *lane* is the handler or one of its asyncio tasks, with a name that stays the same on replay.
 """

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from participant.agents.replay.binding import Moment
 from participant.agents.steps.rules import Parking
 from participant.runtime.execution.replay.run import run_of
 from protocol.calls import ANSWER_TYPE
@@ -34,7 +35,7 @@ class ReplacementGuard:
         for behind in run.runs_at_risk():
             if self._steps is not None:
                 await self._steps.check_request(behind, operation, wanted)
-            await behind.omissions.require_earlier_calls(operation, wanted)
+            await behind.omissions.require_earlier_calls(Moment.CALL, operation, wanted)
 
     async def before_sends(self, context: Context) -> None:
         """Check that a turn may release messages and outputs."""

@@ -21,6 +21,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, TypeGuard, cast
 
 from participant.agents.hosting.cancelling import CANCELLATION, later_turns
+from participant.agents.replay.binding import Moment
 from participant.agents.steps.rules import (
     StepCall,
 )
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
     import asyncio
     from collections.abc import Callable, Iterator
 
+    from participant.agents.replay.unreached import Unreached
     from participant.agents.steps.rules import Call
     from participant.runtime.execution.edits.renames import Renames
     from participant.runtime.execution.replay.history_store import HistoryStore
@@ -98,6 +100,7 @@ class RunCancelling:
     def __init__(
         self,
         state: RunState,
+        unreached: Unreached,
         records: RunRecords,
         store: HistoryStore,
         renames: Renames,
@@ -105,6 +108,7 @@ class RunCancelling:
         inner: Callable[[], list[RunCancelling]],
     ) -> None:
         self._state = state
+        self._unreached = unreached
         self._records = records
         self._store = store
         self._renames = renames
@@ -166,15 +170,8 @@ class RunCancelling:
 
     def _unseen(self) -> set[Position]:
         """Return the recorded positions that replay must reach before the cancellation is delivered."""
-        history = self._records.history
-        unreached = (
-            record
-            for record in self._records.matcher.unmatched.values()
-            if record.traits.failed_attempts == history.failures
-        )
-        unseen = {record.position for record in unreached if record.position in self._records.step_ids}
-        if self._records.earlier.ended:
-            unseen |= self._records.earlier.ended.difference(event.of for event in history.events[: history.at])
+        unseen = {record.position for record in self._unreached.steps(Moment.CANCELLATION)}
+        unseen |= self._unreached.unseen_outcomes()
         return unseen | {_COMMIT} if self._continued_after_commit() else unseen
 
     def _continued_after_commit(self) -> bool:

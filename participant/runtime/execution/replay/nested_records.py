@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from participant.agents.replay.earlier import begun_in, decode_pages
 from participant.effects.entries import Kind, plain_name, step_around
-from participant.runtime.execution.replay.earlier import begun_in, decode_pages
 from protocol.calls import CALL
 
 if TYPE_CHECKING:

@@ -1,26 +1,28 @@
-"""Under ``strict``, fails a turn that would continue without a side effect of an earlier run.
+"""Acts on the side effects of earlier runs that a run omits. `participant.agents.replay.binding` says which ones count.
 
-A new side effect may be the omitted one in another form, and a commit would forget it. Where an operator can settle the
-omitted step, the turn is parked instead (`participant.agents.steps.table`). An agent call has no entry to settle.
+Where an operator can settle the omitted step, the turn is parked (`participant.agents.steps.table`). An agent call has
+no entry to settle, so its omission fails the turn. So does a retry that would commit without a step.
 """
 
 from __future__ import annotations
 
+import logging
 from typing import TYPE_CHECKING, Final
 
-from participant.effects.entries import plain_name
+from participant.agents.replay.binding import Moment
+from participant.effects.entries import Kind, State, plain_name, step_around
 from protocol import checks
-from protocol.calls import CALL, CallNote, decode_note
-from protocol.epochs.journal import OUTPUT, SEND
+from protocol.errors import ABOUT_PROGRAM
 
 if TYPE_CHECKING:
     from participant.agents.replay.history import RecordedRequest
-    from participant.runtime.execution.replay.cancellation import RunCancelling
+    from participant.agents.replay.unreached import Unreached
     from participant.runtime.execution.replay.history_store import HistoryStore
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.records import RunRecords
     from participant.runtime.execution.replay.state import RunState
-    from participant.runtime.execution.replay.unreached import UnreachedSteps
+
+log = logging.getLogger("cleancut.participant.turns")
 
 CALL_OMITTED: Final = "This code does not reach that call"
 """``cleancut check`` recognizes the error by these words, since it gets only the text of a failure."""
@@ -29,64 +31,45 @@ CALL_OMITTED: Final = "This code does not reach that call"
 class Omissions:
     """The checks of one run."""
 
-    def __init__(
-        self,
-        state: RunState,
-        records: RunRecords,
-        store: HistoryStore,
-        unreached: UnreachedSteps,
-        cancelling: RunCancelling,
-    ) -> None:
+    def __init__(self, state: RunState, records: RunRecords, store: HistoryStore, unreached: Unreached) -> None:
         self._state = state
         self._records = records
         self._store = store
         self._unreached = unreached
-        self._cancelling = cancelling
         self._context = state.context
 
     def fail_if_branch_changed(self) -> None:
         """Before the commit of an automatic retry, fail the turn if it would forget a finished side effect."""
-        context = self._context
-        records = self._records
-        if not self._is_automatic_retry() or self._store.load() is None:
+        if not self._state.is_automatic_retry or self._store.load() is None:
             return
-        for record in records.matcher.unmatched_steps(self._unreached.is_on_other_branch):
-            if records.is_current(record.traits) and record.position not in records.earlier.failed:
-                context.fail_turn(self._other_branch(f"done step {record.position[1]}"))
-                return
-        if (request := self._omitted_request(of_other_code=False)) is not None:
-            context.fail_turn(self._other_branch(_called(request)))
+        if step := next(self._unreached.steps(Moment.RETRY_COMMIT), None):
+            self._context.fail_turn(self._other_branch(f"done step {step.position[1]}"))
+        elif request := self._omitted_request(Moment.RETRY_COMMIT):
+            self._context.fail_turn(self._other_branch(_called(request)))
 
     def unreached_after_edit(self) -> str:
-        """Describe a side effect of other code that this run has not reached, or return "".
-
-        No new message or output may leave while there is one, because its receiver may do the same thing.
-        """
-        records = self._records
-        if not (records.exist and checks.OMITTED_EFFECT in self._context.enabled_checks):
+        """Describe a side effect that keeps new messages and outputs from leaving, or return ""."""
+        # An adapter's conversation keeps its own position.
+        if not self._records.exist or self._context.is_conversation:
             return ""
-        if self._context.is_conversation or self._cancelling.event is not None:
-            return ""
-        for record in self._unreached.steps():
-            follows_error = records.follows_unseen_error(record.traits)
-            if not (records.is_current(record.traits) or follows_error or record.position in records.earlier.failed):
-                return f"step {plain_name(record.position[1])}"
-        request = self._omitted_request()
-        if request is not None and request.code_version != records.code_version:
+        if step := next(self._unreached.steps(Moment.SEND), None):
+            return f"step {plain_name(step.position[1])}"
+        request = self._omitted_request(Moment.SEND)
+        if request is not None and request is self._omitted_request(Moment.CALL):
             return f"call of {request.target} with {request.name}"
         return ""
 
-    async def require_earlier_calls(self, operation: Operation | None, wanted: str) -> None:
+    async def require_earlier_calls(self, moment: Moment, operation: Operation | None, wanted: str) -> None:
         """Before the new side effect `wanted`, wait until the turn has reached the agent calls of its earlier runs.
 
         Raises:
             StrictError: It does not reach one of them.
         """
-        if self._omitted_request() is None:
+        if self._omitted_request(moment) is None:
             return
-        await self._state.stall(operation, lambda: self._omitted_request() is None)
+        await self._state.stall(operation, lambda: self._omitted_request(moment) is None)
         self._state.cancel_if_over()
-        request = self._omitted_request()
+        request = self._omitted_request(moment)
         if request is None:
             return
         if request.code_version == self._records.code_version:
@@ -99,30 +82,35 @@ class Omissions:
             )
         )
 
-    def _is_automatic_retry(self) -> bool:
-        """An operator's retry accepts another branch. A turn that must succeed never gets one."""
-        return self._context.attempt > 1 and not self._context.host.must_succeed
-
-    def _omitted_request(self, *, of_other_code: bool = True) -> RecordedRequest | None:
-        """Find an agent call that may have had an effect, and that this run has omitted without a cause."""
+    def warn_about_steps(self) -> None:
+        """After the final commit, warn about steps that an earlier run executed and this run never reached."""
         records = self._records
-        if self._cancelling.is_requested:
-            return None
-        journal = records.journal
-        for request_id, request in records.unreached_requests():
-            if request.name in records.called_anew or records.follows_unseen_error(request):
-                continue
-            if request.name.startswith((f"{SEND} ", f"{OUTPUT} ")):
-                continue  # an edit may remove a workflow's message
-            # A rollback removes the entry, but not what the other agent's steps have done.
-            entry = journal.get((CALL, request.name, 0, request_id))
-            if request.code_version == records.code_version:
-                is_expected = entry is not None and self._is_automatic_retry()
-            else:
-                is_expected = of_other_code
-            if is_expected and (entry is None or _may_have_effect(decode_note(entry.result))):
-                return request
-        return None
+        ranks = records.earlier.ranks
+        harmless = {position for position, record in records.matcher.unmatched.items() if records.is_harmless(record)}
+        finished = {
+            position: step.name
+            for position, step in records.journal.items()
+            if step.kind == Kind.STEP and step.state == State.DONE and position not in harmless
+        }
+        binding = (record.position for record in self._unreached.steps(Moment.COMMIT))
+        finished |= {position: position[1] for position in binding if position in ranks}
+        asked = self._state.calls.asked
+        names = [name for position, name in finished.items() if position not in asked and not step_around(name)]
+        if not names:
+            returned = records.matcher.released_guesses.values()
+            unclaimed = (record.position for record in returned if not record.traits.repeatable)
+            names = [position[1] for position in unclaimed if position in ranks]
+        if names:
+            log.warning(
+                "agent %s: an earlier run of this turn executed %d steps that the last run did not reach, such as %s",
+                self._context.self_id,
+                len(names),
+                names[0],
+                extra=ABOUT_PROGRAM,
+            )
+
+    def _omitted_request(self, moment: Moment) -> RecordedRequest | None:
+        return next(self._unreached.requests(moment), None)
 
     def _other_branch(self, effect: str) -> str:
         return checks.OMITTED_EFFECT.describe(
@@ -130,12 +118,6 @@ class Omissions:
             "branch. Make the decision in a step, so that it is recorded. To accept the new branch, retry the "
             "message"
         )
-
-
-def _may_have_effect(note: CallNote) -> bool:
-    if note.answer is None:
-        return not note.read
-    return bool(note.answer.value) and not (note.read or note.answer.read)
 
 
 def _called(request: RecordedRequest) -> str:

@@ -22,7 +22,7 @@ A step that makes calls itself has a run of its own. The runs of a turn thus for
     * `HistoryStore` loads and saves the replay history.
     * `RunRecords` has what earlier runs recorded, and `NestedRecords` what they recorded inside steps.
     * `CallMatching` gives each call its position, and `Renames` orders the steps that seem to have new names.
-    * `UnreachedSteps` and `Omissions` know the recorded side effects that a new one must not overtake.
+    * `Unreached` finds the records that bind the run, and `Omissions` acts on those that it does not reach.
     * `FailureRecords` notes the calls without a result, for operators.
     * `CallExecutor` takes each call from there to its outcome.
     * `Sequencer` decides when the handler sees that outcome.
@@ -37,8 +37,11 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, cast
 
 from participant.agents.hosting.cancelling import CANCELLATION
+from participant.agents.replay.attempt import Attempt
 from participant.agents.replay.before_commit import entry_of
+from participant.agents.replay.binding import Moment
 from participant.agents.replay.history import RecordedCall, ReplayHistory, decode_traits
+from participant.agents.replay.unreached import Situation, Unreached
 from participant.agents.steps.nested import top_of
 from participant.agents.steps.rules import (
     StepCall,
@@ -47,7 +50,6 @@ from participant.effects.entries import in_step
 from participant.runtime.base.asyncio_internals import awaited_future
 from participant.runtime.execution.edits.renames import Renames
 from participant.runtime.execution.replay import patches
-from participant.runtime.execution.replay.attempt import Attempt
 from participant.runtime.execution.replay.call_executor import CallExecutor
 from participant.runtime.execution.replay.call_matching import CallMatching
 from participant.runtime.execution.replay.cancellation import RunCancelling
@@ -59,7 +61,6 @@ from participant.runtime.execution.replay.records import RunRecords
 from participant.runtime.execution.replay.repetitions import RestartedHandler
 from participant.runtime.execution.replay.sequencer import Sequencer
 from participant.runtime.execution.replay.state import RunState
-from participant.runtime.execution.replay.unreached import UnreachedSteps
 from protocol import checks
 
 if TYPE_CHECKING:
@@ -91,10 +92,16 @@ class HandlerRun(RunState):
         # A step's function may first need its run in a thread, which has no event loop or another one.
         self.sequencer = Sequencer(self.store.on_race, outer.sequencer.loop if outer else None)
         self.renames = Renames(self, self.records)
+        self.unreached = Unreached(self.records, self._situation)
         self.cancelling: RunCancelling = RunCancelling(
-            self, self.records, self.store, self.renames, outer.cancelling if outer else None, self._inner_cancelling
+            self,
+            self.unreached,
+            self.records,
+            self.store,
+            self.renames,
+            outer.cancelling if outer else None,
+            self._inner_cancelling,
         )
-        self.unreached = UnreachedSteps(self, self.records, self.renames, self.cancelling)
         self.matching = CallMatching(self, self.records, self.store, self.renames, self.cancelling)
         self.failures: FailureRecords = FailureRecords(
             self, self.records, self.store, outer.failures if outer else None
@@ -149,7 +156,10 @@ class HandlerRun(RunState):
     @cached_property
     def omissions(self) -> Omissions:
         """The checks of ``strict``. A first run rarely needs them."""
-        return Omissions(self, self.records, self.store, self.unreached, self.cancelling)
+        return Omissions(self, self.records, self.store, self.unreached)
+
+    def _situation(self) -> Situation:
+        return Situation(self.context.enabled_checks, self.cancelling.is_requested, self.is_automatic_retry)
 
     def _inner_cancelling(self) -> list[RunCancelling]:
         return [inner.cancelling for inner in self.step_runs]
@@ -172,7 +182,7 @@ class HandlerRun(RunState):
                 for record in history.calls
             )
             sequencer.unreached = records.matcher.unmatched
-            sequencer.has_steps_left = lambda: any(True for _ in self.unreached.steps())
+            sequencer.has_steps_left = lambda: any(self.unreached.steps(Moment.TIMEOUT))
         if CANCELLATION in history.ahead:
             self.cancelling.request()  # the cancellation request may not have arrived again yet
             if self.cancelling.event is not None:
@@ -230,7 +240,7 @@ class HandlerRun(RunState):
         made_no_progress = history.at <= self.records.earlier.event_count
         has_steps_left = any(
             self.records.matcher.may_reach(record, history.calls, self.records.is_current)
-            for record in self.unreached.steps(after_failures=True)
+            for record in self.unreached.steps(Moment.FAILURE)
         )
         should_drop = self.attempt.drop_filter(
             error,
@@ -347,6 +357,18 @@ class HandlerRun(RunState):
             return True
         return {kind for kind, *_ in self.sequencer.calls} == {"sleep"}
 
+    def steps_before(self, call: Call) -> Iterator[RecordedCall]:
+        """Yield the recorded steps that the run must reach before this new one."""
+        for record in self.unreached.steps(Moment.STEP, call):
+            if not self.renames.is_paired_with_another(record.position, call):
+                yield record
+
+    def is_overtaken_by(self, call: Call) -> bool:
+        """Whether this call has no recorded outcome, and would overtake steps that bind the run."""
+        if not self.records.matcher.unmatched or call.position in self.records.earlier.ranks:
+            return False
+        return any(self.steps_before(call))
+
     def overtaking(self, call: Call) -> tuple[HandlerRun, Call] | None:
         """Return the run whose unmatched steps this call would overtake, and the call of that run that does so.
 
@@ -356,7 +378,7 @@ class HandlerRun(RunState):
         if call.may_overtake or call.position in self.records.earlier.ranks:
             return None
         run = self
-        while not run.unreached.are_overtaken_by(call):
+        while not run.is_overtaken_by(call):
             if run.step is None or run.step.repeatable or not run.step.harmless:
                 return None
             call = run.step

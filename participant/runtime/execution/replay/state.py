@@ -77,6 +77,11 @@ class RunState:
         assert self.sequencer.history is not None, "a call waits until it is read"
         return self.sequencer.history
 
+    @property
+    def is_automatic_retry(self) -> bool:
+        """An operator's retry accepts another branch. A turn that must succeed never gets one."""
+        return self.context.attempt > 1 and not self._host.must_succeed
+
     def handler_task(self) -> asyncio.Task[Any] | None:
         """Return the task that runs the handler or, in a step's run, the step's function."""
         turn = self._host.turn

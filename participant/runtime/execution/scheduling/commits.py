@@ -25,6 +25,7 @@ import logging
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
+from participant.agents.replay.binding import Moment
 from participant.agents.steps.rules import Parking
 from participant.runtime.execution.calls.replacements import ReplacementGuard, has_sends
 from participant.runtime.execution.replay.run import run_of
@@ -208,9 +209,8 @@ class Commits:
             return []
         if run.restarted is not None and not _has_pending_changes(host, context) and run.restarted.skips_commit(run):
             return []
-        unmatched = [
-            record for record in run.unreached.steps(after_failures=restarted) if record.position not in pending.passed
-        ]
+        moment = Moment.RESTARTED_COMMIT if restarted else Moment.COMMIT
+        unmatched = [record for record in run.unreached.steps(moment) if record.position not in pending.passed]
         if not unmatched or self._steps is None:
             _check_other_tasks(context, run, pending.lanes)
             # An adapter's conversation keeps its own position, and also commits when it fails halfway.

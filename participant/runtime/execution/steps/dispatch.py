@@ -20,6 +20,7 @@ from participant.agents.failures.failed_steps import next_round, round_of
 from participant.agents.failures.side_effects import is_side_effect
 from participant.agents.hosting.host import AgentHost
 from participant.agents.hosting.running import refuse_lost_change
+from participant.agents.replay.binding import Moment
 from participant.agents.steps.binding import binding_error
 from participant.agents.steps.courses import at_end
 from participant.agents.steps.errors import decode_error
@@ -256,8 +257,9 @@ class Dispatcher:
     async def _require_earlier_calls(self, state: _CallState) -> None:
         """Hold a new side effect until the replay has made the agent calls of earlier runs, which it might replace."""
         if checks.OMITTED_EFFECT in state.context.enabled_checks and _is_new_side_effect(state.run, state.call):
+            wanted = f"step {plain_name(state.call.name)}"
             for behind in state.run.runs_at_risk():
-                await behind.omissions.require_earlier_calls(state.operation, f"step {plain_name(state.call.name)}")
+                await behind.omissions.require_earlier_calls(Moment.STEP, state.operation, wanted)
             self._facts(state)
 
     def _enter(self, state: _CallState) -> None:
@@ -279,7 +281,7 @@ class Dispatcher:
             agent=host.id,
             token_at=partial(self.token_at, host, state.context),
             lacked_patch=partial(was_asked_without_patch, state.run.records),
-            has_later_effects=state.run.unreached.has_side_effects,
+            has_later_effects=partial(state.run.unreached.exist, Moment.ASKING_AGAIN),
             beginning=host.in_lifecycle_turn,
             unheard=[name for name in host.unreachable_ledgers if name not in self.gaps.closed],
             gap=self.gaps.open,
@@ -330,8 +332,8 @@ class Dispatcher:
             await run.store.persist(durable=False)  # the copied result depends on the replay history, like a claim
         elif source is Source.LEFT_OVER:
             behind, step = run.overtaking(call) or (run, call)
-            await behind.stall(state.operation, lambda: not behind.unreached.are_overtaken_by(step))
-            unmatched = list(behind.unreached.steps(step))
+            await behind.stall(state.operation, lambda: not behind.is_overtaken_by(step))
+            unmatched = list(behind.steps_before(step))
             facts.left_over = await self._unmatched_entries(host, behind.context, call, unmatched)
         elif not facts.token and call.position in run.records.step_ids:
             # Prefer what an earlier run started at this position to a result from another turn.
@@ -413,13 +415,14 @@ class Dispatcher:
         Raises:
             Parking: It does not reach one of them, so an operator has to decide first.
         """
-        if run.top.cancelling.event is not None or not run.unreached.steps_before_request():
+        if run.top.cancelling.event is not None or not any(run.unreached.steps(Moment.CALL)):
             return
-        await run.stall(operation, lambda: not run.unreached.steps_before_request())
+        await run.stall(operation, lambda: not any(run.unreached.steps(Moment.CALL)))
         run.cancel_if_over()
         host = run.context.host
         request = _placeholder(host, "ctx.send" if operation is None else "ctx.call")
-        left_over = await self._unmatched_entries(host, run.context, request, run.unreached.steps_before_request())
+        unreached = list(run.unreached.steps(Moment.CALL))
+        left_over = await self._unmatched_entries(host, run.context, request, unreached)
         if (parking := before_request(host.id, request, wanted, left_over)) is not None:
             raise parking
 

@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any, Self
 
+from participant.agents.replay.earlier import LAST_CALL, read_earlier
 from participant.agents.steps.interrupted import is_resumable, undecided_inside
 from participant.agents.steps.nested import InnerContext
 from participant.agents.steps.table import COPYING
 from participant.agents.steps.usage import notes_with_usage
 from participant.effects.entries import Kind, State, step_around
-from participant.runtime.execution.replay.earlier import LAST_CALL, read_earlier
 from participant.runtime.execution.replay.run import is_busy, run_of
 from protocol.calls import CALL
 from protocol.epochs.journal import note_in

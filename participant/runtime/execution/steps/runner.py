@@ -270,8 +270,8 @@ class StepRunner(Part):
         run = existing_run(context)
         if calls.started and not calls.started.keys() <= context.host.journals.get(context.turn_id, {}).keys():
             self.doubts.check_soon()
-        if done and run is not None and not calls.failed:
-            run.unreached.warn()
+        if done and run is not None and not calls.failed and run.records.earlier.ranks:
+            run.omissions.warn_about_steps()
         if calls.parking is not None and not done and context.host.may_have_slept:
             self.spawn(self.questions.dormant_entries.use(context.self_id, calls.parking.token, ended_too=True))
         if not done or self._closed:

@@ -1,0 +1,160 @@
+"""Finds the records that a run must still reach. No I/O.
+
+This module gathers the facts about each unreached record. `participant.agents.replay.binding` decides.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Protocol
+
+import msgspec
+
+from participant.agents.replay.binding import Facts, Moment, Sort, binds, rows_at
+from participant.agents.steps.comparison import differs_only_in_name, match_of
+from participant.agents.steps.identity import Match
+from participant.effects.entries import Kind
+from protocol.calls import CALL, decode_note
+from protocol.checks import Check
+from protocol.epochs.journal import OUTPUT, SEND
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+    from participant.agents.replay.earlier import EarlierRuns
+    from participant.agents.replay.history import RecordedCall, RecordedRequest, ReplayHistory, Traits
+    from participant.agents.steps.matching import Matcher
+    from participant.agents.steps.rules import Call
+    from protocol.epochs.journal import FinishedStep, Position
+
+
+class Past(Protocol):
+    """What the earlier runs of a turn have recorded, compared with this run."""
+
+    earlier: EarlierRuns
+    history: ReplayHistory
+    matcher: Matcher
+    called_anew: frozenset[str]
+
+    @property
+    def journal(self) -> Mapping[Position, FinishedStep]: ...
+
+    @property
+    def code_version(self) -> int: ...
+
+    def is_current(self, traits: Traits) -> bool: ...
+
+    def is_harmless(self, record: RecordedCall) -> bool: ...
+
+    def is_behind(self, calls_started: int) -> bool: ...
+
+    def was_started(self, position: Position) -> bool: ...
+
+    def has_succeeded(self, position: Position) -> bool: ...
+
+    def has_same_input(self, traits: Traits) -> bool: ...
+
+    def follows_unseen_error(self, traits: Traits | RecordedRequest) -> bool: ...
+
+    def unreached_requests(self) -> Iterator[tuple[bytes, RecordedRequest]]: ...
+
+
+class Situation(msgspec.Struct, frozen=True):
+    """What the table needs to know about the run that asks."""
+
+    enabled_checks: frozenset[Check]
+    is_cancelled: bool
+    is_automatic_retry: bool
+
+
+class Unreached:
+    """Answers for one run. The answers change as the run reaches its records."""
+
+    def __init__(self, past: Past, situation: Callable[[], Situation]) -> None:
+        self.past = past
+        self._situation = situation
+
+    def steps(self, moment: Moment, new_step: Call | None = None) -> Iterator[RecordedCall]:
+        """Yield the steps and questions that bind the run at this moment, in their recorded order."""
+        situation = self._situation()
+        if rows_at(moment, situation.enabled_checks):
+            for record in self.past.matcher.unmatched.values():
+                if self._step_binds(moment, record, situation, new_step):
+                    yield record
+
+    def requests(self, moment: Moment) -> Iterator[RecordedRequest]:
+        """Yield the calls and sends that bind the run at this moment, oldest first."""
+        situation = self._situation()
+        if not rows_at(moment, situation.enabled_checks):
+            return
+        for request_id, request in self.past.unreached_requests():
+            sort = Sort.SEND if request.name.startswith((f"{SEND} ", f"{OUTPUT} ")) else Sort.CALL
+            if binds(moment, sort, self._request_facts(request_id, request, sort, situation), situation.enabled_checks):
+                yield request
+
+    def exist(self, moment: Moment) -> bool:
+        """Whether any record binds the run at this moment."""
+        return any(self.steps(moment)) or any(self.requests(moment))
+
+    def includes(self, moment: Moment, position: Position) -> bool:
+        """Whether the step or question at this position binds the run at this moment."""
+        record = self.past.matcher.unmatched.get(position)
+        return record is not None and self._step_binds(moment, record, self._situation(), None)
+
+    def unseen_outcomes(self) -> set[Position]:
+        """Return the finished calls whose outcomes this run has not received."""
+        history = self.past.history
+        ended = self.past.earlier.ended
+        return ended and ended.difference(event.of for event in history.events[: history.at])
+
+    def _step_binds(self, moment: Moment, record: RecordedCall, situation: Situation, new_step: Call | None) -> bool:
+        past = self.past
+        position = record.position
+        traits = record.traits
+        has_new_name = new_step is not None and differs_only_in_name(record, new_step)
+        facts: Facts = {
+            "failed_attempt": traits.failed_attempts != past.history.failures,
+            "edited": has_new_name or not past.is_current(traits),
+            "cancelled": situation.is_cancelled,
+            "automatic_retry": situation.is_automatic_retry,
+            # The input also differs while this run has yet to get a reply. A similar record may then be this very call.
+            "same_input": past.has_same_input(traits) or _resembles(record, new_step),
+            "follows_error": past.follows_unseen_error(traits),
+            "started": past.was_started(position),
+            "claimed": position in past.earlier.tokens,
+            "succeeded": past.has_succeeded(position),
+            "no_result": position in past.earlier.failed,
+        }
+        return binds(moment, self._sort_of(record), facts, situation.enabled_checks)
+
+    def _sort_of(self, record: RecordedCall) -> Sort:
+        if record.position[0] != Kind.STEP:
+            return Sort.QUESTION
+        is_harmless = record.traits.repeatable or self.past.is_harmless(record)
+        return Sort.HARMLESS_STEP if is_harmless else Sort.SIDE_EFFECT
+
+    def _request_facts(self, request_id: bytes, request: RecordedRequest, sort: Sort, situation: Situation) -> Facts:
+        past = self.past
+        entry = past.journal.get((CALL, request.name, 0, request_id)) if sort is Sort.CALL else None
+        return {
+            "edited": request.code_version != past.code_version,
+            "cancelled": situation.is_cancelled,
+            "automatic_retry": situation.is_automatic_retry,
+            "follows_error": past.follows_unseen_error(request),
+            "may_have_acted": request.name not in past.called_anew and _may_have_acted(entry),
+            "in_journal": entry is not None,
+        }
+
+
+def _resembles(record: RecordedCall, call: Call | None) -> bool:
+    if call is None or record.position[1] != call.name or not record.traits.identity:
+        return False
+    return match_of(record, call) is not Match.DIFFERENT
+
+
+def _may_have_acted(entry: FinishedStep | None) -> bool:
+    if entry is None:
+        return True  # a rollback removes the entry, but not what the other agent's steps have done
+    note = decode_note(entry.result)
+    if note.read:
+        return False
+    return note.answer is None or (bool(note.answer.value) and not note.answer.read)
