@@ -107,9 +107,13 @@ class Progress(HandlerActivity, Protocol):
 
     history: ReplayHistory | None
     """None until it is loaded."""
-    calls_started: int
     closed: bool
     """Whether no more outcomes are delivered."""
+
+    @property
+    def calls_started(self) -> int:
+        """The number of calls started in this run."""
+        ...
 
 
 class Records(Protocol):

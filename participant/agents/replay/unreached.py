@@ -100,6 +100,10 @@ class Unreached:
         record = self.past.matcher.unmatched.get(position)
         return record is not None and self._step_binds(moment, record, self._situation(), None)
 
+    def precede_cancellation(self) -> bool:
+        """Whether the run must replay further before its handler may be cancelled."""
+        return self.exist(Moment.CANCELLATION) or bool(self.unseen_outcomes())
+
     def unseen_outcomes(self) -> set[Position]:
         """Return the finished calls whose outcomes this run has not received."""
         history = self.past.history

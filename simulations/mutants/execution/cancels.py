@@ -13,6 +13,7 @@ import msgspec
 from participant.agents.calls import journal
 from participant.agents.hosting.cancelling import cancellable_messages
 from participant.agents.hosting.host import AgentHost
+from participant.agents.replay.events import NestedRuns
 from participant.effects.entries import State
 from participant.effects.undone import UndoneEffects
 from participant.runtime.api.ingress import input_log
@@ -135,7 +136,7 @@ def model_runs_on(patcher: Patcher) -> None:
 
 def no_catching_up(patcher: Patcher) -> None:
     """A turn is cancelled before its sub-agents have finished replaying."""
-    patcher.method(RunCancelling, "_steps_are_behind", lambda _: lambda self: False)
+    patcher.method(RunCancelling, "nested_runs", lambda _: lambda self: NestedRuns.CAUGHT_UP)
 
 
 def ended_step_hides_its_steps(patcher: Patcher) -> None:

@@ -16,6 +16,7 @@ from participant.agents.context import Context
 from participant.agents.hosting.turn import Turn
 from participant.agents.replay.history import ReplayHistory
 from participant.agents.replay.lanes import Lane
+from participant.agents.replay.machine import ReplayMachine
 from participant.agents.steps import inputs
 from participant.agents.steps.inputs import Inputs
 from participant.agents.steps.matching import Matcher
@@ -23,7 +24,6 @@ from participant.effects.entries import State
 from participant.runtime.execution.replay import guesses
 from participant.runtime.execution.replay.records import RunRecords
 from participant.runtime.execution.replay.run import HandlerRun
-from participant.runtime.execution.replay.sequencer import Sequencer
 from participant.runtime.execution.scheduling.executor import TurnExecutor
 from participant.runtime.execution.steps import inner
 from participant.runtime.execution.steps.questions import Questions
@@ -42,11 +42,11 @@ def ends_as_they_come(patcher: Patcher) -> None:
     """Replay delivers recorded outcomes in any order."""
 
     def hand_out(original: Any) -> Any:
-        return lambda self, history: (
-            self._deliver_new([*self._ready.values()]) if self._ready else original(self, history)
+        return lambda self, idle: (
+            self._deliver_new([*self.ready.values()], idle) if self.ready else original(self, idle)
         )
 
-    patcher.method(Sequencer, "_advance", hand_out)
+    patcher.method(ReplayMachine, "_advance", hand_out)
 
 
 def matched_by_number(patcher: Patcher) -> None:
@@ -64,9 +64,9 @@ def guessed_place_kept(patcher: Patcher) -> None:
 def any_pause_ends(patcher: Patcher) -> None:
     """A sleep that lost its race ends during replay while another task catches up."""
     patcher.method(
-        Sequencer,
-        "_when_stuck",
-        lambda stuck: lambda self, *args, **kwargs: stuck(self, *args, **{**kwargs, "only": None}),
+        ReplayMachine,
+        "_unless_stuck",
+        lambda stuck: lambda self, *args, **kwargs: stuck(self, *args, **{**kwargs, "pauses": None}),
     )
 
 

@@ -11,22 +11,22 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final, NoReturn
 
+from participant.agents.replay.events import has_duration
 from participant.agents.replay.history import LIMIT
 from participant.effects.entries import Kind, intent_digest
 from participant.runtime.execution.edits.edited_waits import FOREVER, EditedWaits
 from participant.runtime.execution.edits.open_deadlines import OpenDeadlines
-from participant.runtime.execution.replay.sequencer import has_duration
 from participant.state.warn_once import warn_once
 from protocol import checks
 
 if TYPE_CHECKING:
     from participant.agents.exchanges.deadlines import Deadlines
+    from participant.agents.replay.events import Wait
     from participant.agents.replay.history import ReplayEvent
     from participant.agents.steps.rules import Call
     from participant.runtime.execution.replay.call_executor import Work
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.run import HandlerRun
-    from participant.runtime.execution.replay.sequencer import Wait
     from participant.runtime.execution.workflows.exchanges import Exchanges
     from protocol.epochs.journal import Position
 
@@ -171,7 +171,7 @@ class WaitGuard:
             return None
         timers = self._run.sequencer.timers
         for position, timer in timers.items():
-            if position[:2] == (LIMIT, expiry.of[1]) and has_duration(timer, expiry):
+            if position[:2] == (LIMIT, expiry.of[1]) and has_duration(timer, expiry.seconds):
                 return timer  # the deploy has added or removed an earlier timeout
         resized = timers.get(expiry.of)
         if resized is not None and resized.seconds > expiry.seconds:

@@ -18,16 +18,16 @@ its cancellation. A step that made such a request is replayed for this purpose.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, TypeGuard, cast
+from typing import TYPE_CHECKING, TypeGuard, cast
 
 from participant.agents.hosting.cancelling import CANCELLATION, later_turns
-from participant.agents.replay.binding import Moment
+from participant.agents.replay.events import CancellationRequested, NestedRuns
 from participant.agents.steps.rules import (
     StepCall,
 )
 from participant.agents.steps.spec import spec_of
 from participant.effects.entries import Kind
-from participant.runtime.execution.replay.sequencer import Sequencer, Wait
+from participant.runtime.execution.replay.sequencer import Sequencer, Waiter
 from protocol.calls import CALL
 
 if TYPE_CHECKING:
@@ -41,13 +41,9 @@ if TYPE_CHECKING:
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.records import RunRecords
     from participant.runtime.execution.replay.state import RunState
-    from protocol.epochs.journal import Position
-
-_COMMIT: Final[Position] = ("commit", "", 0, b"")
-"""Stands for a commit among the positions that a replay has yet to reach."""
 
 
-class Cancellation(Wait):
+class Cancellation(Waiter):
     """A cancellation, queued for delivery like the outcome of a call.
 
     Args:
@@ -55,8 +51,6 @@ class Cancellation(Wait):
         interrupt: Raises `asyncio.CancelledError` in the handler.
         seen: The handler already received it before the commit that started this turn.
     """
-
-    __slots__ = ("_calls_at_delivery", "_interrupt", "_sequencer", "came_late", "seen", "was_seen")
 
     def __init__(self, sequencer: Sequencer, interrupt: Callable[[], None], *, seen: bool) -> None:
         super().__init__(CANCELLATION)
@@ -69,8 +63,6 @@ class Cancellation(Wait):
         self.was_seen = seen
         """Whether an earlier run received the cancellation, and may have started its cleanup."""
         self.deliver = self._deliver
-        if not seen:
-            sequencer.ready(self)
 
     @property
     def is_cleaning_up(self) -> bool:
@@ -81,7 +73,7 @@ class Cancellation(Wait):
         """Whether this task has received the cancellation."""
         return self.seen and not self._sequencer.children.is_unaware(task)
 
-    def is_unaware(self, wait: Wait) -> bool:
+    def is_unaware(self, wait: Waiter) -> bool:
         """Whether the code making this call is still running as if the turn were not cancelled."""
         return not wait.released and not self.is_known_to(wait.task)
 
@@ -95,7 +87,10 @@ class Cancellation(Wait):
 
 
 class RunCancelling:
-    """Decides when one run receives its turn's cancellation, and which calls are blocked by it."""
+    """Decides which calls of one run a cancellation blocks. The replay machine decides when it is delivered.
+
+    This part is not in the machine, because it follows asyncio's tasks and threads through a tree of runs.
+    """
 
     def __init__(
         self,
@@ -143,13 +138,14 @@ class RunCancelling:
     def request(self, *, seen: bool = False) -> None:
         """Queue the turn's cancellation. The handler receives it once replay has caught up."""
         caller = self._host.caller
-        if self.event is None and caller is not None:
-            self.event = Cancellation(self._state.sequencer, self.interrupt, seen=seen)
-            self._state.sequencer.may_commit = self._may_commit
-            self._state.sequencer.unseen = self._unseen
-            self._state.sequencer.steps_are_behind = self._steps_are_behind
-            if not seen:
-                self._store.load()
+        if self.event is not None or caller is None:
+            return
+        sequencer = self._state.sequencer
+        self.event = Cancellation(sequencer, self.interrupt, seen=seen)
+        if not seen:
+            sequencer.report(CancellationRequested(self.event, self))
+            sequencer.wake()
+            self._store.load()
 
     def interrupt(self) -> None:
         """Deliver the cancellation, and cancel the questions of all child tasks, which will never be answered."""
@@ -168,13 +164,11 @@ class RunCancelling:
             inner.sequencer.children.cancelled(*filter(None, [inner.handler]))
             runs += inner.step_runs
 
-    def _unseen(self) -> set[Position]:
-        """Return the recorded positions that replay must reach before the cancellation is delivered."""
-        unseen = {record.position for record in self._unreached.steps(Moment.CANCELLATION)}
-        unseen |= self._unreached.unseen_outcomes()
-        return unseen | {_COMMIT} if self._continued_after_commit() else unseen
+    def _is_ahead_of_replay(self) -> bool:
+        """Whether this run's cancellation has to wait for more of the replay."""
+        return self.event is not None and (self.continued_after_commit() or self._unreached.precede_cancellation())
 
-    def _continued_after_commit(self) -> bool:
+    def continued_after_commit(self) -> bool:
         """Whether an earlier run committed this turn and continued, possibly with its cleanup, before a rollback."""
         turn = self._host.turn
         ledger = self._store.ledger
@@ -185,15 +179,6 @@ class RunCancelling:
             later = (ledger.earlier(self._host, turn_id) for turn_id in later_turns(self._host, turn.envelope))
             self._has_later_turns = any(later)
         return self._has_later_turns
-
-    def _may_commit(self) -> bool:
-        if any(
-            event.of == CANCELLATION and event.begun <= self._state.sequencer.calls_started
-            for event in self._records.history.batch()
-        ):
-            return False  # originally cancelled here, so the unreached steps belong to its cleanup
-        # A run that is behind has restarted the handler and is still replaying.
-        return self._records.is_behind(self._state.sequencer.calls_started) or self._continued_after_commit()
 
     def is_unaware(self, operation: Operation) -> bool:
         """Whether the turn is cancelled, and the code that makes this call does not know that."""
@@ -246,33 +231,33 @@ class RunCancelling:
             and self._catches_up(operation.call)
         )
 
-    def _steps_are_behind(self) -> bool:
+    def nested_runs(self) -> NestedRuns:
         """Whether the cancellation must wait for a request to be sent again, or for a step to replay nested steps."""
         for owner, operation in self._open_calls():
             if owner._records.exist and self._is_being_sent(operation):
-                self._state.sequencer.reset_stuck_timer()  # it waits only for the effect ledger
-                return True
+                return NestedRuns.WAITING  # for the effect ledger
             if self._catches_up(operation.call):
                 step = next((inner for inner in owner._inner() if inner._state.step is operation.call), None)
-                if step is None or step._is_replaying(self._state.sequencer):
-                    return True
-        return False
+                progress = NestedRuns.REPLAYING if step is None else step._progress()
+                if progress is not NestedRuns.CAUGHT_UP:
+                    return progress
+        return NestedRuns.CAUGHT_UP
 
-    def _is_replaying(self, waiting: Sequencer) -> bool:
-        """Whether this step's run has records left to reach. `waiting` holds the cancellation meanwhile."""
+    def _progress(self) -> NestedRuns:
+        """How far this step's run has replayed."""
         sequencer = self._state.sequencer
         records = self._records
         if sequencer.history is None or not sequencer.is_idle():
-            return True
+            return NestedRuns.REPLAYING
         if sequencer.unmatched:
-            waiting.reset_stuck_timer()  # this run's own timeout applies
-            return True
+            return NestedRuns.WAITING  # this run's own timeout applies
         requests = {(CALL, "", 0, request_id) for request_id in records.history.requests}
         if self._context.within in records.nested.undone_callers and not requests <= records.waits_reached:
-            return True
+            return NestedRuns.REPLAYING
         if sequencer.calls_started > len(records.matcher.earlier):
-            return False
-        return bool(records.matcher.unmatched or self._unseen() - {_COMMIT})
+            return NestedRuns.CAUGHT_UP
+        has_records_left = records.matcher.unmatched or self._unreached.unseen_outcomes()
+        return NestedRuns.REPLAYING if has_records_left else NestedRuns.CAUGHT_UP
 
     def _is_being_sent(self, operation: Operation) -> bool:
         request = operation.request
@@ -299,7 +284,7 @@ class RunCancelling:
             operation.call is not None
             or self._context.cancelled
             or CANCELLATION in self._records.history.ahead
-            or not self._state.sequencer.unseen()
+            or not self._is_ahead_of_replay()
         )
 
     def outruns_cancellation(self, operation: Operation) -> bool:
@@ -331,7 +316,7 @@ class RunCancelling:
         if history is None or self.is_delivered:
             return False
         return CANCELLATION in history.ahead or (
-            history.failures >= self._context.attempt and bool(self._state.sequencer.unseen())
+            history.failures >= self._context.attempt and self._is_ahead_of_replay()
         )
 
     def cancel_earlier(self) -> bool:

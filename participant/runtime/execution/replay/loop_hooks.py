@@ -23,13 +23,14 @@ from zlib import crc32
 
 from participant.agents.context import Context
 from participant.agents.library_patches import LIBRARY_PATCHES
+from participant.agents.replay.events import TimerSet
 from participant.agents.replay.history import LIMIT, PAUSE
 from participant.agents.replay.lanes import LANE, NO_LANE, ONE_LANE
 from participant.agents.steps.rules import INNER
 from participant.runtime.base.asyncio_internals import expire_with_timer, timeout_handle
 from participant.runtime.execution.replay.children import ChildThread
 from participant.runtime.execution.replay.run import run_of
-from participant.runtime.execution.replay.sequencer import Wait
+from participant.runtime.execution.replay.sequencer import Waiter
 from participant.state.fields import TURN_CONTEXT
 
 if TYPE_CHECKING:
@@ -210,7 +211,7 @@ class _TimerHook:
         while kind == LIMIT and sequencer.guard is not None and sequencer.guard.passes_over(position):
             position = kind, lane.name, lane.count(kind), b""
         seconds = when - self._now()
-        timer = _Timer(sequencer, Wait(position, seconds), callback, arguments)
+        timer = _Timer(sequencer, Waiter(position, seconds), callback, arguments)
         timer.handle = self.original(when, timer.expire, context=context)
         if kind == LIMIT and run.workflow is not None:
             timer.durable_in = run.workflow.timeouts
@@ -244,16 +245,16 @@ class _Timer:
     """Read by ``call_later``."""
 
     def __init__(
-        self, sequencer: Sequencer, wait: Wait, callback: Callable[..., object], arguments: tuple[object, ...]
+        self, sequencer: Sequencer, wait: Waiter, callback: Callable[..., object], arguments: tuple[object, ...]
     ) -> None:
         self._sequencer = sequencer
-        self._wait: Wait | None = wait
+        self._wait: Waiter | None = wait
         self._callback = callback
         self._arguments = arguments
         self.handle: asyncio.TimerHandle
         self.durable_in: Timeouts | None = None
         wait.deliver = self._fire
-        sequencer.timers[wait.position] = wait
+        sequencer.report(TimerSet(wait))
 
     def expire(self) -> None:
         # Before the turn's first call, a timer can only race against another timer.

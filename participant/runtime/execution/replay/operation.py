@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from participant.runtime.execution.replay.sequencer import Wait
+from participant.runtime.execution.replay.sequencer import Waiter
 
 if TYPE_CHECKING:
     import asyncio
@@ -14,10 +14,8 @@ if TYPE_CHECKING:
     from protocol.epochs.journal import Position
 
 
-class Operation(Wait):
+class Operation(Waiter):
     """One operation, from its start until its outcome is delivered to the handler."""
-
-    __slots__ = ("call", "number", "position_assigned", "replaced_question", "request", "sent")
 
     def __init__(self, of: Position, call: Call | None) -> None:
         super().__init__(of)

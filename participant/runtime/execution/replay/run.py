@@ -25,8 +25,8 @@ A step that makes calls itself has a run of its own. The runs of a turn thus for
     * `Unreached` finds the records that bind the run, and `Omissions` acts on those that it does not reach.
     * `FailureRecords` notes the calls without a result, for operators.
     * `CallExecutor` takes each call from there to its outcome.
-    * `Sequencer` decides when the handler sees that outcome.
-    * `RunCancelling` times a cancellation, and blocks the calls that it makes unwanted.
+    * `Sequencer` drives the machine that decides when the handler sees that outcome.
+    * `RunCancelling` delivers a cancellation, and blocks the calls that it makes unwanted.
     * `Attempt` decides what the retry of a failed run must repeat.
 """
 
@@ -40,6 +40,7 @@ from participant.agents.hosting.cancelling import CANCELLATION
 from participant.agents.replay.attempt import Attempt
 from participant.agents.replay.before_commit import entry_of
 from participant.agents.replay.binding import Moment
+from participant.agents.replay.events import AttemptFailed, Forget, Loaded
 from participant.agents.replay.history import RecordedCall, ReplayHistory, decode_traits
 from participant.agents.replay.unreached import Situation, Unreached
 from participant.agents.steps.nested import top_of
@@ -173,16 +174,7 @@ class HandlerRun(RunState):
         history = sequencer.history = records.load(journal, entries)
         history.turn_id = self.context.turn_id
         history.name = in_step("", self.context.within)
-        if records.exist:
-            # After the same messages and the same failures, the handler should take the same path. A recorded outcome
-            # that is slow to come is then no reason to give up the recorded order.
-            sequencer.waits_indefinitely = any(
-                record.traits.history_digest == records.history_digest
-                and record.traits.failed_attempts == history.failures
-                for record in history.calls
-            )
-            sequencer.unreached = records.matcher.unmatched
-            sequencer.has_steps_left = lambda: any(self.unreached.steps(Moment.TIMEOUT))
+        sequencer.report(Loaded(self.unreached, has_same_past=records.exist and records.has_same_past()))
         if CANCELLATION in history.ahead:
             self.cancelling.request()  # the cancellation request may not have arrived again yet
             if self.cancelling.event is not None:
@@ -237,22 +229,12 @@ class HandlerRun(RunState):
         for run, operation in self.open_calls():
             if run is self:
                 self.executor.note_possible_effect(operation, None)
-        made_no_progress = history.at <= self.records.earlier.event_count
-        has_steps_left = any(
-            self.records.matcher.may_reach(record, history.calls, self.records.is_current)
-            for record in self.unreached.steps(Moment.FAILURE)
-        )
-        should_drop = self.attempt.drop_filter(
-            error,
-            history,
-            self.sequencer.calls_started,
-            is_stuck=permanent or made_no_progress,
-            has_steps_left=has_steps_left,
-        )
+        (forget,) = self.sequencer.report(AttemptFailed(error=error, attempt=self.attempt, is_permanent=permanent))
+        assert isinstance(forget, Forget), "that event has no other effect"
         if self.workflow is None:
-            history.failed(should_drop)
+            history.failed(forget.selects)
         else:
-            self.workflow.drop_events(should_drop, permanent=permanent)
+            self.workflow.drop_events(forget.selects, permanent=permanent)
 
     def close(self) -> None:
         """End the run, and interrupt its unfinished calls and nested runs."""

@@ -28,6 +28,7 @@ from participant.agents.hosting.cancelling import (
 )
 from participant.agents.hosting.turn import TurnResult
 from participant.agents.replay.before_commit import BEFORE_COMMIT, entry_of
+from participant.agents.replay.events import QuestionsVoided
 from participant.logs.turns.writer import Committed
 from participant.runtime.execution.replay.resumed_cleanup import ResumedCleanup
 from participant.runtime.execution.replay.run import run_of
@@ -93,8 +94,8 @@ class Canceller:
         run = run_of(turn.context)
         if turn.task is not None:
             run.sequencer.add_task(turn.task)
-            # The replay history may continue after a question that is open again, and will never be answered.
-            run.sequencer.waits_indefinitely &= not turn.context.host.questions
+            if turn.context.host.questions:
+                run.sequencer.report(QuestionsVoided())
         host = turn.context.host
         if run.cancelling.event is None and has_cleaned_up(host, turn.envelope):
             run.restarted = ResumedCleanup(entry_of(host, turn.envelope.turn_id))

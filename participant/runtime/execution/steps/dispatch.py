@@ -21,6 +21,7 @@ from participant.agents.failures.side_effects import is_side_effect
 from participant.agents.hosting.host import AgentHost
 from participant.agents.hosting.running import refuse_lost_change
 from participant.agents.replay.binding import Moment
+from participant.agents.replay.events import PersonAsked
 from participant.agents.steps.binding import binding_error
 from participant.agents.steps.courses import at_end
 from participant.agents.steps.errors import decode_error
@@ -756,7 +757,7 @@ class Dispatcher:
             name=in_step(f"diverged {token} {call.intent.hex()}", context.within),
         )
         run.records.record_call(question)
-        run.sequencer.waits_indefinitely = True  # what came after this step waits for the person, too
+        run.sequencer.report(PersonAsked())
         operation = Operation(question.position, question)
         operation.released = True  # a cancellation acts on the step
         calls.running -= 1

@@ -480,7 +480,7 @@ async def test_sleep_that_lost_a_race_loses_again_despite_other_lanes_timing(tmp
 
 
 async def test_timeout_deferred_for_a_removed_step_eventually_fires(tmp_path, monkeypatch):
-    monkeypatch.setattr("participant.runtime.execution.replay.sequencer.REPLAY_TIMEOUT_SECONDS", 0.2)
+    monkeypatch.setattr("participant.agents.replay.stuck.REPLAY_TIMEOUT_SECONDS", 0.2)
 
     async def before(_agent, ctx, _go):
         await ctx.step(pay, "first")
@@ -506,7 +506,7 @@ async def test_process_pause_does_not_change_replay_order(tmp_path, monkeypatch)
 
     That time must not count as waiting, or the loser would overtake the winner.
     """
-    monkeypatch.setattr("participant.runtime.execution.replay.sequencer.REPLAY_TIMEOUT_SECONDS", 1.0)
+    monkeypatch.setattr("participant.agents.replay.stuck.REPLAY_TIMEOUT_SECONDS", 1.0)
 
     async def body(_agent, ctx, _go):
         ended = []

@@ -16,7 +16,7 @@ class Work:
 
 
 async def test_held_steps_wait_for_one_timeout_and_not_one_each(tmp_path, monkeypatch):
-    monkeypatch.setattr("participant.runtime.execution.replay.sequencer.REPLAY_TIMEOUT_SECONDS", TIMEOUT_SECONDS)
+    monkeypatch.setattr("participant.agents.replay.stuck.REPLAY_TIMEOUT_SECONDS", TIMEOUT_SECONDS)
     started, cancelled, finished = asyncio.Event(), asyncio.Event(), asyncio.Event()
     times = []
 

@@ -7,7 +7,7 @@ import pytest
 
 from cleancut import Agent, Context, handler
 from cleancut.testing import Cluster
-from participant.runtime.execution.replay import sequencer
+from participant.agents.replay import stuck
 from tests.support.waiting import until
 
 
@@ -34,7 +34,7 @@ async def events_of(task):
 
 @pytest.mark.parametrize("beside", ["generator", "socket"])
 async def test_a_new_step_begins_at_once(tmp_path, monkeypatch, beside):
-    monkeypatch.setattr(sequencer, "REPLAY_TIMEOUT_SECONDS", 10_000)
+    monkeypatch.setattr(stuck, "REPLAY_TIMEOUT_SECONDS", 10_000)
     done.clear()
     runs.clear()
 

@@ -1,0 +1,273 @@
+"""What the driver reports to the replay machine, and what the machine tells it to do. No I/O.
+
+A *call* is a step, question, agent call or durable sleep. A *timer* is an asyncio sleep (`PAUSE`) or timeout (`LIMIT`).
+Both are *waits*, and so is the turn's cancellation. A *lane* is the handler or one of its tasks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Sequence
+from enum import Enum, auto
+from typing import Protocol, TypeAlias
+
+from msgspec import Struct
+
+from participant.agents.replay.attempt import Attempt
+from participant.agents.replay.history import ReplayEvent
+from participant.agents.replay.unreached import Unreached
+from protocol.epochs.journal import Position
+
+
+class Wait:
+    """A call that the handler has made, a timer that it has set, or its cancellation."""
+
+    error = b""
+    """The encoded error, if it belongs in the replay history."""
+    parks = False
+    """Whether the call is blocked, or needs an operator. Neither is a replay event."""
+    needs_operator = False
+    """Whether the call has ended without an outcome, so that it parks the turn when its delivery is due."""
+    rank: int | None = None
+    """The completion order of its recorded outcome, if it has one."""
+    racy = False
+    """Whether the outcome is not kept in the effect ledger, so that the call may take longer in the next run."""
+    limited = False
+    """Whether the call races against a short timeout of its own."""
+    added = False
+    """Whether it is a harmless step that new code has added ahead of recorded events."""
+
+    def __init__(self, position: Position, seconds: float = 0.0) -> None:
+        self.position = position
+        self.seconds = seconds
+        """A timer's duration."""
+
+
+def has_duration(timer: Wait, seconds: float) -> bool:
+    """Whether a timer is about as long as a recorded one."""
+    return abs(timer.seconds - seconds) <= 0.005 + seconds / 10
+
+
+# --- facts that take time to find, and are read only if a decision needs them -----------------------------------------
+
+
+class Tasks(Protocol):
+    """The tasks of an idle turn."""
+
+    def any_waits_for_io(self) -> bool:
+        """Whether one waits for a socket or a thread of its own."""
+        ...
+
+    def has_cleanup_call(self) -> bool:
+        """Whether one that has received the cancellation is in a call."""
+        ...
+
+
+class NestedRuns(Enum):
+    """How far the steps that make calls themselves have replayed."""
+
+    CAUGHT_UP = auto()
+    REPLAYING = auto()
+    WAITING = auto()
+    """They wait for something that is certain to end, such as the effect ledger."""
+
+
+class CancelledTurn(Protocol):
+    """What a cancellation waits for, apart from the records of this run."""
+
+    def nested_runs(self) -> NestedRuns:
+        """Report on the runs of the open steps."""
+        ...
+
+    def continued_after_commit(self) -> bool:
+        """Whether an earlier run committed this turn and continued, before a rollback undid that."""
+        ...
+
+
+class UnmatchedLane(Protocol):
+    """A call that has no position yet, because another lane may have the better claim to a record."""
+
+    @property
+    def lane(self) -> str:
+        """The lane that has made the call."""
+        ...
+
+
+class EditedTimeouts(Protocol):
+    """Only a workflow's timeout keeps its recorded expiry through an edit."""
+
+    def edited_timeout(self, expiry: ReplayEvent) -> Wait | None:
+        """Return the timeout that has expired, if none has both the recorded number and the recorded length."""
+        ...
+
+
+# --- events -----------------------------------------------------------------------------------------------------------
+
+
+class Loaded(Struct):
+    """The records of the earlier runs are read. Nothing is delivered before."""
+
+    unreached: Unreached
+    has_same_past: bool
+    """An earlier run had the same messages and failures before it, so this one should take the same path."""
+
+
+class CallStarted(Struct):
+    """The handler has made a call. It may not have a position yet."""
+
+
+class CallAwaited(Struct):
+    """A call has its position, and its work runs."""
+
+    wait: Wait
+
+
+class TimerSet(Struct):
+    """The handler has started a sleep or a timeout."""
+
+    wait: Wait
+
+
+class Finished(Struct):
+    """A call has its outcome, or a timer has expired."""
+
+    wait: Wait
+
+
+class FinishedAlone(Struct):
+    """A call has its outcome, and nothing else in the turn can run. Without a `Deliver`, `Finished` must follow."""
+
+    wait: Wait
+
+
+class Abandoned(Struct):
+    """The handler no longer waits for a call or a timer."""
+
+    wait: Wait
+
+
+class CancellationRequested(Struct):
+    """The turn is to be cancelled."""
+
+    wait: Wait
+    turn: CancelledTurn
+
+
+class PersonAsked(Struct):
+    """The run waits for a decision about a record. What came after that record waits for the person too."""
+
+
+class QuestionsVoided(Struct):
+    """The open questions will never be answered, although the history may continue after them."""
+
+
+class Idle(Struct, kw_only=True):
+    """All of the turn's tasks are blocked."""
+
+    tasks: Tasks
+    unmatched: Sequence[UnmatchedLane] = ()
+    has_stalled: bool = False
+    """A new call or send waits until the run has reached the records that bind it."""
+    has_held: bool = False
+    """The handler has received its cancellation, and the call of a task that has not is held back."""
+    wants_commit: bool = False
+    edits: EditedTimeouts | None = None
+
+
+class AttemptFailed(Struct, kw_only=True):
+    """The handler has raised."""
+
+    error: BaseException
+    attempt: Attempt
+    is_permanent: bool
+    """There is no automatic retry."""
+
+
+class Committed(Struct):
+    """The turn has ended with ``ctx.commit()``. The handler continues in the next, with its tasks and timers."""
+
+
+class Closed(Struct):
+    """The run is over. Tasks that outlive it, such as a library's, still need their timers."""
+
+
+Event: TypeAlias = (
+    Loaded
+    | CallStarted
+    | CallAwaited
+    | TimerSet
+    | Finished
+    | FinishedAlone
+    | Abandoned
+    | CancellationRequested
+    | PersonAsked
+    | QuestionsVoided
+    | Idle
+    | AttemptFailed
+    | Committed
+    | Closed
+)
+
+
+# --- effects ----------------------------------------------------------------------------------------------------------
+
+
+class Deliver(Struct):
+    """Hand an outcome to the handler, fire a timer, or raise the cancellation."""
+
+    wait: Wait
+
+
+class Park(Struct):
+    """Stop the turn at this call, until an operator has decided about it."""
+
+    wait: Wait
+
+
+class Hold(Struct):
+    """Deliver nothing now. With `poll`, report `Idle` again shortly, even if nothing happens."""
+
+    poll: bool = False
+
+
+class Drop(Struct):
+    """The run does not reach these recorded events, and the history no longer has them."""
+
+    events: list[ReplayEvent]
+    is_overtaken: bool
+    """The run has already come to a later recorded event."""
+
+
+class Forget(Struct):
+    """Remove the selected events from the history, so that the retry does not replay the failure."""
+
+    selects: Callable[[ReplayEvent], bool]
+
+
+class Persist(Struct):
+    """Write the history, because another run could see these events in another order."""
+
+    events: list[ReplayEvent]
+
+
+class Match(Struct):
+    """Give the unmatched calls their positions. With `lanes`, only those may take a record that is not equal."""
+
+    lanes: Container[str] | None = None
+
+
+class ReleaseStalled(Struct):
+    """The stalled calls wait in vain. Let them continue, which parks or fails the turn if a record still binds it."""
+
+
+class ReleaseHeld(Struct):
+    """Let the calls that a cancellation holds continue, or `cancel` them."""
+
+    cancel: bool = False
+
+
+class Commit(Struct):
+    """Make the commit that the handler waits for."""
+
+
+Effect: TypeAlias = Deliver | Park | Hold | Drop | Forget | Persist | Match | ReleaseStalled | ReleaseHeld | Commit
+Effects: TypeAlias = tuple[Effect, ...]

@@ -1,0 +1,472 @@
+"""Decides when a handler sees its outcomes, timers and cancellation: the replay machine. No I/O.
+
+One machine serves one run of a handler, whether or not that run has anything to replay. Its driver is
+`participant.runtime.execution.replay.sequencer`, and ``docs/design/turns.md`` explains both. Times are in seconds.
+
+Rules:
+    1. Events are delivered in *batches*, and only while the turn is idle. The first run does this too, so a replay
+       reproduces both the order and what the handler did between events.
+    2. While the history has events ahead, only its next batch is delivered. A timer in it fires at once, since it has
+       expired before. Everything else is held, so no timeout fires that did not fire originally.
+    3. Recorded outcomes that the history lacks come next, in the order in which they finished.
+    4. Then come new events. A timeout is a batch of its own, because the cancellation that it causes can take a varying
+       number of loop iterations.
+    5. A new timeout waits until the run has reached the records that bind it. Had it expired in an earlier run, the
+       history would say so.
+    6. A cancellation comes after all recorded outcomes, and before any new one.
+    7. The calls of tasks that have not received the cancellation continue only if the cleanup waits for them.
+    8. A run that is *stuck* stops waiting. It is stuck if it has nothing else to do, or after `REPLAY_TIMEOUT_SECONDS`
+       of sleeps and of its own I/O. Recorded events that it has not reached are then dropped.
+
+``tests/unit/participant/agents/replay/scenarios`` has examples of each rule.
+"""
+
+from __future__ import annotations
+
+from itertools import takewhile
+from typing import TYPE_CHECKING, Final, assert_never
+
+from participant.agents.hosting.cancelling import CANCELLATION
+from participant.agents.replay.binding import Moment
+from participant.agents.replay.catch_up import blocking_pauses, lanes_behind
+from participant.agents.replay.events import (
+    Abandoned,
+    AttemptFailed,
+    CallAwaited,
+    CallStarted,
+    CancellationRequested,
+    Closed,
+    Commit,
+    Committed,
+    Deliver,
+    Drop,
+    Finished,
+    FinishedAlone,
+    Forget,
+    Hold,
+    Idle,
+    Loaded,
+    Match,
+    NestedRuns,
+    Park,
+    Persist,
+    PersonAsked,
+    QuestionsVoided,
+    ReleaseHeld,
+    ReleaseStalled,
+    TimerSet,
+    has_duration,
+)
+from participant.agents.replay.history import LIMIT, PAUSE, ReplayEvent
+from participant.agents.replay.stuck import StuckTimer
+from protocol.limits import PAUSES_RECORDED_MAX, REPLAY_EVENTS_MAX
+
+if TYPE_CHECKING:
+    from participant.agents.replay.events import CancelledTurn, Effect, Effects, Event, Wait
+    from participant.agents.replay.history import ReplayHistory
+    from participant.agents.replay.unreached import Unreached
+    from protocol.epochs.journal import Position
+
+_RANKED_MAX: Final = 64
+"""If more recorded outcomes than this have no order in the history, they are not a race and form one batch."""
+_REPLAYED_AT_ONCE: Final = 32
+"""Calls that a replay makes without yielding to the event loop: a few milliseconds."""
+_HOLD: Final = (Hold(),)
+_POLL: Final = (Hold(poll=True),)
+
+
+class ReplayMachine:
+    """The state of one run. The driver may read the public attributes, and changes them only through `step`."""
+
+    _history: ReplayHistory
+    _unreached: Unreached
+    """Both are set by `Loaded`, which precedes `Idle`, `FinishedAlone` and `AttemptFailed`."""
+    _cancelled_turn: CancelledTurn
+    """Set by `CancellationRequested`."""
+
+    def __init__(self) -> None:
+        self.calls_started = 0
+        self.calls: dict[Position, Wait] = {}
+        """The calls that the handler awaits."""
+        self.timers: dict[Position, Wait] = {}
+        self.ready: dict[Position, Wait] = {}
+        """The waits that have finished and are not delivered yet, oldest first."""
+        self._ranked: dict[Position, Wait] = {}
+        """The awaited calls that have a recorded outcome."""
+        self._stuck = StuckTimer()
+        self._now = 0.0
+        self._trusts_history = False
+        """Whether a recorded outcome is worth any wait, because everything that led up to it was identical."""
+        self._has_diverged = False
+        """Whether the run has dropped a recorded event other than a sleep."""
+        self._awaits_nested_runs = False
+        self._has_unsaved_race = False
+        """Whether timers have raced before the first call."""
+        self._timers_since_call: dict[str, int] = {}
+        """By lane."""
+
+    def step(self, event: Event, now: float) -> Effects:
+        """Apply an event, and return what the driver must do, from left to right."""
+        match event:
+            # Every call passes through the first three.
+            case CallStarted():
+                self.calls_started += 1
+                if self._has_unsaved_race:
+                    self._history.due = True
+                    self._has_unsaved_race = False
+            case CallAwaited(wait):
+                self.calls[wait.position] = wait
+                if wait.rank is not None:
+                    self._ranked[wait.position] = wait
+            case FinishedAlone(wait):
+                return self._deliver_at_once(wait)
+            case Finished(wait):
+                self.ready[wait.position] = wait
+            case TimerSet(wait):
+                self.timers[wait.position] = wait
+            case Abandoned(wait):
+                self._remove(wait)
+            case Idle():
+                self._now = now
+                return self._on_idle(event)
+            case Loaded(unreached, has_same_past):
+                self._unreached = unreached
+                self._history = unreached.past.history
+                self._trusts_history = has_same_past
+            case CancellationRequested(wait, turn):
+                self.ready[CANCELLATION] = wait
+                self._cancelled_turn = turn
+                self._awaits_nested_runs = True
+            case PersonAsked():
+                self._trusts_history = True
+            case QuestionsVoided():
+                self._trusts_history = False
+            case AttemptFailed():
+                return self._forget_failure(event)
+            case Committed():
+                return self._start_next_turn()
+            case Closed():
+                return self._flush() if self.ready else ()
+            case _:
+                assert_never(event)
+        return ()
+
+    # --- what comes next ----------------------------------------------------------------------------------------------
+
+    def _on_idle(self, idle: Idle) -> Effects:
+        """If the last effect is neither `Hold` nor `Commit`, the driver reports `Idle` again as soon as it can."""
+        effects = self._advance(idle)
+        if idle.has_held and effects and isinstance(effects[-1], Hold):
+            return effects + self._end_holding(idle)
+        return effects
+
+    def _advance(self, idle: Idle) -> Effects:
+        is_cancelled = CANCELLATION in self.ready
+        if is_cancelled and (waiting := self._await_nested_runs(idle)) is not None:
+            return waiting
+        can_commit = idle.wants_commit and not self.calls and not idle.unmatched
+        if can_commit and (not is_cancelled or self._commit_precedes_cancellation()):
+            return (Commit(),)
+        if self._history.ahead:
+            return self._replay_next(idle)
+        if self._ranked:
+            return self._replay_ranked(idle)
+        if idle.unmatched:
+            return self._unless_stuck(idle) or (Match(),)
+        if is_cancelled:
+            return self._deliver_cancellation(idle)
+        if self.ready:
+            return self._deliver_next(idle)
+        if idle.has_stalled:
+            return self._unless_stuck(idle) or (ReleaseStalled(),)
+        return _HOLD
+
+    def _deliver_at_once(self, wait: Wait) -> Effects:
+        """Spare a sequential handler the wait for `Idle`, unless another event must come first."""
+        history = self._history
+        if self.ready:
+            return ()
+        if not self.calls_started % _REPLAYED_AT_ONCE and self._is_plain_replay(wait):
+            return ()  # recorded outcomes never wait, so only the wait for `Idle` lets other agents run
+        if not history.ahead:
+            effects = self._record([wait], has_unmatched=False)
+        elif len(batch := history.batch()) == 1 and batch[0].of == wait.position:
+            effects = self._follow(batch[0], wait, has_unmatched=False)
+        else:
+            return ()
+        self.calls.clear()
+        self._ranked.clear()
+        return (*effects, Deliver(wait))
+
+    def _is_plain_replay(self, wait: Wait) -> bool:
+        """Whether an outcome is a recorded one that `Idle` would deliver without waiting for other calls."""
+        if self._history.ahead:
+            return self.calls_started >= self._history.batch()[0].begun
+        return wait.rank is not None
+
+    # --- recorded events (rules 2 and 3) ------------------------------------------------------------------------------
+
+    def _replay_next(self, idle: Idle) -> Effects:
+        batch = self._history.batch()
+        waits = [self._same_timer(event, idle) or self.ready.get(event.of) for event in batch]
+        missing = [event for event, wait in zip(batch, waits, strict=True) if wait is None]
+        has_made_its_calls = self._has_diverged or self.calls_started >= batch[0].begun
+        if not missing and has_made_its_calls:
+            effects: list[Effect] = []
+            for event, wait in zip(batch, filter(None, waits), strict=True):
+                effects += self._follow(event, wait, has_unmatched=bool(idle.unmatched))
+                effects.append(self._hand_over(wait))
+            return tuple(effects)
+        if not (self.ready or idle.unmatched or idle.has_stalled):
+            return _HOLD  # nothing is held back, so the turn may take its time
+        return self._await_missing(idle, missing)
+
+    def _same_timer(self, event: ReplayEvent, idle: Idle) -> Wait | None:
+        """Return the timer for a recorded event, if it may fire early."""
+        timer = self.timers.get(event.of)
+        if event.of[0] != LIMIT or (timer is not None and has_duration(timer, event.seconds)):
+            return timer
+        return None if idle.edits is None else idle.edits.edited_timeout(event)
+
+    def _await_missing(self, idle: Idle, missing: list[ReplayEvent]) -> Effects:
+        """Something is held back behind recorded events. Wait for the calls that will produce those."""
+        expected = [self.calls[event.of] for event in missing if event.of in self.calls]
+        if idle.has_stalled and any(wait.parks for wait in expected):
+            # The next event belongs to a renamed step, so no other lane can advance until that step is resolved.
+            return self._unless_stuck(idle) or (ReleaseStalled(),)
+        expected = [wait for wait in expected if not wait.parks]
+        if any(self._trusts_history or wait.rank is not None for wait in expected):
+            return _HOLD
+        # The recorded events may follow an added step. Dropping them would let later races end differently.
+        added = [wait for wait in self.calls.values() if wait.added and not wait.parks]
+        if finished := [wait for wait in added if wait.position in self.ready]:
+            return self._deliver_new(finished, idle)
+        is_on_its_way = bool(expected or added) or any(event.of in self.timers for event in missing)
+        return self._catch_up(idle, missing, expects=is_on_its_way)
+
+    def _catch_up(self, idle: Idle, missing: list[ReplayEvent], *, expects: bool) -> Effects:
+        """Advance the lanes that should produce the missing events, or drop those events if the run is stuck."""
+        unreached = self._unreached.past.matcher.unmatched
+        behind = lanes_behind([event.of for event in missing], unreached)
+        lacks_call = any(event.of in unreached for event in missing)
+        if lacks_call and any(call.lane in behind for call in idle.unmatched):
+            return self._unless_stuck(idle) or (Match(behind),)
+        # A timeout may cancel the unmatched call, so it goes first. So does a preceding sleep that this run omits.
+        only_timers = bool(missing) and all(event.of[0] == PAUSE or event.of in self.timers for event in missing)
+        pauses = blocking_pauses(self.timers, behind, self._history.ahead, only_own=only_timers or bool(idle.unmatched))
+        if idle.unmatched and not only_timers:
+            return self._unless_stuck(idle, pauses=pauses) or (Match(),)
+        return self._unless_stuck(idle, pauses=pauses, expects=expects) or self._drop(missing)
+
+    def _drop(self, missing: list[ReplayEvent]) -> Effects:
+        """Give up on the missing events. If there are none, give up on the calls that should precede the batch."""
+        omits_only_sleeps = bool(missing) and all(event.of[0] == PAUSE for event in missing)
+        self._has_diverged |= not omits_only_sleeps
+        self._history.skip(missing)
+        return (Drop(missing, is_overtaken=any(position in self._history.ahead for position in self.ready)),)
+
+    def _replay_ranked(self, idle: Idle) -> Effects:
+        """An earlier run may have received these outcomes, and crashed before it recorded that."""
+        if not all(position in self.ready for position in self._ranked):
+            return _HOLD
+        if not self._has_diverged:
+            self._stuck.restart()
+        ranked = sorted(self._ranked.values(), key=lambda wait: wait.rank or 0)
+        return self._deliver_new(ranked if len(ranked) > _RANKED_MAX else ranked[:1], idle)
+
+    # --- new events (rules 4 and 5) -----------------------------------------------------------------------------------
+
+    def _deliver_next(self, idle: Idle) -> Effects:
+        ready = list(self.ready.values())
+        if before_timeout := list(takewhile(lambda wait: wait.position[0] != LIMIT, ready)):
+            return self._deliver_new(before_timeout, idle)
+        timeout = ready[:1]
+        if self._has_diverged or not self._unreached.exist(Moment.TIMEOUT):
+            return self._deliver_new(timeout, idle)
+        if others := [wait for wait in ready if wait.position[0] != LIMIT]:
+            return self._deliver_new(others, idle)
+        return self._unless_stuck(idle) or self._deliver_new(timeout, idle)
+
+    # --- a cancellation (rules 6 and 7) -------------------------------------------------------------------------------
+
+    def _await_nested_runs(self, idle: Idle) -> Effects | None:
+        """Keep the cancellation back until the cleanup can know what the open steps have done. None: it can."""
+        nested = self._cancelled_turn.nested_runs() if self._awaits_nested_runs else NestedRuns.CAUGHT_UP
+        if nested is NestedRuns.CAUGHT_UP:
+            return None
+        if nested is NestedRuns.WAITING:
+            self._stuck.restart()
+        waiting = self._unless_stuck(idle, expects=True)
+        self._awaits_nested_runs = bool(waiting)
+        return waiting
+
+    def _commit_precedes_cancellation(self) -> bool:
+        """Whether an earlier run of the cancelled turn got past the commit that the handler now waits for."""
+        if any(event.of == CANCELLATION and event.begun <= self.calls_started for event in self._history.batch()):
+            return False  # originally cancelled here, so the unreached steps belong to its cleanup
+        # A run that is behind has restarted the handler and is still replaying.
+        return self._unreached.past.is_behind(self.calls_started) or self._cancelled_turn.continued_after_commit()
+
+    def _deliver_cancellation(self, idle: Idle) -> Effects:
+        cancellation = [self.ready[CANCELLATION]]
+        if not (self._cancelled_turn.continued_after_commit() or self._unreached.precede_cancellation()):
+            return self._deliver_new(cancellation, idle)
+        if others := [wait for wait in self.ready.values() if wait.position != CANCELLATION]:
+            return self._deliver_new(others, idle)
+        unseen = self._unreached.unseen_outcomes()
+        expects = any(
+            wait.racy or wait.position in unseen or self._unreached.includes(Moment.CANCELLATION, wait.position)
+            for wait in self.calls.values()
+            if not wait.parks
+        )
+        return self._unless_stuck(idle, expects=expects) or self._deliver_new(cancellation, idle)
+
+    def _end_holding(self, idle: Idle) -> Effects:
+        """Release the held calls if the handler is waiting for their tasks, for example through ``asyncio.shield``."""
+        if self.ready or idle.unmatched:
+            return ()
+        replays_sleep = any(position[0] == PAUSE and position in self._history.ahead for position in self.timers)
+        if replays_sleep or idle.tasks.has_cleanup_call():
+            if not idle.has_stalled:  # stalled calls share this timer
+                self._stuck.restart()
+            return ()
+        if idle.wants_commit:
+            return (ReleaseHeld(cancel=True),)  # the cleanup has finished, and the held calls end with the turn
+        return self._unless_stuck(idle, is_for_held=True) or (ReleaseHeld(),)
+
+    # --- being stuck (rule 8) -----------------------------------------------------------------------------------------
+
+    def _unless_stuck(
+        self, idle: Idle, *, expects: bool = False, pauses: list[Position] | None = None, is_for_held: bool = False
+    ) -> Effects:
+        """Return how the run continues to wait, or nothing if it is stuck.
+
+        Args:
+            idle: The state of the turn.
+            expects: A recorded outcome is on its way.
+            pauses: The sleeps that may end meanwhile. By default, all that the history lacks.
+            is_for_held: It is the held calls that wait.
+        """
+        if self._stuck.poll(self._now):
+            # Held calls get a timeout of their own, or they would start during the cleanup.
+            # That timeout stays expired, so that the later calls of their tasks do not each wait again.
+            if idle.has_held and not is_for_held:
+                self._stuck.restart()
+            return ()
+        if expects:
+            return _POLL  # a sleep may have lost its race against the expected call, so none ends
+        if pauses is None:
+            pauses = self._unrecorded_pauses(idle)
+        if expired := [self.timers[position] for position in pauses if position in self.ready]:
+            return self._deliver_new(expired, idle)
+        # An unmatched call waits for another lane only if that could still come to a record.
+        lanes_matter = not idle.unmatched or bool(self._unreached.past.matcher.unmatched)
+        return _POLL if pauses or (lanes_matter and idle.tasks.any_waits_for_io()) else ()
+
+    def _unrecorded_pauses(self, idle: Idle) -> list[Position]:
+        if idle.unmatched:
+            return []  # such a call may have won a race against a sleep, which then must not finish first
+        return [position for position in self.timers if position[0] == PAUSE and position not in self._history.ahead]
+
+    # --- the end of a run ---------------------------------------------------------------------------------------------
+
+    def _forget_failure(self, failure: AttemptFailed) -> Effects:
+        past = self._unreached.past
+        history = self._history
+        made_no_progress = history.at <= past.earlier.event_count
+        has_steps_left = any(
+            past.matcher.may_reach(record, history.calls, past.is_current)
+            for record in self._unreached.steps(Moment.FAILURE)
+        )
+        selects = failure.attempt.drop_filter(
+            failure.error,
+            history,
+            self.calls_started,
+            is_stuck=failure.is_permanent or made_no_progress,
+            has_steps_left=has_steps_left,
+        )
+        return (Forget(selects),)
+
+    def _start_next_turn(self) -> Effects:
+        self.calls_started = 0
+        self._stuck.restart()
+        self._trusts_history = self._has_diverged = self._has_unsaved_race = False
+        self._timers_since_call.clear()
+        self.ready.pop(CANCELLATION, None)  # the next turn requests it again
+        return self._flush()
+
+    def _flush(self) -> Effects:
+        """Deliver all that is held, without recording it."""
+        effects = tuple(Park(wait) if wait.needs_operator else Deliver(wait) for wait in self.ready.values())
+        self.ready.clear()
+        return effects
+
+    # --- delivering and recording -------------------------------------------------------------------------------------
+
+    def _deliver_new(self, waits: list[Wait], idle: Idle) -> Effects:
+        persist = self._record(waits, has_unmatched=bool(idle.unmatched))
+        return (*persist, *map(self._hand_over, waits))
+
+    def _hand_over(self, wait: Wait) -> Deliver | Park:
+        self._remove(wait)
+        return Park(wait) if wait.needs_operator else Deliver(wait)
+
+    def _remove(self, wait: Wait) -> None:
+        position = wait.position
+        for registry in (self.calls, self.timers, self.ready, self._ranked):
+            if registry and registry.get(position) is wait:
+                del registry[position]
+
+    def _follow(self, event: ReplayEvent, wait: Wait, *, has_unmatched: bool) -> Effects:
+        """Move past a recorded event that the run has reached."""
+        if not self._has_diverged:
+            self._stuck.restart()
+        if wait.parks or bool(event.error) == bool(wait.error):
+            self._history.follow(event)
+            return ()
+        # The outcome differs this time, for example because its record is in another effect ledger.
+        self._history.skip([event])
+        return self._record([wait], has_unmatched=has_unmatched)
+
+    def _record(self, waits: list[Wait], *, has_unmatched: bool) -> Effects:
+        """Append a batch to the history, and have it persisted if another run could see another order."""
+        history = self._history
+        was_due = history.due
+        joins = False
+        raced = []
+        for wait in waits:
+            if wait.parks:
+                continue
+            if wait.position[0] in {PAUSE, LIMIT}:
+                if not self._count_timer(wait.position[1]):
+                    continue
+                has_rival = bool(self.calls) or has_unmatched or len(self.timers) > 1
+                is_race = has_rival or wait.position[0] == LIMIT
+            else:
+                self._timers_since_call.clear()
+                # An unmatched call is open too, and may end first next time.
+                has_rival = len(self.calls) > 1 or has_unmatched
+                is_unpredictable = bool(wait.error) or wait.position is CANCELLATION or (wait.racy and wait.limited)
+                is_race = has_rival or is_unpredictable or (bool(self.timers) and self._races_with_timer(wait))
+            event = ReplayEvent(wait.position, self.calls_started, is_race, joins, wait.error, wait.seconds)
+            history.add(event)
+            joins = True
+            if is_race:
+                raced.append(event)
+        if not raced:
+            return ()
+        if not self.calls_started and raced[0].of is not CANCELLATION:
+            # Most such turns never make a call, so the write waits for the first one.
+            history.due = was_due
+            self._has_unsaved_race = True
+            return ()
+        return (Persist(raced),)
+
+    def _count_timer(self, lane: str) -> bool:
+        """Return whether an expired timer is still recorded. A lane that polls for hours would fill the history."""
+        count = self._timers_since_call[lane] = self._timers_since_call.get(lane, 0) + 1
+        return count <= PAUSES_RECORDED_MAX and len(self._history.events) < REPLAY_EVENTS_MAX
+
+    def _races_with_timer(self, call: Wait) -> bool:
+        # A sleeping lane may reach its next step sooner in another run.
+        return call.racy or any(position[0] == PAUSE for position in self.timers)
