@@ -550,6 +550,8 @@ CHILD_ERROR_TIMEOUT_SECONDS: Final = 1.0
 """Time for an error in a turn's child task or thread to reach the handler, after which the handler is cancelled."""
 REPLAY_TIMEOUT_SECONDS: Final = 5.0
 """How long a replayed turn may sleep or do its own I/O before it is considered to have diverged."""
+REPLAY_OVERDUE_SECONDS: Final = 60.0
+"""How long a timeout waits for a slow replay to reach the calls inside it: the period of a common rate limit."""
 ROLLBACK_NOTIFY_SECONDS: Final = 2.0
 """How long an epoch waits for the effect ledger to record the preceding rollback before it aborts."""
 EFFECTS_LOG_REWRITE_BYTES_MIN: Final = 4 * MIB

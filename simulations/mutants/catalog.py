@@ -1686,6 +1686,12 @@ MUTANTS: Final[dict[str, Mutant]] = {
         blind=False,
         workload="sooner",
     ),
+    "slow-replay-times-out": Mutant(
+        what="a timeout expires in a slow replay, around a step that has finished",
+        patch=at_replay.slow_replay_times_out,
+        blind=False,
+        workload="sooner",
+    ),
     "lanes-unnamed": Mutant(what="`ctx.lane` has no effect", patch=at_replay.lanes_unnamed, **_SAME_WAY),
     "code-version-ignored": Mutant(
         what="changed code may skip the steps of a failed attempt", patch=at_replay.code_version_ignored, **_SAME_WAY

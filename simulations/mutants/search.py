@@ -395,6 +395,7 @@ EXPECTED_INVARIANTS: Final = {
     "matched-by-number": "P11",
     "guessed-place-kept": "P11",
     "any-pause-ends": "P11",
+    "slow-replay-times-out": "P11",
     "lanes-unnamed": "P11",
     "code-version-ignored": "P11",
     "left-over-ignored": "P11",

@@ -48,12 +48,12 @@ def test_a_seed_gives_the_same_run_under_other_hash_seeds():
     assert len(set(first)) == 5
 
 
-@pytest.mark.thorough
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.thorough(but=["8"])
+@pytest.mark.parametrize("seed", range(12))
 def test_handlers_replay_deterministically_despite_different_delays(seed):
     outcome = run(generate_replay(seed, "sooner"))
     assert outcome.ok, outcome.text
-    assert outcome.probes["way.jitter"]
+    assert outcome.probes["way.timeout"]
 
 
 def test_the_workload_is_opt_in(capsys):

@@ -28,6 +28,7 @@ class Moment(Enum):
     RESTARTED_COMMIT = "first commit after a restart"
     RETRY_COMMIT = "commit of a retry"
     TIMEOUT = "new timeout"
+    ENCLOSING_TIMEOUT = "timeout around it"
     FAILURE = "dropping caught errors"
     ASKING_AGAIN = "asking again"
     CANCELLATION = "cancellation"
@@ -60,8 +61,10 @@ class Facts(TypedDict, total=False):
     """It was made from this run's state, message and replies, or the new step resembles it."""
     follows_error: bool
     """It was made after an error that this run has not had."""
+    timed_out: bool
+    """A timeout that was open around it has expired in this run."""
     started: bool
-    """It has a claim in the effect ledger, or an outcome."""
+    """It has a claim in the effect ledger or an outcome, or its request was sent."""
     claimed: bool
     """It is in the effect ledger."""
     succeeded: bool
@@ -121,7 +124,19 @@ ROWS: Final = (
         "A retry is expected to come to the results of its failed attempts.",
         _SIDE_EFFECT,
         {"failed_attempt": True, "succeeded": True, "same_input": True},
-        (Moment.RESTARTED_COMMIT, Moment.FAILURE),
+        (Moment.RESTARTED_COMMIT, Moment.TIMEOUT, Moment.FAILURE),
+    ),
+    Row(
+        "It was made in time, however slow the replay is.",
+        (Sort.SIDE_EFFECT, Sort.HARMLESS_STEP, Sort.QUESTION, Sort.CALL),
+        {"started": True, "same_input": True},
+        (Moment.ENCLOSING_TIMEOUT,),
+    ),
+    Row(
+        "What follows such a timeout is a fallback for something that has happened.",
+        _SIDE_EFFECT,
+        {"succeeded": True, "same_input": True, "timed_out": True},
+        (Moment.STEP, Moment.CALL),
     ),
     Row(
         "A retry that takes another branch may do the same thing there.",

@@ -42,11 +42,6 @@ class Wait:
         """A timer's duration."""
 
 
-def has_duration(timer: Wait, seconds: float) -> bool:
-    """Whether a timer is about as long as a recorded one."""
-    return abs(timer.seconds - seconds) <= 0.005 + seconds / 10
-
-
 # --- facts that take time to find, and are read only if a decision needs them -----------------------------------------
 
 
@@ -237,6 +232,12 @@ class Drop(Struct):
     """The run has already come to a later recorded event."""
 
 
+class Restart(Struct):
+    """Start an expired timeout again. The replay has used its time, and has now reached the calls inside it."""
+
+    wait: Wait
+
+
 class Forget(Struct):
     """Remove the selected events from the history, so that the retry does not replay the failure."""
 
@@ -269,5 +270,7 @@ class Commit(Struct):
     """Make the commit that the handler waits for."""
 
 
-Effect: TypeAlias = Deliver | Park | Hold | Drop | Forget | Persist | Match | ReleaseStalled | ReleaseHeld | Commit
+Effect: TypeAlias = (
+    Deliver | Park | Hold | Drop | Restart | Forget | Persist | Match | ReleaseStalled | ReleaseHeld | Commit
+)
 Effects: TypeAlias = tuple[Effect, ...]

@@ -56,6 +56,18 @@ def next_history_digest(past: int, message: Envelope) -> int:
     return crc32(message.body, crc32(message.id, past))
 
 
+def is_about(seconds: float, recorded: float) -> bool:
+    """Whether a timer is as long as a recorded one. A duration comes from two clock readings, so it varies a little."""
+    return abs(seconds - recorded) <= 0.005 + recorded / 10
+
+
+class RecordedTimeout(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """An asyncio timeout that was open around a call."""
+
+    position: Position
+    seconds: float
+
+
 class Traits(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):
     """Distinguishes a step or question from others with the same name and arguments, and identifies its run."""
 
@@ -97,6 +109,8 @@ class Traits(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaul
     """A run gave this record to a call without these, and then made one with them. So no other call may get it."""
     former_position: Position | None = None
     """Its position before a deploy added or removed its key. The record there describes the same call."""
+    timeouts: tuple[RecordedTimeout, ...] = ()
+    """Releases up to 0.7.0 record none."""
 
 
 class RecordedCall(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -122,6 +136,7 @@ class RecordedRequest(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """How many steps, questions and calls had raised in its run."""
     waits_seen: int = 0
     """For a workflow's send: how many receives, sleeps and questions had ended before it."""
+    timeouts: tuple[RecordedTimeout, ...] = ()
 
 
 class ReplayEvent(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):

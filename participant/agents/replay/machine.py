@@ -12,7 +12,7 @@ Rules:
     4. Then come new events. A timeout is a batch of its own, because the cancellation that it causes can take a varying
        number of loop iterations.
     5. A new timeout waits until the run has reached the records that bind it. Had it expired in an earlier run, the
-       history would say so.
+       history would say so. One that was open around such a record waits longer (`participant.agents.replay.timeouts`).
     6. A cancellation comes after all recorded outcomes, and before any new one.
     7. The calls of tasks that have not received the cancellation continue only if the cleanup waits for them.
     8. A run that is *stuck* stops waiting. It is stuck if it has nothing else to do, or after `REPLAY_TIMEOUT_SECONDS`
@@ -54,11 +54,12 @@ from participant.agents.replay.events import (
     QuestionsVoided,
     ReleaseHeld,
     ReleaseStalled,
+    Restart,
     TimerSet,
-    has_duration,
 )
-from participant.agents.replay.history import LIMIT, PAUSE, ReplayEvent
+from participant.agents.replay.history import LIMIT, PAUSE, ReplayEvent, is_about
 from participant.agents.replay.stuck import StuckTimer
+from participant.agents.replay.timeouts import Timeouts
 from protocol.limits import PAUSES_RECORDED_MAX, REPLAY_EVENTS_MAX
 
 if TYPE_CHECKING:
@@ -91,6 +92,8 @@ class ReplayMachine:
         self.timers: dict[Position, Wait] = {}
         self.ready: dict[Position, Wait] = {}
         """The waits that have finished and are not delivered yet, oldest first."""
+        self.timeouts: Timeouts | None = None
+        """None until the first is set, since most runs have none."""
         self._ranked: dict[Position, Wait] = {}
         """The awaited calls that have a recorded outcome."""
         self._stuck = StuckTimer()
@@ -123,7 +126,7 @@ class ReplayMachine:
             case Finished(wait):
                 self.ready[wait.position] = wait
             case TimerSet(wait):
-                self.timers[wait.position] = wait
+                self._add_timer(wait)
             case Abandoned(wait):
                 self._remove(wait)
             case Idle():
@@ -146,7 +149,7 @@ class ReplayMachine:
             case Committed():
                 return self._start_next_turn()
             case Closed():
-                return self._flush() if self.ready else ()
+                return self._flush() if self.ready or self.timeouts else ()
             case _:
                 assert_never(event)
         return ()
@@ -155,10 +158,15 @@ class ReplayMachine:
 
     def _on_idle(self, idle: Idle) -> Effects:
         """If the last effect is neither `Hold` nor `Commit`, the driver reports `Idle` again as soon as it can."""
+        timeouts = self.timeouts
+        if timeouts is not None and (restarting := timeouts.review(self.ready, self._unreached, self._now)):
+            return tuple(map(Restart, restarting))
         effects = self._advance(idle)
-        if idle.has_held and effects and isinstance(effects[-1], Hold):
-            return effects + self._end_holding(idle)
-        return effects
+        if not (effects and isinstance(effects[-1], Hold)):
+            return effects
+        if timeouts is not None and timeouts.overdue:
+            effects = _POLL
+        return effects + self._end_holding(idle) if idle.has_held else effects
 
     def _advance(self, idle: Idle) -> Effects:
         is_cancelled = CANCELLATION in self.ready
@@ -184,7 +192,7 @@ class ReplayMachine:
     def _deliver_at_once(self, wait: Wait) -> Effects:
         """Spare a sequential handler the wait for `Idle`, unless another event must come first."""
         history = self._history
-        if self.ready:
+        if self.ready or (self.timeouts is not None and self.timeouts.overdue):
             return ()
         if not self.calls_started % _REPLAYED_AT_ONCE and self._is_plain_replay(wait):
             return ()  # recorded outcomes never wait, so only the wait for `Idle` lets other agents run
@@ -224,7 +232,7 @@ class ReplayMachine:
     def _same_timer(self, event: ReplayEvent, idle: Idle) -> Wait | None:
         """Return the timer for a recorded event, if it may fire early."""
         timer = self.timers.get(event.of)
-        if event.of[0] != LIMIT or (timer is not None and has_duration(timer, event.seconds)):
+        if event.of[0] != LIMIT or (timer is not None and is_about(timer.seconds, event.seconds)):
             return timer
         return None if idle.edits is None else idle.edits.edited_timeout(event)
 
@@ -397,6 +405,9 @@ class ReplayMachine:
 
     def _flush(self) -> Effects:
         """Deliver all that is held, without recording it."""
+        if self.timeouts is not None:
+            self.ready.update((timeout.position, timeout) for timeout in self.timeouts.overdue)
+            self.timeouts.overdue.clear()
         effects = tuple(Park(wait) if wait.needs_operator else Deliver(wait) for wait in self.ready.values())
         self.ready.clear()
         return effects
@@ -409,10 +420,20 @@ class ReplayMachine:
 
     def _hand_over(self, wait: Wait) -> Deliver | Park:
         self._remove(wait)
+        if wait.position[0] == LIMIT:
+            self._unreached.expired[wait.position] = wait.seconds
         return Park(wait) if wait.needs_operator else Deliver(wait)
+
+    def _add_timer(self, timer: Wait) -> None:
+        self.timers[timer.position] = timer
+        if timer.position[0] == LIMIT:
+            self.timeouts = self.timeouts or Timeouts()
+            self.timeouts.add(timer)
 
     def _remove(self, wait: Wait) -> None:
         position = wait.position
+        if self.timeouts is not None and position[0] == LIMIT:
+            self.timeouts.remove(wait)
         for registry in (self.calls, self.timers, self.ready, self._ranked):
             if registry and registry.get(position) is wait:
                 del registry[position]

@@ -5,11 +5,13 @@ This module gathers the facts about each unreached record. `participant.agents.r
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
 from participant.agents.replay.binding import Facts, Moment, Sort, binds, rows_at
+from participant.agents.replay.history import is_about
 from participant.agents.steps.comparison import differs_only_in_name, match_of
 from participant.agents.steps.identity import Match
 from participant.effects.entries import Kind
@@ -21,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
     from participant.agents.replay.earlier import EarlierRuns
-    from participant.agents.replay.history import RecordedCall, RecordedRequest, ReplayHistory, Traits
+    from participant.agents.replay.history import RecordedCall, RecordedRequest, RecordedTimeout, ReplayHistory, Traits
     from participant.agents.steps.matching import Matcher
     from participant.agents.steps.rules import Call
     from protocol.epochs.journal import FinishedStep, Position
@@ -34,6 +36,7 @@ class Past(Protocol):
     history: ReplayHistory
     matcher: Matcher
     called_anew: frozenset[str]
+    waits_reached: set[Position]
 
     @property
     def journal(self) -> Mapping[Position, FinishedStep]: ...
@@ -51,7 +54,7 @@ class Past(Protocol):
 
     def has_succeeded(self, position: Position) -> bool: ...
 
-    def has_same_input(self, traits: Traits) -> bool: ...
+    def has_same_input(self, traits: Traits | RecordedRequest) -> bool: ...
 
     def follows_unseen_error(self, traits: Traits | RecordedRequest) -> bool: ...
 
@@ -72,6 +75,8 @@ class Unreached:
     def __init__(self, past: Past, situation: Callable[[], Situation]) -> None:
         self.past = past
         self._situation = situation
+        self.expired: dict[Position, float] = {}
+        """The timeouts that have expired in this run, with their durations. The replay machine adds them."""
 
     def steps(self, moment: Moment, new_step: Call | None = None) -> Iterator[RecordedCall]:
         """Yield the steps and questions that bind the run at this moment, in their recorded order."""
@@ -87,8 +92,7 @@ class Unreached:
         if not rows_at(moment, situation.enabled_checks):
             return
         for request_id, request in self.past.unreached_requests():
-            sort = Sort.SEND if request.name.startswith((f"{SEND} ", f"{OUTPUT} ")) else Sort.CALL
-            if binds(moment, sort, self._request_facts(request_id, request, sort, situation), situation.enabled_checks):
+            if self._request_binds(moment, request_id, situation):
                 yield request
 
     def exist(self, moment: Moment) -> bool:
@@ -96,9 +100,19 @@ class Unreached:
         return any(self.steps(moment)) or any(self.requests(moment))
 
     def includes(self, moment: Moment, position: Position) -> bool:
-        """Whether the step or question at this position binds the run at this moment."""
-        record = self.past.matcher.unmatched.get(position)
+        """Whether the record at this position binds the run at this moment."""
+        past = self.past
+        if position[0] == CALL:
+            is_unreached = position[3] in past.history.requests and position not in past.waits_reached
+            return is_unreached and self._request_binds(moment, position[3], self._situation())
+        record = past.matcher.unmatched.get(position)
         return record is not None and self._step_binds(moment, record, self._situation(), None)
+
+    def are_inside(self, timeout: Position, seconds: float) -> bool:
+        """Whether the run has yet to reach a call that an earlier run made inside this timeout."""
+        inside = reversed(self._inside_timeouts.get(timeout, ()))
+        calls = (position for position, recorded in inside if is_about(seconds, recorded))
+        return any(self.includes(Moment.ENCLOSING_TIMEOUT, position) for position in calls)
 
     def precede_cancellation(self) -> bool:
         """Whether the run must replay further before its handler may be cancelled."""
@@ -123,6 +137,7 @@ class Unreached:
             # The input also differs while this run has yet to get a reply. A similar record may then be this very call.
             "same_input": past.has_same_input(traits) or _resembles(record, new_step),
             "follows_error": past.follows_unseen_error(traits),
+            "timed_out": any(map(self._has_expired, traits.timeouts)),
             "started": past.was_started(position),
             "claimed": position in past.earlier.tokens,
             "succeeded": past.has_succeeded(position),
@@ -136,17 +151,37 @@ class Unreached:
         is_harmless = record.traits.repeatable or self.past.is_harmless(record)
         return Sort.HARMLESS_STEP if is_harmless else Sort.SIDE_EFFECT
 
-    def _request_facts(self, request_id: bytes, request: RecordedRequest, sort: Sort, situation: Situation) -> Facts:
+    def _request_binds(self, moment: Moment, request_id: bytes, situation: Situation) -> bool:
         past = self.past
+        request = past.history.requests[request_id]
+        sort = Sort.SEND if request.name.startswith((f"{SEND} ", f"{OUTPUT} ")) else Sort.CALL
         entry = past.journal.get((CALL, request.name, 0, request_id)) if sort is Sort.CALL else None
-        return {
+        facts: Facts = {
             "edited": request.code_version != past.code_version,
             "cancelled": situation.is_cancelled,
             "automatic_retry": situation.is_automatic_retry,
+            "same_input": past.has_same_input(request),
             "follows_error": past.follows_unseen_error(request),
+            "started": True,
             "may_have_acted": request.name not in past.called_anew and _may_have_acted(entry),
             "in_journal": entry is not None,
         }
+        return binds(moment, sort, facts, situation.enabled_checks)
+
+    def _has_expired(self, timeout: RecordedTimeout) -> bool:
+        seconds = self.expired.get(timeout.position)
+        return seconds is not None and is_about(seconds, timeout.seconds)
+
+    @cached_property
+    def _inside_timeouts(self) -> dict[Position, list[tuple[Position, float]]]:
+        """By timeout: the calls that earlier runs made inside it, each with the timeout's duration at that time."""
+        calls = [(position, record.traits.timeouts) for position, record in self.past.matcher.earlier.items()]
+        calls += [((CALL, "", 0, key), request.timeouts) for key, request in self.past.unreached_requests()]
+        inside: dict[Position, list[tuple[Position, float]]] = {}
+        for position, timeouts in calls:
+            for timeout in timeouts:
+                inside.setdefault(timeout.position, []).append((position, timeout.seconds))
+        return inside
 
 
 def _resembles(record: RecordedCall, call: Call | None) -> bool:

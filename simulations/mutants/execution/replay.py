@@ -17,6 +17,7 @@ from participant.agents.hosting.turn import Turn
 from participant.agents.replay.history import ReplayHistory
 from participant.agents.replay.lanes import Lane
 from participant.agents.replay.machine import ReplayMachine
+from participant.agents.replay.unreached import Unreached
 from participant.agents.steps import inputs
 from participant.agents.steps.inputs import Inputs
 from participant.agents.steps.matching import Matcher
@@ -68,6 +69,11 @@ def any_pause_ends(patcher: Patcher) -> None:
         "_unless_stuck",
         lambda stuck: lambda self, *args, **kwargs: stuck(self, *args, **{**kwargs, "pauses": None}),
     )
+
+
+def slow_replay_times_out(patcher: Patcher) -> None:
+    """A timeout expires in a slow replay, around a step that has finished."""
+    patcher.method(Unreached, "are_inside", lambda _: lambda self, timeout, seconds: False)
 
 
 def lanes_unnamed(patcher: Patcher) -> None:

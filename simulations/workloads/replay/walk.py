@@ -52,7 +52,10 @@ class Walk:
         """Run a node, and return a digest of all that it has seen."""
         self._process.cluster.probes.hit(f"way.{node.form}")
         result = await getattr(self, f"_{node.form}")(node, given)
-        if node.form != "jitter":  # this sleep may be skipped, so its position in the order is not deterministic
+        if node.form not in {
+            "jitter",
+            "locked",
+        }:  # this wait may be skipped, so its position in the order is not deterministic
             self._run.decided(node.path or "root", repr(result))
         return mixed(given, result)
 
@@ -121,6 +124,13 @@ class Walk:
 
     async def _jitter(self, node: Node, given: str) -> None:
         await asyncio.sleep(self._workload.random.pick((0, node.seconds)))
+
+    async def _locked(self, node: Node, given: str) -> None:
+        """Like `_jitter`, but by a rate limiter, whose timer the replay does not see."""
+        if self._workload.random.chance(1, 2):
+            is_free = asyncio.Event()
+            asyncio.get_running_loop().call_later(node.seconds, is_free.set)
+            await is_free.wait()
 
     async def _sleep(self, node: Node, given: str) -> None:
         await self.end(node.path, "", lambda: self._ctx.sleep(node.seconds))

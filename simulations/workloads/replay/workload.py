@@ -275,10 +275,13 @@ class Sooner(SameWay):
         limit = log_uniform(random, 30, 500) / 1000
         how = random.pick(SHAPES)
 
-        def late_step(path: str) -> Node:
-            return Node("chain", path, (Node("jitter", f"{path}.0", (), 2 * limit), Node("once", f"{path}.1", how=how)))
+        def late_step(path: str, delay: str = "jitter") -> Node:
+            return Node("chain", path, (Node(delay, f"{path}.0", (), 2 * limit), Node("once", f"{path}.1", how=how)))
 
-        limited = Node("timeout", ".a", (late_step(".a.0"), late_step(".a.1")), limit)
-        both = Node("gather", ".g", (limited, generate_tree(random, ".b", 2)))
+        tree = generate_tree(random, ".b", 2)
+        # A lane that waits for a lock looks stuck, so the order of concurrent lanes would be lost.
+        form, delay = ("chain", "locked") if random.chance(1, 4) else ("gather", "jitter")
+        limited = Node("timeout", ".a", (late_step(".a.0", delay), late_step(".a.1")), limit)
         # Timers before a turn's first call are not recorded.
+        both = Node(form, ".g", (limited, tree))
         return Node("chain", "", (Node("once", ".first", how="method"), both, Node("ask", ".last")))

@@ -162,6 +162,7 @@ class OutgoingCall:
             records.history_digest,
             records.input_digest,
             errors_seen=run.errors_seen,
+            timeouts=run.sequencer.timeouts_around(self.lane) if run.sequencer.timers else (),
         )
         # A write for each call would slow down a loop of calls. Their ids do not depend on their messages, so the other
         # agent still recognizes them after a rollback. Only `Context.patched` between two of them needs the record.

@@ -11,8 +11,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from participant.agents.replay.events import has_duration
-from participant.agents.replay.history import LIMIT
+from participant.agents.replay.history import LIMIT, is_about
 from participant.effects.entries import Kind, intent_digest
 from participant.runtime.execution.edits.edited_waits import FOREVER, EditedWaits
 from participant.runtime.execution.edits.open_deadlines import OpenDeadlines
@@ -171,7 +170,7 @@ class WaitGuard:
             return None
         timers = self._run.sequencer.timers
         for position, timer in timers.items():
-            if position[:2] == (LIMIT, expiry.of[1]) and has_duration(timer, expiry.seconds):
+            if position[:2] == (LIMIT, expiry.of[1]) and is_about(timer.seconds, expiry.seconds):
                 return timer  # the deploy has added or removed an earlier timeout
         resized = timers.get(expiry.of)
         if resized is not None and resized.seconds > expiry.seconds:

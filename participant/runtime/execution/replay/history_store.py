@@ -68,6 +68,19 @@ class HistoryStore:
                 self.ledger.when_read(self._host, context.turn_id, self._load_if_open)
         return self._state.sequencer.history
 
+    @property
+    def may_have_records(self) -> bool:
+        """False if it is certain, without a load, that no earlier run has made a call."""
+        context = self._context
+        if context.within:
+            return context.within in self._records.nested.parent_ids
+        return bool(self._host.journals.get(context.turn_id) or self._host.undone_effects)
+
+    def when_loaded(self, callback: Callable[[], None]) -> None:
+        """Run a callback once `load`, which has returned None, has a result."""
+        assert self.ledger is not None, "only a ledger takes time"
+        self.ledger.when_read(self._host, self._context.turn_id, callback)
+
     def _load_if_open(self) -> None:
         self._load_is_scheduled = False
         if not self._state.sequencer.closed:

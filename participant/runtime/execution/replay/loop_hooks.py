@@ -211,7 +211,7 @@ class _TimerHook:
         while kind == LIMIT and sequencer.guard is not None and sequencer.guard.passes_over(position):
             position = kind, lane.name, lane.count(kind), b""
         seconds = when - self._now()
-        timer = _Timer(sequencer, Waiter(position, seconds), callback, arguments)
+        timer = _Timer(turn, sequencer, Waiter(position, seconds), callback, arguments)
         timer.handle = self.original(when, timer.expire, context=context)
         if kind == LIMIT and run.workflow is not None:
             timer.durable_in = run.workflow.timeouts
@@ -240,13 +240,19 @@ def _expire_scope(check: Callable[[], object]) -> None:
 class _Timer:
     """The handle of a handler's timer. Of `asyncio.TimerHandle`'s methods, asyncio and anyio use only `cancel`."""
 
-    __slots__ = ("_arguments", "_callback", "_sequencer", "_wait", "durable_in", "handle")
+    __slots__ = ("_arguments", "_callback", "_sequencer", "_turn", "_wait", "durable_in", "handle")
     _source_traceback = None
     """Read by ``call_later``."""
 
     def __init__(
-        self, sequencer: Sequencer, wait: Waiter, callback: Callable[..., object], arguments: tuple[object, ...]
+        self,
+        turn: Context,
+        sequencer: Sequencer,
+        wait: Waiter,
+        callback: Callable[..., object],
+        arguments: tuple[object, ...],
     ) -> None:
+        self._turn = turn
         self._sequencer = sequencer
         self._wait: Waiter | None = wait
         self._callback = callback
@@ -254,16 +260,38 @@ class _Timer:
         self.handle: asyncio.TimerHandle
         self.durable_in: Timeouts | None = None
         wait.deliver = self._fire
+        wait.restart = self._restart
         sequencer.report(TimerSet(wait))
 
     def expire(self) -> None:
-        # Before the turn's first call, a timer can only race against another timer.
         sequencer = self._sequencer
-        may_race = sequencer.calls_started or len(sequencer.timers) > 1 or self.durable_in is not None
-        if self._wait is not None and may_race and not sequencer.closed:
-            sequencer.ready(self._wait)
+        wait = self._wait
+        if wait is None or sequencer.closed:
+            self._fire()
+        elif sequencer.calls_started or len(sequencer.timers) > 1 or self.durable_in is not None:
+            sequencer.ready(wait)
+        else:
+            self._expire_alone(wait)
+
+    def _expire_alone(self, wait: Waiter) -> None:
+        """Before the turn's first call, a single timer races with nothing. It is not recorded, and fires at once."""
+        run = run_of(self._turn)
+        if wait.position[0] != LIMIT or not run.store.may_have_records:
+            self._fire()
+        elif run.store.load() is None:
+            run.store.when_loaded(self.expire)
+        elif run.unreached.are_inside(wait.position, wait.seconds):
+            self._sequencer.ready(wait)
         else:
             self._fire()
+
+    def _restart(self) -> None:
+        assert self._wait is not None, "the machine knows only open timers"
+        seconds = self._wait.seconds
+        if self.durable_in is not None:
+            seconds = self.durable_in.seconds_left(self._wait.position, seconds)
+        self.handle.cancel()
+        self.handle = self._sequencer.loop.call_later(seconds, self.expire)
 
     def cancel(self, *, has_expired: bool = False) -> None:
         if self._wait is not None:

@@ -30,6 +30,7 @@ from participant.agents.replay.events import (
     Persist,
     ReleaseHeld,
     ReleaseStalled,
+    Restart,
     Wait,
 )
 from participant.agents.replay.history import PAUSE
@@ -41,7 +42,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Container, Mapping
 
     from participant.agents.replay.events import Effect, Effects, Event
-    from participant.agents.replay.history import ReplayEvent, ReplayHistory
+    from participant.agents.replay.history import RecordedTimeout, ReplayEvent, ReplayHistory
     from participant.runtime.execution.edits.wait_guard import WaitGuard
     from participant.state.in_step import ChangeDetector
     from protocol.epochs.journal import Position
@@ -63,6 +64,8 @@ class Waiter(Wait):
     """Delivers the outcome to the handler. None until the call has finished."""
     park: Callable[[], None] | None = None
     """Parks the turn. Set if the call needs an operator."""
+    restart: Callable[[], None] | None = None
+    """Starts a timer again."""
     task: asyncio.Task[Any] | None = None
     """The task that awaits the call, while it is in progress."""
     released = False
@@ -173,6 +176,11 @@ class Sequencer:
     def has_cleanup_call(self) -> bool:
         """Whether a task that has received the cancellation is in a call."""
         return not all(self.children.is_unaware(wait.task) for wait in self.calls.values())
+
+    def timeouts_around(self, lane: str) -> tuple[RecordedTimeout, ...]:
+        """Return the timeouts that are open around a call of this lane."""
+        timeouts = self._machine.timeouts
+        return () if timeouts is None else timeouts.around(lane)
 
     def busy_lanes(self) -> set[str]:
         """Return the lanes that are sleeping, or waiting for their own thread or socket."""
@@ -354,6 +362,9 @@ class Sequencer:
                 if self.guard is not None:
                     for event in events:
                         self.guard.edits.skip(event.of, is_overtaken=is_overtaken)
+            case Restart(wait):
+                assert isinstance(wait, Waiter) and wait.restart, "it is a timer"  # noqa: PT018 - not a test
+                wait.restart()
             case Match(lanes):
                 self.assign_positions(lanes)
             case ReleaseStalled():

@@ -50,6 +50,12 @@ class Timeouts:
             self.pending[timer] = self._calls.instant() + remaining
             self._timers[timer] = self._calls.later(remaining, expire)
 
+    def seconds_left(self, timer: Position, seconds: float) -> float:
+        """Return the time until a timeout's deadline. One that an earlier run has met has all its `seconds` again."""
+        if timer not in self.pending:
+            return seconds
+        return max(0, self.pending[timer] - self._calls.instant()) / NS_PER_SECOND
+
     def end(self, timer: Position, *, has_expired: bool) -> None:
         """Note that a timeout has expired, or that its block has ended."""
         if self.pending.pop(timer, None) is None:
