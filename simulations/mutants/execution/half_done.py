@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from participant.agents.failures import half_done
 from participant.agents.failures.undone_first import UndoneWork
+from participant.agents.steps.doubt import Doubt
 from participant.runtime.execution.scheduling.executor import TurnExecutor
 
 if TYPE_CHECKING:
@@ -64,6 +65,10 @@ def _unreached_not_reported(patcher: Patcher) -> None:
     patcher.method(UndoneWork, "overtaken_by", lambda _: lambda self, turn: [])
 
 
+def _doubt_erased(patcher: Patcher) -> None:
+    patcher.method(Doubt, "attempt_did_nothing", lambda _: Doubt.end)
+
+
 BUGS: Final = {
     "every-failure-holds": ("a failed turn holds its agent although it has not acted", _always_half_done),
     "overtake-ignored": ("a failed turn holds its agent despite overtake=True", _overtake_ignored),
@@ -75,6 +80,7 @@ BUGS: Final = {
     "half-done-runs-out": ("the default policy gives up a half-done turn at level 2", _runs_out_of_attempts),
     "new-effect-before-undone": ("after a rollback, a new payment precedes an undone one", _never_set_aside),
     "unreached-in-silence": ("an undone payment that no turn reaches again is not reported", _unreached_not_reported),
+    "not-done-erases-doubt": ("a later attempt's NotDone counts for an earlier one that has paid", _doubt_erased),
     # CI runs the last mutant of each oracle, and most seeds catch this one.
     "half-done-overtaken": ("other messages run on a state that lacks a failed turn's payment", _never_holds),
 }

@@ -139,7 +139,11 @@ class Seller(OrderTaker):
         if not services.plan.books_last:
             self.book(order)
         services.reach(order, "decided")
-        await self._pay(ctx, order)
+        try:
+            await self._pay(ctx, order)
+        except NotDone:
+            services.audit.told_not_done(order)
+            raise
         services.reach(order, "paid")
         if order.pause_ms:
             await ctx.sleep(order.pause_ms / 1000)

@@ -5,6 +5,8 @@ lack a payment for two reasons, both known from the plan. In each case a dead le
 
 * Its turn was given up.
 * A rollback has undone its turn, and the plan has a way not to repeat that turn (`_may_lose_undone_payment`).
+
+A handler must also never get `NotDone` for an order that has paid.
 """
 
 from __future__ import annotations
@@ -65,6 +67,11 @@ class Audit:
         for missing in self._unexcused(booked):
             self.violations.append(f"{order.agent} pays {order.name} by a state that lacks {missing}")
         self.payments[order.name] = incarnation
+
+    def told_not_done(self, order: Order) -> None:
+        """Check a `NotDone` that a handler has got from its payment. It may act as if the money were still there."""
+        if order.name in self.payments:
+            self.violations.append(f"{order.agent} is told that nothing happened, but {order.name} has paid")
 
     def gave_up(self, order: Order) -> None:
         """Record that the program, a user or the failure policy has ended an order's turn."""

@@ -114,6 +114,8 @@ def _failures(random: Prng) -> tuple[str, ...]:
         points.append(random.pick(("bank-times-out", *_POINTS_AFTER_PAYMENT)))
         # A retry may fail before it has reached its payment again.
         points += [random.pick(("start", "decided", *_POINTS_AFTER_PAYMENT)) for _ in range(random.below(3))]
+    if points[-1:] == ["bank-times-out"]:
+        points.append("bank-unreachable")
     return tuple(points)
 
 

@@ -44,6 +44,7 @@ class Services:
 
     async def pay(self, order: Order, token: str) -> None:
         """Make a payment. The bank deduplicates only for the spellings that rely on it."""
+        self.reach(order, "bank-unreachable", NotDone)  # also for a token that it has paid
         deduplicates = self.plan.spelling not in {"plain", "resolve"}
         if deduplicates and token in self.tokens:
             return

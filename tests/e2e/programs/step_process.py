@@ -3,7 +3,7 @@
 Arguments: folder, mode (``token``, ``resolve``, ``nothing``), ledger (``local`` or a Redis URL). Prints one JSON line
 when its turn is over or parked, or when it was ended. Its environment sets the failpoints of
 `protocol.system.failpoints`, and ``BANK_HANGS``: the name of a file. After the charge the call waits until that file is
-gone.
+gone. With ``BANK_REFUSES``, the bank accepts no connection, and the receipt names the error that the handler got.
 """
 
 import asyncio
@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from coordinator.runtime.embedded.in_memory import InMemoryCoordinator
-from participant import Agent, Context, DidNotHappen, value
+from participant import Agent, Context, DidNotHappen, NotDone, value
 from participant.runtime.persistence.disk.folder import LocalFolder
 from participant.runtime.persistence.ledgers.local_ledger import LocalEffects
 from participant.runtime.persistence.ledgers.redis_ledger import RedisEffects
@@ -35,6 +35,8 @@ def charges() -> list[list[str]]:
 
 
 async def charge(cents: int, *, token: str) -> str:
+    if os.environ.get("BANK_REFUSES"):
+        raise NotDone("connection refused")
     if MODE == "token" and any(known == token for known, _ in charges()):
         return f"receipt {token}"
     with BANK.open("a") as file:
@@ -58,7 +60,10 @@ class Shop(Agent, kind="shop"):
 
     async def on_start(self, ctx: Context) -> None:
         how = {"token": {"idempotent": True}, "resolve": {"resolve": find}, "nothing": {}}[MODE]
-        self.receipt = await ctx.step(charge, 500, **how)
+        try:
+            self.receipt = await ctx.step(charge, 500, **how)
+        except (NotDone, ConnectionError) as error:
+            self.receipt = type(error).__name__
 
 
 async def main() -> None:

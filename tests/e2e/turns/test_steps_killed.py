@@ -90,6 +90,23 @@ def test_a_crash_in_a_step_charges_once_or_asks_with_a_redis_ledger(tmp_path: Pa
     assert found["parked"] == []
 
 
+@pytest.mark.parametrize("backend", ["local", "redis"])
+def test_a_refused_connection_after_a_kill_does_not_say_that_nothing_was_charged(
+    tmp_path: Path, backend: str, request: pytest.FixtureRequest
+):
+    ledger = request.getfixturevalue("server").url if backend == "redis" else "local"
+    hangs = tmp_path / "hangs"
+    hangs.touch()
+    with started(tmp_path, "token", ledger, BANK_HANGS=str(hangs)) as first:
+        try:
+            assert first.stdout is not None
+            assert first.stdout.readline() == "charged\n"
+        finally:
+            first.kill()
+    found = outcome(started(tmp_path, "token", ledger, BANK_REFUSES="1"))
+    assert found == {"receipt": "ConnectionError", "parked": [], "charges": 1}
+
+
 def test_the_frozen_zombie_is_refused_and_ends_with_a_clear_error(tmp_path: Path):
     """A8: suspended inside a step; its successor finds out what became of it and continues; the twin wakes up."""
     hangs = tmp_path / "hangs"

@@ -588,7 +588,7 @@ class Dispatcher:
         try:
             return step.task.result()
         except Exception:
-            if not step.may_have_acted:
+            if not step.doubt.attempts:
                 started.pop(call.position, None)
             raise
 
@@ -659,6 +659,10 @@ class Dispatcher:
             running.start(step, partial(self._caller.perform, state.context, do, state.facts))
         else:
             running.detach(existing)
+            if not call.repeatable:
+                step.doubt = existing.doubt
+            if not existing.call.claim:
+                step.doubt.attempts += 1  # it has not got as far as its call, so the claim may be an older one
             running.start(step, lambda _: running.either(existing, self._caller.hedge(state.context, do, step)))
         return step, ended
 

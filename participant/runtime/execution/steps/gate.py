@@ -336,7 +336,7 @@ class StepGate:
     def _steps_at_risk(self) -> Iterator[tuple[str, StepCall]]:
         for step in self._running.by_token.values():
             context = next((context for context, _ in step.waiters.values()), None)
-            if not _is_resumable(step.call, context):
+            if not _is_resumable(step.call, context) or _has_unused_claim(step):
                 yield step.agent, step.call
 
     def _review(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -367,6 +367,12 @@ class StepGate:
             awaited |= new
             callers += new
         return awaited
+
+
+def _has_unused_claim(step: RunningStep) -> bool:
+    """Whether a side effect is between attempts that all did nothing. It releases its claim once the gate closes."""
+    has_failed = step.failing_since is not None
+    return has_failed and step.is_awaited and not (step.call.repeatable or step.doubt.attempts)
 
 
 def _is_resumable(call: StepCall | None, context: Context | None) -> bool:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
+from participant.agents.steps.doubt import Doubt
 from participant.effects.entries import State
 from protocol import checks
 from protocol.control.alerts import RETRYING, Alert
@@ -62,12 +63,12 @@ class RunningStep:
         "backoff",
         "call",
         "calling",
+        "doubt",
         "elsewhere",
         "failing_since",
         "has_started",
         "last_failure",
         "late",
-        "may_have_acted",
         "next_attempt",
         "pausing",
         "permit",
@@ -106,8 +107,7 @@ class RunningStep:
         """Resolving this future ends that wait early."""
         self.elsewhere = False
         """Its agent has moved to another participant, so its function is not called here again."""
-        self.may_have_acted = False
-        """An attempt has ended without showing whether it took effect."""
+        self.doubt = Doubt()
         self.late = False
         """Whether an attempt of its turn has timed out, which suggests that the step is hanging."""
         self.unwanted = False
@@ -257,7 +257,10 @@ class RunningSteps:
     def stop(self, step: RunningStep) -> None:
         """Cancel a step that is repeatable or has nested steps, unless an open turn is waiting for it."""
         if self.by_token.get(step.token) is step and not step.is_awaited:
-            step.task.add_done_callback(lambda _: self.abandon(step.token, repeatable=step.call.idempotent))
+            # Nested steps keep their own claims. A function that takes the token also acts by itself.
+            call = step.call
+            needs_no_claim = call.harmless or (call.idempotent and not step.doubt.attempts)
+            step.task.add_done_callback(lambda _: self.abandon(step.token, repeatable=needs_no_claim))
             self.cancel(step)
             self.detach(step)
 

@@ -40,7 +40,7 @@ def transfer(way: str) -> str:
     CALLS[way] += 1
     if way == "busy" and CALLS[way] < 4:
         raise NotDone("busy")
-    if CALLS["closed"]:
+    if CALLS["closed"] or (way == "doubt, then closed" and CALLS[way] > 1):
         raise NotDone("closed")
     if way == "declined" and CALLS[way] == 1:
         raise StepFailed("declined")
@@ -56,6 +56,7 @@ class Payout(Agent, kind="payout"):
     async def on_pay(self, ctx: Context, pay: Pay) -> None:
         options = {
             "busy": {"idempotent": True, "retry": Retry(attempts=2, backoff=QUICKLY)},
+            "doubt, then closed": {"idempotent": True, "key": "rent"},
             "doubt resolved": {"resolve": lambda token: "T-1"},
             "rent": {"idempotent": True, "key": "rent"},
             "keyed": {"key": "once"},
@@ -117,6 +118,16 @@ async def test_each_step_outcome_is_distinguished_and_counts_actual_calls(folder
         )
         assert await ends("diverges") == [("settled operator",), ("committed", RAN)]
         assert {effect["why"] for effect in (await cleancut("effects", "list", "--json"))["effects"]} == {""}
+
+
+async def test_a_later_attempt_that_did_nothing_leaves_the_step_in_doubt(folder, cleancut, ends):
+    async with Participant(hosts=[Payout], folder=folder) as desk:
+        await desk.ingest("payout/a", Pay("doubt, then closed"), token="rent")
+        await desk.wait_idle()
+        await until(lambda: desk.dead_letters)
+        assert (await ends("rent"))[-1][1:] == (("in-doubt", 2, None),)
+        listed = await cleancut("steps", "list", "--in-doubt", "--json")
+        assert [step["name"] for step in listed["effects"]] == ["transfer"]
 
 
 @pytest.mark.parametrize("cut_in_the_turn", [False, True])
