@@ -108,6 +108,14 @@ INHERITED_DEADLINE: Final = Check(
     otherwise="It ends at the old deadline, and the log warns.",
     level=2,
 )
+EXACT_REPLAY: Final = Check(
+    "exact-replay",
+    Action.SAVES,
+    finds="A replay does not ask for [exactly what was recorded](deploys.md#exact-replay).",
+    remedy="The turn is held. Put the edit under `ctx.patched`, or deploy the earlier code again.",
+    otherwise="It may continue with the record of another request.",
+    level=3,
+)
 REFUSED_OUTPUT: Final = Check(
     "refused-output",
     Action.SAVES,
@@ -627,7 +635,7 @@ UNRECORDED_REQUEST: Final = Check(
 
 ALL: Final = tuple(value for value in tuple(globals().values()) if isinstance(value, Check))
 """In the order of this file."""
-LEVEL_MAX: Final = 2
+LEVEL_MAX: Final = 3
 _BY_LEVEL: Final = tuple(frozenset(check for check in ALL if check.level <= level) for level in range(LEVEL_MAX + 1))
 _ONLY_AWAIT: Final = frozenset({MISSING_AWAIT})
 NONE: Final = frozenset[Check]()

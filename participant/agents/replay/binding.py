@@ -32,6 +32,8 @@ class Moment(Enum):
     FAILURE = "dropping caught errors"
     ASKING_AGAIN = "asking again"
     CANCELLATION = "cancellation"
+    DEPARTURE = "anything else"
+    """Any other request in its place, anything new, or the end of the turn. Only a script asks this."""
 
 
 class Sort(Enum):
@@ -44,6 +46,10 @@ class Sort(Enum):
     CALL = "call"
     SEND = "send"
     """A workflow's message or output."""
+    STEP = "step"
+    """This and the next two are sorts of a script's lines only. Its steps are all that are not ``repeatable``."""
+    WAIT = "wait"
+    READING = "clock reading"
 
 
 class Facts(TypedDict, total=False):
@@ -57,6 +63,8 @@ class Facts(TypedDict, total=False):
     """The turn is being cancelled."""
     automatic_retry: bool
     """The run is a retry that no operator has asked for."""
+    restarted: bool
+    """The handler has started from its top after a commit."""
     same_input: bool
     """It was made from this run's state, message and replies, or the new step resembles it."""
     follows_error: bool
@@ -64,7 +72,7 @@ class Facts(TypedDict, total=False):
     timed_out: bool
     """A timeout that was open around it has expired in this run."""
     started: bool
-    """It has a claim in the effect ledger or an outcome, or its request was sent."""
+    """It has a claim in the effect ledger or an outcome, or its request was sent. For a line: it or a later one has."""
     claimed: bool
     """It is in the effect ledger."""
     succeeded: bool
@@ -98,6 +106,7 @@ _ALWAYS: Final = (
     Moment.FAILURE,
     Moment.ASKING_AGAIN,
 )
+_LINES: Final = (Sort.STEP, Sort.QUESTION, Sort.CALL, Sort.SEND, Sort.WAIT, Sort.READING)
 _UNEXPLAINED: Final[Facts] = {"cancelled": False, "follows_error": False}
 """A cleanup and an error path are the two causes for which a run may leave out what another has done."""
 
@@ -198,6 +207,27 @@ ROWS: Final = (
         (Sort.SIDE_EFFECT, Sort.HARMLESS_STEP, Sort.QUESTION),
         {"failed_attempt": False, "claimed": True},
         (Moment.CANCELLATION,),
+    ),
+    Row(
+        "A replay asks for exactly what was recorded.",
+        _LINES,
+        {"failed_attempt": False, "cancelled": False, "restarted": False, "started": True, "same_input": True},
+        (Moment.DEPARTURE,),
+        checks.EXACT_REPLAY,
+    ),
+    Row(
+        "A retry or a restart may rightly take another path, but not on edited code.",
+        _LINES,
+        {"edited": True, "cancelled": False, "started": True, "same_input": True},
+        (Moment.DEPARTURE,),
+        checks.EXACT_REPLAY,
+    ),
+    Row(
+        "The cleanup of edited code must know what has succeeded.",
+        _LINES,
+        {"edited": True, "cancelled": True, "succeeded": True, "same_input": True},
+        (Moment.DEPARTURE,),
+        checks.EXACT_REPLAY,
     ),
 )
 

@@ -46,6 +46,10 @@ class EarlierRuns(msgspec.Struct):
     """Their wall-clock start times."""
     open_arguments: dict[Position, str] = {}
     """The displayed arguments of those that have no outcome."""
+    shown: dict[Position, str] = {}
+    """The displayed arguments of the calls in the effect ledger."""
+    only_claimed: list[RecordedCall] = []
+    """The steps that name their line in the script, and that no page of the history has."""
     ranks: dict[Position, tuple[int, bytes]] = {}
     """The completion order and intent of each finished step and question."""
     ended: set[Position] = set()
@@ -79,6 +83,7 @@ def read_earlier(
         position = entry.kind.value, entry.name, entry.ordinal, entry.key
         earlier.tokens[position] = entry.token
         earlier.began[position] = entry.claimed_at
+        earlier.shown[position] = entry.shown
         if not entry.ended:
             earlier.open_arguments[position] = entry.shown
         if entry.kind is Kind.QUESTION and is_late(history, entry.token):
@@ -95,6 +100,8 @@ def read_earlier(
         record = claims[position] = RecordedCall(position, entry.intent, decode_traits(entry.traits))
         history.failures = max(history.failures, record.traits.failed_attempts)
         is_answer = entry.kind is Kind.QUESTION and entry.state is State.DONE
+        if record.traits.line and position not in known:
+            earlier.only_claimed.append(record)
         # Of several wordings of a question, the answered one counts.
         if position not in known or (is_answer and _is_other_wording(record, known[position])):
             known[position] = record

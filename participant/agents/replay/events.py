@@ -14,6 +14,8 @@ from msgspec import Struct
 
 from participant.agents.replay.attempt import Attempt
 from participant.agents.replay.history import ReplayEvent
+from participant.agents.replay.lines import Line
+from participant.agents.replay.script import Departure, Script
 from participant.agents.replay.unreached import Unreached
 from protocol.epochs.journal import Position
 
@@ -104,6 +106,31 @@ class Loaded(Struct):
     unreached: Unreached
     has_same_past: bool
     """An earlier run had the same messages and failures before it, so this one should take the same path."""
+    script: Script | None = None
+    """Under ``strict=3``, what the run must ask for."""
+
+
+class Requested(Struct):
+    """The handler asks for something that a script lists. This precedes `CallStarted`."""
+
+    line: Line
+    is_ordered: bool = True
+    """False if threads make requests, whose order differs between runs."""
+
+
+class Replied(Struct):
+    """A call has its reply, or a receive its message."""
+
+    position: Position
+    checksum: int
+
+
+class Proceeding(Struct):
+    """The run would now do something new or end, and its other tasks have had their time."""
+
+
+class Accepted(Struct):
+    """An operator has decided that the run may leave its script."""
 
 
 class CallStarted(Struct):
@@ -187,6 +214,10 @@ class Closed(Struct):
 
 Event: TypeAlias = (
     Loaded
+    | Requested
+    | Replied
+    | Proceeding
+    | Accepted
     | CallStarted
     | CallAwaited
     | TimerSet
@@ -216,6 +247,12 @@ class Park(Struct):
     """Stop the turn at this call, until an operator has decided about it."""
 
     wait: Wait
+
+
+class Halt(Struct):
+    """Hold the whole turn, with its records, until code that fits them runs it."""
+
+    departure: Departure
 
 
 class Hold(Struct):
@@ -271,6 +308,6 @@ class Commit(Struct):
 
 
 Effect: TypeAlias = (
-    Deliver | Park | Hold | Drop | Restart | Forget | Persist | Match | ReleaseStalled | ReleaseHeld | Commit
+    Deliver | Park | Halt | Hold | Drop | Restart | Forget | Persist | Match | ReleaseStalled | ReleaseHeld | Commit
 )
 Effects: TypeAlias = tuple[Effect, ...]

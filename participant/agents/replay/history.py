@@ -27,13 +27,14 @@ from zlib import crc32
 
 import msgspec
 
+from participant.agents.replay.lines import Line, Origin, ScriptPage
 from participant.effects.entries import SUSPENDED_CLAIM, Kind, State
 from protocol.epochs.course import IN_DOUBT
 from protocol.epochs.journal import REPLAY_HISTORY, FinishedStep, Position
 from protocol.history.records import Step, merge_step
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable
+    from collections.abc import Callable, Collection, Container, Iterable
 
     from participant.effects.entries import Entry
     from protocol.envelope import Envelope
@@ -111,6 +112,8 @@ class Traits(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaul
     """Its position before a deploy added or removed its key. The record there describes the same call."""
     timeouts: tuple[RecordedTimeout, ...] = ()
     """Releases up to 0.7.0 record none."""
+    line: tuple[int, ...] = ()
+    """Under ``strict=3``: the number of a step's line in the script, and that line's ``draws``."""
 
 
 class RecordedCall(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -186,15 +189,17 @@ class Page(msgspec.Struct, array_like=True, frozen=True):
     requests: list[tuple[bytes, RecordedRequest]] = []
     before_commit: bytes = b""
     """Only in the page that `participant.agents.replay.before_commit` writes."""
+    script: ScriptPage | None = None
+    """A page without one ends the script, because a run below ``strict=3`` may have taken another path."""
 
 
 class _Written:
     """How much of the history has been written to one destination: the journal or the effect ledger."""
 
-    __slots__ = ("calls", "events", "failed_calls", "reads", "requests", "stale", "times")
+    __slots__ = ("calls", "events", "failed_calls", "lines", "reads", "requests", "stale", "times")
 
     def __init__(self) -> None:
-        self.events = self.calls = self.times = self.reads = self.requests = 0
+        self.events = self.calls = self.times = self.reads = self.requests = self.lines = 0
         self.stale = False
         self.failed_calls: dict[Position, Step] = {}
         """The failures that have not been written yet."""
@@ -265,6 +270,11 @@ class ReplayHistory:
         self.requests: dict[bytes, RecordedRequest] = {}
         """By request id."""
         self.patches: dict[str, PatchAnswer] = {}
+        self.lines: list[Line] = []
+        """The script of a turn under ``strict=3`` (`participant.agents.replay.script`)."""
+        self.loaded_lines: Container[Line] = ()
+        self.script_origin: Origin | None = None
+        """None if the turn has no script."""
         self._journal = _Written()
         self._ledger = _Written()
         self._journal_pages = 0
@@ -286,6 +296,11 @@ class ReplayHistory:
             self.requests.update(page.requests)
             self.patches.update(page.patches)
             self.failures = max(self.failures, page.failures)
+            if page.script is None or page.script.first > len(self.lines):
+                self.lines, self.script_origin = [], None
+            else:
+                self.lines[page.script.first :] = page.script.lines
+                self.script_origin = page.script.origin
         self.pages = in_ledger[-1].number + 1 if ledger_is_newer else known
         self.calls = list(calls.values())
         self._timed = list(self._times.items())
@@ -391,6 +406,31 @@ class ReplayHistory:
             self._journal.stale = True
             self.due = True
 
+    def replace_lines(self, lines: list[Line], *, is_urgent: bool = True) -> None:
+        """Rewrite the script. If that `is_urgent`, it reaches the effect ledger before the next external effect."""
+        self.lines = lines
+        self.due = self.due or is_urgent
+        for written in (self._journal, self._ledger):
+            written.lines = 0
+            written.stale = True
+
+    def set_script_origin(self, origin: Origin) -> None:
+        """Record which run the script describes."""
+        if self.lines and origin != self.script_origin:
+            self._journal.stale = True
+            self.due = True
+        self.script_origin = origin
+
+    def drop_script(self) -> None:
+        """Drop the script, because this run is below ``strict=3`` and may take another path."""
+        self.replace_lines([])
+        self.script_origin = None
+
+    def drop_new_lines(self) -> None:
+        """Drop the lines that this run has added. Its code does not fit the records, and must not bind the next."""
+        if any(line not in self.loaded_lines for line in self.lines):
+            self.replace_lines([line for line in self.lines if line in self.loaded_lines])
+
     def record_failure(self, position: Position, step: Step) -> None:
         """Record that a step, question or call raised or was cancelled."""
         step = merge_step(self.failed_calls.get(position), step)
@@ -439,6 +479,7 @@ class ReplayHistory:
     def parked(self) -> None:
         """Restore the skipped events when the turn is parked: the operator may redeploy code that reaches them."""
         if self._before_skips is not None:
+            self.drop_new_lines()
             self.events = self._before_skips
             self.at = 0
             self._changed(0)
@@ -459,7 +500,8 @@ class ReplayHistory:
     def write(self, journal: dict[Position, FinishedStep], message: bytes) -> None:
         """Append a page to the turn's journal. A run's first page is complete, and replaces those of earlier runs."""
         written = self._journal
-        if not written.stale and (written.events, written.calls, written.times, written.reads) == self._lengths():
+        lengths = written.events, written.calls, written.times, written.reads
+        if not written.stale and lengths == self._lengths() and written.lines == len(self.lines):
             return
         if not self._journal_pages:
             for position in [position for position in journal if position[:2] == (REPLAY_HISTORY, self.name)]:
@@ -497,9 +539,12 @@ class ReplayHistory:
         written.stale = False
         requests = list(islice(self.requests.items(), written.requests, None))
         written.requests = len(self.requests)
-        return encode(
-            Page(self.pages, self.failures, self._past, first, *new, reads, failed_calls, self.patches, requests)
-        )
+        page = Page(self.pages, self.failures, self._past, first, *new, reads, failed_calls, self.patches, requests)
+        if self.script_origin is None:
+            return encode(page)
+        script = ScriptPage(self.script_origin, written.lines, self.lines[written.lines :])
+        written.lines = len(self.lines)
+        return encode(msgspec.structs.replace(page, script=script))
 
 
 def calls_in(journal: Iterable[FinishedStep]) -> list[RecordedCall]:

@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from random import Random  # noqa: TID251 - it is seeded
 
 _NAME_CHARS_MAX: Final = 64
+_GENERATOR_WORDS: Final = 624
+"""The state of `random.Random` ends with an index into this many words. An unused generator is at their end."""
 
 
 class Lane:
@@ -36,6 +38,11 @@ class Lane:
         number = self._counts.get(counter, 0)
         self._counts[counter] = number + 1
         return number
+
+    def draws(self) -> tuple[int, int]:
+        """Return how many ids the lane has drawn, and the position of its random generator."""
+        position = 0 if self.random is None else self.random.getstate()[1][-1] % _GENERATOR_WORDS
+        return self._counts.get("uuid", 0), position
 
     def task(self) -> Lane:
         """The lane of the next task that this one starts."""

@@ -17,6 +17,7 @@ Rules:
     7. The calls of tasks that have not received the cancellation continue only if the cleanup waits for them.
     8. A run that is *stuck* stops waiting. It is stuck if it has nothing else to do, or after `REPLAY_TIMEOUT_SECONDS`
        of sleeps and of its own I/O. Recorded events that it has not reached are then dropped.
+    9. Under ``strict=3``, a run that leaves its script is halted (`participant.agents.replay.script`).
 
 ``tests/unit/participant/agents/replay/scenarios`` has examples of each rule.
 """
@@ -31,6 +32,7 @@ from participant.agents.replay.binding import Moment
 from participant.agents.replay.catch_up import blocking_pauses, lanes_behind
 from participant.agents.replay.events import (
     Abandoned,
+    Accepted,
     AttemptFailed,
     CallAwaited,
     CallStarted,
@@ -43,6 +45,7 @@ from participant.agents.replay.events import (
     Finished,
     FinishedAlone,
     Forget,
+    Halt,
     Hold,
     Idle,
     Loaded,
@@ -51,13 +54,17 @@ from participant.agents.replay.events import (
     Park,
     Persist,
     PersonAsked,
+    Proceeding,
     QuestionsVoided,
     ReleaseHeld,
     ReleaseStalled,
+    Replied,
+    Requested,
     Restart,
     TimerSet,
 )
 from participant.agents.replay.history import LIMIT, PAUSE, ReplayEvent, is_about
+from participant.agents.replay.script import Departure, Script
 from participant.agents.replay.stuck import StuckTimer
 from participant.agents.replay.timeouts import Timeouts
 from protocol.limits import PAUSES_RECORDED_MAX, REPLAY_EVENTS_MAX
@@ -84,6 +91,7 @@ class ReplayMachine:
     """Both are set by `Loaded`, which precedes `Idle`, `FinishedAlone` and `AttemptFailed`."""
     _cancelled_turn: CancelledTurn
     """Set by `CancellationRequested`."""
+    _script: Script | None = None
 
     def __init__(self) -> None:
         self.calls_started = 0
@@ -132,7 +140,10 @@ class ReplayMachine:
             case Idle():
                 self._now = now
                 return self._on_idle(event)
-            case Loaded(unreached, has_same_past):
+            case Requested() | Replied() | Proceeding() | Accepted():
+                return self._apply_to_script(event)
+            case Loaded(unreached, has_same_past, script):
+                self._script = script
                 self._unreached = unreached
                 self._history = unreached.past.history
                 self._trusts_history = has_same_past
@@ -158,6 +169,8 @@ class ReplayMachine:
 
     def _on_idle(self, idle: Idle) -> Effects:
         """If the last effect is neither `Hold` nor `Commit`, the driver reports `Idle` again as soon as it can."""
+        if self._script is not None:
+            self._script.keep_pending()
         timeouts = self.timeouts
         if timeouts is not None and (restarting := timeouts.review(self.ready, self._unreached, self._now)):
             return tuple(map(Restart, restarting))
@@ -376,11 +389,31 @@ class ReplayMachine:
             return []  # such a call may have won a race against a sleep, which then must not finish first
         return [position for position in self.timers if position[0] == PAUSE and position not in self._history.ahead]
 
+    # --- the script (rule 9) ------------------------------------------------------------------------------------------
+
+    def _apply_to_script(self, event: Requested | Replied | Proceeding | Accepted) -> Effects:
+        script = self._script
+        assert script is not None, "only a run with a script reports these"
+        departure = None
+        match event:
+            case Requested(line, is_ordered):
+                departure = script.request(line, is_ordered=is_ordered)
+            case Replied(position, checksum):
+                script.reply(position, checksum)
+            case Proceeding():
+                unreached = script.next_line()
+                departure = None if unreached is None else Departure(unreached, wanted=None)
+            case Accepted():
+                script.end()
+        return () if departure is None else (Halt(departure),)
+
     # --- the end of a run ---------------------------------------------------------------------------------------------
 
     def _forget_failure(self, failure: AttemptFailed) -> Effects:
         past = self._unreached.past
         history = self._history
+        if self._script is not None:
+            self._script.attempt_failed()
         made_no_progress = history.at <= past.earlier.event_count
         has_steps_left = any(
             past.matcher.may_reach(record, history.calls, past.is_current)
@@ -397,6 +430,7 @@ class ReplayMachine:
 
     def _start_next_turn(self) -> Effects:
         self.calls_started = 0
+        self._script = None
         self._stuck.restart()
         self._trusts_history = self._has_diverged = self._has_unsaved_race = False
         self._timers_since_call.clear()
@@ -422,6 +456,8 @@ class ReplayMachine:
         self._remove(wait)
         if wait.position[0] == LIMIT:
             self._unreached.expired[wait.position] = wait.seconds
+        elif wait.position is CANCELLATION and self._script is not None:
+            self._script.cancel()
         return Park(wait) if wait.needs_operator else Deliver(wait)
 
     def _add_timer(self, timer: Wait) -> None:
@@ -442,6 +478,8 @@ class ReplayMachine:
         """Move past a recorded event that the run has reached."""
         if not self._has_diverged:
             self._stuck.restart()
+        if self._script is not None and wait.rank is None and not (wait.error or wait.parks):
+            self._script.new_result(wait.position)
         if wait.parks or bool(event.error) == bool(wait.error):
             self._history.follow(event)
             return ()

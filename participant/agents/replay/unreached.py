@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 class Past(Protocol):
     """What the earlier runs of a turn have recorded, compared with this run."""
 
+    exist: bool
+    history_digest: int
     earlier: EarlierRuns
     history: ReplayHistory
     matcher: Matcher

@@ -33,6 +33,7 @@ from participant.runtime.execution.scheduling.scheduler import TurnScheduler
 from participant.runtime.execution.steps.runner import StepRunner
 from participant.runtime.shared.user_code.hooks import Hooks
 from participant.testing.check.assumptions import Assumptions, NoSteps
+from protocol import checks
 from protocol.envelope import MIGRATION_TYPE
 from protocol.outputs.output import FencingToken
 from protocol.restore.ancestry import identity_of
@@ -204,7 +205,8 @@ class Rehearsal:
                     next_extra = 0 if unseen else extra_polls + 1
                     pending[host] = next_idle, next_extra
                     if host.hold_reason:
-                        self._report.needs_patch |= WAITS_EDITED in host.hold_reason
+                        is_edited = WAITS_EDITED in host.hold_reason or checks.EXACT_REPLAY.name in host.hold_reason
+                        self._report.needs_patch |= is_edited
                         self._add("problem", host.id, f"it would wait for other code: {host.hold_reason}")
                         del pending[host]
                     elif host.stopped or not any(message.id in self._attempts for message, _ in host.unhandled()):

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from participant.agents.calls.errors import CallDeadlock
+from participant.agents.replay.binding import Sort
 from participant.agents.steps.errors import decode_error
 from participant.runtime.execution.replay.run import run_of
 from protocol import checks
@@ -64,6 +65,8 @@ class TaskWaits:
         lane = context.current_lane()
 
         def start() -> Coroutine[Any, Any, TaskStatus]:
+            if run.exact is not None:
+                run.exact.request(Sort.WAIT, f"the wait for task {token}", seconds=(timeout_ns or 0) / 1e9)
             # For replay this is a durable sleep: it has no effect, and ends at some later time.
             operation = run.matching.begin_other(("sleep", lane.name, lane.count("sleep"), token.encode()))
             return run.executor.execute(operation, partial(self._recorded_wait, context, operation, token, timeout_ns))
@@ -99,7 +102,7 @@ class TaskWaits:
         run.cancel_if_over()
         if not recorded:
             run.history.replace_read(key, msgspec.json.encode(status))
-        run.records.record_reply(run.history.reads[key])
+        run.record_reply(operation.position, run.history.reads[key])
         status = msgspec.json.decode(run.history.reads[key], type=TaskStatus)
         run.attempt.saw_failed_task |= status.state == "failed"
         return status

@@ -302,7 +302,7 @@ class CallRequests:
             raise _error_for_handler(caller, request, note)
         if answer.read:
             run.history.record_read(_read_key(request), encode(answer))
-        run.records.record_reply(reply)
+        run.record_reply((CALL, "", 0, request.id), reply)
         module = type(caller.host.agent).__module__
         try:
             return value_of(answer, note.target, wanted=settings.answer, request=call.message_type, module=module)

@@ -29,6 +29,7 @@ from participant.agents.context import Context
 from participant.agents.hosting.cancelling import CLEANUP_SUFFIX
 from participant.agents.hosting.host import AgentHost
 from participant.agents.replay.before_commit import SideEffect
+from participant.agents.replay.binding import Sort
 from participant.agents.steps.nested import top_of
 from participant.runtime.execution.calls.call_environment import CallClock, CallEnvironment
 from participant.runtime.execution.calls.call_requests import CALL_NS, CallRequests
@@ -43,6 +44,7 @@ from participant.runtime.execution.calls.sleeps import Sleeps
 from participant.runtime.execution.replay.pending import PendingResult
 from participant.runtime.execution.replay.run import HandlerRun, is_busy, run_of
 from protocol.calls import (
+    AWAIT_END,
     CALL,
     CANCEL_TYPE,
     FAILING_TYPE,
@@ -65,9 +67,12 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Container, Coroutine
 
     from participant.agents.context import CallSettings
+    from participant.agents.replay.lines import Line
     from participant.agents.streaming import Streamer
     from participant.machine.events import Delivery
     from participant.runtime.base.clock import Clock
+    from participant.runtime.execution.replay.call_executor import Work
+    from participant.runtime.execution.replay.exact import ExactReplay
     from participant.runtime.execution.scheduling.cancelling import Canceller
     from participant.runtime.execution.steps.dispatch import Dispatcher
     from participant.runtime.execution.workflows.exchanges import Exchanges
@@ -184,6 +189,7 @@ class CallRunner:
         self, caller: CallingTurn, run: HandlerRun, call: OutgoingCall, settings: CallSettings
     ) -> Coroutine[Any, Any, Any]:
         context = run.context
+        line = None if run.exact is None else _request_line(run.exact, call, settings)
         request_id = call.assign_id()
         envelope = Envelope(
             request_id,
@@ -210,7 +216,9 @@ class CallRunner:
         operation.request = envelope
         operation.sent = call.is_sent
         operation.limited = settings.timeout_ns is not None and settings.timeout_ns < CALL_NS
-        work = partial(self.requests.await_reply, caller, context, operation, call, settings)
+        work: Work = partial(self.requests.await_reply, caller, context, operation, call, settings)
+        if line is not None and run.exact is not None:
+            work = run.exact.in_order(line, operation, work)
         if workflow is not None and settings.ends_with_wait:
             send_request = partial(self.requests.send, caller, call, "", envelope, read=False)
             reply = partial(run.executor.execute, operation, work)
@@ -220,7 +228,11 @@ class CallRunner:
     def now(self, context: Context) -> int:
         """Return the wall-clock time, or the recorded time during replay."""
         lane = context.current_lane()
-        return run_of(context).time(("now", lane.name, lane.count("now"), b""), self.time_of_day())
+        run = run_of(context)
+        if run.exact is not None and not self.threads.is_other():
+            run.history_or_postpone()
+            run.exact.request(Sort.READING, "ctx.now()")
+        return run.time(("now", lane.name, lane.count("now"), b""), self.time_of_day())
 
     def patched(self, context: Context, name: str) -> bool:
         is_new = run_of(context).is_patched(name)
@@ -347,3 +359,14 @@ class CallRunner:
             caller.failing[failed.request] = failed.reason
         elif caller is not None and message.type == PROBE_TYPE:
             self.later(0, partial(self.deadlocks.probed, caller, decode_probe(message.body)))
+
+
+def _request_line(exact: ExactReplay, call: OutgoingCall, settings: CallSettings) -> Line | None:
+    """Report a call to the script, unless the program has declared that it may be made anew."""
+    target, name, _ = call.request
+    if name == AWAIT_END:
+        return exact.request(Sort.WAIT, f"the wait for {target}", seconds=(settings.timeout_ns or 0) / 1e9)
+    if settings.diverged == "anew":
+        return None
+    values = None if settings.diverged == "replay" else call.identity.arguments
+    return exact.request(Sort.CALL, f"the call of {target} with {name}", values)

@@ -10,6 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from participant.agents.context import Context
+from participant.agents.replay.binding import Sort
 from participant.runtime.execution.calls.call_environment import CallClock
 from participant.runtime.execution.replay.run import HandlerRun, run_of
 
@@ -38,6 +39,7 @@ class Sleeps:
 
     def _sleep(self, run: HandlerRun, lane: Lane, ns: int) -> Coroutine[Any, Any, None]:
         context = run.context
+        line = None if run.exact is None else run.exact.request(Sort.WAIT, "ctx.sleep", seconds=ns / 1e9)
         number = lane.count("sleep")
         while run.workflow is not None and run.workflow.guard.passes_over(("sleep", lane.name, number, b"")):
             number = lane.count("sleep")
@@ -58,6 +60,8 @@ class Sleeps:
             remaining_ns = min(ns, max(0, deadline - self._clock.time_of_day()))
             await self.wait_until(context, future, self._clock.now() + remaining_ns)
 
+        if line is not None and run.exact is not None:
+            return run.executor.execute(operation, run.exact.in_order(line, operation, until_deadline))
         return run.executor.execute(operation, until_deadline)
 
     async def wait_until(self, context: Context, future: asyncio.Future[None], deadline: int | None) -> None:

@@ -23,9 +23,11 @@ from zlib import crc32
 
 from participant.agents.context import Context
 from participant.agents.library_patches import LIBRARY_PATCHES
+from participant.agents.replay.binding import Sort
 from participant.agents.replay.events import TimerSet
 from participant.agents.replay.history import LIMIT, PAUSE
 from participant.agents.replay.lanes import LANE, NO_LANE, ONE_LANE
+from participant.agents.replay.script import TIMEOUT
 from participant.agents.steps.rules import INNER
 from participant.runtime.base.asyncio_internals import expire_with_timer, timeout_handle
 from participant.runtime.execution.replay.children import ChildThread
@@ -211,6 +213,8 @@ class _TimerHook:
         while kind == LIMIT and sequencer.guard is not None and sequencer.guard.passes_over(position):
             position = kind, lane.name, lane.count(kind), b""
         seconds = when - self._now()
+        if kind == LIMIT and run.workflow is not None and run.exact is not None:
+            run.exact.request(Sort.WAIT, TIMEOUT, seconds=round(seconds, 3))
         timer = _Timer(turn, sequencer, Waiter(position, seconds), callback, arguments)
         timer.handle = self.original(when, timer.expire, context=context)
         if kind == LIMIT and run.workflow is not None:

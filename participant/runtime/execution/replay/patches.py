@@ -44,10 +44,13 @@ def committed_answer(context: Context, name: str) -> bool | None:
     return _committed(context).patches.get(name)
 
 
-def record_answer(context: Context, records: RunRecords, name: str, *, has_just_restarted: bool) -> bool:
+def record_answer(
+    context: Context, records: RunRecords, name: str, *, has_just_restarted: bool, has_lines_left: bool
+) -> bool:
     """Return the answer for a name, and record it.
 
     `has_just_restarted`: the handler has started from its top after a commit, and has made no call since.
+    `has_lines_left`: under ``strict=3``, an earlier run has made further requests in the asking lane.
     """
     history = records.top.history
     version = records.code_version
@@ -55,7 +58,8 @@ def record_answer(context: Context, records: RunRecords, name: str, *, has_just_
     answer = history.patches.get(name)
     if answer is None:
         may_precede_commit = has_just_restarted and _committed(context).code_version != version
-        answer = PatchAnswer(is_new=not (may_precede_commit or unreached.show_older_code()), asked_by=version)
+        was_passed = has_lines_left or may_precede_commit or unreached.show_older_code()
+        answer = PatchAnswer(is_new=not was_passed, asked_by=version)
     elif answer.asked_by != version:
         # Several versions have this line, so a record's version no longer tells which branch made it.
         answer = PatchAnswer(is_new=answer.is_new)

@@ -35,12 +35,13 @@ from __future__ import annotations
 import asyncio
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, cast
+from zlib import crc32
 
 from participant.agents.hosting.cancelling import CANCELLATION
 from participant.agents.replay.attempt import Attempt
 from participant.agents.replay.before_commit import entry_of
 from participant.agents.replay.binding import Moment
-from participant.agents.replay.events import AttemptFailed, Forget, Loaded
+from participant.agents.replay.events import AttemptFailed, Forget, Loaded, Replied
 from participant.agents.replay.history import RecordedCall, ReplayHistory, decode_traits
 from participant.agents.replay.unreached import Situation, Unreached
 from participant.agents.steps.nested import top_of
@@ -55,6 +56,7 @@ from participant.runtime.execution.replay.call_executor import CallExecutor
 from participant.runtime.execution.replay.call_matching import CallMatching
 from participant.runtime.execution.replay.cancellation import RunCancelling
 from participant.runtime.execution.replay.children import waits_for_io
+from participant.runtime.execution.replay.exact import ExactReplay
 from participant.runtime.execution.replay.failure_records import FailureRecords
 from participant.runtime.execution.replay.history_store import HistoryStore
 from participant.runtime.execution.replay.omissions import Omissions
@@ -110,6 +112,11 @@ class HandlerRun(RunState):
         self.executor = CallExecutor(
             self, self.records, self.store, self.matching, self.cancelling, self.attempt, self.failures
         )
+
+        self.exact: ExactReplay | None = None
+        """Under ``strict=3``, compares the handler's requests with its script."""
+        if checks.EXACT_REPLAY in context.enabled_checks and not (context.within or context.is_conversation):
+            self.exact = ExactReplay(self)
 
         self.restarted: RestartedHandler | None = None
         """Set if the handler has restarted after a commit."""
@@ -174,7 +181,14 @@ class HandlerRun(RunState):
         history = sequencer.history = records.load(journal, entries)
         history.turn_id = self.context.turn_id
         history.name = in_step("", self.context.within)
-        sequencer.report(Loaded(self.unreached, has_same_past=records.exist and records.has_same_past()))
+        script = None if self.exact is None else self.exact.load()
+        if script is None and history.script_origin is not None:
+            history.drop_script()
+        sequencer.report(Loaded(self.unreached, records.exist and records.has_same_past(), script))
+        if self.exact is not None:
+            self.exact.report_early_requests()
+            if self.postponed:
+                return
         if CANCELLATION in history.ahead:
             self.cancelling.request()  # the cancellation request may not have arrived again yet
             if self.cancelling.event is not None:
@@ -199,7 +213,11 @@ class HandlerRun(RunState):
         top = self.top
         is_restart = top.context.commit_count > 0 and not top.follows_commit
         has_just_restarted = is_restart and not top.sequencer.calls_started
-        is_new = patches.record_answer(self.context, self.records, name, has_just_restarted=has_just_restarted)
+        script = None if self.exact is None else self.exact.script
+        has_lines_left = script is not None and script.next_line(self.context.current_lane().name) is not None
+        is_new = patches.record_answer(
+            self.context, self.records, name, has_just_restarted=has_just_restarted, has_lines_left=has_lines_left
+        )
         if top.history.due:
             top.store.persist_soon(durable=True)
         return is_new
@@ -211,6 +229,12 @@ class HandlerRun(RunState):
         if history.due:
             self.store.persist_soon(durable=True)
         return recorded
+
+    def record_reply(self, position: Position, reply: bytes) -> None:
+        """Note a reply or a message, on which the rest of the run may depend."""
+        self.records.record_reply(reply)
+        if self.exact is not None and not self.sequencer.closed:
+            self.sequencer.report(Replied(position, crc32(reply)))
 
     def write_to_journal(self) -> None:
         """Write the replay histories of this run and its nested runs to the journal."""

@@ -23,6 +23,7 @@ from participant.agents.replay.events import (
     Finished,
     FinishedAlone,
     Forget,
+    Halt,
     Hold,
     Idle,
     Match,
@@ -375,8 +376,8 @@ class Sequencer:
                 commit, self.on_idle = self.on_idle, None
                 assert commit is not None, "the turn wants it"
                 commit()
-            case Forget():
-                raise AssertionError("only `AttemptFailed` has this effect, and the run executes it")
+            case Forget() | Halt():
+                raise AssertionError("whoever has passed the event to `report` executes these")
             case _:
                 assert_never(effect)
 

@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Protocol
 from participant.agents.replay.binding import Moment
 from participant.agents.steps.rules import Parking
 from participant.runtime.execution.calls.replacements import ReplacementGuard, has_sends
+from participant.runtime.execution.replay import script_ends
 from participant.runtime.execution.replay.run import run_of
 from participant.runtime.shared.user_code.exits import contained
 from participant.state.held import has_changed
@@ -97,6 +98,10 @@ class Commits:
         host = context.host
         passed = set["Position"]()
         run = run_of(context)
+        # A restarted handler may be passing a commit that it has made before, on the way to its records.
+        is_replayed = context.commit_count and not run.follows_commit and not _has_changes(host, context, run)
+        if run.exact is not None and not is_replayed:
+            await script_ends.before(context, "commit")
         is_checked = checks.OMITTED_EFFECT in context.enabled_checks
         # A handler that has restarted after a commit gets the more specific errors below.
         if is_checked and has_sends(context) and (context.has_read_committed or not run.restarted):

@@ -29,6 +29,7 @@ from participant.logs.turns.writer import Committed
 from participant.runtime.execution.calls.replacements import has_sends
 from participant.runtime.execution.replay.repetitions import entry_after_commit
 from participant.runtime.execution.replay.run import run_of
+from participant.runtime.execution.replay.script_ends import finish_script, require_script
 from participant.runtime.execution.scheduling.guarded_tasks import LoopGuard
 from participant.runtime.execution.scheduling.handler_tasks import HandlerTask, HandlerTasks
 from participant.runtime.shared.user_code.exits import EXITS, contained
@@ -144,9 +145,8 @@ class TurnExecutor:
         variables.run(_set_turn, turn.context)
         if watched is not None:
             variables.run(WATCH.set, watched[0])
-        if self._decimals:
-            for variable, value in self._decimals:
-                variables.run(variable.set, value.copy())
+        for variable, value in self._decimals:
+            variables.run(variable.set, value.copy())
         try:
             try:
                 if host.journals:
@@ -155,6 +155,8 @@ class TurnExecutor:
                 if coroutine is not None:
                     self._start_task(scheduled, turn, HandlerTask(coroutine, watched and watched[1]), variables)
                     return False
+                if (host.journals or host.undone_effects) and checks.EXACT_REPLAY in turn.context.enabled_checks:
+                    variables.run(require_script, turn.context)
                 result = turn.commit(now)
             except EXITS as error:
                 raise contained(error) from error
@@ -238,7 +240,9 @@ class TurnExecutor:
         began = self._clock.now()
         try:
             try:
-                await (handler.coroutine if self._hooks is None else self._hooks.finish(turn, handler.coroutine))
+                work = handler.coroutine if self._hooks is None else self._hooks.finish(turn, handler.coroutine)
+                is_exact = checks.EXACT_REPLAY in scheduled.host.state.mistakes.enabled
+                await (finish_script(turn.context, work) if is_exact else work)
                 if checks.OMITTED_EFFECT in turn.context.enabled_checks and has_sends(turn.context):
                     await self._calls.replacements.before_sends(turn.context)
             except EXITS as error:

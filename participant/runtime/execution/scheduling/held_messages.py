@@ -92,6 +92,10 @@ class HeldMessages(Part):
         """Whether the next message may get a turn. If not, it is now held or refused."""
         if host.agent.__cleancut_fallback__:
             return host.in_lifecycle_turn or is_tick(host.mailbox[0][0]) or self._workflows.admit(host)
+        if host.version_hold is not None and host.version_hold.stops_replay:
+            if self._workflows.stays_held(host):
+                return False
+            host.version_hold = None
         mismatch = self._check(host) if self._versions.mixed else None
         if mismatch is not None and host.version_hold is None:
             self._scheduler.refuse(host, self._versions.refusal(host.mailbox[0][0], mismatch))

@@ -84,6 +84,7 @@ if TYPE_CHECKING:
     from participant.effects.ledger import Claimed, Known
     from participant.runtime.base.clock import Clock
     from participant.runtime.execution.permits.client import PermitClient
+    from participant.runtime.execution.replay.call_executor import Work
     from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.steps.token_lookup import PendingLoad
     from participant.runtime.shared.lease import LeaseManager
@@ -237,12 +238,16 @@ class StepRunner(Part):
             assert call.identity is not None, "`step` has set it"
             description = f"ran {shown_call(call.name, call.shown):.100}"
             workflow.note_call(description, call.name, call.identity.arguments, run)
+        if run.exact is not None:
+            run.exact.request_call(call)
         operation = run.matching.begin(call)
-        work = functools.partial(self.dispatcher.dispatch, run.context, calls, run, operation, call)
+        work: Work = functools.partial(self.dispatcher.dispatch, run.context, calls, run, operation, call)
         if run.workflow is not None and call.kind is Kind.QUESTION:
             work = functools.partial(run.workflow.guard.ask, operation, work)
         if run.workflow is not None and run.workflow.retry_check.pending is not None:
             work = functools.partial(run.workflow.after_retry_check, operation, work)
+        if call.line is not None and run.exact is not None:
+            work = run.exact.in_order(call.line, operation, work)
         return run.executor.execute(operation, work)
 
     def now_of(self, context: Context) -> Now:

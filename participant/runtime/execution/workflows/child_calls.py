@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from participant.agents.calls.answers import failure_message
 from participant.agents.calls.errors import CallCancelled, CallFailed, CallTimeout
+from participant.agents.replay.binding import Sort
 from participant.agents.steps.errors import decode_error
 from participant.runtime.execution.edits.edited_waits import FOREVER, event_of
 from protocol.calls import CALL, CANCEL_TYPE, CANCELLED, decode_note
@@ -95,13 +96,15 @@ class ChildCalls:
     async def answer(self, start: Send, timeout_ns: int | None) -> Answer:
         """Return the answer that has the child's result, or raise as `Context.call` does."""
         lane = self._context.current_lane()
+        if self._run.exact is not None:
+            self._run.exact.request(Sort.WAIT, f"the wait for {start.request.target}", seconds=(timeout_ns or 0) / 1e9)
         # For `Context.patched`, a wait that has begun is like a sleep.
         wait = ("sleep", lane.name, lane.count(f"child {start.id.hex()}"), start.id)
         self._run.records.waits_reached.add(wait)
         operation = self._run.matching.begin_other(event_of(wait))
         work = partial(self._recorded_answer, operation, wait, start, timeout_ns)
         answer: Answer = await self._run.executor.execute(operation, work)
-        self._run.records.record_reply(answer.value)
+        self._run.record_reply(operation.position, answer.value)
         return answer
 
     async def _recorded_answer(

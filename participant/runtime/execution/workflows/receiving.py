@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from participant.agents.exchanges.receipts import Receipt, Receipts, refusal_entry
 from participant.agents.hosting.cancelling import mark_of, why_left_out
 from participant.agents.messaging.messages import MessageRegistry
+from participant.agents.replay.binding import Sort
 from participant.agents.steps.rules import IN_STEP
 from participant.runtime.execution.calls.outgoing_call import CALL_DIVERGED
 from participant.runtime.execution.edits.edited_waits import FOREVER
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from participant.agents.messaging.message_types import MessageType
     from participant.agents.versions.policy import Mismatch
     from participant.runtime.execution.edits.wait_guard import WaitGuard
+    from participant.runtime.execution.replay.call_executor import Work
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.workflows.exchanges import Exchanges
@@ -109,6 +111,9 @@ class Receiver:
             )
         lane = self._context.current_lane()
         series = f"receive {types.name}"
+        line = None
+        if self._run.exact is not None:
+            line = self._run.exact.request(Sort.WAIT, f"ctx.receive({types.name})", seconds=(timeout_ns or 0) / 1e9)
         number = lane.count(series)
         while self._guard.passes_over(("sleep", lane.name, number, series.encode())):
             number = lane.count(series)
@@ -116,13 +121,18 @@ class Receiver:
         slot = f"{lane.name} {types.name} {number}"
         if where is not None:
             self._filters[slot] = where
-        return PendingResult(self._context, self._receive(operation, slot, types, timeout_ns), "ctx.receive(...)")
+        work: Work = partial(self._wait, operation, slot, types, timeout_ns)
+        if line is not None and self._run.exact is not None:
+            work = self._run.exact.in_order(line, operation, work)
+        return PendingResult(self._context, self._receive(operation, slot, types, work), "ctx.receive(...)")
 
-    async def _receive(self, operation: Operation, slot: str, types: _Types, timeout_ns: int | None) -> object:
+    async def _receive(self, operation: Operation, slot: str, types: _Types, work: Work) -> object:
+        exact = self._run.exact
         try:
-            message = await self._run.executor.execute(
-                operation, partial(self._wait, operation, slot, types, timeout_ns)
-            )
+            message = await self._run.executor.execute(operation, work)
+            is_replayed = message is not None and message.id in self._receipts.consumed
+            if exact is not None and is_replayed and not self._is_wanted(slot, types, message):
+                exact.refuse_message(message.type)
             if message is not None and self._guard.edits.missing and not self._is_wanted(slot, types, message):
                 self._guard.refused_message(operation.position)
         finally:
@@ -139,7 +149,7 @@ class Receiver:
             self._exchanges.consume(self._host, entry, message)
         if self._run.history.due:
             self._run.store.persist_soon(durable=not self._host.state.logged)
-        self._run.records.record_reply(b"timeout" if message is None else message.body)
+        self._run.record_reply(operation.position, b"timeout" if message is None else message.body)
         return None if message is None else self._decode_consumed(message, types)
 
     def _decode_consumed(self, message: Envelope, types: _Types) -> object:

@@ -19,6 +19,7 @@ from participant.agents.exchanges.sends import ENDED_ATTEMPT, Send, SendMatcher
 from participant.agents.exchanges.status import STATUS_POSITION, count_of, status_entry
 from participant.agents.failures import doubtful_outputs
 from participant.agents.hosting.cancelling import CLEANUP_SUFFIX
+from participant.agents.replay.binding import Sort
 from participant.agents.replay.history import RecordedRequest
 from participant.agents.steps.identify import identify_arguments
 from participant.agents.steps.identity import Identity, encode_identity
@@ -87,7 +88,7 @@ class Sender:
     @property
     def waits_for_replay(self) -> bool:
         """Whether a new send is held back, because the replay has not reached a side effect or an open wait."""
-        if self._guard.is_unproven:
+        if self._guard.is_unproven or (self._run.exact is not None and self._run.exact.is_behind):
             return not all(isinstance(send, Send) and send.id in self._run.history.requests for send in self._queue)
         if self._is_cleared or not self._run.omissions.unreached_after_edit():
             return False
@@ -117,6 +118,10 @@ class Sender:
         run = self._run
         records = run.records
         identity = Identity(identify_arguments(value, encoded, TurnSurroundings(self._context))[0])
+        if run.exact is not None:
+            kind, _, what = name.partition(" ")
+            line_name = f"the send of {what} to {target}" if kind == SEND else f"the output to {target}"
+            run.exact.request(Sort.SEND, line_name, identity.arguments)
         request = RecordedRequest(
             target,
             name,
@@ -184,6 +189,8 @@ class Sender:
             self._task = None
 
     async def _wait_for_replay(self) -> None:
+        if self._run.exact is not None:
+            await self._run.exact.before("send a message or an output")
         await self._guard.before_new("send a message or an output")
         try:
             await self._exchanges.calls.replacements.before_sends(self._context)

@@ -58,11 +58,8 @@ class WorkflowHolds:
     def admit(self, host: AgentHost) -> bool:
         """Whether the next message may get a turn. If not, it is now held or a dead letter."""
         message = host.mailbox[0][0]
-        hold = host.version_hold
-        if hold is not None and hold.message is message and hold.stops_replay:
-            is_newly_cancelled = mark_of(host, message) is not None and not hold.was_cancelled
-            if not is_newly_cancelled:
-                return False
+        if self.stays_held(host):
+            return False
         host.version_hold = None
         workflow = cast("WorkflowAgent", host.agent)
         mismatch = self.versions.mismatch(host.id, message.type, message.version, message.body)
@@ -77,6 +74,14 @@ class WorkflowHolds:
         if problem:
             self._scheduler.calls.exchanges().refuse(host, message, problem)
         return not problem
+
+    def stays_held(self, host: AgentHost) -> bool:
+        """Whether another run of the next message would be in vain. After a new cancellation it may clean up."""
+        message = host.mailbox[0][0]
+        hold = host.version_hold
+        if hold is None or hold.message is not message or not hold.stops_replay:
+            return False
+        return hold.was_cancelled or mark_of(host, message) is None
 
     def _admit_start(self, host: AgentHost, start: Envelope, mismatch: Mismatch | None, problem: str) -> bool:
         scheduler = self._scheduler
@@ -118,6 +123,7 @@ class WorkflowHolds:
         if context.closed or run.sequencer.closed:
             return
         self.hold(context.host, Mismatch(problem, in_rollout=True), stops_replay=True)
+        run.history.drop_new_lines()
         run.history.parked()
         run.postpone()
         end_parked(context, run.handler_task())

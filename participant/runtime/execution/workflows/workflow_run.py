@@ -29,9 +29,11 @@ from participant.agents.exchanges.final_errors import FAILURE_POSITION, FinalErr
 from participant.agents.exchanges.retry_check import Action, RetryCheck
 from participant.agents.failures.policies import DeadLetter, Retry, Unhandled, is_backpressure
 from participant.agents.hosting.cancelling import CANCELLATION
+from participant.agents.replay.events import Accepted
 from participant.agents.replay.history import LIMIT, PAUSE
 from participant.runtime.execution.edits.edited_waits import WAIT_KINDS
 from participant.runtime.execution.edits.wait_guard import WaitGuard
+from participant.runtime.execution.replay.exact import is_final
 from participant.runtime.execution.replay.pending import PendingResult
 from participant.runtime.execution.replay.supervision import abort
 from participant.runtime.execution.workflows.cancelled_child import CancelledChild
@@ -68,6 +70,7 @@ class WorkflowRun:
         self._exchanges = exchanges
         self._sequencer = run.sequencer
         self._stall = run.stall
+        self._exact = run.exact
         self._given_up = run.given_up
         self.has_ended = False
         """Whether the function has ended with a rejection or a cancellation, and only its commit is left."""
@@ -92,6 +95,8 @@ class WorkflowRun:
             return
         self._history.record_read(key, b"")
         self.retry_check.end()
+        if self._exact is not None:
+            self._sequencer.report(Accepted())
         self._history.forget(failure.final)
         for position in failure.final:
             self.errors.reopen(position)
@@ -177,6 +182,8 @@ class WorkflowRun:
 
     async def hold_if_unproven(self, error: BaseException | None = None) -> None:
         """Keep an edited wait from ending the function. An error that a retry may fix is left to the failure policy."""
+        if self._exact is not None and is_final(self._context, error):
+            await self._exact.before("end")
         if not self.guard.is_unproven:
             return
         if error is not None and rejection_in(error) is None:

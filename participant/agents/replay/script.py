@@ -1,0 +1,271 @@
+"""Under ``strict=3``, a replay asks for exactly what was recorded, or its turn is held. No I/O.
+
+The *script* lists what a handler has asked for, in order. If a replay asks for the same, its turn cannot be told from
+one that began on this code. The script is a part of the replay history, and the replay machine applies it.
+
+Rules:
+    * A request must equal the next line of its lane. ``intent=`` says what is compared, a ``repeatable`` step has no
+      line, and ``ctx.patched`` keeps an open turn on its old lines.
+    * Nothing new starts, and the turn does not end, before the run has reached all lines.
+    * The table says which lines bind (`participant.agents.replay.binding`). The others are dropped.
+    * A line binds only as long as what has led to it. Another state, another reply or a forgotten error ends the script
+      there, and so does an operator's decision. The rules of the lower levels then still apply.
+
+A sequential handler writes no page of its history. So a step's claim names its line, and restores that after a crash.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from participant.agents.hosting.cancelling import CLEANUP_SUFFIX
+from participant.agents.replay.binding import Facts, Moment, Sort, binds
+from participant.agents.replay.history import PAUSE
+from participant.agents.replay.lines import Line, Origin
+from participant.agents.steps.identity import Match, compare_values, decode_identity
+from participant.effects.entries import Kind
+
+if TYPE_CHECKING:
+    from participant.agents.replay.unreached import Unreached
+    from protocol.checks import Check
+    from protocol.epochs.journal import Position
+
+TIMEOUT: Final = "asyncio.timeout"
+"""The name of the line of a workflow's timeout."""
+_TIMEOUT_SLACK_SECONDS: Final = 1.0
+"""asyncio passes on a deadline, so a pause of the process shortens the duration that is seen."""
+
+
+class Departure(msgspec.Struct, frozen=True):
+    """Where a run leaves its script."""
+
+    recorded: Line
+    wanted: Line | None
+    """The request in its place. None: the run would go on without it."""
+    is_omitted: bool = False
+    """The request equals a later line, so the code seems to lack the recorded one."""
+
+
+def step_name(name: str) -> str:
+    """Return the name of a step's line."""
+    return f"step {name}"
+
+
+class Script:
+    """Compares one run with the script of its turn, and extends that script.
+
+    Args:
+        unreached: The turn's other records.
+        enabled_checks: Those of the run's level.
+        is_restarted: The handler has started from its top after a commit.
+    """
+
+    def __init__(self, unreached: Unreached, enabled_checks: frozenset[Check], *, is_restarted: bool) -> None:
+        self._unreached = unreached
+        self._past = past = unreached.past
+        self._history = history = past.history
+        self._enabled_checks = enabled_checks
+        self._origin = Origin(past.history_digest, history.failures, past.code_version)
+        self._by_lane: defaultdict[str, deque[Line]] = defaultdict(deque)
+        """The lines that this run has yet to reach."""
+        self.lines_left = 0
+        self._reached: dict[Line, None] = {}
+        self._pending: list[Line] = []
+        """New lines of a run that may still be held or parked. Its code may be the wrong one, so they are not kept."""
+        self._recorded_replies: dict[Position, int] = {}
+        self._causes: set[Position] = set()
+        """The events that have led to recorded lines."""
+        self._events_seen = 0
+        self._replies: tuple[tuple[Position, int], ...] = ()
+        self._suffix = ""
+        self._facts: Facts = {"failed_attempt": False, "edited": False, "restarted": is_restarted, "same_input": True}
+        if history.lines or past.earlier.only_claimed:
+            self._load()
+        if not self.lines_left:
+            history.set_script_origin(self._origin)
+
+    # --- what binds ---------------------------------------------------------------------------------------------------
+
+    def _load(self) -> None:
+        history = self._history
+        is_edited = self._restore_claimed_lines()
+        history.loaded_lines = set(history.lines)
+        origin = history.script_origin
+        if origin is None:
+            return
+        self._facts |= {
+            "failed_attempt": origin.failed_attempts != history.failures,
+            "edited": is_edited or origin.code_version != self._origin.code_version,
+            "same_input": origin.history_digest == self._origin.history_digest,
+        }
+        lines = []
+        for line in history.lines:
+            if not all(event in history.ahead for event in line.after):
+                break
+            lines.append(line)
+            self._causes.update(line.after)
+            self._recorded_replies.update(line.replies)
+        self._keep_binding(lines, is_cancelled=False)
+
+    def _restore_claimed_lines(self) -> bool:
+        """Append the lines of the steps since the last page. Return whether other code has made one of them."""
+        history = self._history
+        is_edited = False
+        for record in sorted(self._past.earlier.only_claimed, key=lambda claim: claim.traits.line):
+            traits = record.traits
+            identity = decode_identity(traits.identity)
+            number, ids, random_numbers = traits.line
+            origin = history.script_origin or Origin(
+                traits.history_digest, traits.failed_attempts, self._origin.code_version
+            )
+            if number == len(history.lines) and identity is not None and traits.history_digest == origin.history_digest:
+                history.script_origin = origin
+                name = step_name(record.position[1])
+                draws = ids, random_numbers
+                history.lines.append(Line(traits.lane, Sort.STEP, name, identity.arguments, 0, draws, record.position))
+                is_edited = is_edited or not self._past.is_current(traits)
+        return is_edited
+
+    def _keep_binding(self, unreached: list[Line], *, is_cancelled: bool) -> None:
+        """Of the recorded lines that the run has not reached, keep these as far as they bind, and drop all others."""
+        earlier = self._past.earlier
+        binding: list[Line] = []
+        for line in reversed(unreached):
+            facts: Facts = {
+                **self._facts,
+                "cancelled": is_cancelled and not line.lane.endswith(CLEANUP_SUFFIX),
+                "started": self._has_started(line) or bool(binding),
+                "succeeded": line.position in earlier.ranks and line.position not in earlier.failed,
+            }
+            if binds(Moment.DEPARTURE, line.sort, facts, self._enabled_checks):
+                binding.append(line)
+        self._by_lane.clear()
+        for line in reversed(binding):
+            self._by_lane[line.lane].append(line)
+        self.lines_left = len(binding)
+        kept = {*binding, *self._reached}
+        if len(kept) < len(self._history.lines):
+            self._history.replace_lines([line for line in self._history.lines if line in kept])
+
+    def _has_started(self, line: Line) -> bool:
+        if line.sort in {Sort.STEP, Sort.QUESTION}:
+            earlier = self._past.earlier
+            return line.position in earlier.ranks or line.position in earlier.open_arguments
+        return line.sort is not Sort.READING
+
+    @property
+    def is_edited(self) -> bool:
+        """Whether other code has written the script."""
+        return self._facts["edited"]
+
+    def next_line(self, lane: str | None = None) -> Line | None:
+        """Return the first line that the run has yet to reach, in one lane or in any."""
+        if lane is not None:
+            return next(iter(self._by_lane.get(lane + self._suffix, ())), None)
+        heads = {lines[0] for lines in self._by_lane.values() if lines}
+        return next((line for line in self._history.lines if line in heads), None) if heads else None
+
+    # --- what the run does --------------------------------------------------------------------------------------------
+
+    def request(self, line: Line, *, is_ordered: bool) -> Departure | None:
+        """Compare a request with the script, or append it. Threads make theirs in any order."""
+        history = self._history
+        line.lane += self._suffix
+        if self._events_seen != history.at:
+            events = history.events[self._events_seen : history.at]
+            line.after = tuple([event.of for event in events if event.of[0] != PAUSE])
+            self._events_seen = history.at
+        line.replies, self._replies = self._replies, ()
+        if self.lines_left and (lines := self._by_lane[line.lane]):
+            if not is_ordered:
+                recorded = next((other for other in lines if _is_same(other, line)), None)
+            elif _is_same(lines[0], line) and lines[0].draws == line.draws:
+                recorded = lines[0]
+            else:
+                is_omitted = not _is_same(lines[0], line) and any(_is_same(later, line) for later in lines)
+                return Departure(lines[0], line, is_omitted)
+            if recorded is not None:
+                self._reach(recorded, line)
+                return None
+        self._pending.append(line)
+        self.keep_pending()
+        return None
+
+    def _reach(self, recorded: Line, line: Line) -> None:
+        self._by_lane[line.lane].remove(recorded)
+        self._reached[recorded] = None
+        self.lines_left -= 1
+        line.position = recorded.position
+        # A crash loses events, and an edit may add or remove a repeatable step.
+        if (recorded.after, recorded.replies) != (line.after, line.replies):
+            recorded.after, recorded.replies = line.after, line.replies
+            self._history.replace_lines(self._history.lines, is_urgent=False)
+        if not self.lines_left:
+            self._history.set_script_origin(self._origin)
+            self.keep_pending()
+
+    def must_wait(self, line: Line) -> bool:
+        """Whether a request is new, and other lanes have yet to reach their lines."""
+        return bool(self.lines_left) and line in self._pending
+
+    def keep_pending(self) -> None:
+        """Add the new lines to the history, once the run has replayed all that it had."""
+        history = self._history
+        if not self._pending or self.lines_left:
+            return
+        if self._past.exist and (history.ahead or self._unreached.exist(Moment.COMMIT)):
+            return
+        # A step's claim restores only its own line, and only if that has followed the others without a gap.
+        is_restorable = len(self._pending) == 1 and self._pending[0].sort is Sort.STEP
+        history.due = history.due or not is_restorable or self._pending[0].position is not None
+        history.lines += self._pending
+        self._reached.update(dict.fromkeys(self._pending))
+        self._pending.clear()
+
+    def reply(self, position: Position, checksum: int) -> None:
+        """Note a reply or a message. After a rollback it may be another, which may rightly lead elsewhere."""
+        self._replies += ((position, checksum),)
+        if self.lines_left and self._recorded_replies.get(position, checksum) != checksum:
+            self.end()
+
+    def new_result(self, position: Position) -> None:
+        """Note that a step has run, or a question was answered. It may have done so before, if its record is lost."""
+        if self.lines_left and position in self._causes and position[0] in {Kind.STEP, Kind.QUESTION}:
+            self.end()
+
+    def cancel(self) -> None:
+        """Note that the handler receives its cancellation. What it asks for from now on is its cleanup."""
+        self._suffix = CLEANUP_SUFFIX
+        if self.lines_left:
+            left = {line for lines in self._by_lane.values() for line in lines}
+            self._keep_binding([line for line in self._history.lines if line in left], is_cancelled=True)
+
+    def end(self) -> None:
+        """Drop the lines that the run has not reached."""
+        self._keep_binding([], is_cancelled=False)
+        self._history.set_script_origin(self._origin)
+
+    def attempt_failed(self) -> None:
+        """Drop the sends between the last event and the handler's error. They may only have reported that error."""
+        history = self._history
+        if self.lines_left or self._pending or self._events_seen != history.at:
+            return
+        count = len(history.lines)
+        while count and history.lines[count - 1].sort is Sort.SEND:
+            count -= 1
+            if history.lines[count].after:
+                break
+        if count < len(history.lines):
+            history.replace_lines(history.lines[:count])
+
+
+def _is_same(recorded: Line, line: Line) -> bool:
+    slack = _TIMEOUT_SLACK_SECONDS if line.name == TIMEOUT else 0.0
+    if recorded.name != line.name or abs(recorded.seconds - line.seconds) > slack:
+        return False
+    if recorded.values is None or line.values is None:
+        return True
+    return compare_values(recorded.values, line.values) is not Match.DIFFERENT

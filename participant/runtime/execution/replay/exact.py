@@ -1,0 +1,187 @@
+"""Reports a handler's requests to its script, and holds the turn if the machine says so.
+
+`participant.agents.replay.script` has the rules. Steps inside a step have no script, and neither has an adapter's chat.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final, cast
+
+from participant.agents.calls.answers import rejection_in
+from participant.agents.replay.binding import Sort
+from participant.agents.replay.events import Halt, Proceeding, Requested
+from participant.agents.replay.lines import Line
+from participant.agents.replay.script import Departure, Script, step_name
+from participant.agents.steps.rules import AskCall, StepCall
+from participant.agents.steps.spec import NO_SPEC, spec_of
+from protocol import checks
+
+if TYPE_CHECKING:
+    from participant.agents.context import Context
+    from participant.agents.replay.events import Event
+    from participant.agents.steps.identity import Fingerprint
+    from participant.agents.steps.rules import Call
+    from participant.runtime.execution.replay.call_executor import Work
+    from participant.runtime.execution.replay.operation import Operation
+    from participant.runtime.execution.replay.run import HandlerRun
+    from participant.runtime.execution.workflows.exchanges import Exchanges
+
+_UNITS: Final = (("d", 86_400), ("h", 3_600), ("min", 60))
+
+
+class ExactReplay:
+    """The script of one run of a handler."""
+
+    def __init__(self, run: HandlerRun) -> None:
+        self._run = run
+        self.script: Script | None = None
+        """None until the records are loaded."""
+        self._before_load: list[Requested] = []
+        self._is_held = False
+
+    def load(self) -> Script:
+        """Read the script from the loaded records."""
+        run = self._run
+        context = run.context
+        # A workflow commits only before its function starts, and after it has ended.
+        is_restarted = bool(context.commit_count) and not context.is_workflow
+        self.script = Script(run.unreached, context.enabled_checks, is_restarted=is_restarted)
+        return self.script
+
+    def report_early_requests(self) -> None:
+        """Compare the requests that were made while the records were loading."""
+        for request in self._before_load:
+            self._report(request)
+        self._before_load.clear()
+
+    # --- requests -----------------------------------------------------------------------------------------------------
+
+    def request(self, sort: Sort, name: str, values: Fingerprint | None = None, seconds: float = 0.0) -> Line:
+        """Report what the running task asks for. Raises `asyncio.CancelledError` if the turn is held."""
+        run = self._run
+        lane = run.context.current_lane()
+        line = Line(lane.name, sort, name, values, seconds, lane.draws())
+        request = Requested(line, is_ordered=not run.has_threads)
+        if self.script is None and run.store.load() is None:
+            self._before_load.append(request)
+        else:
+            self._report(request)
+        if self._is_held:
+            raise asyncio.CancelledError
+        return line
+
+    def request_call(self, call: Call) -> None:
+        """Report a step or a question, and set its `Call.line` if it has one."""
+        assert call.identity is not None, "it has been identified"
+        values = None if call.diverged == "replay" else call.identity.arguments
+        if isinstance(call, AskCall):
+            call.line = self.request(Sort.QUESTION, "ctx.ask", values, (call.timeout_ns or 0) / 1e9)
+        elif isinstance(call, StepCall) and not call.repeatable:
+            spec = spec_of(call.function)
+            if spec is NO_SPEC or spec.wrapped_call is not None:  # an adapter's steps follow its framework's records
+                call.line = self.request(Sort.STEP, step_name(call.name), values)
+
+    def in_order(self, line: Line, operation: Operation, work: Work) -> Work:
+        """Return the work of a request. If that is new, it first waits until the run has reached all lines."""
+        if self.script is not None and not self.script.lines_left:
+            return work
+
+        async def after_replay() -> object:
+            assert self.script is not None, "no work starts before the records are loaded"
+            if self.script.must_wait(line):
+                await self.before(f"continue with {line.name}", operation)
+            return await work()
+
+        return after_replay
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the run has yet to reach lines that bind it."""
+        return self.script is not None and bool(self.script.lines_left)
+
+    async def before(self, wanted: str, operation: Operation | None = None) -> None:
+        """Let the handler's other tasks reach their lines. If they do not, hold the turn."""
+        run = self._run
+        if self.is_behind and not run.sequencer.closed:
+            await run.stall(operation, lambda: not self.is_behind)
+            run.cancel_if_over()
+            self.require_all(wanted)
+
+    def require_all(self, wanted: str) -> None:
+        """Hold the turn unless the run has reached all lines."""
+        self._report(Proceeding(), wanted)
+        if self._is_held:
+            raise asyncio.CancelledError
+
+    def refuse_message(self, name: str) -> None:
+        """Hold a workflow whose edited filter refuses the message that an earlier run has received there."""
+        if self.script is not None and self.script.is_edited:
+            problem = f"has received a {name} that the where= of this code refuses"
+            self._hold(f"{problem}. Keep the old filter under `if not ctx.patched(NAME):`")
+            raise asyncio.CancelledError
+
+    # --- holding ------------------------------------------------------------------------------------------------------
+
+    def _report(self, event: Event, wanted: str = "") -> None:
+        sequencer = self._run.sequencer
+        if sequencer.closed:
+            return
+        for effect in sequencer.report(event):
+            assert isinstance(effect, Halt), "these events have no other effect"
+            self._hold(self._explain(effect.departure, wanted))
+
+    def _hold(self, problem: str) -> None:
+        self._is_held = True
+        run = self._run
+        context = run.context
+        # To ``ctx.patched``, a call that this run has only wanted would look like a line that old code has passed.
+        earlier = run.records.matcher.earlier
+        run.history.forget_calls(lambda call: call.position not in earlier and not call.traits.repeatable)
+        assert context.host.caller is not None, "turns have a scheduler"
+        holds = cast("Exchanges", context.host.caller.exchanges()).holds
+        holds.stop_replay(context, checks.EXACT_REPLAY.describe(f"its open turn {problem}, or deploy the earlier code"))
+
+    def _explain(self, departure: Departure, wanted: str) -> str:
+        """Say what was recorded, what the code asks for now, and which edit fits."""
+        recorded, line = departure.recorded, departure.wanted
+        has_recorded = f"has recorded {self._describe(recorded)}"
+        keep = f"Keep {recorded.name} under `if not ctx.patched(NAME):`"
+        both = "Put the new form under `if ctx.patched(NAME):` and the old one under `else:`"
+        if line is None:
+            return f"{has_recorded}, but this code would {wanted} without it. {keep}"
+        if departure.is_omitted:
+            return f"{has_recorded}, but this code goes on to {_with_length(line)} without it. {keep}"
+        if recorded.name != line.name:
+            return (
+                f"{has_recorded}, but this code asks for {_with_length(line)} first. "
+                "Put that under `if ctx.patched(NAME):`, and whatever it replaces under `else:`"
+            )
+        if recorded.seconds != line.seconds:
+            return f"{has_recorded}, but this code asks for {_with_length(line)}. {both}"
+        if recorded.draws != line.draws:
+            return f"{has_recorded}, but this code uses ctx.uuid() or ctx.random differently before it. {both}"
+        return f"{has_recorded}, but this code gives it other values. {both}"
+
+    def _describe(self, line: Line) -> str:
+        records = self._run.records
+        if line.position is None:
+            return _with_length(line)
+        outcome = records.journal.get(line.position)
+        shown = records.earlier.shown.get(line.position, "") if outcome is None else outcome.shown
+        return f"{_with_length(line)} {shown:.200}".rstrip()
+
+
+def is_final(context: Context, error: BaseException | None) -> bool:
+    """Whether a handler that has returned, or has raised this error, ends its message. A failed attempt does not."""
+    if error is None or rejection_in(error) is not None:
+        return True
+    return context.cancelled and isinstance(error, asyncio.CancelledError)
+
+
+def _with_length(line: Line) -> str:
+    if not line.seconds:
+        return line.name
+    seconds = round(line.seconds, 3)
+    unit, size = next(((unit, size) for unit, size in _UNITS if not round(seconds) % size and seconds >= 1), ("s", 1))
+    return f"{line.name} for {seconds / size:.6g} {unit}"
