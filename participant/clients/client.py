@@ -417,6 +417,7 @@ class Client(UndoMethods):
         """Cancel the unfinished tasks that match all filters, as in `tasks`, or those with these `tokens`.
 
         With `dry_run` it only reports them. It raises `ConfigError` if there is neither a filter nor `tokens`.
+        Timers with ``task=True`` and schedules survive a cancellation by `labels`, and ``left_timers`` names them.
         """
         return await self._act_on_tasks(
             "cancel",

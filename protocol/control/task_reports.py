@@ -29,6 +29,8 @@ class LocalWork(msgspec.Struct, kw_only=True, omit_defaults=True):
     unsettled: list[UnsettledStep] = []
     failures: list[TaskFailure] = []
     waits: list[TaskWait] = []
+    blocked: list[TaskWait] = []
+    """The waits of kind ``agent``. In `waits`, the web UI of an older coordinator would show them as sleeps."""
     awaits_message: bool = False
     retrying: int = 0
     """How many of its queued messages have failed, and wait for their next attempt."""

@@ -75,6 +75,19 @@ class DeletedTimer(JsonStruct):
     """Its key; empty if it has none."""
 
 
+class LeftTimer(JsonStruct):
+    """A timer or schedule that has the labels of a cancellation, and survives it."""
+
+    agent: str
+    """The agent that has set it."""
+    type: str
+    """The type of its message."""
+    key: str
+    """Its key; empty if it has none."""
+    task: str
+    """The token of its task, whose cancellation deletes it. Empty if only its agent can end it, as for a schedule."""
+
+
 class BulkResult(JsonStruct, kw_only=True):
     """What cancelling or retrying many tasks has done, or would do."""
 
@@ -91,9 +104,14 @@ class BulkResult(JsonStruct, kw_only=True):
     skipped: dict[str, str] = {}
     """The tasks whose retry needs ``confirm``, by token. Each text says what the workflow has done after its error."""
     timers: list[DeletedTimer] = []
-    """In the preview of a cancellation: up to 100 of the timers that it would delete."""
+    """In the preview of a cancellation: up to 100 of the timers that it would delete. After a cancellation: the timers
+    that are still set, as in ``left_timers``."""
     timer_count: int | None = None
     """How many it would delete in all; null if this is no such preview, or no epoch could show them."""
+    left_timers: list[LeftTimer] = []
+    """For a cancellation by label, and its preview: up to 100 of the timers with those labels that will still fire."""
+    left_timer_count: int | None = None
+    """How many it leaves in all; null if this is no such cancellation, or no epoch could show them."""
 
 
 class TaskRequest(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -194,8 +212,9 @@ class TaskWait(JsonStruct):
     agent: str
     """The agent that waits."""
     kind: str
-    """``message``, ``sleep``, ``call``, ``retry`` between attempts of a turn, ``step`` between those of a step, or
-    ``code`` while it is held for another version of the code."""
+    """``message``, ``sleep``, ``call``, ``retry`` between attempts of a turn, ``step`` between those of a step,
+    ``code`` while it is held for another version of the code, or ``agent`` if it cannot start because another task
+    has parked, stopped or held its agent."""
     what: str
     """The message types, the called agent, the last attempt's error, or the reason for the hold."""
     until_ms: int | None = None

@@ -29,6 +29,8 @@ FILES: Final = "files"
 """The outcome of a record that says which files of a workspace were replaced or left alone. It changes no state."""
 FORGOTTEN: Final = "forgotten"
 """The outcome of a tombstone, which marks all earlier records of its agent for deletion."""
+QUEUED: Final = "queued: "
+"""Begins the reason of a message that cannot start, because another one blocks its agent."""
 TAG: Final = 40
 """Distinct from all other turn log tags, so a `Turn` can be logged without a wrapper."""
 
@@ -166,7 +168,17 @@ def note_of(turn: Turn, outcome: str, number: int, steps: list[Step]) -> Turn:
 
 def blocked_by_stop(agent: str) -> str:
     """Return the reason for the ``open`` record of a message whose agent has stopped."""
-    return f"queued: {agent} has stopped; `cleancut status` shows the cause and the remedy"
+    return f"{QUEUED}{agent} has stopped; `cleancut status` shows the cause and the remedy"
+
+
+def blocked_by_parking(agent: str) -> str:
+    """Like `blocked_by_stop`, for a message behind a parked turn."""
+    return f"{QUEUED}{agent} has a parked turn; `cleancut steps list --in-doubt` shows the step that needs a decision"
+
+
+def blocked_by_hold(agent: str, until: str) -> str:
+    """Like `blocked_by_stop`, for a message behind one that holds its agent."""
+    return f"{QUEUED}{agent} is held until {until}; `cleancut status` shows the cause"
 
 
 def as_note(turn: Turn) -> Turn:

@@ -11,6 +11,7 @@ file in the store.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from itertools import chain
 from typing import TYPE_CHECKING, TypeAlias
 
 import msgspec
@@ -69,6 +70,11 @@ class TaskCensus:
         return scan.remaining
 
 
+def all_timers(store: ObjectStore, outline: Manifest) -> Iterator[Envelope]:
+    """Yield the messages of an epoch's timers and schedules, also of sleepers. Blocks, and raises `StoreError`."""
+    return _Scan(store, outline, (), {}, {}).timers()
+
+
 class _Scan:
     """One pass over an epoch. `lists` and `files` collect the cache for the next one."""
 
@@ -100,6 +106,20 @@ class _Scan:
             if not row.left:
                 self._count_channels(name)
 
+    def timers(self) -> Iterator[Envelope]:
+        for name in self._epoch.rows:
+            unfiled = [agent for agent in self._epoch.unfiled(name) if agent.timers]
+            self._chunks.expect(ref for agent in unfiled for ref in agent.timers)
+            is_current = self._current_record_test(name)
+            filed = (
+                agent
+                for view in self._epoch.views(name)
+                for agent in self._agents_with_timers(view)
+                if is_current(agent.id, view)
+            )
+            for agent in chain(unfiled, filed):
+                yield from _timer_messages(self._join(agent.timers), agent.id)
+
     def _count_channels(self, participant: str) -> None:
         for channel in self._epoch.without_sleepers(participant).incoming:
             if channel.messages:
@@ -122,11 +142,9 @@ class _Scan:
             for remaining, count in self._wanted(self._list(agent.letters, _letter_messages, agent.id)):
                 remaining.dead_letters += count
 
-    def _count_sleepers(self, participant: str) -> None:
-        """Count the suspended turns and the timers in sleeper files. An agent with other work is in none."""
+    def _current_record_test(self, participant: str) -> Callable[[str, View], bool]:
+        """Return a test for whether an agent's record in a sleeper file is its latest one."""
         views = self._epoch.views(participant)
-        if not views:
-            return
         row = self._epoch.rows[participant]
         unfiled = {agent.id for agent in self._epoch.without_sleepers(participant).agents}
 
@@ -136,6 +154,15 @@ class _Scan:
             newest = find(views, agent)
             return newest is not None and newest.view is view
 
+        return is_current
+
+    def _count_sleepers(self, participant: str) -> None:
+        """Count the suspended turns and the timers in sleeper files. An agent with other work is in none."""
+        views = self._epoch.views(participant)
+        if not views:
+            return
+        unfiled = {agent.id for agent in self._epoch.without_sleepers(participant).agents}
+        is_current = self._current_record_test(participant)
         indexes = [(view, self._timer_index(view)) for view in views]
         has_turns = any(view.file.has_turns for view in views)
         for token, remaining in self.remaining.items():

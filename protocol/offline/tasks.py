@@ -12,7 +12,7 @@ import msgspec
 from protocol.epochs.journal import RECEIVE
 from protocol.errors import ConfigError, LimitExceeded
 from protocol.headers import label_headers, labels_in
-from protocol.history.records import DROPPED, NOTES, WAITING, Turn, as_note
+from protocol.history.records import DROPPED, NOTES, QUEUED, RUNNING, WAITING, Turn, as_note
 from protocol.history.summaries import STATES, turn_key
 from protocol.history.tasks import NO_END, OPEN, TaskMatch, TaskQuery, TaskReader
 from protocol.history.totals import spreads
@@ -169,7 +169,8 @@ def list_tasks(lookup: Lookup, wanted: TaskQuery, *, progress: bool = False) -> 
         if wanted.all_running:
             tasks += reader.running(msgspec.structs.replace(wanted, before=tasks[-1].place), present)
     live = {turn_key(note): note for note in present}
-    tasks = [_with_live_cause(task, live) for task in tasks]
+    blocked = {note.message.origin: note for note in present if note.reason.startswith(QUEUED)}
+    tasks = [_with_live_cause(task, live, blocked) for task in tasks]
     rows = [_row(task._replace(state=wanted.overrides.get(task.token, task.state)), reader) for task in tasks]
     rows = [row for row in rows if wanted.status in {"", row.status}]
     # The index also has the labels that a send has added within its task.
@@ -201,8 +202,10 @@ def _may_have_children(first: Turn) -> bool:
     return first.outcome in NOTES or spreads(first)
 
 
-def _with_live_cause(task: TaskMatch, live: Mapping[int, Turn]) -> TaskMatch:
+def _with_live_cause(task: TaskMatch, live: Mapping[int, Turn], blocked: Mapping[str, Turn]) -> TaskMatch:
     """Prefer a turn's present wait or error to that of a stored note with the same state."""
+    if task.state == RUNNING and task.token in blocked:
+        return task._replace(cause=blocked[task.token])  # its other turns may only be waiting for that one
     note = None if task.cause is None else live.get(turn_key(task.cause))
     if note is None or note.outcome != task.state:
         return task

@@ -54,9 +54,21 @@ def progress_text(status: Any) -> str:
     blockers = [f"limit {wait['limit']} is paused" for wait in status["limits"] if wait["blocked_by"] == "paused"]
     if any(wait["kind"] == "retry" for wait in status.get("waits", ())):
         blockers.append("failed attempts are being retried")
+    if blocked := _blockages(status):
+        blockers.append(blocked[0])
     if status["unsettled"]:
         blockers.append("steps wait for `cleancut steps settle`")
     return "; ".join((progress, *blockers))
+
+
+def _blockages(status: Any) -> list[str]:
+    return [wait["what"] for wait in status.get("waits", ()) if wait["kind"] == "agent"]
+
+
+def _shown_state(status: Any) -> str:
+    """The API calls a task running even if all that it has left waits at blocked agents."""
+    is_queued = status["state"] == "running" and _blockages(status) and not status["counts"]["running"]
+    return "queued" if is_queued else str(status["state"])
 
 
 def format_limit_wait(wait: Any) -> str:
@@ -67,7 +79,7 @@ def format_limit_wait(wait: Any) -> str:
 
 def print_status(status: Any) -> None:
     """Print the state and totals, then what the task waits for and what has failed."""
-    state = status["state"] + (f" by {status['by']}" if status["by"] else "")
+    state = _shown_state(status) + (f" by {status['by']}" if status["by"] else "")
     if status["state"] in {"failed", "cancelled"} and not status["finished"]:
         state += ", not finished yet"
     say(f"task {status['token']}: {state}")
@@ -119,7 +131,7 @@ def progress_display() -> Iterator[Callable[[Any], None]]:
 
     def print_change(status: Any) -> None:
         nonlocal last_line
-        line = f"{status['state']}: {progress_text(status)}"
+        line = f"{_shown_state(status)}: {progress_text(status)}"
         if line != last_line:
             note(line)
         last_line = line
@@ -137,7 +149,7 @@ def progress_display() -> Iterator[Callable[[Any], None]]:
         def update_bar(status: Any) -> None:
             counts = status["counts"]
             ended = counts["done"] + counts["failed"] + counts["cancelled"]
-            text = safe(f"{status['state']}: {progress_text(status)}")
+            text = safe(f"{_shown_state(status)}: {progress_text(status)}")
             progress.update(bar, completed=ended, total=_total(counts), description=text, refresh=True)
 
         yield update_bar

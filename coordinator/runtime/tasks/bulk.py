@@ -76,8 +76,8 @@ class BulkActions:
                 result.unanswered += answers.unanswered or [NO_MEMBERS]
         await self._cancel(await self._unfinished(quiet, result), by, result)
         result.tasks.sort()
-        if action == "cancel" and selection.dry_run:
-            await self._timers.add_to_preview(result)
+        if action == "cancel":
+            await self._timers.add_to_cancellation(result, query_of(selection).labels)
         result.unanswered += result.skipped.values()  # programs of version 0.6.0 look only there
         result.unanswered = list(dict.fromkeys(result.unanswered))
         return result

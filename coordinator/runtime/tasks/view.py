@@ -88,7 +88,7 @@ class TaskView:
             duration_ms=recorded.ended_ms - recorded.began_ms,
             questions=[question for part in parts for question in part.questions][:TASK_ITEMS_SHOWN_MAX],
             unsettled=[step for part in parts for step in part.unsettled][:TASK_ITEMS_SHOWN_MAX],
-            waits=[wait for part in parts for wait in part.waits][:TASK_ITEMS_SHOWN_MAX],
+            waits=[wait for part in parts for wait in (*part.blocked, *part.waits)][:TASK_ITEMS_SHOWN_MAX],
             status=next((part.status for part in parts if part.status), ""),
             failures=self._failures()[:TASK_ITEMS_SHOWN_MAX],
             effects=recorded.effects[:TASK_ITEMS_SHOWN_MAX],

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from participant.agents.exchanges.status import status_of
+from participant.agents.hosting.blockage import blockage_of
 from participant.agents.persistence.history import RECORD_BYTES_MAX, make_readable, redactor_of, shortened
 from participant.agents.replay.history import failed_calls_in
 from participant.runtime.base.backoff import Backoff
@@ -761,7 +762,9 @@ class Recorder(Part):
         running: list[_Unfinished] = []
         for count, message in enumerate(chain(unrouted, self._core.roster.backlog.envelopes()), 1):
             if message.version and message.origin and is_needed(message):
-                running.append(_Unfinished(message))
+                host = self._core.roster.get(message.target)
+                blockage = None if host is None else blockage_of(host)
+                running.append(_Unfinished(message, reason="" if blockage is None else blockage.reason))
                 if len(running) > RUNNING_LISTED_MAX:
                     break
             if count % _LISTED_AT_ONCE == 0:
@@ -794,14 +797,22 @@ class Recorder(Part):
     def _running_with(self, host: AgentHost, is_needed: Callable[[Envelope], bool]) -> Iterator[_Unfinished]:
         failed = {retry.message.id: retry.reason for retry in host.retrying()}
         turn = host.turn
+        blockage = blockage_of(host)
+        explained: set[str] = set()
         for message in _running_at(host):
+            is_blocked = blockage is not None and message.origin != blockage.task
             # The record of a started turn is always needed, because it overrides a stored note that the turn waits.
-            if message.turn_id not in host.journals and not is_needed(message):
+            # So is a task's first blocked message, which may be the only one that explains why the task stalls.
+            is_first_blocked = is_blocked and message.origin not in explained
+            if message.turn_id not in host.journals and not is_first_blocked and not is_needed(message):
                 continue
             if host.stopped:
                 reason = blocked_by_stop(host.id)
+            elif blockage is not None and is_blocked:
+                reason = blockage.reason
             elif reason := failed.get(message.id, ""):
                 reason = self._encoded(host, replace(self._note(message, "open", 0), reason=reason))[0].reason
+            explained.add(message.origin)
             took = self._now() - turn.began if turn is not None and turn.envelope.id == message.id else 0
             # After a retry or a restart, only its first step shows how old the turn is.
             if began := next((step.began for step in host.journals.get(message.turn_id, {}).values() if step.began), 0):

@@ -38,7 +38,15 @@ from protocol.epochs.packs import ChunkReader
 from protocol.epochs.sleeper_files import record_in
 from protocol.epochs.stored import StoredEpoch, read_objects, read_outline, with_members
 from protocol.errors import StoreError
-from protocol.history.records import Step, Turn, blocked_by_stop, encode_turn, open_receives, step_of
+from protocol.history.records import (
+    Step,
+    Turn,
+    blocked_by_parking,
+    blocked_by_stop,
+    encode_turn,
+    open_receives,
+    step_of,
+)
 from protocol.offline.history import Unanswered
 from protocol.offline.reader import EpochReader
 from protocol.restore.last_program import read_last_program
@@ -284,6 +292,7 @@ class _OpenTurns:
 
     def turns(self, history: Mapping[str, bool], epoch: int, incarnation: int) -> Iterator[Turn]:
         """Yield a record per pending message. `history` maps kinds to shown (True), hidden (False) or no values."""
+        parked_by: dict[str, str] = {}
         for number, (message, since) in enumerate(self._messages.values(), self._now // 1000):
             begun = message.attempts or any(entry.closed_after < 0 for entry in self._entries.get(message.turn_id, ()))
             show_values = history.get(message.target.partition("/")[0])
@@ -298,9 +307,14 @@ class _OpenTurns:
             if why := why_left_out(message):
                 turn = Turn(number, 0, incarnation, epoch, message, CANCELLED, why, 1)
             turn = turn if show_values else without_values(turn)
-            is_blocked = message.target in self._stopped_agents and turn.outcome == "open"
-            if is_blocked and not self._origin:  # as on a running program, only the list says so
-                turn.reason = blocked_by_stop(message.target)
+            # As on a running program, only the list says what blocks a message.
+            if turn.outcome == "open" and not self._origin:
+                if message.target in self._stopped_agents:
+                    turn.reason = blocked_by_stop(message.target)
+                elif any(step.in_doubt for step in steps):
+                    parked_by[message.target] = message.origin
+                elif parked_by.get(message.target, message.origin) != message.origin:
+                    turn.reason = blocked_by_parking(message.target)
             yield turn if len(encode_turn(turn)) <= RECORD_BYTES_MAX else shortened(turn)[0]
 
     def _steps(self, turn: bytes) -> list[Step]:

@@ -38,6 +38,11 @@ class Dispute:
 
 
 @dataclass
+class AskForReview:
+    pass
+
+
+@dataclass
 class GetOwed:
     pass
 
@@ -71,6 +76,11 @@ class Subscription(Agent, kind="subscription"):
         ctx.after("7d", Renew(), key="follow-up")
         await ctx.commit()
         return "refunded" if await ctx.ask("Refund it?", answer=bool) else "kept"
+
+    @handler
+    def on_ask_for_review(self, ctx: Context, ask: AskForReview) -> None:
+        ctx.after("30d", ask, key="review", task=True, labels=ctx.labels)
+        ctx.send(self.id, Dispute())
 
     @handler(read_only=True)
     def on_get_owed(self, ctx: Context, get: GetOwed) -> int:

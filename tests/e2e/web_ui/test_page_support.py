@@ -107,6 +107,15 @@ def test_a_bulk_cancellation_names_its_timers_and_spares_renewals(shop, tab, add
     block_until(lambda: [timer["key"] for timer in shop.api("timers?agent=subscription/ann")["timers"]] == ["renewal"])
 
 
+def test_a_cancellation_by_label_names_the_timer_that_it_leaves(shop, tab):
+    shop.api("agents/subscription/cy/messages", {"type": "AskForReview", "body": {}, "labels": {"tenant": "north"}})
+    block_until(lambda: shop.api("questions?agent=subscription/cy")["questions"])
+    tab.open("tasks?label.tenant=north")
+    tab.press("Cancel all that match")
+    tab.shows("AskForReview (review) of subscription/cy: cancel its own task", tab.page.locator("dialog"))
+    tab.confirm("Cancel 1 task")
+
+
 def test_the_timer_of_a_sleeping_agent_is_listed_and_previewed(shop, tab):
     put_to_sleep(shop, "subscription/c59")
     tab.open("tasks")

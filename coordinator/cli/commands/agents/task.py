@@ -145,12 +145,18 @@ def _time_ms(name: str, text: str) -> int:
 
 
 def _row(task: Any) -> tuple[str, ...]:  # noqa: ANN401 - JSON
+    from protocol.history.records import QUEUED
+
     elsewhere = "" if task["at"] in {"", task["agent"]} else f"at {task['at']}"
     has_timer = any(counts["timers"] for counts in task.get("kinds", {}).values())
     reason = "waits for a timer" if task["state"] == "done" and has_timer else task["reason"]
+    state = task["state"]
+    has_running_turn = any(counts["running"] for counts in task.get("kinds", {}).values())
+    if state == "running" and reason.startswith(QUEUED) and not has_running_turn:
+        state, reason = "queued", reason.removeprefix(QUEUED)
     why = ": ".join(filter(None, (task.get("status"), elsewhere, reason)))
     changed = format_time(int(task["changed_ms"]))
-    return task["token"], task["state"], changed, task["agent"], task["type"], format_labels(task["labels"]), why
+    return task["token"], state, changed, task["agent"], task["type"], format_labels(task["labels"]), why
 
 
 @task.command()

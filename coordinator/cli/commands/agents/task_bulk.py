@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -72,7 +73,10 @@ def act_on_many(session: Session, action: str, selection: dict[str, object], *, 
     is_cancel_preview = action == "cancel" and result["dry_run"]
     if is_cancel_preview and result["tasks"] and not session.as_json:
         _report_timers(result)
+    reports_left_timers = action == "cancel" and "labels" in selection and not session.as_json
     if result["tasks"] and not (dry_run or yes):
+        if reports_left_timers:
+            _report_left_timers(result)
         confirm(session, action, result["tasks"], "task")
         result = request(preview=False)
     extent = f"{len(result['tasks']):,} of {plural(result['matched'], 'matching task')}"
@@ -86,6 +90,8 @@ def act_on_many(session: Session, action: str, selection: dict[str, object], *, 
         say(f"retried {plural(result['retried'], 'message')} in {extent}")
     else:
         say(f"cancelled {extent}")
+    if reports_left_timers:
+        _report_left_timers(result)
     _report_incomplete(session, result)
 
 
@@ -95,10 +101,28 @@ def _report_timers(preview: dict[str, Any]) -> None:
         note("this would also delete any timers of these tasks; `cleancut timers list` shows all timers")
         return
     for timer in preview["timers"]:
-        key = f" ({timer['key']})" if timer["key"] else ""
-        note(f"would delete the timer {timer['type']}{key} of {timer['agent']}")
+        note(f"would delete the timer {_timer_name(timer)}")
     if rest := count - len(preview["timers"]):
         note(f"and {plural(rest, 'more timer')}")
+
+
+def _report_left_timers(result: dict[str, Any]) -> None:
+    count = result.get("left_timer_count")  # an older coordinator lacks it
+    if count is None:
+        note("timers with task=True and schedules are not cancelled by label; `cleancut timers list` shows all timers")
+        return
+    for timer in result["left_timers"]:
+        remedy = "only its agent can end it, with ctx.cancel_timer"
+        if token := timer["task"]:
+            remedy = f"`cleancut task cancel {'-- ' * token.startswith('-')}{shlex.quote(token)}` deletes it"
+        note(f"{'would leave' if result['dry_run'] else 'left'} the timer {_timer_name(timer)}; {remedy}")
+    if rest := count - len(result["left_timers"]):
+        note(f"and {plural(rest, 'more timer')}")
+
+
+def _timer_name(timer: dict[str, Any]) -> str:
+    key = f" ({timer['key']})" if timer["key"] else ""
+    return f"{timer['type']}{key} of {timer['agent']}"
 
 
 def _report_incomplete(session: Session, result: dict[str, Any]) -> None:

@@ -1,7 +1,7 @@
 // Retries or cancels many tasks, after a preview.
 import { request, useApi, v1 } from "./api.js";
 import { formatList, formatNumber, plural } from "./format.js";
-import { ApiText, ConfirmDialog, ErrorNote, html, Loaded, Note, useAction } from "./parts.js";
+import { ApiText, ConfirmDialog, ErrorNote, html, Loaded, Note, routeTo, useAction } from "./parts.js";
 import { useState } from "./vendor/hooks.js";
 
 const ACTIONS = {
@@ -23,6 +23,8 @@ const previewNames = (tokens, titles) => [
   ...tokens.filter((token) => !titles.has(token)),
 ];
 
+const timerName = ({ agent, type, key }) => `${type}${key && ` (${key})`} of ${agent}`;
+
 function DeletedTimers({ preview: { timers, timer_count: count = null } }) {
   if (count === null) {
     return html`<${Note} tone="warn">Which timers this would delete is not known, since no epoch could show them.<//>`;
@@ -33,7 +35,23 @@ function DeletedTimers({ preview: { timers, timer_count: count = null } }) {
   return html`
     <${Note} tone="warn">
       <strong>This deletes ${plural(count, "timer")}:</strong>
-      <div class="timers">${timers.map(({ agent, type, key }) => html`<p>${type}${key && ` (${key})`} of ${agent}</p>`)}</div>
+      <div class="timers">${timers.map((timer) => html`<p>${timerName(timer)}</p>`)}</div>
+      ${count > timers.length && html`<p>and ${formatNumber(count - timers.length)} more</p>`}
+    <//>
+  `;
+}
+
+/** The timers that have the selected labels, and will still fire. */
+function LeftTimers({ preview: { left_timers: timers, left_timer_count: count } }) {
+  if (!count) {
+    return null;
+  }
+  const remedy = (task) =>
+    task ? html`<a href=${routeTo(["tasks", task])}>cancel its own task</a>` : "only its agent can end it";
+  return html`
+    <${Note} tone="warn">
+      <strong>This leaves ${plural(count, "timer")} with these labels:</strong>
+      <div class="timers">${timers.map((timer) => html`<p>${timerName(timer)}: ${remedy(timer.task)}</p>`)}</div>
       ${count > timers.length && html`<p>and ${formatNumber(count - timers.length)} more</p>`}
     <//>
   `;
@@ -53,7 +71,7 @@ export function BulkButton({ action, selection, scope, titles, onDone }) {
   const post = (body) => request(v1(["tasks", action]), { body });
   async function prepare() {
     const result = await post({ ...selection, dry_run: true });
-    if (!result.tasks.length) {
+    if (!result.tasks.length && !result.left_timer_count) {
       return `No task to ${action} was found. ${result.unanswered.join(" ")}`;
     }
     return setPreview(result);
@@ -82,7 +100,7 @@ export function BulkButton({ action, selection, scope, titles, onDone }) {
       >
         <p>${formatList(previewNames(preview.tasks, titles))}</p>
         <p>${effect}</p>
-        ${danger && html`<${DeletedTimers} preview=${preview} />`}
+        ${danger && html`<${DeletedTimers} preview=${preview} /><${LeftTimers} preview=${preview} />`}
         ${preview.unanswered.map((why) => html`<${Note} tone="warn">Some may be missing: <${ApiText} text=${why} /><//>`)}
         ${failure}
       <//>

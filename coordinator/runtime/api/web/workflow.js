@@ -1,6 +1,6 @@
 // The parts of a task's page that explain a workflow: what it waits for, and its children.
 import { formatDuration, plural } from "./format.js";
-import { AgentLink, Card, html, Loaded, Pagination, routeTo, Table, Time } from "./parts.js";
+import { AgentLink, ApiText, Card, html, Loaded, Pagination, routeTo, Table, Time } from "./parts.js";
 import { TaskTable } from "./views/tasks.js";
 
 const WAITS_MAX = 10;
@@ -13,6 +13,9 @@ function Awaited({ wait: { kind, what }, childIds }) {
   }
   if (kind === "retry" || kind === "step") {
     return html`Its next attempt<div class="small brief">${what}</div>`;
+  }
+  if (kind === "agent") {
+    return html`Its agent, which another task blocks<div class="small brief"><${ApiText} text=${what} /></div>`;
   }
   if (kind === "code") {
     return html`Another version of the code<div class="small brief">${what}</div>`;

@@ -114,6 +114,7 @@ def unfinished(token: str, seconds: float | None, status: TaskStatus | None) -> 
         counts = status.counts
         left = f"{counts.running} running, {counts.queued} queued, {counts.timers} in timers"
         causes = [f"it waits for limit {wait.limit} ({wait.blocked_by})" for wait in status.limits]
+        causes += [wait.what for wait in status.waits if wait.kind == "agent"][:3]
         if status.unsettled:
             causes.append("steps wait for `cleancut steps settle`")
         detail = "; ".join((f"it is {status.state} ({left})", *causes, *status.unanswered[:3]))

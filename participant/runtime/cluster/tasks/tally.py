@@ -6,6 +6,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
 from participant.agents.exchanges.status import status_of
+from participant.agents.hosting.blockage import Blockage, blockage_of
 from participant.runtime.cluster.operators.failures import stop_reason
 from participant.runtime.cluster.tasks.awaited import Awaited
 from participant.runtime.execution.scheduling.suspension import waits_for_limit
@@ -14,6 +15,7 @@ from protocol.control.tasks import TaskFailure, TaskQuestion, TaskWait, Unsettle
 from protocol.envelope import starts_task, task_of
 from protocol.epochs.contents import decode_value
 from protocol.headers import labels_in
+from protocol.history.records import QUEUED
 from protocol.limits import TASK_ITEMS_SHOWN_MAX
 from protocol.offline.reader import shown
 
@@ -48,9 +50,13 @@ class Tally:
         self._details = details
         self._flows = admission.flows
         self._behind_limits = admission.behind_limits() if details else {}
+        self._blockages: dict[str, Blockage] = {}
+        """By agent. They also apply to its backlog, which is counted after all agents."""
 
     def add_agent(self, host: AgentHost) -> None:
         """Count the messages, timers and dead letters of an agent in memory."""
+        if self._details and (blockage := blockage_of(host)) is not None:
+            self._blockages[host.id] = blockage
         # The open turn of an agent that is still waking is in the store, and is counted as a sleeping turn.
         in_turn = host.stored_snapshot is None and bool(host.turn or host.suspended_turn or host.parked)
         current = host.mailbox[0][0] if in_turn and host.mailbox else None
@@ -105,6 +111,8 @@ class Tally:
                 backlog = self._behind_limits.get(self._flows.of(message)) if self._behind_limits else None
                 if backlog is not None and backlog.limit not in work.limits:
                     work.limits.append(backlog.limit)
+                if message.target in self._blockages:
+                    _add_blockage(work, message, self._blockages[message.target])
 
     def add_backlog(self, messages: Iterable[Envelope]) -> None:
         """Like `add_messages`, but examine only the first of similar messages, such as those of a fan-out."""
@@ -114,7 +122,7 @@ class Tally:
                 return
             is_plain = message.begun_by in self.wanted and message.timer is None and not starts_task(message)
             shape = message.begun_by, message.target.partition("/")[0], message.type, message.version, message.headers
-            if is_plain and shape in seen:
+            if is_plain and shape in seen and message.target not in self._blockages:
                 self.found[message.begun_by].counts_at(message.target).queued += 1
                 continue
             self.add_messages((message,))
@@ -150,6 +158,14 @@ def _add_waits(work: LocalWork, message: Envelope, status: str, waits: Iterable[
         work.awaits_message |= wait.kind == "message"
         if len(work.waits) < TASK_ITEMS_SHOWN_MAX:
             work.waits.append(wait)
+
+
+def _add_blockage(work: LocalWork, message: Envelope, blockage: Blockage) -> None:
+    if message.origin == blockage.task or len(work.blocked) >= TASK_ITEMS_SHOWN_MAX:
+        return
+    wait = TaskWait(message.target, "agent", blockage.reason.removeprefix(QUEUED))
+    if wait not in work.blocked:
+        work.blocked.append(wait)
 
 
 def _add_question(work: LocalWork, agent: str, token: str, data: bytes) -> None:
