@@ -749,7 +749,8 @@ class Context(WorkflowHints):
         """Ask a person or an external system a question. Await the answer.
 
         The agent handles nothing else meanwhile. Each cut records the question, with the time that is left. The
-        question keeps its token through restarts and rollbacks, and an answer is never lost.
+        question keeps its token through restarts and rollbacks, and an answer is never lost. If the turn ends without
+        the answer, the question is withdrawn.
 
         Args:
             question: Plain data: a sentence, or a map with more.

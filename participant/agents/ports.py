@@ -17,11 +17,13 @@ if TYPE_CHECKING:
     from collections.abc import Collection
 
     from participant.agents.context import CallSettings, Context
+    from participant.agents.hosting.host import AgentHost
     from participant.agents.replay.ports import HistoryLedger
     from participant.agents.steps.heuristics.fresh import Now
-    from participant.agents.steps.rules import Call
+    from participant.agents.steps.rules import Call, TurnEnd
     from participant.agents.streaming import Streamer
     from participant.effects.entries import Entry
+    from protocol.envelope import Envelope
     from protocol.epochs.journal import Position
 
 T = TypeVar("T")
@@ -168,6 +170,14 @@ class Steps(Protocol):
 
     def turn_over(self, context: Context, calls: TurnSteps, *, done: bool) -> None:
         """A turn that made calls has ended; `done`: its message will never be handled again."""
+        ...
+
+    def end_questions(self, host: AgentHost, message: Envelope, end: TurnEnd, context: Context | None = None) -> None:
+        """End the questions of all runs of a turn, while it still has its journal. `context` is that of the last."""
+        ...
+
+    def dead_letter_dropped(self, host: AgentHost, turn_id: bytes) -> None:
+        """End the questions that were kept for the retry of a dead letter."""
         ...
 
 

@@ -404,6 +404,10 @@ class UndoneEffects:
         # Even a harmless step may have steps inside it, which would get new ids. A partial load may not show them.
         return not wanted.harmless or self.partial or entry.token in self._unassigned.enclosing_steps
 
+    def discard(self, entry: Entry) -> None:
+        """Offer an entry to no call, because it is about to be withdrawn or closed."""
+        self._consume(entry)
+
     def _consume(self, entry: Entry) -> None:
         """Offer an entry to no further call."""
         self._unreached.get(entry.assignments[-1].message_id, {}).pop(entry.token, None)

@@ -26,7 +26,12 @@ UNDONE: Final = "undone"
 REDONE: Final = "redone"
 """Outcomes that record an undo or redo of a message's turns."""
 FILES: Final = "files"
-"""The outcome of a record that says which files of a workspace were replaced or left alone. It changes no state."""
+"""The outcome of a record that says which files of a workspace were replaced or left alone. It changes no state.
+
+With steps, it adds skipped questions to the record of a turn. Released readers ignore no other outcome in their counts.
+"""
+SKIPPED: Final = "skipped"
+"""The state of a question that an earlier run of a turn has asked, and that its last run has not reached."""
 FORGOTTEN: Final = "forgotten"
 """The outcome of a tombstone, which marks all earlier records of its agent for deletion."""
 QUEUED: Final = "queued: "

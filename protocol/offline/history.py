@@ -86,7 +86,8 @@ class Step(msgspec.Struct, kw_only=True):
     ordinal: int
     """From 0, among those of one kind and name in the turn."""
     state: str
-    """``done``, ``failed``, ``expired``, ``cancelled`` (the turn stopped waiting) or ``open`` (no outcome yet)."""
+    """``done``, ``failed``, ``expired``, ``cancelled`` (the turn stopped waiting), ``open`` (no outcome yet) or
+    ``skipped`` (a question that only an earlier run of the turn has asked)."""
     how: str | None = None
     """[How the outcome was reached](docs/reference/history.md#how-an-end-came-about): ``ran``, ``recorded``,
     ``resolved``, ``settled``, ``in-doubt``, ``cancelled``, ``answered`` or ``expired``. Null if it is still running, is
@@ -416,7 +417,7 @@ def shown_turn(turn: records.Turn, line: records.Lineage) -> Turn:
         at_ms=at // _MS,
         at=at,
         message=Message(**_message(turn.message)),
-        outcome=turn.outcome,
+        outcome="notice" if turn.outcome == records.FILES and steps else turn.outcome,
         attempt=turn.attempt,
         agent=turn.message.target,
         part=turn.message.commits + 1,
@@ -515,6 +516,8 @@ def _step(step: records.Step, incarnation: int) -> Step:
 def _summary(step: records.Step, course: Course | None, by: str) -> str:
     by = by and f" by {by}"
     recorded = course is not None and course.how == RECORDED
+    if step.state == records.SKIPPED:
+        return "skipped, although it was answered" if step.result else "skipped"
     if step.kind != "step":
         return "taken from the record, " * recorded + (f"answered{by}" if by else step.state)
     if course is None:

@@ -13,7 +13,7 @@ from protocol.history.records import Turn, encode_turn, left_out, mapped, withou
 from protocol.limits import KIB, MIB
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable
+    from collections.abc import Callable, Collection, Iterable, Mapping
 
     from participant.agents.agent import Agent
     from participant.agents.hosting.host import AgentHost
@@ -21,7 +21,8 @@ if TYPE_CHECKING:
     from participant.agents.hosting.turn import TurnResult
     from participant.agents.replay.ports import Run
     from protocol.envelope import Envelope
-    from protocol.epochs.journal import FinishedStep
+    from protocol.epochs.journal import FinishedStep, Position
+    from protocol.history.records import Step
 
 RECORD_BYTES_MAX: Final = 256 * KIB
 """Longer records are truncated: they are only for display, and stay in memory until the next epoch."""
@@ -40,6 +41,14 @@ class TurnRecorder(Protocol):
 
     def closing(self, host: AgentHost, run: Run) -> None:
         """A message's last run is over. `turn_committed` or `ended` comes next."""
+        ...
+
+    def skipped(self, host: AgentHost, questions: Mapping[Position, Step]) -> None:
+        """The turn that is ending has skipped these questions. It precedes `closing`."""
+        ...
+
+    def skipped_earlier(self, host: AgentHost, message: Envelope, questions: list[Step]) -> None:
+        """A turn that is already recorded has turned out to have skipped these questions."""
         ...
 
     def turn_committed(self, host: AgentHost, done: RunningTurn, result: TurnResult) -> None:

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Protocol, TypeAlias, cast
 
 from participant.agents.failures.retries import Fired
 from participant.agents.scheduling.schedules import CANCEL_TIMER_TYPE, next_time, this_time
+from participant.agents.steps.rules import TurnEnd
 from protocol.envelope import BY_CLASS, Envelope, Schedule, Timer
 from protocol.headers import without_trace
 
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
         timer_keys: Keys | None
 
         def set_timer(self, due: int, envelope: Envelope, data: bytes) -> None: ...
+        def end_questions(self, message: Envelope, end: TurnEnd) -> None: ...
 
 
 Pending: TypeAlias = tuple[int, int, Envelope, bytes]
@@ -133,8 +135,11 @@ def replaced(changes: Iterable[Change]) -> tuple[dict[str, bool], list[Change]]:
     return keys, left[::-1]
 
 
-def cancel(host: TimerHost, keys: Mapping[str, bool], handled: bytes) -> int:
-    """Cancel the timers with these keys, except the message `handled`. Returns the bytes freed in the mailbox."""
+def cancel(host: TimerHost, keys: Mapping[str, bool], handled: bytes, *, is_live: bool = False) -> int:
+    """Cancel the timers with these keys, except the message `handled`. Returns the bytes freed in the mailbox.
+
+    With `is_live`, the questions of their failed attempts are withdrawn. Log replay must not write to the ledger.
+    """
     known = host.timer_keys
     if known is None:
         return 0
@@ -147,6 +152,10 @@ def cancel(host: TimerHost, keys: Mapping[str, bool], handled: bytes) -> int:
             known.fired.pop(key, set()) if cancel_all else {tick.id for tick, timer in ticks(host) if timer.key == key}
         )
     fired.discard(handled)
+    if is_live and fired and host.journals:
+        for message, _ in host.unhandled():
+            if message.id in fired and message.turn_id in host.journals:
+                host.end_questions(message, TurnEnd.DROPPED)
     return _drop(host, fired, handled) if fired else 0
 
 
@@ -157,7 +166,7 @@ def commit(host: TimerHost, context: Context, now: int) -> tuple[list[Change], i
         for delay, message, data in context.timers
     ]
     keys, left = replaced(changes)
-    freed = cancel(host, keys, context.message_id)
+    freed = cancel(host, keys, context.message_id, is_live=True)
     for delay, message, data in left:
         host.set_timer(now + delay, message, data)
     return changes, freed

@@ -42,9 +42,11 @@ from protocol.errors import describe
 from protocol.history.names import TOMBSTONES, TURNS
 from protocol.history.records import (
     COMMITTED,
+    FILES,
     FORGOTTEN,
     NOTES,
     RUNNING,
+    SKIPPED,
     WAITING,
     Step,
     Turn,
@@ -63,7 +65,7 @@ from protocol.limits import CONSULT_BYTES_MAX, MIB, REASON_CHARS_MAX, RUNNING_LI
 from protocol.system.uptime import read_clocks
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
+    from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
     from participant.agents.agent import Agent
     from participant.agents.hosting.host import AgentHost
@@ -289,7 +291,14 @@ class Recorder(Part):
 
     def closing(self, host: AgentHost, run: Run) -> None:
         if failures := run.failed_calls(over=True):
-            self._failures[host.id] = failures
+            self._failures[host.id] = failures | self._failures.get(host.id, {})
+
+    def skipped(self, host: AgentHost, questions: Mapping[Position, Step]) -> None:
+        self._failures[host.id] = dict(questions)
+
+    def skipped_earlier(self, host: AgentHost, message: Envelope, questions: list[Step]) -> None:
+        number = self._next_number(self._now())
+        self._add(host, Turn(number, 0, self._incarnation, self._after, message, FILES, "", 1, steps=questions))
 
     def turn_committed(self, host: AgentHost, done: RunningTurn, result: TurnResult) -> None:
         """Record a turn that has just committed."""
@@ -424,6 +433,8 @@ class Recorder(Part):
             failure = failures.pop(entry.position, None)
             if failure is not None and step.kind == CALL and (step.state == "open" or step.state == failure.state):
                 step = failure  # the journal has neither the text of a rejection nor the time of an error
+            elif failure is not None and failure.state == SKIPPED:
+                step = failure
             elif failure is not None:
                 step = merge_step(failure, step)
             steps.append(step)

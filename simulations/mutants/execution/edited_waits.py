@@ -8,6 +8,7 @@ from participant.agents.versions.policy import MessageVersions
 from participant.runtime.execution.edits.edited_waits import EditedWaits
 from participant.runtime.execution.edits.open_deadlines import OpenDeadlines
 from participant.runtime.execution.edits.wait_guard import WaitGuard
+from participant.runtime.execution.steps.leftover_questions import LeftoverQuestions
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -29,6 +30,7 @@ BUGS: Final = {
     "moved-question-ignored": ("a moved question counts as the open one", _without(EditedWaits, "has_lost_answer")),
     "removed-answer-reused": ("a question gets a removed one's answer", _without(EditedWaits, "is_removed_question")),
     "wait-before-step-reused": ("a wait gets the outcome of one before a step", _without(WaitGuard, "after_match")),
+    "skipped-question-open": ("a workflow that has ended keeps a question", _without(LeftoverQuestions, "_end")),
     "renamed-field-ignored": (
         "a consumed message loses a field at level 2",
         _without(MessageVersions, "check_consumed"),

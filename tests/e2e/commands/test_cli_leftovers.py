@@ -1,5 +1,6 @@
 """What a killed program leaves behind, as an operator's commands show it: on its folder, and after its restart."""
 
+import json
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -33,6 +34,29 @@ async def main() -> None:
         await team.call("account/ann", Say("renew"), token="renew", labels={"tenant": "north"})
         await team.ingest("account/bob", Say("pay"), token="pay")
         await team.ingest("account/bob", Say("read"), token="behind")
+        print("ready", flush=True)
+        await asyncio.Event().wait()
+
+asyncio.run(main())
+"""
+
+APPROVALS = """
+import asyncio
+from cleancut import Agent, Context, Participant, Say, WorkflowContext, handler, workflow
+
+class Desk(Agent, kind="desk"):
+    @handler
+    async def on_say(self, ctx: Context, say: Say) -> None:
+        await ctx.ask("Approve?")
+
+@workflow
+async def purchase(ctx: WorkflowContext) -> None:
+    await ctx.ask("Approve?")
+
+async def main() -> None:
+    async with Participant(hosts=[Desk, purchase], folder="data", strict=2) as participant:
+        await participant.client.ingest("desk/1", Say("go"), token="job")
+        await participant.client.start(purchase, "1")
         print("ready", flush=True)
         await asyncio.Event().wait()
 
@@ -74,3 +98,21 @@ def test_a_task_behind_a_step_in_doubt_and_a_surviving_timer_are_named(tmp_path)
         assert "task behind: queued" in command(tmp_path, "task status behind")
         cancelled = command(tmp_path, "task cancel --label=tenant=north --yes")
         assert "left the timer Say (renewal) of account/ann" in cancelled
+
+
+def test_turns_that_end_without_their_questions_leave_none_open(tmp_path):
+    def listed():
+        return [row["token"] for row in json.loads(command(tmp_path, "questions list --json"))["questions"]]
+
+    with killed_afterwards(tmp_path, APPROVALS, "ready"):
+        block_until(lambda: len(listed()) == 2)
+        tokens = listed()
+
+    with killed_afterwards(tmp_path, APPROVALS.replace('await ctx.ask("Approve?")', "pass"), "ready"):
+        block_until(lambda: not listed())
+        for token in tokens:
+            assert "was withdrawn: its turn has ended" in command(tmp_path, f"questions answer {token} false")
+        for agent in ("desk/1", "purchase/1"):
+            assert "question 'Approve?' skipped" in command(tmp_path, f"agent history {agent}")
+    assert (tmp_path / "log").read_text().count("has skipped 1 of the questions") == 2
+    assert "Approve?" not in command(tmp_path, "questions list")

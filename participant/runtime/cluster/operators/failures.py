@@ -330,6 +330,8 @@ class Failures(Part):
                 continue
             if not retry and (letter := host.dead_letters.get(identity)) is not None:
                 self._scheduler.calls.notices.dropping(letter.message, letter.reason)
+                if host.steps is not None:
+                    host.steps.dead_letter_dropped(host, letter.message.turn_id)
             self._log(DecidedRecord(host.id, identity, retry))
             if host.history is not None and (letter := host.dead_letters.get(identity)) is not None:
                 host.history.decided(host, letter.message, RETRIED if retry else DROPPED, by)

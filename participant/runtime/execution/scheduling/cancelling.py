@@ -29,6 +29,7 @@ from participant.agents.hosting.cancelling import (
 from participant.agents.hosting.turn import TurnResult
 from participant.agents.replay.before_commit import BEFORE_COMMIT, entry_of
 from participant.agents.replay.events import QuestionsVoided
+from participant.agents.steps.rules import TurnEnd
 from participant.logs.turns.writer import Committed
 from participant.runtime.execution.replay.resumed_cleanup import ResumedCleanup
 from participant.runtime.execution.replay.run import run_of
@@ -297,7 +298,9 @@ class Canceller:
         retry_steps = None if rejected is None else retryable.journal_for_retry(host, turn)
         context.closed = True
         host.turn = None
-        if context.run is not None:
+        if rejected is not None:
+            host.end_questions(turn.envelope, TurnEnd.HANDLED, context)
+        elif context.run is not None:
             self._withdraw(host, context.turn_id)
         host.end_calls(context, done=True)
         self._end(host, host.mailbox.popleft(), steps, rejected, retry_steps=retry_steps, report=report)

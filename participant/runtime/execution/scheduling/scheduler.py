@@ -38,6 +38,7 @@ from participant.agents.admission.flows import Flows
 from participant.agents.admission.turn_queue import TurnQueue
 from participant.agents.failures.retries import Retries
 from participant.agents.hosting.cancelling import mark_of
+from participant.agents.steps.rules import TurnEnd
 from participant.runtime.base.part import Part
 from participant.runtime.base.repeated_errors import RepeatedErrors
 from participant.runtime.execution.calls.calls import CallRunner
@@ -451,6 +452,9 @@ class TurnScheduler(Part):
         self.admission.remove(host)
         self.queue.flagged.pop(host, None)
         self.queue.mailbox_bytes -= sum(len(data) for _, data in host.unhandled())
+        for message, _ in host.unhandled():
+            if host.questions or host.undone_effects is not None or message.turn_id in host.journals:
+                host.end_questions(message, TurnEnd.DROPPED)
         if host.turn is not None:
             host.end_calls(host.turn.context, done=True)
             handler = next(handler for handler, owner in self._handlers.running.items() if owner is host)

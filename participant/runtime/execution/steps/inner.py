@@ -16,6 +16,7 @@ from participant.agents.steps.table import COPYING
 from participant.agents.steps.usage import notes_with_usage
 from participant.effects.entries import Kind, State, step_around
 from participant.runtime.execution.replay.run import is_busy, run_of
+from participant.runtime.execution.steps.skipped_questions import note_skipped_inside
 from protocol.calls import CALL
 from protocol.epochs.journal import note_in
 
@@ -70,6 +71,8 @@ class InnerSteps:
         """End the context. Parking and interruption propagate even if the function has swallowed them."""
         context = self.context
         calls = self.context.calls
+        if context.before is not None and error is None and not self._interrupted:
+            note_skipped_inside(context)
         if calls is None and not self._interrupted:
             self._end()
             return

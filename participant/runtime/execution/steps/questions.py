@@ -199,7 +199,7 @@ class Questions:
             lambda: self._ledger.backend.end(token, self._ledger.fence(), b"", State.DONE, result=data, reason=note)
         )
         if response.entry.reason == WITHDRAWN:
-            reason = "its turn was cancelled, or now asks a different question, which has a new token"
+            reason = "its turn has ended or was cancelled, or now asks a different question, which has a new token"
             raise Refused("no-question", f"question {token} was withdrawn: {reason}")
         self.ended(response.entry)
         # Its agent may have fallen asleep just now.
@@ -441,7 +441,12 @@ class Questions:
         for at in range(0, len(tokens), _WITHDRAWN_AT_ONCE):
             await asyncio.gather(*map(self._end_as_withdrawn, tokens[at : at + _WITHDRAWN_AT_ONCE]))
 
-    async def _end_as_withdrawn(self, token: str) -> None:
+    async def withdraw_now(self, token: str) -> None:
+        """Withdraw a question that no turn lists. A turn that is just taking it over asks again, with a new token."""
+        if (entry := await self._end_as_withdrawn(token)) is not None:
+            self.ended(entry)
+
+    async def _end_as_withdrawn(self, token: str) -> Entry | None:
         ledger = self._ledger
         self.interrupted.discard(token)
         with suppress(Refused):  # it was not asked yet
@@ -449,6 +454,8 @@ class Questions:
                 lambda: ledger.backend.end(token, ledger.fence(), b"", State.EXPIRED, reason=WITHDRAWN)
             )
             await self.dormant_entries.release(ended.entry)
+            return ended.entry
+        return None
 
 
 def _wake_followers(host: AgentHost) -> None:

@@ -48,6 +48,7 @@ from participant.runtime.execution.steps.gate import StepGate
 from participant.runtime.execution.steps.history_pages import HistoryPages
 from participant.runtime.execution.steps.inner import only_waits
 from participant.runtime.execution.steps.ledger_client import LedgerClient, LedgerListener
+from participant.runtime.execution.steps.leftover_questions import LeftoverQuestions
 from participant.runtime.execution.steps.questions import Questions
 from participant.runtime.execution.steps.running import RunningSteps
 from participant.runtime.execution.steps.step_slots import StepSlots
@@ -182,6 +183,9 @@ class StepRunner(Part):
         self._caller = StepCaller(self._ledger, self.tokens, self.gate, self._running, hooks, lease)
         self.times = self._caller.times
         self.questions = Questions(self._ledger, hosts, clock, self, listener.question_asked)
+        self._leftovers = LeftoverQuestions(self._ledger, self.tokens, self.questions, self, epoch)
+        self.end_questions = self._leftovers.turn_ended
+        self.dead_letter_dropped = self._leftovers.dead_letter_dropped
         self.histories = HistoryPages(self._ledger, self.tokens, cluster, self.spawn, self.gate.flows)
         self.undone = UndoneWatch(self._ledger, hosts, self._is_here, self.enabled_checks)
         self.doubts = DoubtWatch(self._ledger, hosts, self._is_interrupted, self.spawn)

@@ -41,7 +41,7 @@ class Runner(Protocol):
 
     enabled_checks: frozenset[checks.Check]
 
-    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
+    def spawn(self, coroutine: Coroutine[Any, Any, object]) -> asyncio.Task[None] | None:
         """Do something in the background."""
         ...
 

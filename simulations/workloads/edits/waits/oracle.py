@@ -1,6 +1,7 @@
 """The oracle of edited waits. It keeps its own clock for each wait, and each answer or message names its wait.
 
 - No side effect and no end follows a wait that has ended with another's outcome.
+- A workflow that has ended has no open question.
 - Nothing is held that the plan lets continue.
 - ``cleancut check`` has predicted a hold, and nothing that it has refused ends.
 """
@@ -122,6 +123,11 @@ class Case:
         self.has_ended = True
         if self.prediction == "problem":
             self._report("ends, although the check has refused it", _CHECK_INVARIANT)
+
+    def question_is_open(self, text: str) -> None:
+        """Check a question that the effect ledger would still accept an answer to."""
+        if self.has_ended:
+            self._report(f"has ended, and its question {text} is still open")
 
     def held(self, release: int, reason: str) -> None:
         """Check a workflow that is held or parked."""

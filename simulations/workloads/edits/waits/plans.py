@@ -103,6 +103,13 @@ def generate_plan_at_open_wait(random: Prng, *, extends_deadlines: bool) -> Plan
     return Plan(([long, last], [added, long, last]), edit, may_be_held=False)
 
 
+def generate_plan_without_question(random: Prng) -> Plan:
+    """Generate a workflow whose edit removes its last wait, an open question. So it ends without an answer."""
+    first = Stage("first", random.pick(KINDS), _SHORT_SECONDS, acts=bool(random.chance(1, 2)))
+    long = Stage(LONG, "question", 0, acts=False)
+    return Plan(([first, long], [first, replace(long, kind="")]), "remove_question", may_be_held=True)
+
+
 def generate_plan_at_running_step(random: Prng) -> Plan:
     """Generate a workflow whose edit removes the wait before a running step. Another of its kind follows the step."""
     kind = random.pick(KINDS)

@@ -6,6 +6,7 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 
+from participant.effects.entries import Kind
 from protocol.errors import SnapshotError
 from simulations.workloads.awaited import WorkloadWithoutTotal
 from simulations.workloads.edits.waits.oracle import INVARIANT, Case
@@ -14,6 +15,7 @@ from simulations.workloads.edits.waits.plans import (
     generate_plan,
     generate_plan_at_open_wait,
     generate_plan_at_running_step,
+    generate_plan_without_question,
 )
 from simulations.workloads.edits.waits.programs import Consent, OpenCase, inquiry, make_agent, make_child, procedure
 from simulations.workloads.workflows import RecordForms
@@ -30,6 +32,7 @@ if TYPE_CHECKING:
 
 _CASES: Final = 6
 _POLL_SECONDS: Final = 0.2
+_WITHDRAWN_SECONDS: Final = 1
 _FINISH_NS: Final = 30 * SECOND
 
 
@@ -56,6 +59,8 @@ class Waits(WorkloadWithoutTotal):
             plan = generate_plan_at_open_wait(random, extends_deadlines=is_level_2)
         elif self.options.seed % 10 == 6:
             plan = generate_plan_at_running_step(random)
+        elif self.options.seed % 10 == 8 and agent.endswith("/0"):
+            plan = generate_plan_without_question(random)
         else:
             plan = generate_plan(random, checks_fields=is_level_2)
         cluster.trace.note(0, agent, "Plan", repr(plan))
@@ -168,3 +173,14 @@ class Waits(WorkloadWithoutTotal):
         for case in self._cases.values():
             if case.has_ended and case.running_release:
                 cluster.probes.hit(f"waits.continued_{case.plan.edit}")
+        for process in cluster.processes.values():
+            if process.member:
+                process.run(self._check_questions(process), name="operator")
+        cluster.world.run(cluster.world.now + 2 * _WITHDRAWN_SECONDS * SECOND)
+        self._raise_violations()
+
+    async def _check_questions(self, process: ParticipantProcess) -> None:
+        await asyncio.sleep(_WITHDRAWN_SECONDS)
+        for entry in await process.participant.effects():
+            if entry.kind is Kind.QUESTION and entry.agent in self._cases:
+                self._cases[entry.agent].question_is_open(entry.shown)

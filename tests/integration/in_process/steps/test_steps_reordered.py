@@ -318,6 +318,22 @@ async def test_a_question_is_asked_once(answered: str) -> None:
         assert cluster.questions() == ()
 
 
+class AskingIfLast(Join, kind="join"):
+    async def act(self, ctx: Context, part: Part) -> None:
+        if len(self.parts) == 3 and part == Part("c"):
+            await ctx.ask("ship all?")
+
+
+async def test_a_question_that_no_turn_asks_in_the_new_order_is_not_listed(caplog: pytest.LogCaptureFixture) -> None:
+    async with Cluster(*senders(), AskingIfLast("main")) as cluster:
+        epoch = await cluster.epoch()
+        await cluster.advance(70)
+        await come_again(cluster, epoch, "cba")
+        (question,) = await cluster.participant_of("join/main")._running().steps.entries()
+        assert question.closed_after >= 0
+    assert "has skipped 1 of the questions" in caplog.text
+
+
 async def test_a_moved_and_renamed_agent_keeps_its_steps() -> None:
     async with Cluster(*senders(), Last("main"), Last("other")) as cluster:
         epoch = await cluster.epoch()
