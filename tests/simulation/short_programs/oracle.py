@@ -1,0 +1,138 @@
+"""Gives the verdict on a run, by comparing what the program believes with what has happened.
+
+What has happened is read from the books of the bank and of the other agents. The cluster is asked only how an
+unfinished turn has ended or waits, and a wait is right only if those books show a reason for it.
+"""
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+from tests.simulation.short_programs.faults import Fault, Kind
+from tests.simulation.short_programs.programs import DENIALS, Done
+from tests.simulation.short_programs.world import Case
+
+
+class Ending(StrEnum):
+    FINISHED = "finished"
+    REJECTED = "rejected"
+    CANCELLED = "cancelled"
+    DEAD_LETTER = "dead-letter"
+    PARKED = "parked"
+    STOPPED = "stopped"
+    RETRYING = "retrying"
+    RUNNING = "running"
+    VANISHED = "vanished"
+
+
+@dataclass(frozen=True)
+class Outcome:
+    ending: Ending
+    effects: tuple[int, ...]
+    """How often the effect of each action has happened."""
+    reports: tuple[Done, ...] = ()
+    """What the program has said as it finished."""
+    booked: tuple[int, ...] | None = None
+    """The effects that the agent's committed state has. None if it has no state."""
+    has_unanswered_request: bool = False
+    """Whether the bank has left a request without an answer."""
+    has_unanswered_call: bool = False
+    was_passed_by_call: bool = False
+    peer_was_passed: bool = False
+
+
+class Verdict(StrEnum):
+    RIGHT = "right"
+
+    # The turn waits for a person, with a reason.
+    IN_DOUBT = "waits: unknown outcome"
+    HALF_DONE = "waits: half done"
+
+    # The books are wrong, in a way that levels 0 to 2 allow.
+    REJECTED = "gap: rejected after acting"
+    CANCELLED = "gap: cancelled after acting"
+    DEAD_LETTER = "gap: dead letter after acting"
+    CAUGHT = "gap: caught an unknown outcome"
+    OWN_RETRY = "gap: its own retry= gave up"
+    OWN_TIMEOUT = "gap: its own timeout gave up"
+    PASSED = "gap: a call passed a turn that had acted"
+
+    # No level allows these.
+    NEEDLESS_STOP = "WRONG: needless stop"
+    FALSE_DENIAL = "WRONG: told that nothing happened"
+    TWICE = "WRONG: happened twice"
+    FALSE_BELIEF = "WRONG: believes something else"
+    NEVER_ENDS = "WRONG: never ends"
+    VANISHED = "WRONG: vanished"
+
+    @property
+    def is_wrong(self) -> bool:
+        return self.startswith("WRONG")
+
+
+_GIVEN_UP = {
+    Ending.REJECTED: Verdict.REJECTED,
+    Ending.CANCELLED: Verdict.CANCELLED,
+    Ending.DEAD_LETTER: Verdict.DEAD_LETTER,
+}
+
+
+def judge(case: Case, outcome: Outcome) -> Verdict:
+    """Return the verdict. If several apply, a wrong one comes first, so that no gap hides it."""
+    verdicts = [_of_repeats(case, number, count) for number, count in enumerate(outcome.effects) if count > 1]
+    if outcome.peer_was_passed:
+        verdicts.append(Verdict.PASSED)
+    committed = outcome.reports[0].believed if outcome.reports else ()
+    if outcome.booked not in {None, committed}:
+        verdicts.append(Verdict.FALSE_BELIEF)
+    if outcome.ending == Ending.FINISHED:
+        verdicts += _of_beliefs(case, outcome)
+    else:
+        verdicts.append(_of_unfinished(case, outcome))
+    return min(verdicts, key=lambda verdict: not verdict.is_wrong, default=Verdict.RIGHT)
+
+
+def _of_repeats(case: Case, number: int, count: int) -> Verdict:
+    """A card that answers too late is charged, and the program has chosen to send an invoice too."""
+    is_late = Fault(Kind.LATE, f"card{number}") in case.faults
+    return Verdict.OWN_TIMEOUT if is_late and count == 2 else Verdict.TWICE
+
+
+def _of_beliefs(case: Case, outcome: Outcome) -> list[Verdict]:
+    """Return a verdict for each action of a finished program about which it is mistaken."""
+    if len(outcome.reports) > 1:
+        return [Verdict.TWICE]
+    (report,) = outcome.reports
+    caught = dict(report.caught)
+    verdicts = []
+    for number, count in enumerate(outcome.effects):
+        if (number in report.believed) == (count > 0):
+            continue
+        if count == 0:
+            verdicts.append(Verdict.FALSE_BELIEF)
+        elif number not in caught:
+            verdicts.append(Verdict.PASSED if outcome.was_passed_by_call else Verdict.FALSE_BELIEF)
+        elif caught[number] in {denial.__name__ for denial in DENIALS}:
+            verdicts.append(Verdict.FALSE_DENIAL)
+        elif case.actions[number] == "limited?":
+            verdicts.append(Verdict.OWN_RETRY)
+        else:
+            verdicts.append(Verdict.CAUGHT)
+    return verdicts
+
+
+def _of_unfinished(case: Case, outcome: Outcome) -> Verdict:
+    has_acted = any(outcome.effects)
+    if outcome.ending in _GIVEN_UP:
+        return _GIVEN_UP[outcome.ending] if has_acted else Verdict.RIGHT
+    if outcome.ending == Ending.PARKED:
+        return Verdict.IN_DOUBT if outcome.has_unanswered_request else Verdict.NEEDLESS_STOP
+    # Only a refusal lasts, or the loss of the money. All other faults are over long before the run ends.
+    cannot_finish = outcome.was_passed_by_call or any(fault.kind == Kind.REFUSED for fault in case.faults)
+    may_have_acted = has_acted or outcome.has_unanswered_request or outcome.has_unanswered_call
+    if outcome.ending in {Ending.STOPPED, Ending.RETRYING} and cannot_finish and may_have_acted:
+        return Verdict.HALF_DONE
+    if outcome.ending == Ending.STOPPED:
+        return Verdict.NEEDLESS_STOP
+    if outcome.ending in {Ending.RETRYING, Ending.RUNNING}:
+        return Verdict.NEVER_ENDS
+    return Verdict.VANISHED

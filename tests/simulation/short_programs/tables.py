@@ -1,0 +1,81 @@
+"""The golden tables: a text file for each suite and form, with a block for each program and a row for each case.
+
+`tables/README.md` explains a row. A higher level has a line only where it differs from the level below, so a new level
+only adds lines.
+"""
+
+import difflib
+from pathlib import Path
+
+from tests.simulation.short_programs.enumeration import PARTS, Part
+from tests.simulation.short_programs.runner import Result
+from tests.simulation.short_programs.world import Case
+
+FOLDER = Path(__file__).parent / "tables"
+REWRITE = "python -m tests.simulation.short_programs --write"
+NO_FAULT = "no fault"
+
+Blocks = dict[str, list[str]]
+"""The rows of each program, by its heading."""
+
+
+def path_of(part: Part) -> Path:
+    return FOLDER / f"{part.suite}.{part.form}.txt"
+
+
+def heading_of(form: str, actions: tuple[str, ...]) -> str:
+    return f"{form}: {' '.join(actions)}"
+
+
+def headings_in(path: Path) -> list[str]:
+    """Return the programs that belong in a table."""
+    return [heading_of(part.form, actions) for part in PARTS if path_of(part) == path for actions in part.programs()]
+
+
+def render(results_by_level: dict[int, dict[Case, Result]]) -> Blocks:
+    blocks: Blocks = {}
+    for case in dict.fromkeys(case for results in results_by_level.values() for case in results):
+        rows = blocks.setdefault(heading_of(case.form, case.actions), [])
+        faults = " ".join(map(str, case.faults)) or NO_FAULT
+        below = None
+        for level, results in results_by_level.items():
+            cell = _describe(results[case]) if case in results else "-"
+            if cell != below:
+                rows.append(f"  {faults} | {level}+ | {cell}")
+            below = cell
+    # The order in which faults were offered is no behaviour, and must not show in a diff.
+    return {heading: sorted(rows, key=lambda row: row.split(" | ")[0]) for heading, rows in blocks.items()}
+
+
+def _describe(result: Result) -> str:
+    outcome = result.outcome
+    facts = [outcome.ending, f"did={','.join(map(str, outcome.effects))}"]
+    facts += [f"caught{number}={error}" for report in outcome.reports for number, error in report.caught]
+    facts += [f"runs={result.handler_runs}", f"asked={result.bank_requests}"]
+    if result.open_claims:
+        facts.append(f"open={result.open_claims}")
+    return f"{result.verdict} | {' '.join(facts)}"
+
+
+def read(path: Path) -> Blocks:
+    blocks: Blocks = {}
+    for line in path.read_text(encoding="utf-8").splitlines() if path.exists() else ():
+        if line.startswith(" "):
+            blocks[next(reversed(blocks))].append(line)
+        else:
+            blocks[line] = []
+    return blocks
+
+
+def write(path: Path, blocks: Blocks) -> None:
+    path.write_text("".join(f"{line}\n" for heading, rows in blocks.items() for line in (heading, *rows)), "utf-8")
+
+
+def differences(golden: Blocks, found: Blocks) -> str:
+    """Return the rows of the programs in `found` that differ from `golden`, under their headings."""
+    lines = []
+    for heading, rows in found.items():
+        diff = difflib.unified_diff(golden.get(heading, []), rows, n=0)
+        if changed := [line for line in diff if line.startswith(("- ", "+ "))]:
+            lines += [heading, *changed]
+    return "\n".join(lines)

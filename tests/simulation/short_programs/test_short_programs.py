@@ -1,0 +1,71 @@
+"""Every short program behaves under every fault as the golden tables say, at each level of `strict`."""
+
+import pytest
+
+from tests.simulation.hash_seeds import run_under_two_hash_seeds
+from tests.simulation.short_programs import tables
+from tests.simulation.short_programs.enumeration import LEVELS, PARTS, QUICK_SUITE, Part, explore
+from tests.simulation.short_programs.faults import Fault, Kind
+from tests.simulation.short_programs.oracle import Verdict
+from tests.simulation.short_programs.runner import run
+from tests.simulation.short_programs.world import Case
+
+QUICK_PARTS = [part for part in PARTS if part.suite == QUICK_SUITE]
+LONG_PARTS = [part for part in PARTS if part.suite != QUICK_SUITE]
+
+
+def compare_with_table(part: Part) -> None:
+    found = tables.render({level: explore(part, level) for level in LEVELS})
+    if differences := tables.differences(tables.read(tables.path_of(part)), found):
+        pytest.fail(f"{differences}\n\nIf this change is intended, run: {tables.REWRITE} '{part}'", pytrace=False)
+
+
+def quick_rows() -> list[list[str]]:
+    paths = {tables.path_of(part) for part in QUICK_PARTS}
+    return [row.strip().split(" | ") for path in paths for rows in tables.read(path).values() for row in rows]
+
+
+@pytest.mark.parametrize("part", QUICK_PARTS, ids=str)
+def test_programs_of_one_action_behave_as_their_table_says(part):
+    compare_with_table(part)
+
+
+@pytest.mark.thorough
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("part", LONG_PARTS, ids=str)
+def test_longer_programs_and_pairs_of_faults_behave_as_their_table_says(part):
+    compare_with_table(part)
+
+
+def test_the_tables_have_exactly_the_enumerated_programs():
+    expected = {path: tables.headings_in(path) for path in map(tables.path_of, PARTS)}
+    assert {path: list(tables.read(path)) for path in tables.FOLDER.glob("*.txt")} == expected
+
+
+def test_the_quick_tables_have_every_kind_of_fault():
+    faults = {fault for row in quick_rows() for fault in row[0].split()}
+    assert {fault.partition("@")[0] for fault in faults if "@" in fault} == set(Kind)
+
+
+def test_a_program_without_a_fault_finishes_and_is_right():
+    controls = {(row[2], row[3].split()[0]) for row in quick_rows() if row[0] == tables.NO_FAULT}
+    assert controls == {(Verdict.RIGHT, "finished")}
+
+
+def test_a_fault_that_does_not_fire_fails_its_run():
+    with pytest.raises(AssertionError, match="lost@pay0 has not fired"):
+        run(Case("bare", ("send",), (Fault(Kind.LOST, "pay0"),)), level=2)
+
+
+def test_a_changed_row_is_shown_under_its_program():
+    golden = {"bare: send": ["  a | 0+ | right"], "bare: plain": ["  a | 0+ | right", "  b | 0+ | right"]}
+    found = golden | {"bare: plain": ["  a | 0+ | right", "  b | 0+ | WRONG"]}
+    assert tables.differences(golden, found) == "bare: plain\n-  b | 0+ | right\n+  b | 0+ | WRONG"
+
+
+def test_runs_do_not_depend_on_the_hash_seed():
+    first, second = run_under_two_hash_seeds(
+        "from tests.simulation.short_programs import enumeration, tables\n"
+        "print(tables.render({2: enumeration.explore(enumeration.Part('one-action', 'account', 'call'), 2)}))"
+    )
+    assert first.stdout == second.stdout
