@@ -44,6 +44,7 @@ class Suite(NamedTuple):
 SUITES = {
     "one-action": Suite(1, single_faults),
     "two-faults": Suite(1, pairs_of_faults),
+    "two-actions": Suite(2, single_faults),
 }
 QUICK_SUITE = "one-action"
 

@@ -46,6 +46,7 @@ class Verdict(StrEnum):
     # The turn waits for a person, with a reason.
     IN_DOUBT = "waits: unknown outcome"
     HALF_DONE = "waits: half done"
+    DROPPED_SEND = "waits: its rejection would drop a send"
 
     # The books are wrong, in a way that levels 0 to 2 allow.
     REJECTED = "gap: rejected after acting"
@@ -132,7 +133,14 @@ def _of_unfinished(case: Case, outcome: Outcome) -> Verdict:
     if outcome.ending in {Ending.STOPPED, Ending.RETRYING} and cannot_finish and may_have_acted:
         return Verdict.HALF_DONE
     if outcome.ending == Ending.STOPPED:
-        return Verdict.NEEDLESS_STOP
+        return Verdict.DROPPED_SEND if _would_drop_send(case, outcome) else Verdict.NEEDLESS_STOP
     if outcome.ending in {Ending.RETRYING, Ending.RUNNING}:
         return Verdict.NEVER_ENDS
     return Verdict.VANISHED
+
+
+def _would_drop_send(case: Case, outcome: Outcome) -> bool:
+    """Whether the program rejects its message after a send that may compensate for an earlier effect."""
+    rejects = any(fault.kind == Kind.REJECT for fault in case.faults)
+    sends = [number for number, action in enumerate(case.actions) if action == "send"]
+    return rejects and any(any(outcome.effects[:number]) for number in sends)

@@ -69,6 +69,15 @@ def test_a_fault_excuses_only_what_it_explains(action, fault, outcome, verdict):
     assert judge(Case("account", (action,), (fault,)), outcome) == verdict
 
 
+@pytest.mark.parametrize(
+    ("actions", "effects", "verdict"),
+    [(("plain", "send"), (1, 0), Verdict.DROPPED_SEND), (("send", "plain"), (0, 1), Verdict.NEEDLESS_STOP)],
+)
+def test_a_rejection_may_stop_its_agent_only_for_a_send_after_an_effect(actions, effects, verdict):
+    case = Case("account", actions, (Fault(Kind.REJECT, "end"),))
+    assert judge(case, Outcome(Ending.STOPPED, effects)) == verdict
+
+
 def test_a_retry_without_its_idempotency_key_is_found(monkeypatch):
     pay = Bank.pay
     monkeypatch.setattr(Bank, "pay", lambda bank, operation, entry, token: pay(bank, operation, entry))
