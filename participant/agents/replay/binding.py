@@ -72,7 +72,7 @@ class Facts(TypedDict, total=False):
     timed_out: bool
     """A timeout that was open around it has expired in this run."""
     started: bool
-    """It has a claim in the effect ledger or an outcome, or its request was sent. For a line: it or a later one has."""
+    """It has a claim in the effect ledger or an outcome. For a line: it or a later one has begun."""
     claimed: bool
     """It is in the effect ledger."""
     succeeded: bool
@@ -138,7 +138,7 @@ ROWS: Final = (
     Row(
         "It was made in time, however slow the replay is.",
         (Sort.SIDE_EFFECT, Sort.HARMLESS_STEP, Sort.QUESTION, Sort.CALL),
-        {"started": True, "same_input": True},
+        {"same_input": True},
         (Moment.ENCLOSING_TIMEOUT,),
     ),
     Row(

@@ -399,6 +399,11 @@ class ReplayHistory:
         """Whether the event at which an earlier run gave this step up may still be ahead."""
         return bool(self.ahead) and step not in self.ahead and _ABANDONED + encode(step) in self.reads
 
+    def has_expiry_before(self, call_number: int, timeouts: Iterable[RecordedTimeout]) -> bool:
+        """Whether one of these timeouts is yet to be replayed, and has expired before a run made this many calls."""
+        ahead = {timeout.position for timeout in timeouts if timeout.position in self.ahead}
+        return bool(ahead) and any(event.of in ahead and event.begun < call_number for event in self.events[self.at :])
+
     def record_patch(self, name: str, answer: PatchAnswer) -> None:
         """Record an answer of `Context.patched`."""
         if self.patches.get(name) != answer:

@@ -164,7 +164,6 @@ class Unreached:
             "automatic_retry": situation.is_automatic_retry,
             "same_input": past.has_same_input(request),
             "follows_error": past.follows_unseen_error(request),
-            "started": True,
             "may_have_acted": request.name not in past.called_anew and _may_have_acted(entry),
             "in_journal": entry is not None,
         }

@@ -169,6 +169,7 @@ class CallRequests:
         self, run: HandlerRun, operation: Operation, call: OutgoingCall, request: Envelope
     ) -> Envelope:
         """Give a request the id of the earlier call that it stands for. If it is new, wait until it may be made."""
+        await run.let_timeouts_expire(operation, run.sequencer.timeouts_around(call.lane))
         request_id = await call.confirm_id(operation, request.id)
         request = operation.request = msgspec.structs.replace(request, id=request_id)
         # Edited code may have skipped a recorded wait or side effect, and must not do something new in its place.

@@ -7,6 +7,7 @@ constructor shows all that it depends on.
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self, cast
 
 from participant.runtime.execution.replay.supervision import end_parked
@@ -15,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from participant.agents.context import Context
-    from participant.agents.replay.history import ReplayHistory
+    from participant.agents.replay.history import RecordedTimeout, ReplayHistory
     from participant.agents.steps.rules import Parking, StepCall, TurnSteps
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.sequencer import Sequencer
@@ -141,6 +142,13 @@ class RunState:
             self.sequencer.stalled.pop(future, None)
             if operation is not None:
                 operation.parks = False
+
+    async def let_timeouts_expire(self, operation: Operation, timeouts: tuple[RecordedTimeout, ...]) -> None:
+        """Keep a faster replay from starting a side effect that a timeout has prevented. Its fallback will follow."""
+        is_prevented = partial(self.history.has_expiry_before, operation.number, timeouts)
+        if is_prevented():
+            await self.stall(operation, lambda: not is_prevented())
+            self.cancel_if_over()
 
     def open_calls(self) -> Iterator[tuple[Self, Operation]]:
         """Yield the calls in progress with their runs, including calls nested in steps."""

@@ -521,6 +521,8 @@ class Dispatcher:
         if (running := self._running.by_token.get(token)) is not None:
             # The turn may end before it joins the step. Its history must still count the execution in progress.
             state.call.course = running.call.course
+        if state.call.timeouts:
+            await run.let_timeouts_expire(state.operation, state.call.timeouts)
         if run.cancelling.event is None and run.history.may_abandon_again(state.operation.position):
             await run.stall(state.operation, lambda: not run.history.ahead)
             run.cancel_if_over()

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from cleancut import Agent, Backoff, Context, Retry, WorkflowContext, handler, workflow
+from cleancut import Agent, Backoff, Context, NotDone, Retry, WorkflowContext, handler, workflow
 from cleancut.testing import Cluster
 from tests.support.waiting import until
 
@@ -214,3 +214,29 @@ async def test_another_timeout_with_the_same_number_is_not_held(tmp_path):
     vars(world).update(limit=probes_first, limiter=lambda: asyncio.sleep(0))
     async with restarted_checkout(tmp_path):
         assert world.results == ["card"]
+
+
+@pytest.mark.parametrize("payment", [by_step, by_call])
+async def test_a_faster_retry_does_not_start_the_payment_that_the_timeout_has_prevented(payment):
+    """The first attempt times out before the card, and its invoice fails twice. Later attempts are not delayed."""
+    refusals = [NotDone("no mail server")] * 2
+
+    async def send_invoice() -> None:
+        if refusals:
+            raise refusals.pop()
+        await bill("invoice")
+
+    @workflow(failure=Shop.failure)
+    async def sale(ctx: WorkflowContext) -> None:
+        try:
+            async with asyncio.timeout(LIMIT):
+                if ctx.attempt == 1:
+                    await for_ever()
+                await payment(ctx)
+        except TimeoutError:
+            await ctx.step(send_invoice)
+
+    async with Cluster(hosts=[sale, Till]) as cluster:
+        await (await cluster.client.start(sale, "7")).result()
+        await cluster.idle()
+    assert world.bills == ["invoice"]
