@@ -36,6 +36,7 @@ class SendOptions(TypedDict, total=False):
     task: bool | str | None
     labels: Mapping[str, str] | None
     headers: Mapping[str, str] | None
+    intent: object
 
 
 class NamedSink(Protocol):

@@ -315,6 +315,7 @@ class Context(WorkflowHints):
         task: bool | str | None = None,
         labels: Mapping[str, str] | None = None,
         headers: Mapping[str, str] | None = None,
+        intent: object = EVERYTHING,
     ) -> Any:
         """Send a message to an agent anywhere in the cluster.
 
@@ -330,6 +331,8 @@ class Context(WorkflowHints):
                 headers. The default is False, unless `labels` or `headers` is given.
             labels: The labels of the new task. With ``task=False`` they are added to the inherited ones.
             headers: Likewise.
+            intent: In a workflow, what must be the same in a replay; default: the whole message. A deploy may change
+                the rest, and the message is not sent again.
 
         Returns:
             The token of the new task, or None if the message starts none.
@@ -461,7 +464,7 @@ class Context(WorkflowHints):
         """
         self.set_timer(0, (CANCEL_TIMER_TYPE, 1, b"\xc0"), Timer(self._own_key(key)))
 
-    def emit(self, sink: SinkName | str, payload: object) -> None:
+    def emit(self, sink: SinkName | str, payload: object, *, intent: object = EVERYTHING) -> None:
         """Send an output to an external sink. It is delivered once, when it can no longer be rolled back.
 
         The output is part of the turn: if the turn raises, it is dropped. Otherwise it waits until the epoch that
@@ -472,6 +475,7 @@ class Context(WorkflowHints):
             sink: One of the participant's sinks, or its name.
             payload: Plain data (None, bool, int, float, str, bytes, list, dict). Also an instance of a dataclass,
                 msgspec Struct or pydantic model, which becomes a map. It is encoded now.
+            intent: As for `send`.
 
         Raises:
             ConfigError: The participant has no such sink.

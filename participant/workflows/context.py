@@ -26,7 +26,7 @@ from participant.agents.context import CallSettings, Context, SinkName
 from participant.agents.messaging.message_types import is_message_type
 from participant.agents.messaging.outgoing import check_target
 from participant.agents.scheduling.schedules import duration_ns
-from participant.agents.steps.rules import IN_STEP, REFUSE
+from participant.agents.steps.rules import EVERYTHING, IN_STEP, REFUSE
 from participant.workflows.arguments import (
     MISTAKES,
     at_least_a_moment,
@@ -141,7 +141,7 @@ class WorkflowContext(Context):
             options["headers"] = fitted_headers(options.get("headers"))
             token = super().send(target, message, *typed, **options)
             envelope, _ = self.sends.pop()
-            message_id = sender.send(envelope, typed[0] if typed else message).id
+            message_id = sender.send(envelope, typed[0] if typed else message, options.get("intent", EVERYTHING)).id
             return message_id.hex() if token == envelope.id.hex() else token
 
     @_checked
@@ -150,13 +150,13 @@ class WorkflowContext(Context):
         return super().sleep(at_least_zero(duration))
 
     @_checked
-    def emit(self, sink: SinkName | str, payload: object) -> None:
+    def emit(self, sink: SinkName | str, payload: object, *, intent: object = EVERYTHING) -> None:
         """As `Context.emit`, but the output does not wait for the end of the workflow."""
         sender, _ = self._exchange("emit")
         super().emit(sink, payload)
         assert self.outputs, "it has just been added"
         _, name, encoded = self.outputs.pop()
-        sender.emit(name, encoded, payload)
+        sender.emit(name, encoded, payload, intent)
 
     def set_status(self, status: str) -> None:
         """Publish a short text, such as ``"waiting for approval"``. Clients read it, and list workflows by it.

@@ -162,6 +162,8 @@ class CallRunner:
         if cancellation is not None and cancellation.is_known_to(asyncio.current_task(run.sequencer.loop)):
             positions.include_cleanup()
             lane += CLEANUP_SUFFIX
+        if run.exact is not None and positions.unclaimed:
+            run.history_or_postpone()  # the script must hold a changed call before that fails as diverged
         call = OutgoingCall(run, positions, target, message, lane, settings.diverged, placed=self._in_handler())
         call.ends_with_wait = settings.ends_with_wait
         if run.restarted is None:

@@ -130,7 +130,9 @@ class Receiver:
         exact = self._run.exact
         try:
             message = await self._run.executor.execute(operation, work)
-            is_replayed = message is not None and message.id in self._receipts.consumed
+            is_replayed = message is not None and (
+                message.id in self._receipts.consumed or self._receipts.is_owed(slot)
+            )
             if exact is not None and is_replayed and not self._is_wanted(slot, types, message):
                 exact.refuse_message(message.type)
             if message is not None and self._guard.edits.missing and not self._is_wanted(slot, types, message):

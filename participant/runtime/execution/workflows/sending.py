@@ -21,9 +21,10 @@ from participant.agents.failures import doubtful_outputs
 from participant.agents.hosting.cancelling import CLEANUP_SUFFIX
 from participant.agents.replay.binding import Sort
 from participant.agents.replay.history import RecordedRequest
+from participant.agents.steps.arguments import encoded_intent
 from participant.agents.steps.identify import identify_arguments
 from participant.agents.steps.identity import Identity, encode_identity
-from participant.agents.steps.rules import Parking
+from participant.agents.steps.rules import EVERYTHING, Parking
 from participant.runtime.execution.replay.identities import TurnSurroundings
 from participant.runtime.execution.replay.supervision import end_parked
 from participant.state.strict import StrictError
@@ -94,16 +95,18 @@ class Sender:
             return False
         return any(isinstance(send, Send) and send.id not in self._run.history.requests for send in self._queue)
 
-    def send(self, message: Envelope, value: object) -> Send:
+    def send(self, message: Envelope, value: object, intent: object = EVERYTHING) -> Send:
         """Queue a message unless it has left before. `value` is what its body encodes."""
+        identity = self._identify(value, message.body, intent)
         verb = "started" if message.is_child_start else f"sent {message.type} to"
         self._note_action(f"{verb} {message.target}", message.body)
-        return self._add(f"{SEND} {message.type}", message.target, value, message.body, message)
+        return self._add(f"{SEND} {message.type}", message.target, identity, message)
 
-    def emit(self, sink: str, payload: bytes, value: object) -> None:
+    def emit(self, sink: str, payload: bytes, value: object, intent: object) -> None:
         """Queue an output unless it has left before."""
+        identity = self._identify(value, payload, intent)
         self._note_action(f"emitted to {sink}", payload)
-        self._add(f"{OUTPUT} {sink}", sink, value, payload, payload)
+        self._add(f"{OUTPUT} {sink}", sink, identity, payload)
 
     def in_order(self, send_signal: Callable[[], None]) -> None:
         """Queue a signal, which has no record."""
@@ -114,10 +117,18 @@ class Sender:
         assert self._run.workflow is not None, "only a workflow has a sender"
         self._run.workflow.note_send(description, content)
 
-    def _add(self, name: str, target: str, value: object, encoded: bytes, content: Envelope | bytes) -> Send:
+    def _identify(self, value: object, encoded: bytes, intent: object) -> Identity:
+        surroundings = TurnSurroundings(self._context)
+        whole, _ = identify_arguments(value, encoded, surroundings)
+        if intent is EVERYTHING:
+            return Identity(whole)
+        declared, _ = identify_arguments(intent, encoded_intent(self._host.id, "send", intent), surroundings)
+        # An equal message is the same too, so that a deploy may add ``intent=`` to a send that has left.
+        return Identity(replace(declared, digests=declared.digests + whole.digests))
+
+    def _add(self, name: str, target: str, identity: Identity, content: Envelope | bytes) -> Send:
         run = self._run
         records = run.records
-        identity = Identity(identify_arguments(value, encoded, TurnSurroundings(self._context))[0])
         if run.exact is not None:
             kind, _, what = name.partition(" ")
             line_name = f"the send of {what} to {target}" if kind == SEND else f"the output to {target}"

@@ -1,0 +1,241 @@
+"""Runs the scenarios of an exact replay in ``exact_scenarios``, with records from a log, an epoch or the ledger.
+
+A scenario starts with ``== FORM: title``, where the form is ``agent``, ``workflow``, ``both`` or ``plain``. Each
+line is a command. After ``->`` it has what the turn then does: its actions, ``held``, ``parked`` or ``ends``.
+Without an arrow, it must do nothing.
+
+    start CODE     CODE is a list of expressions of `vocabulary`, with semicolons between them. Nested code has ``&``
+    deploy CODE    a crash, and new code
+    setting CODE   a crash, and other behaviour under the same code version, as after a changed environment variable
+    restart        a crash
+    revert         a crash, and the first code
+    level N        the level of ``strict`` from the next start on. It begins as 3
+    says TEXT      the reason of the hold contains this
+    advance TIME, send MESSAGE, answer, cancel
+"""
+
+import asyncio
+import contextlib
+from dataclasses import dataclass
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from cleancut import Agent, Backoff, Context, NotDone, Rejected, Retry, Say, WorkflowContext, handler, workflow
+from cleancut.testing import Cluster
+from participant.runtime.execution.replay import records
+from tests.support.waiting import until
+
+world = SimpleNamespace()
+HOURLY = Retry(attempts=99, backoff=Backoff(first=3600, maximum=3600))
+
+
+@dataclass
+class Signed:
+    by: str = ""
+
+
+@dataclass
+class Notice:
+    what: str
+    text: str = ""
+
+
+async def act(what: str, *details: object, token: str) -> None:
+    if token not in world.tokens:
+        world.tokens.add(token)
+        world.done.append(what)
+
+
+async def refuse(account: str, token: str) -> None:
+    if account == "wrong":
+        raise NotDone("no such account")
+    await act(account, token=token)
+
+
+async def hang(token: str) -> None:
+    world.is_hanging = True
+    await asyncio.Event().wait()
+
+
+class Desk(Agent, kind="desk"):
+    @handler
+    async def on_notice(self, ctx: Context, notice: Notice) -> None:
+        await ctx.step(act, notice.what, idempotent=True)
+
+
+def vocabulary(ctx):
+    def plain(function):
+        async def call(*arguments, **options):
+            function(*arguments, **options)
+
+        return call
+
+    async def within(hours, code):
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(hours * 3600):
+                await run_code(ctx, code)
+
+    async def reject():
+        raise Rejected("no")
+
+    async def fail_once():
+        if ctx.attempt == 1:
+            raise ConnectionError("the network is down")
+
+    async def patched(new="", old=""):
+        await run_code(ctx, new if ctx.patched("edit") else old)
+
+    async def on_attempt(number, code):
+        await run_code(ctx, code if ctx.attempt == number else "")
+
+    async def committed(code):
+        if not ctx.committed:
+            await run_code(ctx, code)
+            await ctx.commit()
+
+    async def with_cleanup(code, cleanup):
+        try:
+            await run_code(ctx, code)
+        finally:
+            if ctx.cancelled:
+                await run_code(ctx, cleanup)
+
+    def send(what, text="", **options):
+        ctx.send("desk/1", Notice(what, text), **options)
+
+    functions = (Signed, within, reject, fail_once, patched, on_attempt, committed, with_cleanup)
+    return {
+        **{function.__name__: function for function in functions},
+        "do": lambda what, *details, **options: ctx.step(act, what, *details, name=what, idempotent=True, **options),
+        "pay_to": lambda account: ctx.step(refuse, account, idempotent=True),
+        "hang": lambda: ctx.step(hang, idempotent=True),
+        "read": lambda value=1: ctx.step(str, value, repeatable=True),
+        "call": lambda what, text="": ctx.call("desk/1", Notice(what, text)),
+        "ask": ctx.ask,
+        "sleep": ctx.sleep,
+        "receive": lambda **options: ctx.receive(Signed, **options),
+        "signed_by": lambda name: ctx.receive(Signed, where=lambda signed: signed.by == name),
+        "send": plain(send),
+        "now": plain(ctx.now),
+        "uuid": plain(ctx.uuid),
+        "draw": plain(ctx.random.random),
+        "together": lambda *branches: asyncio.gather(*(run_code(ctx, branch) for branch in branches)),
+    }
+
+
+async def run_code(ctx, code):
+    for expression in filter(None, code.split("; ")):
+        await eval(expression.replace(" & ", "; "), vocabulary(ctx))
+
+
+class Clerk(Agent, kind="clerk"):
+    failure = HOURLY
+
+    @handler
+    async def on_say(self, ctx: Context, say: Say) -> None:
+        await run_code(ctx, world.code)
+
+
+class Plain(Agent, kind="plain"):
+    """Without code, it stands for a handler that a deploy has made synchronous."""
+
+    @handler
+    def on_say(self, ctx: Context, say: Say):
+        return run_code(ctx, world.code) if world.code else None
+
+
+@workflow(kind="job", failure=HOURLY)
+async def job(ctx: WorkflowContext) -> None:
+    await run_code(ctx, world.code)
+
+
+def read_scenarios():
+    for path in sorted(Path(__file__).with_name("exact_scenarios").glob("*.txt")):
+        for text in path.read_text().split("\n== ")[1:]:
+            title, *lines = (line for line in text.splitlines() if line and not line.startswith("#"))
+            forms, _, title = title.partition(": ")
+            for form in ("agent", "workflow") if forms == "both" else (forms,):
+                yield pytest.param(form, lines, id=f"{form}: {title}")
+
+
+@pytest.mark.parametrize(("form", "lines"), list(read_scenarios()))
+async def test_each_edit_continues_or_is_held(tmp_path, monkeypatch, form, lines):
+    await play_scenario(tmp_path, monkeypatch, form, lines, "log")
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("source", ["epoch", "ledger"])
+@pytest.mark.parametrize(("form", "lines"), list(read_scenarios()))
+async def test_each_edit_has_the_same_outcome_after_a_rollback(tmp_path, monkeypatch, form, lines, source):
+    await play_scenario(tmp_path, monkeypatch, form, lines, source)
+
+
+async def play_scenario(tmp_path, monkeypatch, form, lines, source):
+    vars(world).update(code="", version=1, done=[], tokens=set(), is_hanging=False)
+    # A real deploy starts a new process, which computes its code version again.
+    monkeypatch.setattr(records, "code_version", lambda *_: world.version)
+    agent = {"workflow": "job/1", "agent": "clerk/1", "plain": "plain/1"}[form]
+    codes = []
+    level = int(lines[0].split()[1]) if lines[0].startswith("level") else 3
+    settings = {"durability": "turn" if source == "log" else "epoch", "strict": level, "idle_after": None}
+    async with Cluster(hosts=[job, Clerk, Plain, Desk], local=str(tmp_path), **settings) as cluster:
+
+        def load(code, *, is_edit=True):
+            codes.append(code)
+            world.code = code
+            world.version = codes.index(code) + 1 if is_edit else world.version
+
+        async def deploy(code, **how):
+            epoch = await cluster.epoch() if source == "epoch" else None
+            await cluster.crash(cluster.participant_of(agent).id)
+            load(code, **how)
+            world.is_hanging = False
+            await (cluster.resume() if source == "log" else cluster.restore(epoch))
+
+        def host():
+            return cluster.participant_of(agent)._running().roster.get(agent)
+
+        def state():
+            if cluster.participant_of(agent).parked:
+                return ["parked"]
+            return ["held"] if host().hold_reason else [] if any(host().unhandled()) else ["ends"]
+
+        await cluster.epoch()
+        for line in lines:
+            command, _, expected = line.partition("->")
+            verb, _, argument = command.strip().partition(" ")
+            world.done = []
+            match verb:
+                case "start":
+                    load(argument)
+                    start = cluster.client.start(job, "1") if form == "workflow" else cluster.send(agent, Say("go"))
+                    await start
+                case "deploy" | "setting":
+                    await deploy(argument, is_edit=verb == "deploy")
+                case "restart":
+                    await deploy(codes[-1], is_edit=False)
+                case "revert":
+                    await deploy(codes[0])
+                case "level":
+                    cluster._strict = int(argument)
+                    continue
+                case "says":
+                    assert argument in host().hold_reason
+                    continue
+                case "advance":
+                    await cluster.advance(argument)
+                case "send":
+                    await cluster.client.ingest(agent, eval(argument))
+                case "answer":
+                    await cluster.answer(cluster.questions()[-1].token, "yes")
+                case _:
+                    assert verb == "cancel"
+                    await cluster.cancel(agent)
+            if "hang()" in world.code:
+                await until(lambda: world.is_hanging or (host() and state()))
+            else:
+                await cluster.idle()
+            assert world.done + state() == expected.split(), line
+            assert not cluster.dead_letters
