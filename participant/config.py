@@ -131,7 +131,7 @@ class ParticipantConfig:
     max_steps: int = _setting(read.count, default=STEPS_MAX)
     """Steps that may run here at the same time. Further work waits as messages."""
     strict: bool | int = _setting(read_strict, default=False)
-    """Stop with an error where a program would lose or repeat work. New programs set level 2; True is level 1."""
+    """Stop with an error where a program would lose or repeat work. New programs set level 3; True is level 1."""
     strict_await: bool = _setting(read_bool, default=False)
     """Part of `strict`: fail a turn that uses a step, call or question as a condition, and runs another first."""
     new_kinds: Sequence[str] = _setting(read.kinds, default=())

@@ -116,6 +116,15 @@ EXACT_REPLAY: Final = Check(
     otherwise="It may continue with the record of another request.",
     level=3,
 )
+KNOWN_OUTCOME: Final = Check(
+    "known-outcome",
+    Action.SAVES,
+    finds="A step raises, and [may have happened](steps.md#unknown-outcomes). Or a call without `timeout=` takes long.",
+    remedy="None is needed: the next attempt repeats the step, resolves it or parks, and the call waits. To give the "
+    "outcome up, pass `retry=` or `timeout=`.",
+    otherwise="The handler may catch the error. A call times out after 15 minutes.",
+    level=3,
+)
 REFUSED_OUTPUT: Final = Check(
     "refused-output",
     Action.SAVES,

@@ -11,7 +11,7 @@ from protocol.checks import Action
 _INTRODUCTION: Final = """\
 # The checks of `strict`
 
-Set `strict=2` on each new `Participant`, `Client` and test `Cluster`. It stops a program where that would lose or \
+Set `strict=3` on each new `Participant`, `Client` and test `Cluster`. It stops a program where that would lose or \
 repeat work, and says how to correct it. Something that only resembles a mistake gives one warning.
 
 The number is a level, and includes the checks of the lower ones. `strict=True` is level 1. A released level never \

@@ -690,7 +690,7 @@ class Context(WorkflowHints):
             typed: As for `send`.
             answer: The type of the answer. It is needed only if this process has neither the other agent's class, nor
                 the answer's class in the module of the message or of this agent.
-            timeout: Seconds, a `timedelta`, or a string such as ``"2h"``; None: no limit.
+            timeout: Seconds, a `timedelta`, or a string such as ``"2h"``; None: no limit, the default at ``strict=3``.
             diverged: What happens if the turn runs again, and has another message or target at this place. ``refuse``
                 fails the turn. ``replay`` takes the answer to the earlier message. ``anew`` sends the new one, too.
 
@@ -711,6 +711,9 @@ class Context(WorkflowHints):
         refuse_in_step(host.id, "a call")
         if diverged not in {"refuse", "replay", "anew"}:
             raise ValueError(f"call: diverged= must be 'refuse', 'replay' or 'anew', got {diverged!r}")
+        default: object = CALL_SECONDS  # a program's own 900 is another object
+        if timeout is default and checks.KNOWN_OUTCOME in host.state.mistakes.enabled:
+            timeout = None
         settings = CallSettings(answer, None if timeout is None else limit_ns(timeout, "call"), diverged)
         if host.check_target is not None:
             host.check_target(host.id, known, message)

@@ -138,7 +138,11 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
             ctx, [*map(decode_envelope, self.early)], waits_on_cancel=self.definition.waits_on_cancel
         )
         try:
-            result = await self.definition.function(ctx, *arguments)
+            try:
+                result = await self.definition.function(ctx, *arguments)
+            finally:
+                if ctx.run is not None and ctx.run.hidden_error is not None:
+                    raise ctx.run.hidden_error  # whatever the function has made of its cancellation
             await running.hold_if_unproven()
             await running.children.notice_cancellations()
             await running.before_end()

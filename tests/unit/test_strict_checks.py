@@ -83,24 +83,24 @@ def test_each_row_is_used_and_named_like_its_constant():
     assert [check.name for check in checks.ALL] == [name.lower().replace("_", "-") for name in rows]
 
 
-def test_level_two_only_adds_checks():
-    assert checks.enabled(strict=True) < checks.enabled(strict=2)
-    assert checks.enabled(strict=2) == set(checks.ALL)
+def test_each_level_only_adds_checks():
+    assert checks.enabled(strict=True) < checks.enabled(strict=2) < checks.enabled(strict=3)
+    assert checks.enabled(strict=3) == set(checks.ALL)
 
 
-@pytest.mark.parametrize(("given", "level"), [(2, 2), (" '2' ", 2), (1, True), ("yes", True), (0, False)])
+@pytest.mark.parametrize(("given", "level"), [(3, 3), (2, 2), (" '2' ", 2), (1, True), ("yes", True), (0, False)])
 def test_a_level_is_read_as_people_type_it(given, level):
     assert repr(read_strict("strict", given)) == repr(level)
     assert checks.level_of(checks.enabled(strict=level)) == level
 
 
-@pytest.mark.parametrize("given", [3, -1, 1.5, "two"])
+@pytest.mark.parametrize("given", [4, -1, 1.5, "two"])
 def test_an_unknown_level_is_refused(given):
-    with pytest.raises(ConfigError, match="a level up to 2"):
+    with pytest.raises(ConfigError, match="a level up to 3"):
         read_strict("strict", given)
 
 
-@pytest.mark.parametrize(("strict", "recorded"), [(False, 0), (True, 0), (2, 2)])
+@pytest.mark.parametrize(("strict", "recorded"), [(False, 0), (True, 0), (2, 2), (3, 3)])
 def test_the_catalog_has_a_level_that_the_registration_cannot_hold(tmp_path, strict, recorded):
     participant = Participant(hosts=[Account], folder=tmp_path, strict=strict)
     assert recorded_level(participant._program.versions.catalog) == recorded

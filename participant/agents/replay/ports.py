@@ -32,6 +32,8 @@ class Run(Protocol):
     """Whether it has failed or was abandoned."""
     postponed: bool
     """Whether it was aborted, to start again once the effect ledger is loaded."""
+    hidden_error: Exception | None
+    """The error that has ended its attempt without reaching the handler."""
 
     @property
     def top(self) -> Run:

@@ -80,7 +80,8 @@ class StepOptions(msgspec.Struct, frozen=True, kw_only=True):
 _DEFAULTS: Final = msgspec.structs.asdict(StepOptions())
 _STEP_FIRST: Final = frozenset({"name", "retry", "resolve", "idempotent", "intent", "diverged"})
 """Never add to these: programs may already pass a keyword with a new option's name to their functions."""
-_ONCE: Final = Retry(attempts=1)
+ONE_ATTEMPT: Final = Retry(attempts=1)
+"""The policy of a step without ``retry=``. Its identity tells it from one that the program has chosen."""
 _ANY_NUMBER: Final = 1 << 30
 
 
@@ -219,7 +220,7 @@ def step_call(
         result=settings.result,
         codec=settings.codec,
         # What follows an attempt without an outcome.
-        retry=options.retry or _ONCE,
+        retry=options.retry or ONE_ATTEMPT,
         resolve=settings.resolve,
         with_steps=settings.with_steps,
         idempotent=settings.idempotent,

@@ -17,6 +17,9 @@ if TYPE_CHECKING:
 class Operation(Waiter):
     """One operation, from its start until its outcome is delivered to the handler."""
 
+    hidden_error: Exception | None = None
+    """If the operation raises this, its run's attempt ends, and the handler never sees the error."""
+
     def __init__(self, of: Position, call: Call | None) -> None:
         super().__init__(of)
         self.call = call

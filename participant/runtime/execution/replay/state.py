@@ -57,6 +57,8 @@ class RunState:
 
         self.postponed = False
         """Whether `postpone` has aborted the run."""
+        self.hidden_error: Exception | None = None
+        """The error with which `end_attempt` has stopped the run."""
         self.is_closed = False
         self._parkings_caught = 0
 
@@ -109,14 +111,30 @@ class RunState:
             self.sequencer.close()
             end_parked(self.context, self.handler_task())
 
+    def end_attempt(self, error: Exception, awaiting: asyncio.Task[Any] | None) -> None:
+        """Fail the attempt with an error that the handler cannot catch. The task `awaiting` is about to be stopped.
+
+        The handler sees only a cancellation. Its ``except`` and ``finally`` blocks can start nothing, since the next
+        attempt continues from the same call.
+        """
+        self.hidden_error = error
+        self.calls.broken = self.calls.broken or error
+        if self.step is not None:
+            self.step.inner_unknown = error
+        self.sequencer.close()
+        handler = self.handler_task()
+        if handler is not None and handler is not awaiting:
+            handler.cancel()
+        end_parked(self.context, handler)
+
     def raise_if_stopped(self) -> None:
-        """Raise if the turn is parked or postponed. Both close the sequencer, so callers check that first."""
+        """Raise if the run is parked, postponed or ended. Each closes the sequencer, so callers check that first."""
         if (parking := self.calls.parking) is not None:
             self._parkings_caught += 1
             if self._parkings_caught > _PARKINGS_CAUGHT_MAX:
                 raise asyncio.CancelledError
             raise parking
-        if self.postponed:
+        if self.postponed or self.hidden_error is not None:
             raise asyncio.CancelledError
 
     def cancel_if_over(self) -> None:

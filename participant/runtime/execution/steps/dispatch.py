@@ -49,6 +49,7 @@ from participant.agents.steps.table import (
     differs_only_in_bound_values,
     name_of,
 )
+from participant.agents.steps.unknown_outcomes import ends_attempt
 from participant.effects.entries import (
     DONE_BUT,
     Kind,
@@ -589,9 +590,11 @@ class Dispatcher:
                 return None  # it was cancelled with the run that started it, and this run still wants it
         try:
             return step.task.result()
-        except Exception:
+        except Exception as error:
             if not step.doubt.attempts:
                 started.pop(call.position, None)
+            elif checks.KNOWN_OUTCOME in context.enabled_checks and ends_attempt(context, step.call, error):
+                state.operation.hidden_error = error
             raise
 
     async def _pass_gate(

@@ -63,6 +63,7 @@ class WorkflowRun:
     """The errors, timeouts and children of one run. Its replay history must be loaded, and not yet replayed."""
 
     def __init__(self, run: HandlerRun, sender: Sender, exchanges: Exchanges) -> None:
+        self._run = run
         self._context = context = run.context
         self._history = run.history
         self._attempt = run.attempt
@@ -138,6 +139,8 @@ class WorkflowRun:
         self, description: str, content: bytes = b"", *, call: Action | None = None, is_in_branch: bool = False
     ) -> bool:
         """Note an action, or abort the attempt and return False. The cleanup after a cancellation may always run."""
+        if self._run.hidden_error is not None:
+            return False  # an action would make that error final
         if self.retry_check.admit(description, content, call) or self._is_cancelled():
             self.errors.note_action(description, is_in_branch=is_in_branch)
             return True

@@ -1,0 +1,39 @@
+"""Decides which errors of steps a handler must not catch. No I/O.
+
+A bank pays, and its answer is lost. A handler that catches the `ConnectionError` keeps the money in its books, and
+spends it again. So under ``known-outcome``, the error of a step that is still in doubt ends the attempt instead. The
+next attempt finds the open claim, and repeats the step, asks its resolver or parks.
+
+Rules:
+    * `participant.agents.steps.doubt` says whether a step is in doubt. Any other error can be caught.
+    * The program gives an outcome up with the step's ``retry=`` or ``timeout=``, or by cancelling its wait.
+    * Inside a step, the attempt that ends is that step's. Its error is then judged by these rules in turn.
+    * A chat's tools and an adapter's steps keep the errors of their framework.
+    * The error is no replay event. So an error that a replay finds in the history was catchable, and stays so.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from participant.agents.calls.errors import Rejected
+from participant.agents.steps.nested import top_of
+from participant.agents.steps.options import ONE_ATTEMPT
+from participant.agents.steps.rules import Parking
+from participant.agents.steps.spec import NO_SPEC, spec_of
+
+if TYPE_CHECKING:
+    from participant.agents.context import Context
+    from participant.agents.steps.rules import StepCall
+
+
+def ends_attempt(context: Context, step: StepCall, error: Exception) -> bool:
+    """Whether the last error of a step that is in doubt is hidden from the code that awaits the step."""
+    if isinstance(error, Parking | Rejected):
+        return False
+    if top_of(context).is_conversation or spec_of(step.function) is not NO_SPEC:
+        return False
+    is_given_up = step.retry is not ONE_ATTEMPT or error is step.own_timeout
+    if is_given_up:
+        return False
+    return not step.repeatable or error is step.inner_unknown
