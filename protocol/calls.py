@@ -61,6 +61,8 @@ NO_REPLY_REASON: Final = (
 
 AWAITS_CODE: Final = "a workflow waits for this call, and "
 """Begins the reason of a dead letter whose caller was not told of a failure. It is stored, so it must not change."""
+WITHDRAWING: Final = "withdrawing"
+"""The `CallNote.sentence` of a call whose callee was asked to remove it. It is stored, so it must not change."""
 
 
 class Answer(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -125,6 +125,14 @@ KNOWN_OUTCOME: Final = Check(
     otherwise="The handler may catch the error. A call times out after 15 minutes.",
     level=3,
 )
+ACTED_FIRST: Final = Check(
+    "acted-first",
+    Action.SAVES,
+    finds="In [a cycle of calls](calls.md#call-cycles), a call would pass a turn that has had a side effect.",
+    remedy="A turn that has not otherwise acted withdraws its call. If there is none, cancel one of the turns.",
+    otherwise="The newest call fails, and the waiting one sees a state that lacks that side effect.",
+    level=3,
+)
 REFUSED_OUTPUT: Final = Check(
     "refused-output",
     Action.SAVES,

@@ -77,6 +77,8 @@ PROGRAM_MISTAKE: Final = "program-mistake"
 """A participant with ``strict`` has found a mistake outside any turn."""
 HELD_MESSAGE: Final = "held-message"
 """An agent's next message needs another version of the application."""
+DEADLOCKED: Final = "deadlocked"
+"""Turns wait for each other, and none can withdraw its call."""
 HELD_AGENT: Final = "held-agent"
 """A half-done turn keeps failing, and all other messages of its agent wait."""
 STEP_IN_DOUBT: Final = "step-in-doubt"
@@ -110,6 +112,7 @@ KINDS: Final = (
     CANNOT_WAKE,
     STOPPED,
     HELD_AGENT,
+    DEADLOCKED,
     DEAD_LETTERS,
     STEP_IN_DOUBT,
     OUTPUT_IN_DOUBT,

@@ -16,6 +16,7 @@ from protocol.control.alerts import (
     DATABASE_UNAVAILABLE,
     DEAD_LETTERS,
     DEADLOCK,
+    DEADLOCKED,
     DISK_FULL,
     FAILED_START,
     FULL_EPOCH_OVERDUE,
@@ -255,6 +256,12 @@ _TEXTS: Final = {
         "no agent's state is harmed; make history/ in the store writable before you restart {participant}. "
         "After a loss this alert ends in a day, or with that restart",
     ),
+    DEADLOCKED: AlertText(
+        "cycle of calls waits for a person",
+        "cycles of calls wait for a person",
+        "cancel one of its turns, as with `cleancut agent cancel {agent}`, and check that turn's side effects; "
+        "in the code, let one agent use `ctx.send` instead of `ctx.call`",
+    ),
     HELD_AGENT: AlertText(
         "agent is held by a half-done turn",
         "agents are held by a half-done turn",
@@ -321,7 +328,7 @@ def alert(participant: str, reported: Alert) -> dict[str, Any]:
         name=shlex.quote(reported.detail.partition(" ")[0]),  # of a rule, a limit or a step
     )
     return {
-        # disk-full, database-away, damaged-epoch, blocked-loop, unreachable-peer, not-joined, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, held-agent, dead-letters, step-in-doubt, output-in-doubt, records-gone, records-at-risk, source-unavailable, sink-failing, gap, lost-input, undone-calls, undone-effects, deadlock, suspended, missing-agent, held-message, paused-limit, max-steps, program-mistake, unsaved-files, incomplete-history, full-epoch-overdue, savepoint-input, worker-certificate, async-standby, few-replicas or retrying  # noqa: E501, RUF100 - the docs generator reads one line
+        # disk-full, database-away, damaged-epoch, blocked-loop, unreachable-peer, not-joined, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, held-agent, deadlocked, dead-letters, step-in-doubt, output-in-doubt, records-gone, records-at-risk, source-unavailable, sink-failing, gap, lost-input, undone-calls, undone-effects, deadlock, suspended, missing-agent, held-message, paused-limit, max-steps, program-mistake, unsaved-files, incomplete-history, full-epoch-overdue, savepoint-input, worker-certificate, async-standby, few-replicas or retrying  # noqa: E501, RUF100 - the docs generator reads one line
         "kind": reported.kind,
         "participant": participant,  # the reporting participant
         "agent": reported.agent or None,  # the affected agent, if any

@@ -13,14 +13,14 @@ from blake3 import blake3
 
 from participant.agents.agent import Agent, Handler
 from participant.agents.calls.answer_types import as_defined_now, encode_answer, returned_by, schema_of, type_named
-from participant.agents.calls.errors import REPAIRABLE, Rejected
+from participant.agents.calls.errors import REPAIRABLE, UNTOUCHED, Rejected
 from participant.agents.messaging import redefinition
 from participant.agents.messaging.message_types import class_of, named, subclasses_of
 from participant.agents.messaging.messages import too_long
 from participant.agents.steps.errors import decode_error, encode_error
 from participant.state.dropped_fields import read_outcome
 from protocol import checks
-from protocol.calls import ANSWER_TYPE, CANCELLED, SIGNAL, Answer, encode
+from protocol.calls import ANSWER_TYPE, CANCELLED, SIGNAL, WITHDRAWING, Answer, CallNote, encode
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.errors import UndecodableMessage, describe
 from protocol.ids import MESSAGE_ID_BYTES, AgentId
@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 
 FORGOTTEN: Final = "it was forgotten, with all its messages"
 """The failure reason of a call that was dropped, without a dead letter, because its agent was deleted."""
+
+_WITHDRAWN: Final = "_cleancut_withdrawn"
 
 
 def signal(source: str, target: str, name: str, body: object) -> tuple[Envelope, bytes]:
@@ -106,6 +108,18 @@ def rejection(request: Envelope, error: Exception, *, read: bool = False) -> Ans
     object.__setattr__(error, "__cause__", cause)
     request_type = "" if request.source == OUTSIDE else request.type
     return Answer(request.id, request_type, type(error).__name__, error=data, read=read)
+
+
+def withdrawal_rejection(caller: str) -> Rejected:
+    """Build the error for a request that was withdrawn. An older release takes it for one that may be sent again."""
+    return Rejected(f"{caller} has withdrawn its call to break a cycle", **{REPAIRABLE: UNTOUCHED, _WITHDRAWN: caller})
+
+
+def is_withdrawn(note: CallNote) -> bool:
+    """Whether a callee has removed a request at its caller's wish."""
+    if note.sentence != WITHDRAWING or note.answer is None or not note.answer.error:
+        return False
+    return _WITHDRAWN in vars(decode_error(note.answer.error))
 
 
 def failure_message(target: str, request: bytes, reason: str, *, read: bool = False) -> str:

@@ -3,7 +3,7 @@
 A probe follows only calls that are older than the one at which it started. So in each cycle only the newest call gets
 its probe back, and only that call fails. Failing a call of `on_start` or `on_restored` may not break the cycle: they
 are retried until they succeed, while their agent's callers wait. So from their second attempt on, their calls rank as
-the oldest, and another call fails.
+the oldest, and another call fails. At level 3 of ``strict``, no call fails (`participant.agents.calls.withdrawal`).
 
 Source: Chandy, Misra & Haas 1983, "Distributed deadlock detection".
 """
@@ -36,7 +36,7 @@ class Wait(NamedTuple):
     name: str
     """The name of the request's message type."""
     insists: bool = False
-    """The call was made by a retried `on_start` or `on_restored`."""
+    """The call was made by a retried `on_start` or `on_restored`, or can only be withdrawn."""
 
     @property
     def rank(self) -> tuple[bool, int, bytes]:
@@ -44,12 +44,18 @@ class Wait(NamedTuple):
         return not self.insists, self.since, self.request
 
 
-class Probe(msgspec.Struct, frozen=True):
+class Probe(msgspec.Struct, frozen=True, omit_defaults=True):
     """A deadlock probe. `path` lists the calls that it has followed."""
 
     began: int
     """The start time, which distinguishes it from other probes of the same call."""
     path: tuple[Wait, ...]
+    stops_left: int = -1
+    """If not negative, the cycle is known and this is an offer (`participant.agents.calls.withdrawal`)."""
+    has_started: bool = False
+    """In an offer: the callee has started on the receiver's request."""
+    withdraws: bool = False
+    """The caller has taken the offer, and asks its callee to remove the request."""
 
 
 decode_probe: Final = msgspec.msgpack.Decoder(Probe).decode

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 from blake3 import blake3
 
+from participant.agents.calls.answers import is_withdrawn
 from participant.agents.hosting.cancelling import CLEANUP_SUFFIX, apply_cancellation, mark_failed_child
 from participant.agents.steps.identity import Identity, Match, compare, decode_identity
 from protocol.calls import (
@@ -76,6 +77,8 @@ class RequestIds:
         for entry in host.journals.get(message, {}).values():
             if entry.kind == CALL and entry.shown == within:
                 note = decode_note(entry.result)
+                if note.sentence and is_withdrawn(note):
+                    continue  # it never happened, so this attempt may make it again, change it or leave it out
                 self.unclaimed[entry.key] = Request(note.target, entry.name, entry.intent)
                 self.recorded[entry.key] = self.unclaimed[entry.key], note.lane
                 self.identities[entry.key] = entry.identity

@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from participant.agents.calls.answers import failure_message, value_of
+from participant.agents.calls import withdrawal
+from participant.agents.calls.answers import failure_message, is_withdrawn, value_of
 from participant.agents.calls.deadlocks import Wait
 from participant.agents.calls.errors import (
     REPAIRABLE,
@@ -45,6 +46,7 @@ from protocol.calls import (
     CANCELLED,
     MOVE_TYPE,
     UNDO_PREFIX,
+    WITHDRAWING,
     Answer,
     CallNote,
     decode_answer,
@@ -132,8 +134,18 @@ class CallRequests:
             timeout_ns = settings.timeout_ns
             if timeout_ns is not None and run.records.was_answered(operation):
                 timeout_ns = max(timeout_ns, CALL_NS)  # after a rollback the other agent may take longer
-            await self._wait(caller, self._begin_wait(caller, request, note), timeout_ns)
+            wait = self._begin_wait(caller, request, note)
+            try:
+                await self._wait(caller, wait, timeout_ns)
+            except asyncio.CancelledError:
+                if _is_being_withdrawn(caller, wait) and not context.cancelled:
+                    # The handler would take the call for one that its callee still handles.
+                    _end_attempt(caller, request)
+                raise
             note = decode_note(caller.entry(request.type, request.id).result)
+        if note.sentence and is_withdrawn(note):
+            _end_attempt(caller, request)
+            raise asyncio.CancelledError
 
         # Phase 4: the outcome. An error precedes an answer that came late, because the handler may have acted on it.
         if note.error:
@@ -223,6 +235,8 @@ class CallRequests:
             caller.reads[request.id] = request
         # `on_start` and `on_restored` are retried until they succeed, so failing their call again breaks no cycle.
         insists = caller.host.in_lifecycle_turn and caller.context.attempt > 1
+        if checks.ACTED_FIRST in caller.context.enabled_checks:
+            insists = insists or withdrawal.applies_to(caller.host)
         return Wait(note.since, request.id, caller.host.id, note.target, request.type, insists)
 
     async def _wait(self, caller: CallingTurn, wait: Wait, timeout_ns: int | None) -> None:
@@ -243,6 +257,8 @@ class CallRequests:
                     and decode_note(caller.entry(wait.name, wait.request).result).awaits_code
                 ):
                     del caller.deadlines[wait.request]  # the callee waits for a deploy, however long that takes
+                elif _is_being_withdrawn(caller, wait):
+                    del caller.deadlines[wait.request]  # a timeout would say that the callee still handles it
                 elif extra_ns:
                     timer = self._clock.later(extra_ns, expire)
                     caller.deadlines[wait.request] = self._clock.now() + extra_ns
@@ -322,7 +338,8 @@ class CallRequests:
         target = decode_note(entry.result).target
         if target == caller.host.id:
             raise CallDeadlock(f"{target} waits for its own result: give the child another name")
-        await self._wait(caller, Wait(since, entry.key, caller.host.id, target, entry.name), timeout_ns)
+        insists = checks.ACTED_FIRST in caller.context.enabled_checks and withdrawal.applies_to(caller.host)
+        await self._wait(caller, Wait(since, entry.key, caller.host.id, target, entry.name, insists), timeout_ns)
         note = decode_note(caller.entry(entry.name, entry.key).result)
         if note.error:
             self._writer.update_entry(caller, entry.name, entry.key, error="", sentence="", entries=0)
@@ -345,6 +362,23 @@ class CallRequests:
                 read_failed = note.answer and note.answer.read and not note.answer.value
                 reread = {"answer": None, "read": True} if read_failed else {}
                 self._writer.update_entry(caller, name, request_id, entries=0, error="", sentence="", since=0, **reread)
+
+
+def _is_being_withdrawn(caller: CallingTurn, wait: Wait) -> bool:
+    if caller.context.closed:
+        return False
+    note = decode_note(caller.entry(wait.name, wait.request).result)
+    return note.sentence == WITHDRAWING and (note.answer is None or is_withdrawn(note))
+
+
+def _end_attempt(caller: CallingTurn, request: Envelope) -> None:
+    """End the attempt of a turn that withdraws a call. Its handler must not act on that, since it will call again."""
+    run = run_of(caller.context)
+    turn = caller.host.turn
+    if turn is not None and not run.sequencer.closed:
+        withdrawal.note_withdrawn(turn)
+        error = CallDeadlock(f"{request.source} has withdrawn its call of {request.target} to break a cycle")
+        run.end_attempt(error, asyncio.current_task())
 
 
 def _error_for_handler(caller: CallingTurn, request: Envelope, note: CallNote) -> Exception:

@@ -126,7 +126,7 @@ class CallRunner:
 
         self.writer = CallWriter(environment, send)
         self.replacements = ReplacementGuard(steps)
-        self.deadlocks = DeadlockDetector(self._clock, environment, self.writer, may_send, reschedule)
+        self.deadlocks = DeadlockDetector(self._clock, environment, self.writer, may_send, reschedule, cancelling)
         self.requests = CallRequests(self._clock, environment, self.writer, self.deadlocks, self.replacements, steps)
         self.notices = FailureNotices(environment, self.writer)
         self.sleeps = Sleeps(self._clock)
@@ -272,6 +272,8 @@ class CallRunner:
         if caller is None or caller.context is not context:
             return
         del self._callers[context.self_id]
+        if done:
+            context.host.retries.passing = b""
         if caller.probe_timer is not None:
             caller.probe_timer.cancel()
         for _, future in caller.waits.values():
@@ -318,7 +320,7 @@ class CallRunner:
         caller = self._callers.get(agent)
         if caller is None or not caller.waits:
             return []
-        if caller.reads or caller.probed < _PROBES_BEFORE_SLEEP:
+        if caller.reads or caller.probed < _PROBES_BEFORE_SLEEP or agent in self.deadlocks.withdrawals.in_cycle:
             return None
         # Wake eventually to probe again: a crash may have lost the probes, and only the newest caller finds a cycle.
         waited = self.time_of_day() - max(wait.since for wait in caller.waits_for_turns)
@@ -344,6 +346,12 @@ class CallRunner:
     def _take(self, host: AgentHost, message: Envelope) -> None:
         answer = call_journal.apply_signal(host, message)
         caller = self._callers.get(host.id)
+        if message.type == PROBE_TYPE and (offer := decode_probe(message.body)).stops_left >= 0:
+            self.later(0, partial(self.deadlocks.offered, host, offer, was_suspended=host.suspended_turn is not None))
+            host.suspended_turn = None
+            return
+        if answer is not None and host.retries.passing:
+            self.later(0, partial(self.deadlocks.withdrawals.give_way, host))
         if host.retries.half_done and message.type == PROBE_TYPE:
             self.later(0, partial(self.deadlocks.probed_held, host, decode_probe(message.body)))
         if host.suspended_turn is not None and message.type == PROBE_TYPE:

@@ -1,7 +1,8 @@
 """Sends and forwards deadlock probes, and breaks the cycles that they find.
 
 A waiting turn periodically sends a *probe* along the wait-for graph. If it comes back, there is a deadlock, and the
-newest call in the cycle fails. `participant.agents.calls.deadlocks` decides which calls a probe follows.
+newest call in the cycle fails. `participant.agents.calls.deadlocks` decides which calls a probe follows. At level 3 of
+``strict``, `Withdrawals` breaks the cycle instead.
 
 A turn is part of the graph in three states: while it runs, while it is suspended, and while it holds its agent between
 two attempts. Each state has its own ``probed`` method.
@@ -12,6 +13,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
+from participant.agents.calls import withdrawal
 from participant.agents.calls.answers import signal
 from participant.agents.calls.deadlocks import Probe, Prober, Wait, format_cycle, oldest_by_target
 from participant.agents.calls.errors import (
@@ -23,6 +25,7 @@ from participant.runtime.execution.calls.call_environment import CallClock, Call
 from participant.runtime.execution.calls.call_writer import CallWriter
 from participant.runtime.execution.calls.calling_turn import CallingTurn
 from participant.runtime.execution.calls.held_callers import HeldCallers
+from participant.runtime.execution.calls.withdrawals import Withdrawals
 from protocol.calls import (
     MOVE_TYPE,
     PROBE_TYPE,
@@ -35,6 +38,7 @@ from protocol.limits import (
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from participant.runtime.execution.scheduling.cancelling import Canceller
     from protocol.epochs.sleeping_turns import SleepingTurn
 
 log = logging.getLogger("cleancut.participant.turns")
@@ -49,6 +53,7 @@ class DeadlockDetector:
         writer: Sends the probes, and fails calls.
         may_send: Whether an agent runs here, and is not being handed over.
         reschedule: Runs an agent whose backoff has ended early.
+        cancelling: Removes withdrawn requests.
     """
 
     def __init__(
@@ -58,12 +63,14 @@ class DeadlockDetector:
         writer: CallWriter,
         may_send: Callable[[AgentHost], bool],
         reschedule: Callable[[AgentHost], None],
+        cancelling: Canceller,
     ) -> None:
         self._clock = clock
         self._environment = environment
         self._writer = writer
         self._may_send = may_send
-        self.held = HeldCallers(self._signal_if_reachable, clock.stamp, reschedule)
+        self.withdrawals = Withdrawals(clock, writer, cancelling, self._signal_if_reachable, reschedule)
+        self.held = HeldCallers(self._signal_if_reachable, clock.stamp, reschedule, self.withdrawals)
         self._deadlocks: dict[str, tuple[int, str]] = {}
         """Agent whose call completed a deadlock cycle -> detection time and a description of the cycle."""
 
@@ -95,6 +102,9 @@ class DeadlockDetector:
         elif first.request in caller.waits and caller.waits[first.request][0] == first:
             if not caller.prober.holds_up(probe):
                 return
+            if first.insists and withdrawal.applies_to(caller.host):
+                self.withdrawals.cycle_found(caller.host, probe)
+                return
             cycle = format_cycle(probe.path)
             log.warning("deadlock: agents wait for each other, so the call of %s fails: %s", agent, cycle)
             self._deadlocks[agent] = self._clock.now(), cycle
@@ -103,6 +113,11 @@ class DeadlockDetector:
             for wait in [wait for wait in caller.waits_for_turns if wait.target == first.target]:
                 self._writer.fail(caller, wait, CallDeadlock, cycle)
 
+    def offered(self, host: AgentHost, offer: Probe, *, was_suspended: bool) -> None:
+        """Handle a probe that has become an offer."""
+        if self._may_send(host) and not self._writer.closed:
+            self.withdrawals.receive(host, offer, was_suspended=was_suspended)
+
     def probed_held(self, host: AgentHost, probe: Probe) -> None:
         """Handle a probe for an agent that a half-done turn holds."""
         if self._may_send(host):
@@ -110,7 +125,8 @@ class DeadlockDetector:
 
     def probed_suspended(self, host: AgentHost, turn: SleepingTurn, probe: Probe) -> None:
         """Forward a probe for a suspended turn. Resume the turn if that is impossible, or it must break the cycle."""
-        waits = [Wait(since, request, host.id, target, name) for since, request, target, name in turn.calls]
+        insists = withdrawal.applies_to(host)
+        waits = [Wait(since, request, host.id, target, name, insists) for since, request, target, name in turn.calls]
         can_forward = all(self._may_send(host) and self._environment.is_reachable(wait.target) for wait in waits)
         if probe.path[0].caller == host.id or not can_forward:
             host.suspended_turn = None
@@ -124,10 +140,11 @@ class DeadlockDetector:
             self._clock.later(0, lambda: self._send_probes(host, probes) if self._may_send(host) else None)
 
     def alerts(self) -> list[Alert]:
-        """Return deadlock alerts. A deadlock is broken immediately, so its alert lingers for `DEADLOCK_ALERT_NS`."""
+        """Return deadlock alerts. If a call has failed to break one, its alert lingers for `DEADLOCK_ALERT_NS`."""
         oldest = self._clock.now() - DEADLOCK_ALERT_NS
         self._deadlocks = {agent: deadlock for agent, deadlock in self._deadlocks.items() if deadlock[0] > oldest}
-        return [Alert(kind=DEADLOCK, agent=agent, detail=cycle) for agent, (_, cycle) in self._deadlocks.items()]
+        broken = [Alert(kind=DEADLOCK, agent=agent, detail=cycle) for agent, (_, cycle) in self._deadlocks.items()]
+        return broken + self.withdrawals.alerts()
 
     def _send_probes(self, host: AgentHost, probes: list[Probe]) -> None:
         # Probes for an agent that is unavailable would pile up.

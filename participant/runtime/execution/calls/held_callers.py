@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from participant.agents.calls import withdrawal
 from participant.agents.calls.deadlocks import Probe, Prober, Wait, oldest_by_target
 from participant.agents.failures import half_done
 from protocol.calls import CALL, FAILING_TYPE, PROBE_TYPE, Answer, decode_note
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from participant.agents.hosting.host import AgentHost
+    from participant.runtime.execution.calls.withdrawals import Withdrawals
 
 
 class HeldCallers:
@@ -28,6 +30,7 @@ class HeldCallers:
         signal: Sends a signal from an agent, if its target is reachable. Takes the target, the type and the body.
         stamp: Returns the time for a new call.
         reschedule: Runs an agent whose backoff has ended early.
+        withdrawals: Breaks the cycles at level 3 of ``strict``.
     """
 
     def __init__(
@@ -35,13 +38,17 @@ class HeldCallers:
         signal: Callable[[AgentHost, str, str, object], None],
         stamp: Callable[[], int],
         reschedule: Callable[[AgentHost], None],
+        withdrawals: Withdrawals,
     ) -> None:
+        self._withdrawals = withdrawals
         self._signal = signal
         self._stamp = stamp
         self._reschedule = reschedule
 
     def attempt_failed(self, host: AgentHost, cycle: Probe | None) -> None:
         """Break the cycle that has failed a half-done turn's attempt, or look for one."""
+        if host.retries.passing:
+            self._withdrawals.give_way(host)
         if cycle is not None:
             self._break(host, cycle)
             return
@@ -65,7 +72,9 @@ class HeldCallers:
 
     def _break(self, host: AgentHost, cycle: Probe) -> None:
         still_waits = any(wait.request == cycle.path[0].request for wait in _unanswered_calls(host))
-        if still_waits and half_done.let_pass(host, cycle.path[-1].request):
+        if still_waits and withdrawal.applies_to(host):
+            self._withdrawals.cycle_found(host, cycle)
+        elif still_waits and half_done.let_pass(host, cycle.path[-1].request):
             self._reschedule(host)
 
 
@@ -76,7 +85,7 @@ def _unanswered_calls(host: AgentHost) -> list[Wait]:
     journal = host.journals.get(host.mailbox[0][0].turn_id, {})
     calls = [(entry, decode_note(entry.result)) for entry in journal.values() if entry.kind == CALL]
     return [
-        Wait(0, entry.key, host.id, note.target, entry.name)
+        Wait(0, entry.key, host.id, note.target, entry.name, withdrawal.applies_to(host))
         for entry, note in calls
         if note.answer is None and not (note.error or note.read)
     ]

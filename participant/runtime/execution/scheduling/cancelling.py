@@ -62,11 +62,17 @@ class Canceller:
         steps: The step runner, or None if there is no effect ledger.
         threads: Runs blocking handlers.
         ended: Called with each message that was removed from its mailbox, and its size.
+        flush: Logs those removals, and sends their answers.
     """
 
     def __init__(
-        self, steps: StepRunner | None, threads: BlockingTurns, ended: Callable[[Committed, int], None]
+        self,
+        steps: StepRunner | None,
+        threads: BlockingTurns,
+        ended: Callable[[Committed, int], None],
+        flush: Callable[[], None],
     ) -> None:
+        self._flush = flush
         self._steps = steps
         self._threads = threads
         self._ended = ended
@@ -166,6 +172,25 @@ class Canceller:
             return True
         entries = [] if self._steps is None else self._steps.histories.earlier(host, turn)
         return None if entries is None else bool(entries)
+
+    def has_request_started(self, host: AgentHost, request_id: bytes) -> bool | None:
+        """Whether any turn has run for a request. None if it is not here, or the effect ledger is loading."""
+        request = next((message for message, _ in host.unhandled() if message.id == request_id), None)
+        if request is None or host.stored_snapshot is not None:
+            return None
+        is_next = bool(host.mailbox) and host.mailbox[0][0] is request
+        has_failed = any(message is request for message, _ in host.retries.failed())
+        return is_next or has_failed or self.has_started(host, request)
+
+    def reject_unstarted(self, host: AgentHost, request_id: bytes, rejected: Rejected) -> None:
+        """Remove a request for which `has_request_started` is False, and answer it with this error."""
+        delivery = next(queued for queued in host.unhandled() if queued[0].id == request_id)
+        others = [queued for queued in host.mailbox if queued is not delivery]
+        host.mailbox.clear()
+        host.mailbox.extend(others)
+        host.retries.discard({request_id})
+        self._end(host, delivery, (), rejected, first=False)
+        self._flush()  # no slice of turns follows, and a cut must not find the request gone without its answer
 
     def drop(self, host: AgentHost, messages: list[Delivery]) -> None:
         """Remove cancelled or skipped messages that have no running turn."""

@@ -131,7 +131,9 @@ class TurnScheduler(Part):
         self._batch = CommitBatch(listener, self._context, turn_log)
         self._handlers = HandlerTasks()
         self._threads = BlockingTurns(tasks, self.blocker.thread_ended, self._flows)
-        self._cancelling = Canceller(steps, self._threads, self._commit_cancellation)
+        self._cancelling = Canceller(
+            steps, self._threads, self._commit_cancellation, lambda: self._context.copy().run(self._batch.flush)
+        )
         dispatcher = None if steps is None else steps.dispatcher
         self._commits = Commits(self, dispatcher)
         self.calls = CallRunner(

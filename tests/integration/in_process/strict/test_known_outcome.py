@@ -296,7 +296,9 @@ async def test_an_open_turn_keeps_its_branch_when_the_level_changes(before, afte
         assert not alerts_of(cluster, "retrying")
 
 
-@pytest.mark.parametrize(("level", "options", "times_out"), [(3, {}, False), (3, {"timeout": 900}, True), (2, {}, True)])
+@pytest.mark.parametrize(
+    ("level", "options", "times_out"), [(3, {}, False), (3, {"timeout": 900}, True), (2, {}, True)]
+)
 async def test_only_a_timeout_that_the_program_has_set_ends_a_call(level, options, times_out):
     async def pay(ctx):
         if ctx.self_id != ANN:
