@@ -322,6 +322,15 @@ DROPPED_COMPENSATION: Final = Check(
     remedy="Await a call or a step instead, or return a reply that says no.",
     level=2,
 )
+DROPPED_MESSAGE: Final = Check(
+    "dropped-message",
+    Action.FAILS_TURN,
+    finds="Extends `dropped-compensation`, whose name its error has, to every message, timer or output since a turn's "
+    "first side effect, and to [a cancellation](long-turns.md#cleaning-up).",
+    remedy="Await a call or a step instead, call `ctx.commit()`, or send only once the turn will commit.",
+    otherwise="The message is dropped, and the log names the turn's side effects.",
+    level=3,
+)
 UNHANDLED_TIMER: Final = Check(
     "unhandled-timer",
     Action.FAILS_TURN,

@@ -29,6 +29,7 @@ from participant.agents.calls.errors import (
     Rejected,
 )
 from participant.agents.context import Context
+from participant.agents.failures import dropped_messages
 from participant.agents.messaging.messages import too_long
 from participant.agents.steps.errors import decode_error
 from participant.agents.steps.identity import encode_identity
@@ -110,6 +111,8 @@ class CallRequests:
         # Phase 1: the request. From here on, the call has a journal entry.
         if not call.is_sent:
             request = await self._send_if_new(caller, run, operation, call, request)
+        if checks.DROPPED_MESSAGE in caller.host.state.mistakes.enabled:
+            dropped_messages.note_start(context, (CALL, request.type, 0, request.id))
 
         # Phase 2: what an earlier run saw here comes first: the reply to a read, a cancellation, or an error.
         if run.history.reads and (recorded_reply := run.history.reads.get(_read_key(request))):
@@ -235,7 +238,7 @@ class CallRequests:
             caller.reads[request.id] = request
         # `on_start` and `on_restored` are retried until they succeed, so failing their call again breaks no cycle.
         insists = caller.host.in_lifecycle_turn and caller.context.attempt > 1
-        if checks.ACTED_FIRST in caller.context.enabled_checks:
+        if checks.ACTED_FIRST in caller.host.state.mistakes.enabled:
             insists = insists or withdrawal.applies_to(caller.host)
         return Wait(note.since, request.id, caller.host.id, note.target, request.type, insists)
 
@@ -338,7 +341,7 @@ class CallRequests:
         target = decode_note(entry.result).target
         if target == caller.host.id:
             raise CallDeadlock(f"{target} waits for its own result: give the child another name")
-        insists = checks.ACTED_FIRST in caller.context.enabled_checks and withdrawal.applies_to(caller.host)
+        insists = checks.ACTED_FIRST in caller.host.state.mistakes.enabled and withdrawal.applies_to(caller.host)
         await self._wait(caller, Wait(since, entry.key, caller.host.id, target, entry.name, insists), timeout_ns)
         note = decode_note(caller.entry(entry.name, entry.key).result)
         if note.error:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, assert_never
 import msgspec
 
 from participant.agents.context import Context
+from participant.agents.failures import dropped_messages
 from participant.agents.failures.failed_steps import next_round, round_of
 from participant.agents.failures.side_effects import is_side_effect
 from participant.agents.hosting.host import AgentHost
@@ -255,6 +256,8 @@ class Dispatcher:
             state.token = call.position_id = self.token_at(host, context, position, 0)
             state.calls.tokens[call.position_id] = None
         state.calls.asked.add(position)
+        if checks.DROPPED_MESSAGE in host.state.mistakes.enabled:
+            dropped_messages.note_start(context, position)
 
     async def _require_earlier_calls(self, state: _CallState) -> None:
         """Hold a new side effect until the replay has made the agent calls of earlier runs, which it might replace."""

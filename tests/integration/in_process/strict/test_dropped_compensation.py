@@ -1,6 +1,7 @@
-"""A rejection drops a turn's messages, but not its side effects. `strict=2` notices a lost compensation."""
+"""A rejection drops a turn's messages, but not its side effects. `strict` notices a lost compensation."""
 
 import asyncio
+from contextlib import suppress
 from dataclasses import dataclass
 
 import pytest
@@ -158,3 +159,72 @@ async def test_a_correct_rejection_passes(book, tmp_path):
             await cluster.call(ANN, Book())
         await cluster.advance("1s")
         assert cluster[HALL].free == 2
+
+
+async def send_and_then_mail(ctx):
+    await ctx.call(HALL, Book())
+    ctx.send(HALL, Release())
+    await ctx.step(asyncio.sleep, 0, idempotent=True)
+
+
+async def emit_after_a_nested_call(ctx):
+    async def reserve() -> None:
+        await ctx.call(HALL, Book())
+
+    await ctx.step(reserve, repeatable=True)
+    ctx.emit("releases", Release())
+    await ctx.sleep(0.1)
+
+
+async def set_a_timer_in_the_cleanup(ctx):
+    await ctx.call(HALL, Book())
+    try:
+        await ctx.sleep(10)
+    finally:
+        ctx.after(0, Release())
+
+
+async def send_before_the_first_side_effect(ctx):
+    await ctx.step(asyncio.sleep, 0, repeatable=True)
+    with suppress(StepFailed):
+        await ctx.step(decline)
+    ctx.send(HALL, Release())
+    await ctx.call(HALL, Book())
+
+
+async def commit_in_the_cleanup(ctx):
+    await ctx.call(HALL, Book())
+    try:
+        await ctx.sleep(10)
+    finally:
+        ctx.send(HALL, Release())
+        await ctx.commit()
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+@pytest.mark.parametrize(
+    ("book", "level", "stops"),
+    [
+        (send_and_then_mail, 3, True),
+        (emit_after_a_nested_call, 3, True),
+        (set_a_timer_in_the_cleanup, 3, True),
+        (send_and_then_mail, 2, False),
+        (send_before_the_first_side_effect, 3, False),
+        (send_without_a_side_effect, 3, False),
+        (cancel_a_timer, 3, False),
+        (commit_in_the_cleanup, 3, False),
+    ],
+)
+async def test_level_3_covers_every_message_since_the_first_side_effect(book, level, stops, is_cancelled, tmp_path):
+    async def book_and_wait(ctx):
+        await book(ctx)
+        await ctx.sleep(10)
+
+    async with cluster_for(book_and_wait, tmp_path, strict=level) as cluster:
+        await cluster.send(ANN, Book())
+        await cluster.advance(1)
+        if is_cancelled:
+            await cluster.cancel(ANN)
+        await cluster.advance(30)
+        assert [CHECK in alert for alert in alerts_of(cluster, "stopped")] == [True] * stops
+        assert not cluster.dead_letters
