@@ -19,3 +19,7 @@ def test_each_way_to_give_up_or_overtake_a_turn_comes_up():
     overtaken = {f"books.{shape}" for shape in OVERTAKINGS}
     rare = {"books.in_doubt", "books.stopped", "books.undone_payment_lost", "shards.released", "vanish"}
     run_until_reached("books", given_up | overtaken | rare, seeds=range(300))
+
+
+def test_the_books_agree_at_level_3():
+    run_until_reached("books", {"books.withdrawn", "books.dropping"}, seeds=range(4, 200, 6))

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from participant.agents.failures import half_done
+from participant.agents.calls import withdrawal
+from participant.agents.failures import dropped_messages, half_done
 from participant.agents.failures.undone_first import UndoneWork
 from participant.agents.steps.doubt import Doubt
 from participant.runtime.execution.scheduling.executor import TurnExecutor
+from participant.runtime.execution.steps import dispatch
 
 if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
@@ -69,6 +71,18 @@ def _doubt_erased(patcher: Patcher) -> None:
     patcher.method(Doubt, "attempt_did_nothing", lambda _: Doubt.end)
 
 
+def _unknown_outcome_caught(patcher: Patcher) -> None:
+    patcher.method(dispatch, "ends_attempt", lambda _: lambda context, step, error: False)
+
+
+def _acted_turn_withdraws(patcher: Patcher) -> None:
+    patcher.method(withdrawal, "_effects", lambda _: lambda host: {})
+
+
+def _message_dropped(patcher: Patcher) -> None:
+    patcher.method(dropped_messages, "_check_since_first_effect", lambda _: lambda turn, ending, remedy: None)
+
+
 BUGS: Final = {
     "every-failure-holds": ("a failed turn holds its agent although it has not acted", _always_half_done),
     "overtake-ignored": ("a failed turn holds its agent despite overtake=True", _overtake_ignored),
@@ -81,6 +95,9 @@ BUGS: Final = {
     "new-effect-before-undone": ("after a rollback, a new payment precedes an undone one", _never_set_aside),
     "unreached-in-silence": ("an undone payment that no turn reaches again is not reported", _unreached_not_reported),
     "not-done-erases-doubt": ("a later attempt's NotDone counts for an earlier one that has paid", _doubt_erased),
+    "unknown-outcome-caught": ("at level 3, a handler catches the error of a lost answer", _unknown_outcome_caught),
+    "acted-turn-withdraws": ("at level 3, a call passes a turn that has paid", _acted_turn_withdraws),
+    "earlier-message-dropped": ("at level 3, a rejection or a cancellation drops a refund", _message_dropped),
     # CI runs the last mutant of each oracle, and most seeds catch this one.
     "half-done-overtaken": ("other messages run on a state that lacks a failed turn's payment", _never_holds),
 }

@@ -12,6 +12,7 @@ from participant import (
     Backoff,
     CallFailed,
     Context,
+    DeadLetter,
     DidNotHappen,
     NotDone,
     Rejected,
@@ -144,6 +145,10 @@ class Seller(OrderTaker):
         except NotDone:
             services.audit.told_not_done(order)
             raise
+        except (ConnectionError, TimeoutError):
+            if not services.plan.catches:
+                raise
+            return
         services.reach(order, "paid")
         if order.pause_ms:
             await ctx.sleep(order.pause_ms / 1000)
@@ -236,6 +241,9 @@ class Trader(OrderTaker, kind="trader"):
         """Transfer the amount if the balance covers it."""
         if order.cents <= OPENING_BALANCE + sum(self.entries.values()):
             self.entries[order.name] = -order.cents
+            if order.pays_fee:
+                await ctx.step(self.debit_card, order, idempotent=True)
+                self._services.audit.paid_fee(order, self)
             if order.pause_ms:
                 await ctx.sleep(order.pause_ms / 1000)
             await ctx.call(order.payee, Credit(order), timeout=self._services.plan.call_seconds)
@@ -246,6 +254,7 @@ class Trader(OrderTaker, kind="trader"):
     def on_credit(self, ctx: Context, credit: Credit) -> None:
         """Add the amount, so that a repeated credit would show."""
         order = credit.order
+        self._services.audit.credited(order, self, self.entries)
         self.entries[order.name] = self.entries.get(order.name, 0) + order.cents
 
 
@@ -253,6 +262,23 @@ class OrderedTrader(Trader, kind="ordered-trader"):
     """Lets no message pass a failed one, except to break a cycle."""
 
     failure = msgspec.structs.replace(_ENDLESS, order="agent")
+
+
+class Refunder(OrderTaker, kind="refunder"):
+    """Pays, and tries to compensate with a message that its rollback drops."""
+
+    failure = DeadLetter()
+
+    @handler
+    async def on_order(self, ctx: Context, order: Order) -> None:
+        """Send the refund, mail an apology, and end as the order says."""
+        await ctx.step(self.debit_card, order, idempotent=True)
+        ctx.send(f"cashier/{self.name}", order)
+        await ctx.step(self.mail, order, idempotent=True)
+        if order.ending == "rejected":
+            raise Rejected("sold out")
+        self._services.is_first_stuck = True
+        await ctx.sleep("1h")
 
 
 class Worker(OrderTaker, kind="worker"):
@@ -309,5 +335,17 @@ class Webhook(Worker, kind="webhook"):
 
 CLASSES: Final[dict[str, type[CaseAgent]]] = {
     cls.kind: cls
-    for cls in (Relay, Cashier, Account, OrderedAccount, Hall, Subscription, Trader, OrderedTrader, Worker, Webhook)
+    for cls in (
+        Relay,
+        Cashier,
+        Account,
+        OrderedAccount,
+        Hall,
+        Subscription,
+        Trader,
+        OrderedTrader,
+        Refunder,
+        Worker,
+        Webhook,
+    )
 }

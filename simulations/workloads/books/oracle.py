@@ -7,6 +7,8 @@ lack a payment for two reasons, both known from the plan. In each case a dead le
 * A rollback has undone its turn, and the plan has a way not to repeat that turn (`_may_lose_undone_payment`).
 
 A handler must also never get `NotDone` for an order that has paid.
+
+At level 3 of ``strict``, no credit may pass a transfer that has paid its fee, and a dropped refund must be named.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 from simulations.workloads.books.plans import OPENING_BALANCE
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
+    from collections.abc import Collection, Container, Mapping
 
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.workloads.books.plans import Order, Plan
@@ -44,6 +46,9 @@ class Audit:
         self._excused: set[str] = set()
         """The payments that a state has lacked for an accepted reason."""
         self._is_reported = False
+        self._fees: dict[str, tuple[str, object, int]] = {}
+        """For each account, the latest order that has paid a fee, with the agent's object and the incarnation."""
+        self.is_drop_reported = False
 
     def note(self, text: str) -> None:
         """Add a line to the trace."""
@@ -51,9 +56,23 @@ class Audit:
 
     def decided(self, order: Order, booked: Collection[str]) -> None:
         """Record that a handler has decided to pay, by a state that has these payments."""
+        self._decisions[order.name] = frozenset(booked), self._incarnation()
+
+    def _incarnation(self) -> int:
         acting = self._cluster.acting
-        incarnation = int(acting.machine.incarnation)  # type: ignore[union-attr]  # a participant runs the handler
-        self._decisions[order.name] = frozenset(booked), incarnation
+        return int(acting.machine.incarnation)  # type: ignore[union-attr]  # a participant runs the handler
+
+    def paid_fee(self, order: Order, account: object) -> None:
+        """Record that a transfer's handler is past its fee."""
+        self._fees[order.agent] = order.name, account, self._incarnation()
+
+    def credited(self, order: Order, account: object, booked: Container[str]) -> None:
+        """Check the state on which a credit runs. After a restart, the rules for undone payments apply instead."""
+        if order.payee not in self._fees:
+            return
+        name, payer, incarnation = self._fees[order.payee]
+        if payer is account and incarnation == self._incarnation() and name not in booked:
+            self.violations.append(f"the credit of {order.name} passes {name}, which has paid its fee")
 
     def paid(self, order: Order) -> None:
         """Record a payment, and check the state that it was decided by."""

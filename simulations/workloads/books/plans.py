@@ -4,6 +4,9 @@
   point, and the first may be given up after it has paid.
 * In an *overtaking*, the first order fails until the second has passed it. An agent that is held never finishes.
 * *Transfers* go round a ring of accounts by `ctx.call`, so their calls form cycles.
+
+Level 3 of ``strict`` adds what only it makes safe (`_at_level_3`): handlers that catch a lost answer, transfers that
+pay a fee first, and a *dropping*, whose only order sends a compensation and is then rejected or cancelled.
 """
 
 from __future__ import annotations
@@ -51,6 +54,8 @@ class Order(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, repr_
     """The account that a transfer credits."""
     cancels: str = ""
     """The order whose timer it cancels, instead of paying."""
+    pays_fee: bool = False
+    """A transfer pays the bank before it calls."""
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,7 +63,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     shape: str
-    """``contest``, ``transfers`` or one of `OVERTAKINGS`."""
+    """``contest``, ``transfers``, ``dropping`` or one of `OVERTAKINGS`."""
     orders: tuple[Order, ...]
     spelling: str = "idempotent"
     """How the handler pays."""
@@ -66,6 +71,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the handler changes its state only after its last step."""
     call_seconds: float | None = None
     """The timeout of a transfer's call. A short one ends the call before its cycle is found."""
+    catches: bool = False
+    """Whether the handler catches the errors of its payment, and then books nothing."""
 
 
 def generate_plans(random: Prng, *, level: int, last_fault_ms: int) -> list[Plan]:
@@ -77,7 +84,27 @@ def generate_plans(random: Prng, *, level: int, last_fault_ms: int) -> list[Plan
     starts_ms = {"a": last_fault_ms - random.between(150, 700), "b": start_ms(), "c": start_ms()}
     contests = [_contest(random, name, at_ms, level) for name, at_ms in starts_ms.items()]
     generate_other = random.pick((_overtaking, _transfers))
-    return [*contests, generate_other(random, "d", start_ms())]
+    plans = [*contests, generate_other(random, "d", start_ms())]
+    if level < 3:
+        return plans
+    return [*(_at_level_3(random, plan) for plan in plans), _dropping(random, "e", start_ms())]
+
+
+def _at_level_3(random: Prng, plan: Plan) -> Plan:
+    replace = msgspec.structs.replace
+    if plan.shape == "contest" and random.chance(1, 2):
+        return replace(plan, catches=True, books_last=True)
+    if plan.shape == "transfers":
+        # One account of the ring pays no fee, so each cycle has a turn that can withdraw its call.
+        exempt = plan.orders[0].agent
+        return replace(plan, orders=tuple(replace(order, pays_fee=order.agent != exempt) for order in plan.orders))
+    return plan
+
+
+def _dropping(random: Prng, name: str, start_ms: int) -> Plan:
+    ending = random.pick(("rejected", "cancelled"))
+    order = Order(name=f"{name}-0", agent=f"refunder/{name}", at_ms=start_ms, ending=ending)
+    return Plan(name=name, shape="dropping", orders=(order,))
 
 
 def _contest(random: Prng, name: str, start_ms: int, level: int) -> Plan:
@@ -101,7 +128,7 @@ def _contest(random: Prng, name: str, start_ms: int, level: int) -> Plan:
     elif random.chance(2, 5):
         orders[0] = _with_ending(orders[0], random.pick(GIVING_UP))
     # Below level 2, an idempotent step without a token counts as a read.
-    spelling = random.pick((*_SPELLINGS, "no-token") if level == 2 else _SPELLINGS)
+    spelling = random.pick((*_SPELLINGS, "no-token") if level >= 2 else _SPELLINGS)
     return Plan(name=name, shape="contest", orders=tuple(orders), spelling=spelling, books_last=random.chance(1, 2))
 
 

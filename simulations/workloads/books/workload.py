@@ -14,6 +14,7 @@ from msgspec.structs import force_setattr
 
 from participant import DidNotHappen, Happened
 from participant.agents.failures.policies import DEFAULT_RETRY, DeadLettered, Stopped
+from protocol import checks
 from protocol.errors import SnapshotError
 from simulations.workloads.awaited import WorkloadWithoutTotal
 from simulations.workloads.books.agents import BACKOFF, CLASSES, Count, OrderedAccount, Schedule
@@ -54,6 +55,8 @@ class Books(WorkloadWithoutTotal):
         self._cluster = cluster
         self.forms = UnreadForms()
         self.strict = random.pick((False, True, 2, 2))
+        if self.options.seed % 6 == 4:  # by the seed, so that the other levels keep their runs
+            self.strict = 3
         self.idle_after = random.pick((None, None, 0.3))
         plans = generate_plans(random, level=self.strict, last_fault_ms=self.options.faults_ns // MS - 500)
         self._cases = {plan.name: Services(plan, Audit(plan, cluster)) for plan in plans}
@@ -146,6 +149,8 @@ class Books(WorkloadWithoutTotal):
 
     def logged(self, record: logging.LogRecord) -> None:
         text = record.getMessage()
+        if "has withdrawn its call" in text:
+            self._cluster.probes.hit("books.withdrawn")
         if text.startswith("deadlock"):
             self._cluster.probes.hit("books.cycle")
         # The warnings about a failed attempt and a rollback may name the payment too, but do not say that it is lost.
@@ -171,6 +176,9 @@ class Books(WorkloadWithoutTotal):
             return
         case = self._case_of(letter.agent)
         first = case.plan.orders[0]
+        if case.plan.shape == "dropping":
+            case.audit.is_drop_reported |= checks.DROPPED_COMPENSATION.name in letter.reason
+            return
         if isinstance(letter, Stopped):
             if not (first.ending == "bounce" and self._must_persist(case.plan)):
                 raise Violation(INVARIANT, f"{letter.agent} has stopped for nothing: {letter.reason}")
@@ -185,7 +193,7 @@ class Books(WorkloadWithoutTotal):
     def _must_persist(self, plan: Plan) -> bool:
         """Whether a half-done turn must outlast the attempts of its policy."""
         has_own_policy = plan.orders[0].agent.startswith(OrderedAccount.kind)
-        return self.strict == 2 and not has_own_policy
+        return self.strict >= 2 and not has_own_policy
 
     def check_liveness(self, cluster: SimulatedCluster) -> None:
         """Wait until all orders have finished and the books agree. A report may come some time after the last order.
@@ -246,6 +254,8 @@ def _idle_agents(cluster: SimulatedCluster) -> dict[str, Agent]:
 def _has_finished(case: Services, order: Order, idle_agents: Mapping[str, Agent]) -> bool:
     if order.agent not in idle_agents:
         return False
+    if case.plan.shape == "dropping":
+        return case.audit.is_drop_reported
     if order.route == "read":
         return case.was_overtaken
     agent = cast("OrderTaker", idle_agents[order.agent])
