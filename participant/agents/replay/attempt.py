@@ -92,25 +92,35 @@ class Attempt:
         fatal = self.fatal_events(error, history)
         # A failed step also pins earlier events, except the one that ended this attempt: it would end the next too.
         pinned = max([self._pinned, *(number for position, number in self._failed.items() if position not in fatal)])
-        waits_again = self.saw_failed_task or any(
-            event.error for event in history.events if event.of in self.task_waits
-        )
-        waits = set(self.task_waits.values())
-        last_action = next((number for number in range(calls, 0, -1) if number not in waits), 0)
+        has_failed_wait = any(event.error for event in history.events if event.of in self.task_waits)
+        repeated_waits = self.task_waits if self.saw_failed_task or has_failed_wait else {}
+        wait_numbers = set(self.task_waits.values())
+        last_action = next((number for number in range(calls, 0, -1) if number not in wait_numbers), 0)
+        # A run that fails in the middle of its replay does not know which later calls depend on an event.
+        has_replayed_all = not history.ahead
+        knows_all_calls = has_replayed_all and not has_steps_left
 
         def should_drop(event: ReplayEvent) -> bool:
-            after_last_call = event.begun >= calls and not history.ahead
+            kind = event.of[0]
             is_fatal = event.of in fatal
-            unpinned = after_last_call or (event.begun >= pinned and not (has_steps_left or history.ahead))
-            if waits_again and event.of in self.task_waits:
-                return is_fatal or unpinned or (event.begun >= last_action and not history.ahead)
-            if event.of[0] == CALL:
+            follows_last_call = has_replayed_all and event.begun >= calls
+            if kind == CALL:
                 # A handler that has compensated for a call's error, say with a refund, must not succeed later.
-                return bool(event.error) and after_last_call and (is_fatal or is_stuck)
-            if event.of[0] in {PAUSE, LIMIT}:
-                return is_fatal or (unpinned and (event.of[0] == LIMIT or not event.raced or is_stuck))
-            retryable = (unpinned and event.of in self._may_retry) or (after_last_call and is_stuck)
-            return is_fatal or (bool(event.error) and retryable)
+                return bool(event.error) and follows_last_call and (is_fatal or is_stuck)
+            if is_fatal:
+                return True
+            is_unpinned = follows_last_call or (knows_all_calls and event.begun >= pinned)
+            if event.of in repeated_waits:
+                return is_unpinned or (has_replayed_all and event.begun >= last_action)
+            if kind == LIMIT:
+                return is_unpinned
+            if kind == PAUSE:
+                return is_unpinned and (is_stuck or not event.raced)  # a race keeps its winner while retries may help
+            if not event.error:
+                return False
+            if is_unpinned and event.of in self._may_retry:
+                return True
+            return follows_last_call and is_stuck  # the handler may have turned it into an error of its own
 
         return should_drop
 

@@ -77,8 +77,8 @@ class Facts(TypedDict, total=False):
     """It is in the effect ledger."""
     succeeded: bool
     """It has a result."""
-    no_result: bool
-    """It has failed, or is in doubt."""
+    has_failed: bool
+    """It has ended without a result, or is in doubt."""
     may_have_acted: bool
     """The called agent may have changed something, and the program has not declared ``diverged="anew"``."""
     in_journal: bool
@@ -163,7 +163,7 @@ ROWS: Final = (
             **_UNEXPLAINED,
             "automatic_retry": True,
             "started": True,
-            "no_result": False,
+            "has_failed": False,
         },
         (Moment.RETRY_COMMIT,),
         checks.OMITTED_EFFECT,
@@ -171,14 +171,14 @@ ROWS: Final = (
     Row(
         "The receiver of a message may do what the omitted step has done.",
         _SIDE_EFFECT,
-        {"failed_attempt": False, "edited": True, **_UNEXPLAINED, "started": True, "no_result": False},
+        {"failed_attempt": False, "edited": True, **_UNEXPLAINED, "started": True, "has_failed": False},
         (Moment.SEND,),
         checks.OMITTED_EFFECT,
     ),
     Row(
         "The same, for a step of a failed attempt.",
         _SIDE_EFFECT,
-        {"failed_attempt": True, "edited": True, **_UNEXPLAINED, "no_result": False},
+        {"failed_attempt": True, "edited": True, **_UNEXPLAINED, "has_failed": False},
         (Moment.SEND,),
         checks.OMITTED_EFFECT,
     ),

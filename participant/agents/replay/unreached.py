@@ -143,7 +143,7 @@ class Unreached:
             "started": past.was_started(position),
             "claimed": position in past.earlier.tokens,
             "succeeded": past.has_succeeded(position),
-            "no_result": position in past.earlier.failed,
+            "has_failed": position in past.earlier.failed,
         }
         return binds(moment, self._sort_of(record), facts, situation.enabled_checks)
 

@@ -163,17 +163,12 @@ VARIANTS = {
 }
 
 
-@pytest.mark.parametrize("variant", VARIANTS)
+@pytest.mark.thorough(but=[f"{variant}-{case}" for variant in VARIANTS for case in ("agent-0-True", "workflow-2-True")])
 @pytest.mark.parametrize(
     ("form", "strict", "has_outage"),
-    [
-        ("agent", 0, True),
-        ("workflow", 2, True),
-        pytest.param("agent", 2, False, marks=pytest.mark.thorough),
-        pytest.param("agent", 1, True, marks=pytest.mark.thorough),
-        pytest.param("workflow", 0, False, marks=pytest.mark.thorough),
-    ],
+    [("agent", 0, True), ("agent", 1, True), ("agent", 2, False), ("workflow", 0, False), ("workflow", 2, True)],
 )
+@pytest.mark.parametrize("variant", VARIANTS)
 async def test_the_customer_is_billed_once(tmp_path, variant, form, strict, has_outage):
     vars(world).update(VARIANTS[variant], has_outage=has_outage)
     async with restarted_checkout(tmp_path, form, strict):

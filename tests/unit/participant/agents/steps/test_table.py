@@ -6,6 +6,7 @@ import pytest
 from participant.agents.failures.failed_steps import next_round
 from participant.agents.replay.history import Traits, encode
 from participant.agents.steps import table
+from participant.agents.steps.doubt import has_doubt_inside, may_have_lost_claim
 from participant.agents.steps.options import StepOptions, ask_call, step_call
 from participant.agents.steps.rules import EVERYTHING, REFUSE, StepDiverged, StepUndecided, TurnSteps, finished_of
 from participant.agents.steps.table import (
@@ -26,7 +27,7 @@ from participant.agents.steps.table import (
     before_commit,
     decide,
 )
-from participant.effects.entries import Entry, State
+from participant.effects.entries import Entry, State, in_step
 from participant.effects.ledger import Known
 from protocol.control.gaps import Gap
 
@@ -319,3 +320,28 @@ def test_decision_for_a_new_cancelled_step():
     same, another = (entry(step(refund), accepted=said) for said in (why.intent, LEFT_OVER))
     assert verdict(call, left_over=[same], **facts) == Copy(call.position_id, b"receipt")
     assert verdict(call, left_over=[another], **facts) == Need(Source.CANCELLATION)
+
+
+# --- when a step whose last attempt did nothing may still have happened -----------------------------------------------
+
+OUTER, MIDDLE, INNER = "a" * 32, "b" * 32, "c" * 32
+
+
+@pytest.mark.parametrize("unheard", [[], ["p9/0123"]])
+@pytest.mark.parametrize("holds", [None, False, True])
+@pytest.mark.parametrize("released_at", [None, 99, 100])
+def test_a_claim_may_be_lost_exactly_if_the_table_doubts_a_plain_step(unheard, holds, released_at):
+    call = step()
+    gap = None if holds is None else Gap(name="recover/7", why="a backup was put back", at=100, holds=holds)
+    known = None if released_at is None else entry(call, State.RELEASED, ended_at=released_at)
+    is_doubted = bool(verdict(call, *filter(None, [known]), unheard=unheard, gap=gap).doubt)
+    assert may_have_lost_claim(Facts(agent="till/a", unheard=unheard, gap=gap), known) == is_doubted
+
+
+def test_only_an_interrupted_side_effect_below_a_step_puts_it_in_doubt():
+    wrapper = entry(step(repeatable=True), State.CLAIMED, token=MIDDLE, name=in_step("wrapper", OUTER))
+    payment = entry(step(), State.CLAIMED, token=INNER, name=in_step("charge", MIDDLE))
+    assert has_doubt_inside(OUTER, [wrapper, payment], running=())
+    assert not has_doubt_inside(OUTER, [wrapper], running=())
+    assert not has_doubt_inside(OUTER, [wrapper, payment], running=[INNER])
+    assert not has_doubt_inside("d" * 32, [wrapper, payment], running=())

@@ -1,0 +1,270 @@
+"""Plays a scenario of ``scenarios`` against the replay machine, without asyncio.
+
+A scenario starts with ``== title``. Each line is a command, and ``->`` gives the effects that it must return.
+A name that starts with ``sleep`` or ``timeout`` is a timer of one second, and any other is a step.
+``@.1`` after a name gives its lane.
+
+What earlier runs have left:
+
+    record NAME [FLAG...]     A step with a result. Flags: open, harmless, edited, failed-attempt, in:TIMEOUT.
+    event NAME... after N     A batch of the replay history, delivered after N calls had started.
+    script NAME...            The lines of a turn under strict=3.
+
+What the driver reports:
+
+    start NAME...             The handler makes these calls, or sets these timers.
+    finish NAME [HOW]         HOW: alone, with-error or in-doubt. A timer expires.
+    abandon NAME
+    cancel [nested-replay]
+    idle [FLAG...]            Flags: io, stalled, held, cleanup, commit, unmatched, and for:SECONDS to poll that long.
+    fail NAME                 The attempt ends with this step's error, or by this timeout.
+    request NAME, proceed     Under strict=3: the handler asks for this, or would do something new.
+    accept, committed, closed
+
+``history`` shows the events, with ``+`` between those of a batch.
+"""
+
+from types import SimpleNamespace
+
+from participant.agents.hosting.cancelling import CANCELLATION
+from participant.agents.replay import events
+from participant.agents.replay.attempt import Attempt
+from participant.agents.replay.binding import Sort
+from participant.agents.replay.earlier import EarlierRuns
+from participant.agents.replay.history import (
+    LIMIT,
+    PAUSE,
+    Page,
+    RecordedCall,
+    RecordedTimeout,
+    ReplayEvent,
+    ReplayHistory,
+    Traits,
+)
+from participant.agents.replay.lines import Line, Origin
+from participant.agents.replay.machine import ReplayMachine
+from participant.agents.replay.script import Script
+from participant.agents.replay.unreached import Situation, Unreached
+from participant.agents.steps.matching import Matcher
+from protocol import checks
+
+POLL_SECONDS = 0.02
+
+
+def position_of(word):
+    name, _, lane = word.partition("@")
+    if name == "cancellation":
+        return CANCELLATION
+    for prefix, kind in (("sleep", PAUSE), ("timeout", LIMIT)):
+        if name.startswith(prefix):
+            return kind, lane, int(name.removeprefix(prefix) or 0), b""
+    return "step", name, 0, b""
+
+
+def name_of(position):
+    kind, name, number, _ = position
+    if kind in {PAUSE, LIMIT}:
+        return ("sleep" if kind == PAUSE else "timeout") + str(number or "") + (name and f"@{name}")
+    return "cancellation" if position == CANCELLATION else name
+
+
+def line_of(word):
+    name, _, lane = word.partition("@")
+    return Line(lane, Sort.READING if name == "now" else Sort.WAIT, name)
+
+
+class Past:
+    """The records of a scenario. Every run has the same input."""
+
+    called_anew = frozenset()
+    code_version = 1
+    history_digest = 0
+    exist = True
+
+    def __init__(self, records, recorded_events, earlier, failures):
+        self.earlier = earlier
+        self.history = ReplayHistory([Page(0, failures, 0, 0, recorded_events, records, [])], [], failures, 0)
+        self.matcher = Matcher(records, by_order=False)
+        self.journal = {}
+        self.waits_reached = set()
+
+    def is_current(self, traits):
+        return traits.code_version == self.code_version
+
+    def is_harmless(self, record):
+        return record.traits.harmless
+
+    def is_behind(self, calls_started):
+        return bool(self.matcher.unmatched)
+
+    def was_started(self, position):
+        return position in self.earlier.tokens
+
+    def has_succeeded(self, position):
+        return position in self.earlier.ranks
+
+    def has_same_input(self, traits):
+        return True
+
+    def follows_unseen_error(self, traits):
+        return False
+
+    def unreached_requests(self):
+        return iter(())
+
+
+class Scenario:
+    """Has one method for each command."""
+
+    def __init__(self, text):
+        self.machine = ReplayMachine()
+        self.failures = int("failed-attempt" in text)
+        self.records = []
+        self.events = []
+        self.lines = []
+        self.earlier = EarlierRuns()
+        self.past = None
+        self.attempt = Attempt()
+        self.waits = {}
+        self.numbers = {}
+        self.now = 1.0
+
+    def step(self, event):
+        if self.past is None:
+            self.past = Past(self.records, self.events, self.earlier, self.failures)
+            situation = Situation(checks.NONE, is_cancelled=False, is_automatic_retry=bool(self.failures))
+            unreached = Unreached(self.past, lambda: situation)
+            script = None
+            if self.lines:
+                self.past.history.lines = self.lines
+                self.past.history.script_origin = Origin(0, 0, self.past.code_version)
+                script = Script(unreached, checks.enabled(strict=3), is_restarted=False)
+            self.machine.step(events.Loaded(unreached, has_same_past=False, script=script), self.now)
+        return self.machine.step(event, self.now)
+
+    def record(self, name, *flags):
+        position = position_of(name)
+        traits = Traits(
+            b"",
+            "",
+            name.partition("@")[2],
+            repeatable=False,
+            failed_attempts=0 if "failed-attempt" in flags else self.failures,
+            history_digest=0,
+            input_digest=0,
+            harmless="harmless" in flags,
+            code_version=2 if "edited" in flags else 1,
+            timeouts=tuple(RecordedTimeout(position_of(flag[3:]), 1.0) for flag in flags if flag.startswith("in:")),
+        )
+        self.records.append(RecordedCall(position, b"", traits))
+        self.earlier.tokens[position] = name
+        if "open" not in flags:
+            self.earlier.ranks[position] = len(self.earlier.ranks), b""
+            self.earlier.ended.add(position)
+
+    def event(self, *words):
+        *names, _, calls = words
+        for index, name in enumerate(names):
+            self.events.append(ReplayEvent(position_of(name), int(calls), joins=index > 0, seconds=1.0))
+        self.earlier.event_count = len(self.events)
+
+    def script(self, *names):
+        self.lines = [line_of(name) for name in names]
+
+    def request(self, name):
+        return self.step(events.Requested(line_of(name)))
+
+    def proceed(self):
+        return self.step(events.Proceeding())
+
+    def accept(self):
+        return self.step(events.Accepted())
+
+    def start(self, *names):
+        for name in names:
+            wait = self.waits[name] = events.Wait(position_of(name), 1.0)
+            if wait.position[0] != "step":
+                self.step(events.TimerSet(wait))
+                continue
+            self.step(events.CallStarted())
+            self.numbers[name] = self.machine.calls_started
+            self.past.matcher.unmatched.pop(wait.position, None)
+            wait.rank = self.earlier.ranks.get(wait.position, (None,))[0]
+            self.step(events.CallAwaited(wait))
+
+    def finish(self, name, how=""):
+        wait = self.waits[name]
+        wait.parks = wait.needs_operator = how == "in-doubt"
+        if how == "with-error":
+            wait.error = b"error"
+            self.attempt.raised.append((ConnectionError(), wait.position))
+        elif name in self.numbers:
+            self.attempt.pin(self.numbers[name])
+        return self.step(events.FinishedAlone(wait) if how == "alone" else events.Finished(wait))
+
+    def abandon(self, name):
+        return self.step(events.Abandoned(self.waits[name]))
+
+    def cancel(self, how=""):
+        nested = events.NestedRuns.REPLAYING if how == "nested-replay" else events.NestedRuns.CAUGHT_UP
+        turn = SimpleNamespace(nested_runs=lambda: nested, continued_after_commit=lambda: False)
+        return self.step(events.CancellationRequested(events.Wait(CANCELLATION), turn))
+
+    def idle(self, *flags):
+        idle = events.Idle(
+            tasks=SimpleNamespace(any_waits_for_io=lambda: "io" in flags, has_cleanup_call=lambda: "cleanup" in flags),
+            unmatched=[SimpleNamespace(lane="")] * ("unmatched" in flags),
+            has_stalled="stalled" in flags,
+            has_held="held" in flags,
+            wants_commit="commit" in flags,
+        )
+        end = self.now + sum(float(flag[4:]) for flag in flags if flag.startswith("for:"))
+        while (effects := self.step(idle)) and effects[-1] == events.Hold(poll=True) and self.now < end:
+            self.now += POLL_SECONDS
+        return effects
+
+    def fail(self, name):
+        errors = {position: error for error, position in self.attempt.raised}
+        error = errors.get(position_of(name), TimeoutError())
+        (forget,) = self.step(events.AttemptFailed(error=error, attempt=self.attempt, is_permanent=False))
+        return " ".join(["forget", *(name_of(event.of) for event in self.past.history.events if forget.selects(event))])
+
+    def committed(self):
+        return self.step(events.Committed())
+
+    def closed(self):
+        return self.step(events.Closed())
+
+    def history(self):
+        return "".join(("+" if event.joins else " ") + name_of(event.of) for event in self.past.history.events).strip()
+
+
+def describe(effect):
+    match effect:
+        case events.Deliver(wait) | events.Park(wait) | events.Restart(wait):
+            return f"{type(effect).__name__.lower()} {name_of(wait.position)}"
+        case events.Drop(dropped):
+            return " ".join(["drop", *(name_of(event.of) for event in dropped)])
+        case events.Halt(departure):
+            return f"halt at {departure.recorded.name}"
+        case events.Hold(poll):
+            return "poll" if poll else "hold"
+        case events.ReleaseHeld(cancel):
+            return "cancel held" if cancel else "release held"
+        case events.ReleaseStalled():
+            return "release stalled"
+    return type(effect).__name__.lower()
+
+
+def play(text):
+    """Return the commands with the effects that have come, and with the expected ones."""
+    scenario = Scenario(text)
+    expected, came = [], []
+    for line in text.splitlines():
+        command, _, effects = (part.strip() for part in line.partition("#")[0].partition("->"))
+        if command:
+            name, *words = command.split()
+            result = getattr(scenario, name)(*words) or ()
+            expected.append((command, effects))
+            came.append((command, result if isinstance(result, str) else ", ".join(map(describe, result))))
+    return came, expected
