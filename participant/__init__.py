@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from participant.agents.messaging.messages import message as message
     from participant.agents.persistence.migrations import migration as migration
     from participant.agents.restoration import Restoration as Restoration
+    from participant.agents.sagas.saga import Saga as Saga
     from participant.agents.hosting.running import current as current
     from participant.agents.steps.codec import Codec as Codec
     from participant.agents.steps.rules import (
@@ -143,6 +144,7 @@ else:
             "participant.agents.messaging.messages": ("message",),
             "participant.agents.persistence.migrations": ("migration",),
             "participant.agents.restoration": ("Restoration",),
+            "participant.agents.sagas.saga": ("Saga",),
             "participant.agents.hosting.running": ("current",),
             "participant.agents.steps.codec": ("Codec",),
             "participant.agents.steps.rules": (

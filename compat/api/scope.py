@@ -91,6 +91,7 @@ NOT_CONSTRUCTED = {
     "Workspace",
     "BlockingWorkflowHandle",
     "ChildWorkflow",
+    "Saga",
     "WorkflowContext",
     "WorkflowHandle",
 }

@@ -45,7 +45,12 @@ These are all the names:
 """
 SECTIONS: Final = {
     "Agents": ("participant.agents", "participant.state"),
-    "Steps and questions": ("participant.agents.steps", "participant.runtime.execution.steps", "participant.effects"),
+    "Steps and questions": (
+        "participant.agents.steps",
+        "participant.agents.sagas",
+        "participant.runtime.execution.steps",
+        "participant.effects",
+    ),
     "Failure policies": ("participant.agents.failures",),
     "Participants": ("participant",),
     "Clients": ("participant.clients.client", "participant.clients.blocking_client", "protocol.following"),
@@ -108,6 +113,7 @@ GIVEN_TO_USERS: Final = {
     "WorkflowHandle",
     "WorkflowContext",
     "ChildWorkflow",
+    "Saga",
     "LateMessage",
     "BlockingWorkflowHandle",
     "Context",

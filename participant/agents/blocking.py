@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager
 from datetime import datetime, timedelta, tzinfo
 from random import Random  # noqa: TID251 - the turn's own
 from threading import Lock  # noqa: TID251 - it is made for threads
-from typing import Any, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, cast, overload
 from uuid import UUID  # noqa: TID251 - only the type
 
 from participant.agents.failures.misuse import WorkflowHints
@@ -24,6 +24,7 @@ from participant.agents.messaging.typed import (
 from participant.agents.steps.rules import DoubtfulStep
 from protocol import checks
 from protocol.control.tasks import TaskStatus
+from protocol.errors import LocalProtocolError, misuse
 from protocol.ids import AgentId
 
 T = TypeVar("T")
@@ -195,6 +196,13 @@ class BlockingContext(WorkflowHints):
     def committed(self) -> int:
         """As `Context.committed`."""
         return self._context.committed
+
+    if not TYPE_CHECKING:  # type checkers must report it as missing
+
+        def saga(self) -> NoReturn:
+            """Internal: a cancellation could not be kept from a thread's compensations."""
+            remedy = "use an `async def` handler without blocking=True. Its steps may still be plain functions"
+            raise misuse(LocalProtocolError(f"ctx.saga() does not work in a thread: {remedy}"))
 
     def commit(self) -> None:
         """As `Context.commit`."""

@@ -84,6 +84,7 @@ if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
     from participant.agents.ports import Caller, Steps
     from participant.agents.replay.ports import Run
+    from participant.agents.sagas.saga import Saga
     from participant.agents.steps.nested import InnerContext
     from participant.agents.steps.signatures import with_checked_arguments
     from participant.agents.streaming import TurnSource
@@ -91,6 +92,7 @@ if TYPE_CHECKING:
     ContextHost = AgentHost
 else:
     ContextHost = object  # the host imports this module, but `typing.get_type_hints` must work on `Context`
+    Saga = object  # likewise, and it is loaded only by programs that use it
 
     def with_checked_arguments(step: F) -> F:
         """Only type checkers need the overloads of `participant.agents.steps.signatures`."""
@@ -115,6 +117,8 @@ class CallSettings(NamedTuple):
     diverged: str
     ends_with_wait: bool = False
     """See `CallNote.ends_with_wait`."""
+    is_compensation: bool = False
+    """A saga makes the call, so cancelling the task must not drop it."""
 
 
 class SinkName(Protocol):
@@ -525,7 +529,7 @@ class Context(WorkflowHints):
         Raises:
             Unsavable: A part of the state cannot be saved. Nothing has taken effect.
             Parking: An earlier run completed a step that this run has not reached. The turn is parked.
-            LocalProtocolError: Inside a step, after `forget`, or after the turn.
+            LocalProtocolError: Inside a step or a `saga` block, after `forget`, or after the turn.
         """
         if self.within or IN_STEP.get():
             raise LocalProtocolError(
@@ -781,6 +785,27 @@ class Context(WorkflowHints):
             self.host.id, calls, question, answer=answer, key=key, timeout=timeout, intent=intent, diverged=diverged
         )
         return steps.step(self, calls, call)
+
+    def saga(self) -> Saga:
+        """Begin a block whose side effects all stand, or are all compensated: ``async with ctx.saga() as saga:``.
+
+        A final error or a cancellation in the block waits for running attempts. Then each `Saga.step` and `Saga.call`
+        that may have happened is compensated, last first, through outages, crashes and further cancellations. The
+        block then raises `Rejected`, or the cancellation. Any other error ends the attempt, even if it is caught
+        outside the block, and the retry continues the block.
+
+        Raises:
+            LocalProtocolError: Inside a step or a thread, or after the turn.
+        """
+        self.check_open()
+        caller = self.host.caller
+        assert caller is not None, "turns have a scheduler"
+        if self.within or IN_STEP.get() or caller.threads.is_other():
+            raise self.fail_turn(
+                f"agent {self.self_id}: ctx.saga() inside a step or a thread, where a cancellation would end its "
+                "compensations. Open the block in the handler, or in a workflow that you call from here"
+            )
+        return caller.saga(self)
 
     @_from_anywhere
     def wait_task(

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from participant.agents.context import CallSettings, Context
     from participant.agents.hosting.host import AgentHost
     from participant.agents.replay.ports import HistoryLedger
+    from participant.agents.sagas.saga import Saga
     from participant.agents.steps.heuristics.fresh import Now
     from participant.agents.steps.rules import Call, TurnEnd
     from participant.agents.streaming import Streamer
@@ -111,6 +112,8 @@ class Caller(Protocol):
 
     def commit(self, context: Context) -> Coroutine[Any, Any, None]: ...
 
+    def saga(self, context: Context) -> Saga: ...
+
     def exchanges(self) -> Exchanges:
         """Sends and receives messages during a workflow's turn."""
         ...
@@ -162,6 +165,10 @@ class Steps(Protocol):
 
     async def wait_for_given_up(self, agent: str) -> None:
         """Wait for the running attempts of an agent's side effects that nothing awaits."""
+        ...
+
+    def release(self, token: str) -> None:
+        """End the doubt about a step that has been compensated, if it has no outcome."""
         ...
 
     async def has_begun(self, context: Context, position: Position) -> bool:

@@ -31,7 +31,9 @@ from protocol import checks
 from protocol.limits import HELD_VALUES_MAX
 
 if TYPE_CHECKING:
+    from participant.state.changes import Change
     from participant.state.fields import AgentState
+    from participant.state.history import Cell
 
 _NO_STATE: Final = (str, bytes, int, float, type(None), type, enum.Enum, FunctionType, ModuleType)
 
@@ -64,14 +66,22 @@ def commit_and_keep(state: AgentState) -> None:
 
 def has_changed(state: AgentState) -> bool:
     """Whether the open turn has changed the state. Raises `Unsavable`."""
-    for cell in state.touched:
-        cell.prepare()
-        changed = cell.current != cell.committed if isinstance(cell, PlainCell) else cell.change() is not None
-        if isinstance(cell, WholeCell):
-            cell.fresh = MISSING  # the handler may still change the agent
-        if changed:
-            return True
-    return False
+    return any(map(_pending_change, state.touched))
+
+
+def changes_so_far(state: AgentState) -> dict[str, Change]:
+    """Return what the open turn would commit now, by field. Raises `Unsavable`."""
+    return {change[0]: change for change in map(_pending_change, state.touched) if change is not None}
+
+
+def _pending_change(cell: Cell) -> Change | None:
+    cell.prepare()
+    if isinstance(cell, PlainCell) and cell.current == cell.committed:
+        return None
+    change = cell.change()
+    if isinstance(cell, WholeCell):
+        cell.fresh = MISSING  # the handler may still change the agent
+    return change
 
 
 def _apply_value(cell: ObjectCell) -> None:

@@ -14,6 +14,7 @@ and calls a cancelled child again      The child continues, if it has saved a `C
 from __future__ import annotations
 
 import logging
+import sys
 from asyncio import CancelledError  # noqa: TID251 - a handler, like those of users
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
@@ -141,6 +142,8 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
             try:
                 result = await self.definition.function(ctx, *arguments)
             finally:
+                if ctx.run is not None and ctx.run.sagas is not None:
+                    await ctx.run.sagas.finish(sys.exception())
                 if ctx.run is not None and ctx.run.hidden_error is not None:
                     raise ctx.run.hidden_error  # whatever the function has made of its cancellation
             await running.hold_if_unproven()

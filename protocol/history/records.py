@@ -36,6 +36,11 @@ FORGOTTEN: Final = "forgotten"
 """The outcome of a tombstone, which marks all earlier records of its agent for deletion."""
 QUEUED: Final = "queued: "
 """Begins the reason of a message that cannot start, because another one blocks its agent."""
+SAGA: Final = "saga"
+"""The kind of a `Step` that shows a saga's compensation. Its name lists the actions, and its reason says why."""
+COMPENSATING: Final = "compensating"
+COMPENSATED: Final = "compensated"
+"""Its states. If a compensation is refused, it is ``failed``, and lists the actions that still stand."""
 TAG: Final = 40
 """Distinct from all other turn log tags, so a `Turn` can be logged without a wrapper."""
 
@@ -153,7 +158,7 @@ def merge_step(before: Step | None, now: Step) -> Step:
         return now
     course = now.course or before.course
     ran_again = course is not None and (before.course is None or course.runs > before.course.runs)
-    raised = before.reason if before.state in {"failed", "open"} and now.kind != CALL else ""
+    raised = before.reason if before.state in {"failed", "open"} and now.kind not in {CALL, SAGA} else ""
     failed_with = raised if raised and (ran_again or raised != now.reason) else before.failed_with
     return replace(now, began=before.began or now.began, failed_with=failed_with, course=course)
 

@@ -80,14 +80,16 @@ class Step(msgspec.Struct, kw_only=True):
     """A step, a question or a call."""
 
     kind: str
-    """``step``, ``question`` or ``call``."""
+    """``step``, ``question`` or ``call``; ``saga`` for a block that compensates."""
     name: str
-    """The step's name, or the message type of a call."""
+    """The step's name, or the message type of a call. A saga lists the steps and calls that it has compensated or,
+    if it has failed, those that still stand."""
     ordinal: int
     """From 0, among those of one kind and name in the turn."""
     state: str
     """``done``, ``failed``, ``expired``, ``cancelled`` (the turn stopped waiting), ``open`` (no outcome yet) or
-    ``skipped`` (a question that only an earlier run of the turn has asked)."""
+    ``skipped`` (a question that only an earlier run of the turn has asked). A saga is ``compensating``,
+    ``compensated`` or ``failed``."""
     how: str | None = None
     """[How the outcome was reached](docs/reference/history.md#how-an-end-came-about): ``ran``, ``recorded``,
     ``resolved``, ``settled``, ``in-doubt``, ``cancelled``, ``answered`` or ``expired``. Null if it is still running, is
@@ -119,7 +121,7 @@ class Step(msgspec.Struct, kw_only=True):
     result: Any | UnsetType = UNSET
     """The step's result, or the answer to a question or call."""
     reason: str | UnsetType = UNSET
-    """Why it has no result."""
+    """Why it has no result, or why a saga compensates."""
     target: str | UnsetType = UNSET
     """The agent that was called."""
     request: str | UnsetType = UNSET

@@ -24,7 +24,7 @@ def test_the_examples_of_the_public_api_type_check_and_their_mistakes_do_not(tmp
 
 @pytest.mark.timeout(180)
 def test_pyright_reports_exactly_the_lines_that_are_marked_as_mistakes(tmp_path):
-    examples = [path for path in EXAMPLES if path.stem in {"stepper", "typed_calls", "workflows"}]
+    examples = [path for path in EXAMPLES if path.stem in {"sagas", "stepper", "typed_calls", "workflows"}]
     settings = {
         "extraPaths": [str(Path(__file__).parents[2])],
         "enableTypeIgnoreComments": False,

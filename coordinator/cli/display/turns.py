@@ -90,6 +90,9 @@ def details(turn: Any) -> list[tuple[str, str]]:  # noqa: ANN401 - JSON
 
 def _step(step: Any) -> str:  # noqa: ANN401 - JSON
     kind, name, began, ended = (field(step, key) for key in ("kind", "name", "began_ms", "ended_ms"))
+    if kind == "saga":
+        outcome = "has not compensated" if field(step, "state") == "failed" else field(step, "state")
+        return f"saga {outcome} {name}; cause: {field(step, 'reason')}"
     name, inside, _ = str(name or "").partition("(in step ")
     name = name.rstrip()
     kind = f"inner {kind}" if inside else kind

@@ -4,6 +4,8 @@ A side effect is a step, a transaction, or a call that is not a read. No single 
     * The journal has the finished steps and the calls, but a crash loses its steps.
     * The effect ledger has the steps from before a crash, until a replay reaches them.
     * The running attempt knows which steps it has started and not finished.
+
+What a saga has compensated does not count, nor does its compensation.
 """
 
 from __future__ import annotations
@@ -79,6 +81,9 @@ def side_effects(host: AgentHost, turn_id: bytes, enabled: frozenset[checks.Chec
         effects.pop(outcome.position, None)
         if (effect := _effect_of(outcome, traits.get(outcome.position), enabled)) is not None:
             effects[outcome.position] = effect
+    if context is not None and context.run is not None and context.run.sagas is not None:
+        for position in context.run.sagas.compensated:
+            effects.pop(position, None)
     return effects
 
 

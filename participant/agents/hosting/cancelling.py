@@ -11,7 +11,7 @@ Rules:
       A restarted handler would clean up twice, so it does not run again unless it has started more work since.
     * After a rollback, a request may arrive before its message. Its mark then waits for the message.
     * The cancellation is forwarded to the calls that were sent before the handler received it. Every replay forwards it
-      again, but never to later calls: those are the cleanup.
+      again, but never to later calls: those are the cleanup. Nor is it forwarded to a saga's compensations.
 """
 
 from __future__ import annotations
@@ -47,6 +47,8 @@ CANCELLATION: Final[Position] = (CANCEL, "order", 0, b"")
 
 CLEANUP_SUFFIX: Final = " tidying"
 """Ends the lane of a call by code that has received the cancellation, so that a refund never matches a payment."""
+COMPENSATION_LANE: Final = "compensation-"
+"""Begins the lane of a saga's compensations."""
 
 _ORDERED: Final = "ordered"
 _CLEANED_UP: Final = "tidied up"
@@ -145,7 +147,8 @@ def calls_to_cancel(entries: Iterable[FinishedStep], unreached: Container[bytes]
         note = decode_note(entry.result)
         # Releases before 0.5.0 did not set the flag, so their cleanup shows only in the order of the journal.
         is_cleanup = note.after_cancel or (follows_mark and entry.key in unreached)
-        if note.answer is None and not note.read and not is_cleanup:
+        is_compensation = note.lane.startswith(COMPENSATION_LANE)
+        if note.answer is None and not (note.read or is_cleanup or is_compensation):
             requests.setdefault(note.target, []).append((entry.key, 0))
     return requests
 

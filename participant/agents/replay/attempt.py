@@ -38,7 +38,7 @@ class Attempt:
         self.step_lanes: dict[Position, str] = {}
         """For each step's error that is a replay event, the lane that has received it."""
         self.final: Container[Position] = ()
-        """In a workflow, the errors that every retry replays (`participant.agents.exchanges.final_errors`)."""
+        """The errors that every retry replays (`participant.agents.exchanges.final_errors`, or those of a saga)."""
         self.task_waits: dict[Position, int] = {}
         """The calls of ``ctx.wait_task``, with their numbers."""
         self.saw_failed_task = False
@@ -101,6 +101,8 @@ class Attempt:
         knows_all_calls = has_replayed_all and not has_steps_left
 
         def should_drop(event: ReplayEvent) -> bool:
+            if event.of in self.final:
+                return False
             kind = event.of[0]
             is_fatal = event.of in fatal
             follows_last_call = has_replayed_all and event.begun >= calls

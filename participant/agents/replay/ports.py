@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Protocol
 from participant.state.in_step import HandlerActivity
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container
+    from collections.abc import Callable, Collection, Container
 
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
@@ -73,6 +73,11 @@ class Run(Protocol):
     @property
     def attempt(self) -> Errors:
         """The errors that the handler has received."""
+        ...
+
+    @property
+    def sagas(self) -> Sagas | None:
+        """Its saga blocks, if it has entered any."""
         ...
 
     def calls_made(self) -> list[RecordedCall]:
@@ -161,6 +166,32 @@ class Errors(Protocol):
 
     def fatal_events(self, error: BaseException, history: ReplayHistory) -> set[Position]:
         """Return the calls and the timeout that have caused the error which ends the run."""
+        ...
+
+
+class Sagas(Protocol):
+    """The saga blocks of a run (`participant.agents.sagas.rules`)."""
+
+    @property
+    def compensated(self) -> Collection[Position]:
+        """The actions that have been compensated, and their compensations. Together they have no effect."""
+        ...
+
+    @property
+    def owes_compensation(self) -> bool:
+        """Whether a block that has not completed has actions that may stand."""
+        ...
+
+    def would_recur(self, error: BaseException) -> bool:
+        """Whether an automatic retry would fail with this error again."""
+        ...
+
+    def check_commit(self) -> None:
+        """Raise if a block is open, or if the turn would commit the changes of a compensated one."""
+        ...
+
+    async def finish(self, error: BaseException | None) -> None:
+        """The handler has returned or raised. Compensate the blocks that it leaves open, unless it is retried."""
         ...
 
 

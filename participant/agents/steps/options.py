@@ -78,6 +78,7 @@ class StepOptions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 _DEFAULTS: Final = msgspec.structs.asdict(StepOptions())
+OPTION_NAMES: Final = tuple(_DEFAULTS)
 _STEP_FIRST: Final = frozenset({"name", "retry", "resolve", "idempotent", "intent", "diverged"})
 """Never add to these: programs may already pass a keyword with a new option's name to their functions."""
 ONE_ATTEMPT: Final = Retry(attempts=1)
@@ -245,6 +246,15 @@ def step_call(
         reruns_if_outdated=settings.diverged == "again",
         runs_if_different=is_safe_under_any_id and settings.diverged is REFUSE and not declares_intent,
     )
+
+
+def divide_keywords(
+    function: Callable[..., Any], positional: int, keywords: dict[str, Any]
+) -> tuple[StepOptions, dict[str, Any]]:
+    """Divide the keywords of a call of `Context.step` into the step's options and the function's arguments."""
+    given = StepOptions(**{name: value for name, value in keywords.items() if name in _DEFAULTS})
+    options, for_function = _divide_options(given, _signature(function), positional)
+    return options, {name: value for name, value in keywords.items() if name not in _DEFAULTS} | for_function
 
 
 def _divide_options(
@@ -472,6 +482,10 @@ def _shape_of(function: Callable[..., Any]) -> object:
     defaults = len(function.__defaults__ or ()), *(function.__kwdefaults__ or ())
     # Code objects of equal text are equal, also after their module is loaded again with new classes.
     return function.__code__, id(function.__code__), function.__qualname__, annotations, defaults
+
+
+describe_function: Final = _signature
+"""What a step's function takes and returns."""
 
 
 @functools.lru_cache(maxsize=256)

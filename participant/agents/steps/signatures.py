@@ -38,10 +38,9 @@ C_contra = TypeVar("C_contra", contravariant=True)
 D_contra = TypeVar("D_contra", contravariant=True)
 
 
-class _Options(TypedDict, total=False):
-    """The options of a step, except ``name``, which is too often the function's own parameter."""
+class OptionsWithoutKey(TypedDict, total=False):
+    """The options of a saga's step, except ``name``, which is too often the function's own parameter."""
 
-    key: object
     retry: Retry | None
     resolve: Callable[[str], Any] | WithSteps | None
     idempotent: bool
@@ -52,23 +51,37 @@ class _Options(TypedDict, total=False):
     timeout: object
 
 
-class _WithToken0(Protocol[T_co]):
+class _Options(OptionsWithoutKey, total=False):
+    key: object
+
+
+class WithToken0(Protocol[T_co]):
+    """A function with a ``token``. The number counts its other parameters."""
+
     def __call__(self, /, *, token: str) -> T_co: ...
 
 
-class _WithToken1(Protocol[A_contra, T_co]):
+class WithToken1(Protocol[A_contra, T_co]):
+    """See `WithToken0`."""
+
     def __call__(self, a: A_contra, /, *, token: str) -> T_co: ...
 
 
-class _WithToken2(Protocol[A_contra, B_contra, T_co]):
+class WithToken2(Protocol[A_contra, B_contra, T_co]):
+    """See `WithToken0`."""
+
     def __call__(self, a: A_contra, b: B_contra, /, *, token: str) -> T_co: ...
 
 
-class _WithToken3(Protocol[A_contra, B_contra, C_contra, T_co]):
+class WithToken3(Protocol[A_contra, B_contra, C_contra, T_co]):
+    """See `WithToken0`."""
+
     def __call__(self, a: A_contra, b: B_contra, c: C_contra, /, *, token: str) -> T_co: ...
 
 
-class _WithToken4(Protocol[A_contra, B_contra, C_contra, D_contra, T_co]):
+class WithToken4(Protocol[A_contra, B_contra, C_contra, D_contra, T_co]):
+    """See `WithToken0`."""
+
     def __call__(self, a: A_contra, b: B_contra, c: C_contra, d: D_contra, /, *, token: str) -> T_co: ...
 
 
@@ -85,7 +98,7 @@ class StepMethod(Protocol):
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
-        self, function: _WithToken0[Awaitable[T]], /, **options: Unpack[_Options]
+        self, function: WithToken0[Awaitable[T]], /, **options: Unpack[_Options]
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
@@ -93,7 +106,7 @@ class StepMethod(Protocol):
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
-        self, function: _WithToken1[A, Awaitable[T]], a: A, /, **options: Unpack[_Options]
+        self, function: WithToken1[A, Awaitable[T]], a: A, /, **options: Unpack[_Options]
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
@@ -101,7 +114,7 @@ class StepMethod(Protocol):
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
-        self, function: _WithToken2[A, B, Awaitable[T]], a: A, b: B, /, **options: Unpack[_Options]
+        self, function: WithToken2[A, B, Awaitable[T]], a: A, b: B, /, **options: Unpack[_Options]
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
@@ -109,7 +122,7 @@ class StepMethod(Protocol):
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
-        self, function: _WithToken3[A, B, C, Awaitable[T]], a: A, b: B, c: C, /, **options: Unpack[_Options]
+        self, function: WithToken3[A, B, C, Awaitable[T]], a: A, b: B, c: C, /, **options: Unpack[_Options]
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
@@ -117,7 +130,7 @@ class StepMethod(Protocol):
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
-        self, function: _WithToken4[A, B, C, D, Awaitable[T]], a: A, b: B, c: C, d: D, /, **options: Unpack[_Options]
+        self, function: WithToken4[A, B, C, D, Awaitable[T]], a: A, b: B, c: C, d: D, /, **options: Unpack[_Options]
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
@@ -125,19 +138,19 @@ class StepMethod(Protocol):
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
-        self, function: Callable[[], T] | _WithToken0[T], /, **options: Unpack[_Options]
+        self, function: Callable[[], T] | WithToken0[T], /, **options: Unpack[_Options]
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(self, function: Callable[[A], T], a: A, /, **options: Unpack[_Options]) -> Coroutine[Any, Any, T]: ...
     @overload
-    def __call__(self, function: _WithToken1[A, T], a: A, /, **options: Unpack[_Options]) -> Coroutine[Any, Any, T]: ...
+    def __call__(self, function: WithToken1[A, T], a: A, /, **options: Unpack[_Options]) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
         self, function: Callable[[A, B], T], a: A, b: B, /, **options: Unpack[_Options]
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
-        self, function: _WithToken2[A, B, T], a: A, b: B, /, **options: Unpack[_Options]
+        self, function: WithToken2[A, B, T], a: A, b: B, /, **options: Unpack[_Options]
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
@@ -145,7 +158,7 @@ class StepMethod(Protocol):
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
-        self, function: _WithToken3[A, B, C, T], a: A, b: B, c: C, /, **options: Unpack[_Options]
+        self, function: WithToken3[A, B, C, T], a: A, b: B, c: C, /, **options: Unpack[_Options]
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
@@ -153,7 +166,7 @@ class StepMethod(Protocol):
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
-        self, function: _WithToken4[A, B, C, D, T], a: A, b: B, c: C, d: D, /, **options: Unpack[_Options]
+        self, function: WithToken4[A, B, C, D, T], a: A, b: B, c: C, d: D, /, **options: Unpack[_Options]
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(

@@ -5,7 +5,7 @@ import os
 import sys
 from pathlib import Path
 
-from cleancut import Participant, WorkflowContext, workflow
+from cleancut import Participant, StepFailed, WorkflowContext, workflow
 
 SEATS = []
 
@@ -18,6 +18,26 @@ async def trip(ctx: WorkflowContext) -> str:
     except IndexError:
         await ctx.step(cancel_car)
         raise
+
+
+@workflow
+async def weekend(ctx: WorkflowContext) -> None:
+    """A block that is compensated."""
+    async with ctx.saga() as saga:
+        await saga.step(book_room, "Porto", compensate=cancel_booking)
+        await saga.step(book_table, "Porto", compensate=cancel_booking)
+
+
+def book_room(city: str) -> str:
+    return f"room 7 in {city}"
+
+
+def book_table(city: str) -> str:
+    raise StepFailed(f"no table is free in {city}")
+
+
+def cancel_booking(city: str) -> None:
+    pass
 
 
 def book_flight() -> str:
@@ -38,9 +58,10 @@ async def main(folder):
     service.send_mail = send_mail
     service.create_table()
     scans = ["a coffee stain"] * 3 + [f"acme invoice {number}: 500 cents" for number in range(11)]
-    async with Participant(hosts=[*service.hosts, trip], folder=folder, strict=True, idle_after=1) as worker:
+    async with Participant(hosts=[*service.hosts, trip, weekend], folder=folder, strict=True, idle_after=1) as worker:
         await worker.client.start(service.batch, "may", scans, labels={"tenant": "north"})
         await worker.client.start(trip, "ann")
+        await worker.client.start(weekend, "bob")
         print("ready", flush=True)
         await asyncio.Event().wait()
 

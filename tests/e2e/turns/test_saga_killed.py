@@ -1,8 +1,10 @@
-"""A saga keeps its count of attempts, its child's cancellation and its final error through ``kill -9``."""
+"""A saga keeps its attempts, its child's cancellation, its final error and its compensations through ``kill -9``."""
 
 import signal
 import subprocess
 import sys
+
+import pytest
 
 from tests.support.clusters.cli_cluster import ENVIRONMENT, ROOT
 
@@ -18,3 +20,21 @@ def test_a_killed_saga_compensates_once_and_waits_for_a_confirmation(tmp_path):
         *("reserve", "remind", "fly", "fly", "fly", "release", "refund"),
         *("retry []", "retry ['--confirm']", "fly", "booked"),
     ]
+
+
+@pytest.mark.thorough(but=["handler"])
+@pytest.mark.parametrize("form", ["workflow", "handler"])
+def test_a_block_that_is_killed_in_each_compensation_makes_each_once_and_in_order(tmp_path, form):
+    def run(*arguments):
+        environment = {**ENVIRONMENT, "PYTHONPATH": str(ROOT)}
+        command = [sys.executable, "-m", *arguments]
+        return subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+
+    for expected in (-signal.SIGKILL, -signal.SIGKILL, -signal.SIGKILL, 0):
+        done = run("tests.support.programs.saga_block_program", form)
+        assert done.returncode == expected, done.stderr
+    requests = [line.partition(":")[0] for line in (tmp_path / "book").read_text().splitlines()]
+    assert requests == ["order", "pay", "undo pay", "undo order", "undo reserve"]
+    assert done.stdout == "the saga was compensated after StepFailed: no such address\nreserved: 0\n"
+    shown = run("cleancut", "task", "show", "purchase/7" if form == "workflow" else "7", "--dir", "data").stdout
+    assert "saga compensated do, do, Reserve to budget/it; cause: StepFailed: no such address" in shown

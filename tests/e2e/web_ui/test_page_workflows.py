@@ -30,6 +30,14 @@ def test_the_retry_of_a_saga_names_its_compensation_and_needs_a_confirmation(sho
 
 
 @pytest.mark.timeout(300)
+def test_a_task_shows_what_its_saga_has_compensated_and_why(shop, tab):
+    tab.open("tasks/weekend%2Fbob")
+    tab.shows("compensated", tab.page.locator(".substep", has_text="saga: book_room"))
+    tab.page.locator("a.lane").first.click()
+    tab.shows("Cause: StepFailed: no table is free in Porto", tab.page.locator(".step", has_text="saga: book_room"))
+
+
+@pytest.mark.timeout(300)
 def test_staff_follow_a_batch_to_an_invoice_that_waits_and_one_that_keeps_failing(shop, tab):
     def row(token):
         return tab.page.locator("tr", has=tab.page.get_by_role("link", name=token, exact=True))

@@ -11,6 +11,9 @@ export function stepName(step) {
   if (step.kind === "status") {
     return `status: ${step.arguments}`;
   }
+  if (step.kind === "saga") {
+    return `saga: ${step.name}`;
+  }
   if (step.kind === "send") {
     return `${step.name} ${step.arguments}`;
   }
@@ -47,6 +50,9 @@ const Section = ({ title, rows = [], children }) =>
 
 /** `[label, tone]` for a step's outcome. Only the record's `how`, not an error, proves that it had no effect. */
 export function stepOutcome({ kind, state, how }, turn) {
+  if (kind === "saga") {
+    return state === "failed" ? ["not compensated", "bad"] : [state, state === "compensated" ? "warn" : "busy"];
+  }
   if (how === "in-doubt") {
     // A step that waits for an operator is open. A failed one in an open turn needs no decision so far.
     return [state === "failed" && turn?.outcome === "open" ? "raised" : "in doubt", "warn"];
@@ -74,6 +80,7 @@ export function StepBadges({ step, turn }) {
   `;
 }
 
+export const reasonOf = (step) => (step.kind === "saga" ? `Cause: ${step.reason}` : step.reason);
 const isModel = (step) => step.kind === "step" && /^model\b/.test(step.name);
 const TextOrTree = ({ value }) =>
   typeof value === "string" ? html`<p class="said">${value}</p>` : html`<${Tree} value=${value} />`;
@@ -84,7 +91,7 @@ function Step(step, turn) {
   const result = step.result ?? undefined;
   const details = [
     step.kind,
-    step.summary ?? (step.answered_by && `answered by ${step.answered_by}`),
+    step.kind === "saga" ? "" : (step.summary ?? (step.answered_by && `answered by ${step.answered_by}`)),
     step.began_ms && step.ended_ms && formatDuration(step.ended_ms - step.began_ms),
     formatUsage(step.usage ?? {}),
   ];
@@ -101,7 +108,7 @@ function Step(step, turn) {
         <${StepBadges} step=${step} turn=${turn} />
       </div>
       <div class="meta">${details.filter(Boolean).map((text) => html`<span>${text}</span>`)}</div>
-      ${step.reason && html`<p class=${stepOutcome(step)[1] === "bad" ? "reason" : "mono"}>${step.reason}</p>`}
+      ${step.reason && html`<p class=${stepOutcome(step)[1] === "bad" ? "reason" : "mono"}>${reasonOf(step)}</p>`}
       ${step.failed_with && html`<p class="mono dim">Before that: ${step.failed_with}</p>`}
       ${model
         ? html`

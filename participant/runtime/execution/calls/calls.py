@@ -55,7 +55,7 @@ from protocol.calls import (
 from protocol.envelope import Envelope
 from protocol.epochs.journal import FinishedStep
 from protocol.errors import LimitExceeded
-from protocol.headers import with_priority
+from protocol.headers import CLEANUP, with_priority
 from protocol.ids import AgentId
 from protocol.limits import (
     CALLS_PER_TURN_MAX,
@@ -68,6 +68,7 @@ if TYPE_CHECKING:
 
     from participant.agents.context import CallSettings
     from participant.agents.replay.lines import Line
+    from participant.agents.sagas.saga import Saga
     from participant.agents.streaming import Streamer
     from participant.machine.events import Delivery
     from participant.runtime.base.clock import Clock
@@ -158,7 +159,8 @@ class CallRunner:
             raise LimitExceeded(f"agent {host.id}: more than {CALLS_PER_TURN_MAX} calls in one turn. {SPLIT_THE_TURN}")
         lane = context.current_lane().name
         run = run_of(context)
-        cancellation = run.cancelling.event
+        # A saga compensates in the same way with and without a cancellation, so a replay must find that call in both.
+        cancellation = None if settings.is_compensation else run.cancelling.event
         if cancellation is not None and cancellation.is_known_to(asyncio.current_task(run.sequencer.loop)):
             positions.include_cleanup()
             lane += CLEANUP_SUFFIX
@@ -193,6 +195,9 @@ class CallRunner:
         context = run.context
         line = None if run.exact is None else _request_line(run.exact, call, settings)
         request_id = call.assign_id()
+        headers = context.outgoing_headers()
+        if settings.is_compensation and CLEANUP not in headers:
+            headers = (*headers, CLEANUP)
         envelope = Envelope(
             request_id,
             caller.host.id,
@@ -206,7 +211,7 @@ class CallRunner:
             context.input_token,
             None,
             context.origin,
-            with_priority(context.outgoing_headers(), context.priority),
+            with_priority(headers, context.priority),
         )
         workflow = run.top.workflow if context.within else run.workflow
         if workflow is not None:
@@ -240,6 +245,11 @@ class CallRunner:
         is_new = run_of(context).is_patched(name)
         self.environment.patch_answered(context.self_id, name, is_new=is_new)
         return is_new
+
+    def saga(self, context: Context) -> Saga:
+        from participant.runtime.execution.sagas.block import Block
+
+        return Block(context)
 
     def interrupt(self, context: Context) -> None:
         """Deliver a cancellation to the handler, and forward it to the agents that it is calling."""

@@ -20,7 +20,7 @@ from protocol.envelope import Envelope
 from protocol.epochs.course import GIVEN_UP, IN_DOUBT, Course
 from protocol.epochs.journal import NO_EFFECT
 from protocol.errors import describe
-from protocol.history.records import Step, left_out, merge_step, step_of
+from protocol.history.records import COMPENSATED, SAGA, Step, left_out, merge_step, step_of
 from protocol.limits import REASON_CHARS_MAX
 from protocol.system.uptime import read_clocks
 
@@ -126,6 +126,24 @@ class FailureRecords:
                 course = Course(exact=False)  # an earlier run may have called the function
             reason = _ABANDONED_REASON if keeps_running else ""
             self._record(call, CANCELLED, 0 if replayed else read_clocks().wall, reason, course=course)
+
+    def record_compensated(self, call: Call) -> None:
+        """Record that a step without an outcome needs no decision any more."""
+        known = self._find_record(call)
+        if known is not None and known.course is not None and known.in_doubt:
+            course = replace(known.course, how=GIVEN_UP)
+            self._turn.history.record_failure(call.position, replace(known, state=CANCELLED, course=course))
+
+    def record_saga(self, lane: str, actions: str, state: str, why: str) -> None:
+        """Record how far a saga block has come with compensating these actions."""
+        history = self._turn.sequencer.history
+        if self._state.context.host.history is None or history is None or self._state.is_closed:
+            return
+        known = history.failed_calls.get((SAGA, lane, 0, b""))
+        if known is None or known.state != COMPENSATED:  # a replay keeps the original times
+            now = read_clocks().wall
+            record = Step(SAGA, actions, 0, state, now, now, "", b"", one_line(why, REASON_CHARS_MAX))
+            history.record_failure((SAGA, lane, 0, b""), record)
 
     def recorded(self) -> dict[Position, Step]:
         """Return the turn's failures and the outcomes of its nested steps, by position."""

@@ -5,6 +5,7 @@ Edited code may make no request at all, and then has no run that could notice wh
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING
 
 from participant.runtime.execution.replay.exact import is_final
@@ -19,7 +20,11 @@ if TYPE_CHECKING:
 async def finish_script(context: Context, handler: Awaitable[object]) -> None:
     """Await a handler. If it ends its message, let its other tasks reach their lines, or hold the turn."""
     try:
-        await handler
+        try:
+            await handler
+        finally:
+            if context.run is not None and context.run.sagas is not None:
+                await context.run.sagas.finish(sys.exception())  # the last lines may be those of its compensations
     except BaseException as error:
         if is_final(context, error):
             await before(context, "end")

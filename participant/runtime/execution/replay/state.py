@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from participant.agents.steps.rules import Parking, StepCall, TurnSteps
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.sequencer import Sequencer
+    from participant.runtime.execution.sagas.turn_sagas import TurnSagas
     from participant.runtime.execution.workflows.given_up_steps import GivenUpSteps
     from participant.runtime.execution.workflows.receiving import Receiver
     from participant.runtime.execution.workflows.sending import Sender
@@ -54,6 +55,8 @@ class RunState:
         """In a workflow's run, receives its messages."""
         self.given_up: GivenUpSteps | None = None
         """Set in the run of a workflow with ``on_cancel="wait"``."""
+        self.sagas: TurnSagas | None = None
+        """Set by the run's first saga block."""
 
         self.postponed = False
         """Whether `postpone` has aborted the run."""

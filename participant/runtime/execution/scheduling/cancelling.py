@@ -248,6 +248,9 @@ class Canceller:
         is_checked = checks.INCOMPLETE_CLEANUP in context.enabled_checks
         if is_checked and cancellation.seen and isinstance(error, Exception) and rejection_in(error) is None:
             cleaning_up = True  # the error may have come just before a refund
+        if run.sagas is not None and run.sagas.owes_compensation:
+            # Unless the next run will get the cancellation, ending here would leave the saga's actions standing.
+            cleaning_up = cleaning_up or cancellation.seen or (parked and not cancellation.came_late)
         if (parked or isinstance(error, Exception)) and (cleaning_up or run.cancelling.later_attempt_got_further()):
             return False
         try:

@@ -14,6 +14,7 @@ A *suspect* is a message that was being handled when an earlier process died.
 from __future__ import annotations
 
 import asyncio
+import sys
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -242,7 +243,11 @@ class TurnExecutor:
             try:
                 work = handler.coroutine if self._hooks is None else self._hooks.finish(turn, handler.coroutine)
                 is_exact = checks.EXACT_REPLAY in scheduled.host.state.mistakes.enabled
-                await (finish_script(turn.context, work) if is_exact else work)
+                try:
+                    await (finish_script(turn.context, work) if is_exact else work)
+                finally:
+                    if (run := turn.context.run) is not None and run.sagas is not None:
+                        await run.sagas.finish(sys.exception())
                 if checks.OMITTED_EFFECT in turn.context.enabled_checks and has_sends(turn.context):
                     await self._calls.replacements.before_sends(turn.context)
             except EXITS as error:

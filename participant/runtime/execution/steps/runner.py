@@ -261,6 +261,10 @@ class StepRunner(Part):
         kind, name, ordinal, key = position
         return round_token(effect_token(self._cluster(), lineage, turn_id, Kind(kind), name, ordinal, key), number)
 
+    def release(self, token: str) -> None:
+        self._running.abandon(token, repeatable=True)
+        self.doubts.settled(token)
+
     async def has_begun(self, context: Context, position: Position) -> bool:
         return await self.dispatcher.has_begun(context, position)
 

@@ -10,6 +10,7 @@ a background step's unnoticed error            The failure policy applies. The r
 an outage outside its steps                    The failure policy applies. A retry sees the final errors again.
 another error of its own, after a final error  A dead letter at once. A retry sees the final errors again.
 an error of ``ctx`` for wrong arguments        It skips its remaining attempts.
+an error for which a saga has compensated      It skips its remaining attempts. A retry sees that error again.
 anything else                                  The failure policy applies.
 =============================================  ===================================================================
 
@@ -256,6 +257,9 @@ class WorkflowRun:
         check = self.retry_check
         if check.has_failed and check.pending is not None:
             return [*check.pending.steps], check.pending.later_actions
+        run = self._context.run
+        if run is not None and run.sagas is not None and run.sagas.would_recur(error):
+            return [], ""  # no confirmation may reopen it, or the block would continue without what it has compensated
         fatal = self._attempt.fatal_events(error, self._history)
         is_cause = partial(self._attempt.is_caused_by, error)
         if final := self.errors.among(fatal):

@@ -30,7 +30,7 @@ import {
   shownState,
   totalOf,
 } from "../progress.js";
-import { Outcome, outcomeOf, StepBadges, stepName, stepOutcome, TurnDetail } from "../turns.js";
+import { Outcome, outcomeOf, reasonOf, StepBadges, stepName, stepOutcome, TurnDetail } from "../turns.js";
 import { Waiting } from "../waiting.js";
 import { Children, Waits } from "../workflow.js";
 import { LimitWaits } from "./limits.js";
@@ -131,7 +131,11 @@ function Timeline({ task, chosen }) {
           turn.outcome === "open" ? Math.min(turn.began_ms, task.turns[turn.parent]?.at_ms ?? Infinity) : turn.began_ms;
         const ended = turn.began_ms + turn.took_ms;
         const steps = turn.steps.filter(
-          (step, at) => at < STEPS || step.how === "in-doubt" || (step.kind === "question" && step.state === "open"),
+          (step, at) =>
+            at < STEPS ||
+            step.how === "in-doubt" ||
+            step.kind === "saga" ||
+            (step.kind === "question" && step.state === "open"),
         );
         return html`
           <div key=${id} class="${turn.undone ? "undone" : ""} ${open ? "chosen" : ""}">
@@ -148,7 +152,7 @@ function Timeline({ task, chosen }) {
               (step) => html`
                 <div class="substep">
                   <span class="name" style=${indent(turn.depth + (turn.depth ? 1.6 : 0.8))}>
-                    <span class="cut">${stepName(step)}</span>
+                    <span class="cut" title=${step.kind === "saga" ? reasonOf(step) : null}>${stepName(step)}</span>
                     <${StepBadges} step=${step} turn=${turn} />
                     ${turn.undone && step.kind === "step" && step.state === "done" && step.how !== "recorded" && html`
                       <${Badge} word="stays done" tone="good" />

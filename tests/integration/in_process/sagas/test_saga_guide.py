@@ -1,6 +1,5 @@
 """The guide's saga leaves nothing booked, whenever it is cancelled."""
 
-import asyncio
 from pathlib import Path
 
 import pytest
@@ -19,36 +18,26 @@ async def book_car(traveller: str, token: str) -> None:
     CARS.add(traveller)
 
 
-async def book_flight(traveller: str, token: str) -> None:
+async def book_flight(traveller: str, token: str) -> str:
     raise ConnectionError("the airline is down") if "airline" in OUTAGES else StepFailed("sold out")
 
 
-async def cancel_bookings(traveller: str, token: str) -> None:
+async def cancel_car(traveller: str, token: str) -> None:
     UNDO_TOKENS.add(token)
     if "agency" in OUTAGES:
         raise ConnectionError("the agency is down")
     CARS.discard(traveller)
 
 
-@workflow(on_cancel="wait")
-async def weekend(ctx: WorkflowContext, traveller: str) -> None:
-    key = str(ctx.uuid())  # makes both calls of undo() one step
+async def cancel_flight(traveller: str) -> None:
+    pass
 
-    async def undo() -> None:
-        await ctx.step(cancel_bookings, traveller, key=key, intent=traveller, idempotent=True, retry=FOR_A_DAY)
 
-    try:
-        try:
-            async with asyncio.TaskGroup() as group:
-                for book in (book_car, book_flight):
-                    group.create_task(ctx.step(book, traveller, intent=traveller, idempotent=True, retry=FOR_A_DAY))
-        except Exception:
-            await undo()
-            raise
-    except asyncio.CancelledError:
-        if ctx.cancelled:
-            await undo()
-        raise
+@workflow
+async def trip(ctx: WorkflowContext, traveller: str) -> str:
+    async with ctx.saga() as saga:
+        await saga.step(book_car, traveller, idempotent=True, compensate=cancel_car)
+        return await saga.step(book_flight, traveller, idempotent=True, retry=FOR_A_DAY, compensate=cancel_flight)
 
 
 def test_the_guide_shows_this_saga():
@@ -58,7 +47,7 @@ def test_the_guide_shows_this_saga():
 
 
 @pytest.mark.parametrize("crashes", [False, True])
-@pytest.mark.parametrize("phase", ["book_flight", "cancel_bookings"])
+@pytest.mark.parametrize("phase", ["book_flight", "cancel_car"])
 async def test_a_cancellation_does_not_lose_the_compensation(tmp_path, phase, crashes):
     """The guide's saga is cancelled twice while it retries a booking or a compensation.
 
@@ -66,10 +55,10 @@ async def test_a_cancellation_does_not_lose_the_compensation(tmp_path, phase, cr
     """
     UNDO_TOKENS.clear()
     OUTAGES.update({"airline", "agency"})
-    async with Cluster(hosts=[weekend], strict=2, local=tmp_path, durability="turn") as cluster:
-        handle = await cluster.client.start(weekend, "7", "ann")
+    async with Cluster(hosts=[trip], strict=2, local=tmp_path, durability="turn") as cluster:
+        handle = await cluster.client.start(trip, "7", "ann")
         await cluster.advance("2s")
-        if phase == "cancel_bookings":
+        if phase == "cancel_car":
             OUTAGES.remove("airline")
         await cluster.advance("40s")
         assert {"ann"} == CARS

@@ -1,0 +1,144 @@
+"""Decides how a saga block ends, and what it must compensate. No I/O.
+
+An *action* is a `Saga.step` or a `Saga.call`. A block ends in one of three ways:
+    * It runs to its end. Its actions stand, unless an enclosing block is compensated later.
+    * A cancellation or a *final* error leaves it. Each action that may have happened is compensated, last first.
+    * Any other error leaves it. That ends the attempt even if it is caught, and the retry continues the block.
+
+A replay rebuilds the list of actions, and each compensation is an ordinary step or call. So the replay must come to the
+same end: an error for which a block was compensated is replayed in every later attempt.
+
+`participant.runtime.execution.sagas.block` is the driver.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from participant.agents.calls.answers import rejection_in
+from participant.agents.calls.errors import CallCancelled, Rejected, is_repairable
+from participant.agents.failures.side_effects import side_effects
+from participant.agents.steps.rules import StepFailed
+from participant.effects.entries import step_around, took_effect
+from participant.state.held import changes_so_far
+from protocol.calls import CALL, CANCELLED
+from protocol.errors import describe
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Container
+
+    from participant.agents.context import Context
+    from participant.agents.failures.side_effects import Effects
+    from protocol.calls import Answer
+    from protocol.epochs.journal import FinishedStep, Position
+
+_NAMED_MAX: Final = 8
+
+
+class CompensationFailed(StepFailed):
+    """A compensation was refused. As a `StepFailed`, it makes an operator's retry run the refused step again."""
+
+
+def is_final(error: BaseException, *, given_up: Collection[BaseException], of_steps: Collection[BaseException]) -> bool:
+    """Whether no retry may cure an error. One final member decides for a whole group.
+
+    Args:
+        error: What has left the block.
+        given_up: The errors of actions whose own ``retry=`` has run out.
+        of_steps: The errors that any steps of the run have raised.
+    """
+    if isinstance(error, BaseExceptionGroup):
+        return any(is_final(member, given_up=given_up, of_steps=of_steps) for member in error.exceptions)
+    if is_repairable(error):
+        return False
+    if any(error is other for other in given_up):
+        return True
+    if isinstance(error, TimeoutError):
+        # A step's timeout is an outage like any other. All other timeouts are the program's deadlines.
+        return not any(error is other for other in of_steps)
+    return is_refusal(error)
+
+
+def is_refusal(error: BaseException) -> bool:
+    """Whether a step or a callee has said no for good, or the program has."""
+    return isinstance(error, StepFailed | Rejected | CallCancelled) and not is_repairable(error)
+
+
+def step_did_nothing(error: BaseException, outcome: FinishedStep | None) -> bool:
+    """Whether a step that has raised needs no compensation. One whose result cannot be saved fails after its effect."""
+    return is_refusal(error) and not (outcome is not None and took_effect(outcome))
+
+
+def has_committed(answer: Answer) -> bool | None:
+    """Whether a callee has committed. None: its message is a dead letter, whose retry may still commit."""
+    if answer.value:
+        return True
+    return False if answer.error or answer.reason == CANCELLED else None
+
+
+def unreached_effects(context: Context, calls_reached: Container[Position]) -> Effects:
+    """Return the side effects of earlier runs that this run has not come to. Nested ones go with their step."""
+    journal = context.host.journals.get(context.turn_id, {})
+    steps_reached = () if context.calls is None else context.calls.asked
+
+    def is_reached(position: Position) -> bool:
+        kind, name, _, key = position
+        if kind != CALL:
+            return position in steps_reached or bool(step_around(name))
+        is_own_call = position in journal and not journal[position].shown
+        return (CALL, "", 0, key) in calls_reached or not is_own_call
+
+    effects = side_effects(context.host, context.turn_id, context.enabled_checks)
+    return {position: effect for position, effect in effects.items() if not is_reached(position)}
+
+
+def rejection_for(cause: BaseException) -> Rejected:
+    """Return what a block raises once it has compensated for a final error."""
+    if (rejected := rejection_in(cause)) is not None and not is_repairable(cause):
+        return rejected
+    rejected = Rejected(f"the saga was compensated after {describe_cause(cause)}")
+    rejected.__cause__ = cause
+    return rejected
+
+
+def describe_cause(cause: BaseException) -> str:
+    """Describe an error. A group's own message only counts its members."""
+    if isinstance(cause, BaseExceptionGroup):
+        return " and ".join(dict.fromkeys(map(describe_cause, cause.exceptions)))
+    return describe(cause)
+
+
+def listed(names: list[str]) -> str:
+    """For example ``pay, place_order``."""
+    more = f" and {len(names) - _NAMED_MAX} more" if len(names) > _NAMED_MAX else ""
+    return ", ".join(names[:_NAMED_MAX]) + more
+
+
+class Drafts:
+    """What a handler would commit at the start of a block.
+
+    Changes after that cannot be rolled back alone, since the handler may hold references into its state. So a turn
+    whose compensated block has made any must not commit. A workflow has no drafts.
+    """
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._fields = changes_so_far(context.host.state)
+        self._counts = self._count()
+
+    def _count(self) -> dict[str, int]:
+        context = self._context
+        return {
+            "sent a message": len(context.sends),
+            "set or cancelled a timer": len(context.timers),
+            "emitted an output": len(context.outputs),
+            "called ctx.forget": context.forgets,
+        }
+
+    def first_change(self) -> str:
+        """Describe one thing that the handler has changed since, or return ""."""
+        fields = changes_so_far(self._context.host.state)
+        for name in (*fields, *self._fields):
+            if fields.get(name) != self._fields.get(name):
+                return f"changed self.{name}"
+        return next((change for change, count in self._count().items() if count != self._counts[change]), "")

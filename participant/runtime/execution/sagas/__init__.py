@@ -1,0 +1,1 @@
+"""Runs the blocks of `Context.saga`. `participant.agents.sagas.rules` has the decisions."""

@@ -1,0 +1,158 @@
+"""What the saga blocks of one run share, and what the rest of the runtime asks about them.
+
+A turn must not end while a block is open: a failing ``gather`` leaves its other branches running, and a cancelled one
+returns with its first branch. So the end of the handler cancels those branches, and waits for their compensations.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Protocol
+
+from participant.agents.calls.answers import rejection_in
+from participant.agents.failures.policies import Unhandled
+from participant.agents.failures.side_effects import describe_effects
+from participant.agents.sagas.rules import CompensationFailed, describe_cause, is_refusal, unreached_effects
+from participant.state.strict import StrictError
+from protocol.errors import is_misuse
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection
+
+    from participant.runtime.execution.replay.operation import Operation
+    from participant.runtime.execution.replay.run import HandlerRun
+    from protocol.epochs.journal import Position
+
+
+class OpenBlock(Protocol):
+    """A block that has neither completed nor been compensated."""
+
+    @property
+    def has_actions(self) -> bool:
+        """Whether it has actions that it has not compensated."""
+        ...
+
+    def cancel(self) -> asyncio.Future[None]:
+        """Cancel the task that is in the block. The result resolves when it has left."""
+        ...
+
+
+class TurnSagas:
+    """Created by a run's first block. See `participant.agents.replay.ports.Sagas`."""
+
+    def __init__(self, run: HandlerRun) -> None:
+        self._run = run
+        self._context = run.context
+        self.open: dict[OpenBlock, None] = {}
+        self.action_count = 0
+        self.compensated: set[Position] = set()
+        self.given_up: list[Exception] = []
+        """The errors of actions whose own ``retry=`` has run out."""
+        self.watchers: dict[object, Callable[[Operation], None]] = {}
+        """By task: who wants to know the operation that it is about to execute."""
+        self.dropped_change = ""
+        """Describes a change that was made in a compensated block."""
+        self.has_compensated = False
+        """Whether a block has ended by being compensated, even if it had no actions."""
+        self.has_ended = False
+        """Whether the handler has returned or raised."""
+        self._causes: set[Position] = set()
+        """The errors and timeouts for which a block has begun to compensate."""
+        self._failure: Exception | None = None
+        """The error with which a block has ended the attempt."""
+
+    @property
+    def is_attempt_over(self) -> bool:
+        """Whether the turn is interrupted, parked or bound to fail. Its next run continues the open blocks."""
+        return self._context.closed or self._run.sequencer.closed or self._run.calls.broken is not None
+
+    @property
+    def owes_compensation(self) -> bool:
+        return self._failure is not None or any(block.has_actions for block in self.open)
+
+    @cached_property
+    def recorded_lanes(self) -> set[str]:
+        """The lanes in which earlier runs have taken steps or made calls, without any suffix."""
+        history = self._run.history_or_postpone()
+        lanes = (*(call.traits.lane for call in history.calls), *(call.lane for call in history.requests.values()))
+        return {lane.partition(" ")[0] for lane in lanes}
+
+    def before_operation(self, task: object, operation: Operation) -> None:
+        """Note an operation that a task is about to execute."""
+        if (watcher := self.watchers.pop(task, None)) is not None:
+            watcher(operation)
+
+    def make_final(self, causes: set[Position]) -> None:
+        """Have every later attempt replay these errors and timeouts, and all that has led to them."""
+        self._causes |= causes
+        attempt = self._run.attempt
+        attempt.pin(self._run.sequencer.calls_started + 1)
+        if self._run.workflow is None:  # a workflow makes an error final by itself, at its next action
+            attempt.final = self._causes
+
+    def end_attempt(self, error: Exception) -> None:
+        """Fail the attempt with an error that the handler cannot catch. A block must then raise a cancellation."""
+        if rejection_in(error) is not None:
+            # It comes from a wrong setting. As a rejection, it would end the message with its actions standing.
+            rejection, error = error, Unhandled(describe_cause(error))
+            error.__cause__ = rejection
+        self._failure = error
+        self._run.end_attempt(error, asyncio.current_task())
+
+    def would_recur(self, error: BaseException) -> bool:
+        if isinstance(error, CompensationFailed) or (error is self._failure and is_misuse(error)):
+            return True
+        return bool(self._causes) and not self._causes.isdisjoint(
+            self._run.attempt.fatal_events(error, self._run.history)
+        )
+
+    def check_commit(self) -> None:
+        agent = self._context.self_id
+        if self.open:
+            raise StrictError(
+                f"agent {agent}: ctx.commit() while a saga block is open. A restart could not compensate what came "
+                "before the commit, so commit before or after the block"
+            )
+        if self.dropped_change:
+            raise StrictError(
+                f"agent {agent}: its handler has {self.dropped_change} while a saga block was open, and would commit "
+                "that although the block was compensated. Move it after the block, or do not catch the block's error"
+            )
+
+    async def finish(self, error: BaseException | None) -> None:
+        if error is not None and not isinstance(error, Exception | asyncio.CancelledError):
+            return  # the coroutine is being closed, or the process is ending
+        self.has_ended = True
+        cancellation = None
+        if self.open and self._ends_message(error) and not self.is_attempt_over:
+            cancellation = await self.outlast([block.cancel() for block in self.open])
+        if self.has_compensated and error is not None and self._ends_message(error) and not self.is_attempt_over:
+            self._refuse_unreached_effects()
+        if cancellation is not None and not self.is_attempt_over:
+            raise cancellation
+
+    def _refuse_unreached_effects(self) -> None:
+        """Fail the turn if an earlier attempt has taken another branch. Its actions are on no list of this run."""
+        if effects := unreached_effects(self._context, self._run.records.waits_reached):
+            problem = f"an earlier attempt has {describe_effects(effects)}, which this attempt has not reached"
+            remedy = "Undo it by hand, and drop this message"
+            self.end_attempt(CompensationFailed(f"{problem}, so its saga cannot compensate that. {remedy}"))
+
+    def _ends_message(self, error: BaseException | None) -> bool:
+        if isinstance(error, asyncio.CancelledError):
+            return self._context.cancelled
+        rejected = rejection_in(error)
+        return error is None or (rejected is not None and is_refusal(rejected))
+
+    async def outlast(self, futures: Collection[asyncio.Future[Any]]) -> asyncio.CancelledError | None:
+        """Wait until these are done or the attempt is over. Return a cancellation that has come meanwhile."""
+        cancellation = None
+        while not all(future.done() for future in futures):
+            try:
+                await asyncio.wait(futures)
+            except asyncio.CancelledError as error:
+                cancellation = error
+                if self.is_attempt_over:
+                    break
+        return cancellation

@@ -1,0 +1,44 @@
+"""Which errors make a saga block compensate, and which calls it compensates."""
+
+import pytest
+
+from participant import CallCancelled, CallDeadlock, CallFailed, NotDone, QuestionExpired, Rejected, StepFailed
+from participant.agents.calls.errors import repairable
+from participant.agents.sagas import rules
+from protocol.calls import CANCELLED, Answer
+
+OUTAGE = ConnectionError("down")
+FINAL = [StepFailed(), Rejected(), CallCancelled(), QuestionExpired(), TimeoutError()]
+CURABLE = [OUTAGE, NotDone(), KeyError(), CallFailed(), CallDeadlock(), repairable("a wrong API key")]
+
+
+@pytest.mark.parametrize("error", FINAL, ids=repr)
+def test_a_final_error_decides_also_for_a_group(error):
+    assert rules.is_final(error, given_up=[], of_steps=[])
+    assert rules.is_final(ExceptionGroup("", [OUTAGE, error]), given_up=[], of_steps=[])
+
+
+@pytest.mark.parametrize("error", CURABLE, ids=repr)
+def test_an_error_that_a_retry_may_cure_is_not_final(error):
+    assert not rules.is_final(error, given_up=[], of_steps=[])
+
+
+def test_a_steps_timeout_is_final_only_once_its_own_retries_have_run_out():
+    timeout = TimeoutError()
+    assert not rules.is_final(timeout, given_up=[], of_steps=[timeout])
+    assert rules.is_final(timeout, given_up=[timeout], of_steps=[timeout])
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [({"value": b"\xc0"}, True), ({"error": b"no"}, False), ({"reason": CANCELLED}, False), ({"reason": "bug"}, None)],
+)
+def test_an_answer_shows_whether_its_callee_has_committed(fields, expected):
+    assert rules.has_committed(Answer(b"id", "Reserve", **fields)) is expected
+
+
+def test_a_group_is_rejected_with_its_members_as_the_reason():
+    group = ExceptionGroup("", [StepFailed("full"), OUTAGE])
+    rejected = rules.rejection_for(group)
+    assert str(rejected) == "the saga was compensated after StepFailed: full and ConnectionError: down"
+    assert rejected.__cause__ is group
