@@ -1,11 +1,14 @@
-"""Mutants of a workflow's final errors and of the cancellation of its children. The `sagas` workload catches them."""
+"""Mutants of final errors, of the cancellation of children and of saga blocks. The `sagas` workload catches them."""
 
 from __future__ import annotations
 
+import asyncio  # noqa: TID251 - it patches a driver
 from typing import TYPE_CHECKING, Final
 
 from participant.agents.exchanges.final_errors import FinalErrors
 from participant.agents.exchanges.retry_check import RetryCheck
+from participant.agents.sagas import rules
+from participant.runtime.execution.sagas.turn_sagas import TurnSagas
 from participant.runtime.execution.steps import attempts, running
 from participant.runtime.execution.workflows.cancelled_child import CancelledChild
 from participant.runtime.execution.workflows.child_calls import ChildCalls
@@ -58,6 +61,17 @@ def _child_always_continues(patcher: Patcher) -> None:
     patcher.method(CancelledChild, "_has_cleaned_up", lambda _: lambda self: False)
 
 
+def _call_never_compensated(patcher: Patcher) -> None:
+    patcher.method(rules, "has_committed", lambda _: lambda answer: False)
+
+
+def _cancellation_ends_compensation(patcher: Patcher) -> None:
+    async def wait_once(_: TurnSagas, futures: list[asyncio.Future[None]]) -> None:
+        await asyncio.gather(*futures, return_exceptions=True)
+
+    patcher.method(TurnSagas, "outlast", lambda _: wait_once)
+
+
 BUGS: Final = {
     "given-up-step-retried": ("a step that nobody awaits is tried again", _always_wanted),
     "compensation-overtakes-attempt": ("on_cancel does not wait for the running attempt", _attempt_not_awaited),
@@ -76,5 +90,7 @@ BUGS: Final = {
         "cancelling the wait for call_workflow leaves the child running",
         _wait_cancels_nothing,
     ),
+    "block-keeps-call": ("a saga block does not compensate a call that has committed", _call_never_compensated),
+    "block-interrupted": ("a cancellation ends the compensations of a saga block", _cancellation_ends_compensation),
 }
 """Mutant name -> (description, patch)."""

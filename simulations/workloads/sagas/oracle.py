@@ -2,6 +2,7 @@
 
 - Nothing that was compensated is relied on: not by a later step, and not by a saga's result.
 - A step that was given up is not tried again, and does not act after a compensation that was to wait for it.
+- A saga block gives everything back through an outage, and the car last, because it has booked that first.
 - Nothing is booked or cancelled twice.
 - In the end the customer holds exactly what the result says. So a cancelled child has stopped and cleaned up.
 - A saga fails only if it has compensated for an error. Any other error is retried.
@@ -82,6 +83,16 @@ class Booking:
         if self.cancelled.setdefault(item, token) != token:
             self.violations.append(f"the {item} is cancelled twice")
         await self._respond(f"cancels the {item}")
+
+    async def take_back(self, item: str, *, token: str) -> None:
+        """Cancel an item for a saga block. The first request for each item fails."""
+        if f"return of the {item}" not in self.refusals:
+            self.refusals.append(f"return of the {item}")
+            await self._respond(f"refuses to take the {item} back")
+            raise ConnectionError(f"the service for the {item} is unavailable")
+        if item == "car" and (later := self.held - {"car", "invoice"}):
+            self.violations.append(f"the car is given back before {sorted(later)}")
+        await self.cancel(item, token=token)
 
     async def look_up(self) -> None:
         """Read something, without any side effect."""

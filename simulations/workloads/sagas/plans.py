@@ -24,6 +24,9 @@ GIVING_UP_SHAPES: Final = ("deadline", "group")
 leaves the request for a room running, which ``on_cancel="wait"`` must await."""
 REMINDING_SHAPES: Final = ("remind", "remind-too-late")
 """A parent sends a reminder between two waits. A child without a cleanup continues, and one with a cleanup must not."""
+BLOCK_SHAPES: Final = ("block", "block-in-handler", "block-group", "block-cancelled")
+"""A trip uses ``ctx.saga()``: in its workflow, in an agent that it calls, with a task group, or in a child that it
+cancels at any moment."""
 STAYING_SHAPES: Final = (*CANCELLING_SHAPES, *RACING_SHAPES, *REMINDING_SHAPES)
 SHAPES: Final = (*COMPENSATING_SHAPES, *RETRIED_SHAPES, *STAYING_SHAPES, *GIVING_UP_SHAPES)
 
@@ -45,9 +48,9 @@ class Plan(msgspec.Struct, frozen=True):
     """Three sleeps in seconds, during which faults may come. A pause of zero is left out."""
 
 
-def generate_plan(random: Prng) -> Plan:
-    """Generate a saga."""
-    shape = random.pick(SHAPES)
+def generate_plan(random: Prng, shapes: tuple[str, ...]) -> Plan:
+    """Generate a saga of one of these shapes."""
+    shape = random.pick(shapes)
     # A child's rejection is its final outcome, so no retry of the parent could get past it.
     flights = ("step", "retried-step") if shape in RETRIED_SHAPES else ("step", "step", "retried-step", "child")
     return Plan(

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import msgspec
 
 from participant import Agent, Backoff, Context, Rejected, Retry, WorkflowContext, handler, workflow
-from simulations.workloads.sagas.plans import CANCELLING_SHAPES, REMINDING_SHAPES, STAYING_SHAPES, Plan
+from simulations.workloads.sagas.plans import BLOCK_SHAPES, CANCELLING_SHAPES, REMINDING_SHAPES, STAYING_SHAPES, Plan
 
 if TYPE_CHECKING:
     from simulations.workloads.sagas.oracle import Booking
@@ -23,6 +23,16 @@ class ReturnCar(msgspec.Struct, frozen=True):
     """Asks another agent to compensate."""
 
 
+class Deposit(msgspec.Struct, frozen=True):
+    """Asks a guarantor to hold a deposit."""
+
+    pause: float
+
+
+class ReturnDeposit(msgspec.Struct, frozen=True):
+    """Compensates for a `Deposit`."""
+
+
 @workflow(failure=_RETRY)
 async def saga(ctx: WorkflowContext, plan: Plan) -> None:
     """Run a plan, and tell the oracle what the result promises."""
@@ -31,7 +41,10 @@ async def saga(ctx: WorkflowContext, plan: Plan) -> None:
     booking.result = None
     has_stay = plan.shape in STAYING_SHAPES
     try:
-        items = await (_stay_or_refund(ctx, plan) if has_stay else _trip(ctx, plan))
+        if plan.shape in BLOCK_SHAPES:
+            items = await _trip_with_block(ctx, plan)
+        else:
+            items = await (_stay_or_refund(ctx, plan) if has_stay else _trip(ctx, plan))
     except Rejected:
         booking.rejected()
         raise
@@ -257,7 +270,79 @@ async def stay(ctx: WorkflowContext, plan: Plan) -> None:
         raise
 
 
-CLASSES: Final[tuple[type[Agent], ...]] = (saga, flight, car_return, Garage, broker, stay, weekend)
+# --- blocks -----------------------------------------------------------------------------------------------------------
+
+
+async def _trip_with_block(ctx: WorkflowContext, plan: Plan) -> set[str]:
+    try:
+        if plan.shape == "block-in-handler":
+            await ctx.call(f"planner/{ctx.name}", plan, timeout=None)
+        elif plan.shape == "block-cancelled":
+            child = await ctx.start(package, ctx.name, plan)
+            until_compensation = plan.pauses[1] + 0.6 if plan.outage == _STEP_RETRY.attempts else 0
+            await _pause(ctx, plan.pauses[0] + until_compensation)
+            if await child.cancel():
+                return set()
+            await child.result()
+        else:
+            await _book_package(ctx, plan)
+    except Rejected:
+        return set()
+    return {"car", "deposit", "flight", *["room"] * (plan.shape == "block-group")}
+
+
+async def _book_package(ctx: Context, plan: Plan) -> None:
+    """Book all or nothing. The flight's error is final only if the step has its own ``retry=``."""
+    agency = _booking(ctx)
+    retry = None if plan.flight_by == "step" and plan.shape != "block-cancelled" else _STEP_RETRY
+    guarantor = f"guarantor/{ctx.self_id.partition('/')[2]}"
+    async with ctx.saga() as block:
+        await block.step(agency.book, "car", idempotent=True, compensate=agency.take_back)
+        await block.call(guarantor, Deposit(plan.pauses[1]), compensate=ReturnDeposit())
+        flying = block.step(agency.book, "flight", idempotent=True, retry=retry, compensate=agency.take_back)
+        if plan.shape != "block-group":
+            await flying
+            return
+        async with asyncio.TaskGroup() as group:
+            group.create_task(block.step(agency.book_slowly, "room", idempotent=True, compensate=agency.take_back))
+            group.create_task(flying)
+
+
+@workflow(failure=_RETRY)
+async def package(ctx: WorkflowContext, plan: Plan) -> None:
+    """Run a block that its parent may cancel."""
+    await _book_package(ctx, plan)
+
+
+class Planner(Agent, kind="planner"):
+    """Runs a block in a handler."""
+
+    failure = _RETRY
+
+    @handler
+    async def on_plan(self, ctx: Context, plan: Plan) -> None:
+        await _book_package(ctx, plan)
+
+
+class Guarantor(Agent, kind="guarantor"):
+    """The callee of a block. It has a block of its own, since a cancellation may reach it after its step."""
+
+    @handler
+    async def on_deposit(self, ctx: Context, deposit: Deposit) -> None:
+        agency = _booking(ctx)
+        async with ctx.saga() as block:
+            await block.step(agency.book, "deposit", idempotent=True, compensate=agency.take_back)
+            await _pause(ctx, deposit.pause)
+
+    @handler
+    async def on_return_deposit(self, ctx: Context, _return_deposit: ReturnDeposit) -> None:
+        await ctx.step(_booking(ctx).take_back, "deposit", idempotent=True, retry=_LONG_RETRY)
+
+
+CLASSES: Final[tuple[type[Agent], ...]] = (
+    *(saga, flight, car_return, Garage, broker, stay, weekend),
+    *(package, Planner, Guarantor),
+)
 
 
 def make_agent(agent_id: str, booking: Booking) -> Agent:

@@ -10,8 +10,8 @@ from participant.agents.failures.policies import DeadLettered, Stopped
 from protocol.errors import SnapshotError
 from simulations.workloads.awaited import WorkloadWithoutTotal
 from simulations.workloads.sagas.oracle import INVARIANT, Booking
-from simulations.workloads.sagas.plans import generate_plan
-from simulations.workloads.sagas.programs import CLASSES, make_agent
+from simulations.workloads.sagas.plans import BLOCK_SHAPES, SHAPES, generate_plan
+from simulations.workloads.sagas.programs import CLASSES, Planner, make_agent, package
 from simulations.workloads.workflows import RecordForms
 from simulations.world.event_queue import SECOND
 from simulations.world.prng import stream
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantProcess
 
-_SAGAS: Final = 6
+_SHAPES_BY_SAGA: Final = (*[SHAPES] * 6, *[BLOCK_SHAPES] * 2)
 _POLL_SECONDS: Final = 0.25
 _FINISH_SECONDS: Final = 30
 _QUIET_SECONDS: Final = 2
@@ -43,7 +43,10 @@ class Sagas(WorkloadWithoutTotal):
         self.forms = RecordForms()
         self.strict = bool(self._random.chance(1, 2))
         self.idle_after = self._random.pick((None, 0.3))
-        self._bookings = {f"saga/{number}": _generate(cluster, f"saga/{number}") for number in range(_SAGAS)}
+        self._bookings = {
+            f"saga/{number}": _generate(cluster, f"saga/{number}", shapes)
+            for number, shapes in enumerate(_SHAPES_BY_SAGA)
+        }
 
     def connect(self, process: ParticipantProcess, sinks: list[Sink]) -> None:
         process.loop.in_order = True
@@ -77,6 +80,8 @@ class Sagas(WorkloadWithoutTotal):
             if not letter.reason.startswith("Rejected"):  # the saga has reported that itself
                 booking.failed(letter.reason)
                 process.cluster.probes.hit("sagas.final_error")
+        elif isinstance(letter, DeadLettered) and letter.agent.startswith((package.kind, Planner.kind)):
+            raise Violation(INVARIANT, f"the block of {letter.agent} has failed halfway: {letter.reason}")
         else:
             super().on_dead_letter(process, letter)
 
@@ -111,8 +116,8 @@ class Sagas(WorkloadWithoutTotal):
                 raise Violation(INVARIANT, f"{agent} ({booking.plan.shape}): {booking.violations[0]}")
 
 
-def _generate(cluster: SimulatedCluster, agent: str) -> Booking:
+def _generate(cluster: SimulatedCluster, agent: str, shapes: tuple[str, ...]) -> Booking:
     random = stream(cluster.options.seed, agent)
-    plan = generate_plan(random)
+    plan = generate_plan(random, shapes)
     cluster.trace.note(0, agent, "Plan", repr(plan))
     return Booking(plan, random, lambda text: cluster.trace.note(cluster.world.now, agent, "Saga", text))
