@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from cleancut import Agent, Context, Rejected, WorkflowContext, handler, value, workflow
 from tests.simulation.short_programs.faults import Kind
-from tests.simulation.short_programs.programs import Done, Note, Take, run_program
+from tests.simulation.short_programs.programs import Done, GiveBack, Note, Take, run_program
 from tests.simulation.short_programs.world import world
 
 
@@ -64,6 +64,7 @@ async def peer_pays(token: str) -> None:
 
 class Peer(Agent, kind="peer"):
     effects = value(tuple[int, ...], default=())
+    given_back = value(tuple[int, ...], default=())
     has_paid = value(bool, default=False)
 
     @handler
@@ -84,6 +85,14 @@ class Peer(Agent, kind="peer"):
             if not ctx.cancelled:
                 raise
         self.effects = (*self.effects, take.number)
+
+    @handler
+    async def on_give_back(self, ctx: Context, order: GiveBack) -> None:
+        point = f"give{order.number}"
+        if world().injector.lasts(Kind.REFUSED, point):
+            raise Rejected("too late")
+        await world().injector.pause(point, Kind.CRASH, Kind.CANCEL)
+        self.given_back = (*self.given_back, order.number)
 
     @handler
     async def on_call_back(self, ctx: Context, order: CallBack) -> None:

@@ -46,6 +46,18 @@ class Bank:
             await asyncio.sleep(LATE_SECONDS)
         self.unanswered.discard(point)
 
+    async def refund(self, entry: int) -> None:
+        """Take an entry's payment back, if it has one."""
+        point = f"refund{entry}"
+        self._connect(point)
+        if self._injector.lasts(Kind.REFUSED, point):
+            raise StepFailed("declined")
+        await self._injector.pause(f"{point}.before", Kind.CRASH, Kind.CANCEL)
+        self.paid[entry] = max(0, self.paid[entry] - 1)
+        await self._injector.pause(f"{point}.after", Kind.CRASH, Kind.CANCEL)
+        if self._injector.fires(Kind.LOST, point):
+            raise ConnectionError("the connection was reset")
+
     def find(self, token: str) -> DidNotHappen | None:
         self._connect("find")
         return None if token in self._tokens else DidNotHappen()

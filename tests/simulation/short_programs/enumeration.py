@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from tests.simulation.short_programs.agents import FORMS
 from tests.simulation.short_programs.faults import Fault, Kind
-from tests.simulation.short_programs.programs import ACTIONS
+from tests.simulation.short_programs.programs import ACTIONS, is_saga
 from tests.simulation.short_programs.runner import Result, run
 from tests.simulation.short_programs.world import Case
 
@@ -60,7 +60,9 @@ class Part(NamedTuple):
         return "/".join(self)
 
     def programs(self) -> list[tuple[str, ...]]:
-        rests = itertools.product(ACTIONS, repeat=SUITES[self.suite].length - 1)
+        """Saga actions are combined only with each other, since nothing else in a block is compensated."""
+        others = [name for name in ACTIONS if is_saga((name,)) == is_saga((self.first,))]
+        rests = itertools.product(others, repeat=SUITES[self.suite].length - 1)
         return [(self.first, *rest) for rest in rests]
 
 

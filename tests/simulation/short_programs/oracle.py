@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from tests.simulation.short_programs.faults import Fault, Kind
-from tests.simulation.short_programs.programs import DENIALS, Done
+from tests.simulation.short_programs.programs import DENIALS, Done, is_saga
 from tests.simulation.short_programs.world import Case
 
 
@@ -62,6 +62,7 @@ class Verdict(StrEnum):
     FALSE_DENIAL = "WRONG: told that nothing happened"
     TWICE = "WRONG: happened twice"
     FALSE_BELIEF = "WRONG: believes something else"
+    NOT_COMPENSATED = "WRONG: a saga is not compensated"
     NEVER_ENDS = "WRONG: never ends"
     VANISHED = "WRONG: vanished"
 
@@ -79,7 +80,7 @@ _GIVEN_UP = {
 
 def judge(case: Case, outcome: Outcome) -> Verdict:
     """Return the verdict. If several apply, a wrong one comes first, so that no gap hides it."""
-    verdicts = [_of_repeats(case, number, count) for number, count in enumerate(outcome.effects) if count > 1]
+    verdicts = [_of_repeats(case, number, count) for number, count in enumerate(outcome.effects) if count not in {0, 1}]
     if outcome.peer_was_passed:
         verdicts.append(Verdict.PASSED)
     committed = outcome.reports[0].believed if outcome.reports else ()
@@ -123,6 +124,8 @@ def _of_beliefs(case: Case, outcome: Outcome) -> list[Verdict]:
 
 def _of_unfinished(case: Case, outcome: Outcome) -> Verdict:
     has_acted = any(outcome.effects)
+    if has_acted and is_saga(case.actions) and outcome.ending in {Ending.REJECTED, Ending.CANCELLED}:
+        return Verdict.NOT_COMPENSATED
     if outcome.ending in _GIVEN_UP:
         return _GIVEN_UP[outcome.ending] if has_acted else Verdict.RIGHT
     if outcome.ending == Ending.PARKED:

@@ -3,14 +3,17 @@
 To add an action, write a function and list it in `ACTIONS`. It has one effect, under its own number. If it returns, the
 program believes that the effect has happened once. If it raises an error that it `catches`, the program believes that
 nothing has happened, and continues.
+
+A program of saga actions runs in one ``ctx.saga()`` block, which includes the faults at its end.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
-from cleancut import Context, DidNotHappen, NotDone, Rejected, Retry, StepFailed
+from cleancut import Context, DidNotHappen, NotDone, Rejected, Retry, Saga, StepFailed
 from tests.simulation.short_programs.faults import CYCLES, Kind
 from tests.simulation.short_programs.world import world
 
@@ -24,6 +27,11 @@ DENIALS = (NotDone, StepFailed, Rejected)
 
 @dataclass
 class Take:
+    number: int
+
+
+@dataclass
+class GiveBack:
     number: int
 
 
@@ -54,6 +62,10 @@ async def charge_card(number: int) -> None:
 
 async def send_invoice(number: int) -> None:
     await world().bank.pay("invoice", number)
+
+
+async def refund(number: int) -> None:
+    await world().bank.refund(number)
 
 
 async def find(token: str) -> DidNotHappen | None:
@@ -99,12 +111,28 @@ async def timed_step(ctx: Context, number: int) -> None:
 
 
 async def call(ctx: Context, number: int) -> None:
+    await _call_peer(number, lambda: ctx.call(PEER, Take(number)))
+
+
+async def saga_idempotent_step(saga: Saga, number: int) -> None:
+    await saga.step(pay, number, idempotent=True, compensate=refund)
+
+
+async def saga_plain_step(saga: Saga, number: int) -> None:
+    await saga.step(pay_without_token, number, compensate=refund)
+
+
+async def saga_call(saga: Saga, number: int) -> None:
+    await _call_peer(number, lambda: saga.call(PEER, Take(number), compensate=GiveBack(number)))
+
+
+async def _call_peer(number: int, start: Callable[[], Awaitable[None]]) -> None:
     here = world()
     if here.case.form != "flow":  # a workflow cannot be called back
         await here.injector.pause(f"call{number}", *CYCLES)
     here.unanswered_calls.add(number)
     try:
-        await ctx.call(PEER, Take(number))
+        await start()
     except Rejected:
         here.unanswered_calls.discard(number)
         raise
@@ -112,9 +140,11 @@ async def call(ctx: Context, number: int) -> None:
 
 
 class Action(NamedTuple):
-    perform: Callable[[Context, int], Awaitable[None]]
+    perform: Callable[[Any, int], Awaitable[None]]
+    """Takes the context, or the saga if it is `in_saga`."""
     catches: tuple[type[Exception], ...] = ()
     has_effect: bool = True
+    in_saga: bool = False
 
 
 ACTIONS = {
@@ -130,7 +160,14 @@ ACTIONS = {
     "plain?": Action(plain_step, catches=(Exception,)),
     "limited?": Action(limited_step, catches=(Exception,)),
     "call?": Action(call, catches=(Exception,)),
+    "saga-idempotent": Action(saga_idempotent_step, in_saga=True),
+    "saga-plain": Action(saga_plain_step, in_saga=True),
+    "saga-call": Action(saga_call, in_saga=True),
 }
+
+
+def is_saga(actions: tuple[str, ...]) -> bool:
+    return ACTIONS[actions[0]].in_saga
 
 
 class Books(Protocol):
@@ -148,15 +185,16 @@ async def run_program(ctx: Context, books: Books | None = None) -> None:
     if here.handler_runs > 1:  # a crash at the very start would have nothing to replay
         await here.injector.pause("start", Kind.CRASH)
     try:
-        done = await _perform_actions(ctx, books)
-        await _offer_faults_at_end()
+        async with ctx.saga() if is_saga(here.case.actions) else nullcontext(ctx) as performer:
+            done = await _perform_actions(performer, books)
+            await _offer_faults_at_end()
     except Rejected:
         here.was_rejected = True
         raise
     ctx.send(LOG, done)
 
 
-async def _perform_actions(ctx: Context, books: Books | None) -> Done:
+async def _perform_actions(performer: Context | Saga, books: Books | None) -> Done:
     believed, caught = [], []
     for number, name in enumerate(world().case.actions):
         if books is not None and books.emptied_by:
@@ -164,7 +202,7 @@ async def _perform_actions(ctx: Context, books: Books | None) -> Done:
             break
         action = ACTIONS[name]
         try:
-            await action.perform(ctx, number)
+            await action.perform(performer, number)
         except action.catches as error:
             kind = next((denial for denial in DENIALS if isinstance(error, denial)), type(error))
             caught.append((number, kind.__name__))

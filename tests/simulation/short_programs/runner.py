@@ -121,6 +121,7 @@ class _Run:
         effects = Counter(world.bank.paid)
         for agent in (PEER, LOG):
             effects.update(self._field(agent, "effects"))
+        effects.subtract(self._field(PEER, "given_back"))
         reports = self._field(LOG, "reports")
         outcome = Outcome(
             ending=Ending.FINISHED if reports else self._unfinished_ending(),
