@@ -110,13 +110,9 @@ class _Scan:
         for name in self._epoch.rows:
             unfiled = [agent for agent in self._epoch.unfiled(name) if agent.timers]
             self._chunks.expect(ref for agent in unfiled for ref in agent.timers)
-            is_current = self._current_record_test(name)
-            filed = (
-                agent
-                for view in self._epoch.views(name)
-                for agent in self._agents_with_timers(view)
-                if is_current(agent.id, view)
-            )
+            views = self._epoch.views(name)
+            is_current = self._current_record_test(name, views)
+            filed = (agent for view in views for agent in self._agents_with_timers(view) if is_current(agent.id, view))
             for agent in chain(unfiled, filed):
                 yield from _timer_messages(self._join(agent.timers), agent.id)
 
@@ -142,9 +138,8 @@ class _Scan:
             for remaining, count in self._wanted(self._list(agent.letters, _letter_messages, agent.id)):
                 remaining.dead_letters += count
 
-    def _current_record_test(self, participant: str) -> Callable[[str, View], bool]:
-        """Return a test for whether an agent's record in a sleeper file is its latest one."""
-        views = self._epoch.views(participant)
+    def _current_record_test(self, participant: str, views: tuple[View, ...]) -> Callable[[str, View], bool]:
+        """Return a test for whether an agent's record in one of these very `views` is its latest one."""
         row = self._epoch.rows[participant]
         unfiled = {agent.id for agent in self._epoch.without_sleepers(participant).agents}
 
@@ -162,7 +157,7 @@ class _Scan:
         if not views:
             return
         unfiled = {agent.id for agent in self._epoch.without_sleepers(participant).agents}
-        is_current = self._current_record_test(participant)
+        is_current = self._current_record_test(participant, views)
         indexes = [(view, self._timer_index(view)) for view in views]
         has_turns = any(view.file.has_turns for view in views)
         for token, remaining in self.remaining.items():

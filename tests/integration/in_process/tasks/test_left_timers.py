@@ -1,9 +1,12 @@
 """A cancellation by label names the timers with those labels that will still fire."""
 
+from functools import partial
+
 import pytest
 
 from cleancut import Agent, Client, Context, Participant, Say, handler
 from cleancut.testing import Cluster
+from participant.runtime.persistence.epochs import writer
 from tests.support.waiting import until
 
 NORTH = {"tenant": "north"}
@@ -54,6 +57,18 @@ async def test_only_the_next_timer_of_a_repeating_one_is_named():
         await cluster.advance("61d")
         result = await cluster.client.cancel_tasks(labels=NORTH)
         assert (result.matched, result.tasks) == (3, [])
+        assert names(result.left_timers) == [("subscription/ann", "renewal")]
+
+
+async def test_the_timer_of_an_agent_in_a_sleeper_file_is_named(tmp_path, monkeypatch):
+    monkeypatch.setattr(writer, "EncodingLimits", partial(writer.EncodingLimits, filed_at=1))
+    async with Cluster(hosts=[Subscription], local=str(tmp_path), durability="turn", idle_after=20) as cluster:
+        await cluster.client.call("subscription/ann", Say("own task"), labels=NORTH)
+        for _ in range(3):
+            await cluster.advance(30)
+            await cluster.epoch()
+        await until(lambda: cluster.statistics()["agents_filed"] == 1)
+        result = await cluster.client.cancel_tasks(labels=NORTH)
         assert names(result.left_timers) == [("subscription/ann", "renewal")]
 
 
