@@ -162,6 +162,7 @@ class InnerContext(Context):
         task: bool | str | None = None,
         labels: Mapping[str, str] | None = None,
         headers: Mapping[str, str] | None = None,
+        intent: object = None,
     ) -> Any:  # noqa: ANN401 - the token of a new task, or None
         """Buffer a message if `hold_sends` was called, and raise otherwise."""
         held = self._holding()
@@ -199,7 +200,7 @@ class InnerContext(Context):
         self._holding().append(["timer", *fields])
         return None
 
-    def emit(self, sink: SinkName | str, payload: object) -> None:
+    def emit(self, sink: SinkName | str, payload: object, *, intent: object = None) -> None:
         """Buffer an output if `hold_sends` was called, and raise otherwise."""
         held = self._holding()
         name = sink if isinstance(sink, str) else sink.name
