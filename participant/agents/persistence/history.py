@@ -63,6 +63,7 @@ class TurnRecorder(Protocol):
         reason: str,
         attempt: int,
         steps: Collection[FinishedStep],
+        by: str = "",
     ) -> None:
         """A message has had its last attempt, and no turn has committed."""
         ...

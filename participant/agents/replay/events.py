@@ -132,6 +132,9 @@ class Proceeding(Struct):
 class Accepted(Struct):
     """An operator has decided that the run may leave its script."""
 
+    wanted: Line | None = None
+    """The request with which it has departed."""
+
 
 class CallStarted(Struct):
     """The handler has made a call. It may not have a position yet."""

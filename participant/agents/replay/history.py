@@ -275,6 +275,8 @@ class ReplayHistory:
         self.loaded_lines: Container[Line] = ()
         self.script_origin: Origin | None = None
         """None if the turn has no script."""
+        self.is_code_accepted = False
+        """Whether an operator has accepted the code of this run (`participant.agents.replay.acceptance`)."""
         self._journal = _Written()
         self._ledger = _Written()
         self._journal_pages = 0
@@ -433,7 +435,7 @@ class ReplayHistory:
 
     def drop_new_lines(self) -> None:
         """Drop the lines that this run has added. Its code does not fit the records, and must not bind the next."""
-        if any(line not in self.loaded_lines for line in self.lines):
+        if not self.is_code_accepted and any(line not in self.loaded_lines for line in self.lines):
             self.replace_lines([line for line in self.lines if line in self.loaded_lines])
 
     def record_failure(self, position: Position, step: Step) -> None:

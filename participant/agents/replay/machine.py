@@ -403,8 +403,8 @@ class ReplayMachine:
             case Proceeding():
                 unreached = script.next_line()
                 departure = None if unreached is None else Departure(unreached, wanted=None)
-            case Accepted():
-                script.end()
+            case Accepted(wanted):
+                script.accept(wanted)
         return () if departure is None else (Halt(departure),)
 
     # --- the end of a run ---------------------------------------------------------------------------------------------

@@ -216,7 +216,8 @@ class Script:
         history = self._history
         if not self._pending or self.lines_left:
             return
-        if self._past.exist and (history.ahead or self._unreached.exist(Moment.COMMIT)):
+        may_be_wrong_code = self._past.exist and not history.is_code_accepted
+        if may_be_wrong_code and (history.ahead or self._unreached.exist(Moment.COMMIT)):
             return
         # A step's claim restores only its own line, and only if that has followed the others without a gap.
         is_restorable = len(self._pending) == 1 and self._pending[0].sort is Sort.STEP
@@ -247,6 +248,13 @@ class Script:
         """Drop the lines that the run has not reached."""
         self._keep_binding([], is_cancelled=False)
         self._history.set_script_origin(self._origin)
+
+    def accept(self, wanted: Line | None) -> None:
+        """End the script at an operator's decision, and continue it with the request that has departed from it."""
+        self.end()
+        if wanted is not None:
+            self._pending.append(wanted)
+        self.keep_pending()
 
     def attempt_failed(self) -> None:
         """Drop the sends between the last event and the handler's error. They may only have reported that error."""

@@ -68,10 +68,14 @@ class Mismatch(NamedTuple):
     problem: str
     in_rollout: bool
     """A worker that can read the message is live, or may be restarting. False: the rollout was undone."""
+    edited_version: int = 0
+    """The version of this code, if it can read a turn's records but departs from them. An operator may accept it."""
 
     @property
     def reason(self) -> str:
         """The explanation for callers and operators."""
+        if self.edited_version:
+            return f"{self.problem}. It is held until then, or until `cleancut turns accept` or `cleancut turns end`"
         if self.in_rollout:
             return f"{self.problem}; it is held for the version of the code that can read it"
         return f"{_UNDONE}{self.problem}; deploy the version that can read it"

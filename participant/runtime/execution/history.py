@@ -37,7 +37,7 @@ from participant.runtime.execution.scheduling.suspension import awaited_messages
 from protocol.calls import ANSWER_TYPE, CALL, CANCELLED, CHILD, decode_answer
 from protocol.control.alerts import INCOMPLETE_HISTORY, Alert, one_line
 from protocol.envelope import MIGRATION_TYPE, Envelope
-from protocol.epochs.journal import CANCEL, FAILURE, REPLAY_HISTORY
+from protocol.epochs.journal import ACCEPTED, CANCEL, FAILURE, REPLAY_HISTORY
 from protocol.errors import describe
 from protocol.history.names import TOMBSTONES, TURNS
 from protocol.history.records import (
@@ -335,10 +335,11 @@ class Recorder(Part):
         reason: str,
         attempt: int,
         steps: Collection[FinishedStep],
+        by: str = "",
     ) -> None:
-        """Record a message that has ended without a commit."""
+        """Record a message that has ended without a commit. `by` names an operator who has ended it."""
         turn = Turn(
-            self._next_number(self._now()), 0, self._incarnation, self._after, message, outcome, reason, attempt
+            self._next_number(self._now()), 0, self._incarnation, self._after, message, outcome, reason, attempt, by=by
         )
         if outcome == CANCELLED:
             turn.by = next((step.shown for step in steps if step.kind == CANCEL), "")
@@ -426,7 +427,7 @@ class Recorder(Part):
         journal: Iterable[FinishedStep], failures: dict[Position, Step], answered: dict[bytes, int]
     ) -> list[Step]:
         steps = []
-        for entry in (record for record in journal if record.kind not in {REPLAY_HISTORY, CANCEL, FAILURE}):
+        for entry in (record for record in journal if record.kind not in {REPLAY_HISTORY, CANCEL, FAILURE, ACCEPTED}):
             if entry.kind == CALL and entry.shown == CHILD:
                 continue  # the entry of its send shows it
             step = step_of(entry, answered)

@@ -4,12 +4,13 @@ Something *new* is a side effect, a question, a call, a send or a wait without a
 and the end of the function.
 
 A new wait counts so that the hold comes at once, where ``cleancut check`` sees it, and not when that wait ends.
+Code that an operator has accepted is never held.
 """
 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import TYPE_CHECKING, Final
 
 from participant.agents.replay.history import LIMIT, is_about
 from participant.effects.entries import Kind, intent_digest
@@ -123,7 +124,8 @@ class WaitGuard:
         self._check_timeouts_around(call.position, call.lane)
         first_text = b"" if record is None else record.traits.bound_values_digest or record.intent
         may_have_moved = self._follows_deploy and not (call.key or self._run.context.cancelled)
-        if may_have_moved and self.edits.has_lost_answer(call.position, text, first_text):
+        may_be_held = may_have_moved and not self._run.history.is_code_accepted
+        if may_be_held and self.edits.has_lost_answer(call.position, text, first_text):
             if record is not None:
                 self._run.history.calls.append(record)  # matching has described this question in its place
             self.edits.depart("takes the answer to another question")
@@ -182,7 +184,7 @@ class WaitGuard:
     @property
     def is_unproven(self) -> bool:
         """Whether new things must wait. The cleanup after a cancellation may always run."""
-        return self.edits.is_unproven and not self._run.context.cancelled
+        return self.edits.is_unproven and not (self._run.context.cancelled or self._run.history.is_code_accepted)
 
     async def before_new(self, wanted: str, operation: Operation | None = None) -> None:
         """Let the function's other tasks reach the open waits. If they do not, hold the workflow."""
@@ -221,8 +223,10 @@ class WaitGuard:
         if precedes_own_wait or self._run.cancelling.is_requested:
             self.hold("send a message or an output")
 
-    def hold(self, wanted: str) -> NoReturn:
+    def hold(self, wanted: str) -> None:
         """End the run, which has departed from the records. `wanted` says what it would do."""
+        if self._run.history.is_code_accepted:
+            return
         self._stop(wanted)
         raise asyncio.CancelledError
 
@@ -232,4 +236,4 @@ class WaitGuard:
             "Put the edit under ctx.patched, or deploy the earlier code again"
         )
         self.edits.forget_held_calls()
-        self._exchanges.holds.stop_replay(self._run.context, problem)
+        self._exchanges.holds.stop_replay(self._run.context, problem, is_edit=True)

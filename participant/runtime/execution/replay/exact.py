@@ -9,8 +9,9 @@ import asyncio
 from typing import TYPE_CHECKING, Final, cast
 
 from participant.agents.calls.answers import rejection_in
+from participant.agents.replay import acceptance
 from participant.agents.replay.binding import Sort
-from participant.agents.replay.events import Halt, Proceeding, Requested
+from participant.agents.replay.events import Accepted, Halt, Proceeding, Requested
 from participant.agents.replay.lines import Line
 from participant.agents.replay.script import Departure, Script, step_name
 from participant.agents.steps.rules import AskCall, StepCall
@@ -39,6 +40,7 @@ class ExactReplay:
         """None until the records are loaded."""
         self._before_load: list[Requested] = []
         self._is_held = False
+        self._has_left_script = False
 
     def load(self) -> Script:
         """Read the script from the loaded records."""
@@ -116,7 +118,7 @@ class ExactReplay:
 
     def refuse_message(self, name: str) -> None:
         """Hold a workflow whose edited filter refuses the message that an earlier run has received there."""
-        if self.script is not None and self.script.is_edited:
+        if self.script is not None and self.script.is_edited and not self._leave_if_accepted(None):
             problem = f"has received a {name} that the where= of this code refuses"
             self._hold(f"{problem}. Keep the old filter under `if not ctx.patched(NAME):`")
             raise asyncio.CancelledError
@@ -129,7 +131,17 @@ class ExactReplay:
             return
         for effect in sequencer.report(event):
             assert isinstance(effect, Halt), "these events have no other effect"
-            self._hold(self._explain(effect.departure, wanted))
+            if not self._leave_if_accepted(effect.departure.wanted):
+                self._hold(self._explain(effect.departure, wanted))
+
+    def _leave_if_accepted(self, wanted: Line | None) -> bool:
+        """End the script, if an operator has accepted this code. Return whether the run may continue."""
+        run = self._run
+        journal = run.context.host.journals.get(run.context.turn_id, {})
+        if not self._has_left_script and acceptance.use(journal, run.records.code_version, run.history):
+            self._has_left_script = True
+            run.sequencer.report(Accepted(wanted))
+        return self._has_left_script
 
     def _hold(self, problem: str) -> None:
         self._is_held = True
@@ -140,7 +152,8 @@ class ExactReplay:
         run.history.forget_calls(lambda call: call.position not in earlier and not call.traits.repeatable)
         assert context.host.caller is not None, "turns have a scheduler"
         holds = cast("Exchanges", context.host.caller.exchanges()).holds
-        holds.stop_replay(context, checks.EXACT_REPLAY.describe(f"its open turn {problem}, or deploy the earlier code"))
+        problem = checks.EXACT_REPLAY.describe(f"its open turn {problem}, or deploy the earlier code")
+        holds.stop_replay(context, problem, is_edit=True)
 
     def _explain(self, departure: Departure, wanted: str) -> str:
         """Say what was recorded, what the code asks for now, and which edit fits."""

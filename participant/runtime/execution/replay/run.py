@@ -38,6 +38,7 @@ from typing import TYPE_CHECKING, Any, cast
 from zlib import crc32
 
 from participant.agents.hosting.cancelling import CANCELLATION
+from participant.agents.replay import acceptance
 from participant.agents.replay.attempt import Attempt
 from participant.agents.replay.before_commit import entry_of
 from participant.agents.replay.binding import Moment
@@ -181,6 +182,7 @@ class HandlerRun(RunState):
         history = sequencer.history = records.load(journal, entries)
         history.turn_id = self.context.turn_id
         history.name = in_step("", self.context.within)
+        history.is_code_accepted = bool(journal) and acceptance.is_accepted(journal, records.code_version)
         script = None if self.exact is None else self.exact.load()
         if script is None and history.script_origin is not None:
             history.drop_script()
