@@ -59,17 +59,19 @@ from participant.workflows.messages import (
 )
 from protocol import checks
 from protocol.envelope import OUTSIDE, starts_task
+from protocol.epochs.journal import RECEIVE
 from protocol.errors import describe
 from protocol.limits import KEYS_KEPT_SECONDS, TASK_CONTROL_KEPT_NS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Sequence
 
     from participant.agents.hosting.host import AgentHost
     from participant.agents.hosting.reading import ReadContext
     from participant.runtime.execution.workflows.exchanges import Exchanges
     from participant.runtime.execution.workflows.receiving import Receiver
     from protocol.envelope import Envelope
+    from protocol.epochs.journal import FinishedStep
 
 log = logging.getLogger("cleancut.participant.turns")
 
@@ -236,6 +238,28 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
         if is_reused:
             self._replace_distant_timer(ctx)
         self._give_up(ctx, self._keep_late(receiver.left_over()))
+
+    def end_for_operator(
+        self, host: AgentHost, start: Envelope, journal: Sequence[FinishedStep], error: Rejected
+    ) -> None:
+        """Like `_end`, outside a turn. Without an outcome, the next start of this name would run it again."""
+        has_outcome = self.outcome is not None and self._continuation_for(start) is None
+        is_other_run = any(letter.steps for letter in host.dead_letters.all())
+        if has_outcome or is_other_run or not self.definition.is_input(start.type):
+            return
+        assert host.caller is not None, "its agent runs"
+        exchanges = cast("Exchanges", host.caller.exchanges())
+        self.outcome = _in_task_of(start, Outcome(REJECTED, status_in(journal), result=encode_error(error)))
+        self.input_digest = b""
+        # It is kept whatever its size, since this code may be unable to decode it for a digest.
+        self.started_with = start.type, abs(start.version), bytes(start.body)
+        if start.source == OUTSIDE and start.origin == self.id:
+            self.used_in_epoch = exchanges.kept_epochs()[1]
+            self.turns_used = start.commits + 2
+        self.changed_at = exchanges.wall() / 1e9
+        received = {entry.key for entry in journal if entry.kind == RECEIVE}
+        unreceived = [message for message in map(decode_envelope, self.early) if message.id not in received]
+        self.early = [*map(encode_envelope, self._keep_late(unreceived))]
 
     def _is_keyed_by_name(self, ctx: Context) -> bool:
         return ctx.source == OUTSIDE and ctx.origin == self.id

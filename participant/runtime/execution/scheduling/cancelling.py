@@ -1,4 +1,4 @@
-"""Ends messages that were cancelled, or rejected by their handler.
+"""Ends messages that were cancelled, or rejected by their handler or an operator.
 
 A cancellation request *marks* a message (`participant.agents.hosting.cancelling`). A marked message is dropped
 immediately if no turn has done anything for it. Otherwise its handler receives the cancellation, so that it can clean
@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from msgspec.structs import replace
 
@@ -27,6 +27,7 @@ from participant.agents.hosting.cancelling import (
     why_left_out,
 )
 from participant.agents.hosting.turn import TurnResult
+from participant.agents.persistence.logged_state import committed_state
 from participant.agents.replay.before_commit import BEFORE_COMMIT, entry_of
 from participant.agents.replay.events import QuestionsVoided
 from participant.agents.steps.rules import TurnEnd
@@ -36,7 +37,7 @@ from participant.runtime.execution.replay.run import run_of
 from protocol import checks
 from protocol.calls import ANSWER_TYPE, CANCELLED, CHAT_PREFIX, REJECTED, Answer
 from protocol.envelope import OUTSIDE
-from protocol.epochs.journal import REPLAY_HISTORY
+from protocol.epochs.journal import REPLAY_HISTORY, FinishedStep
 from protocol.errors import describe
 
 if TYPE_CHECKING:
@@ -49,8 +50,8 @@ if TYPE_CHECKING:
     from participant.machine.events import Delivery
     from participant.runtime.execution.scheduling.blocking import BlockingTurns
     from participant.runtime.execution.steps.runner import StepRunner
+    from participant.workflows.agent import WorkflowAgent
     from protocol.envelope import Envelope
-    from protocol.epochs.journal import FinishedStep
 
 log = logging.getLogger("cleancut.participant.turns")
 
@@ -206,6 +207,22 @@ class Canceller:
         for delivery in messages:
             self._end(host, delivery, tuple(host.journals.get(delivery[0].turn_id, {}).values()), first=first)
 
+    def end_without_cleanup(self, host: AgentHost, rejected: Rejected, by: str) -> None:
+        """Reject the next message for an operator, without running its handler. It must have no running turn."""
+        message = host.mailbox[0][0]
+        turn = message.turn_id
+        # From the logged steps, recovery learns that no other turn may take over this one's ledger entries.
+        placeholder = FinishedStep(turn, REPLAY_HISTORY, "", 0, "done", b"", "", b"", "")
+        steps = tuple(host.journals.get(turn, {}).values()) or (placeholder,)
+        host.end_questions(message, TurnEnd.DROPPED)
+        if self._steps is not None:
+            self._steps.close_ended(host, turn)
+        host.parked = host.version_hold = host.failure = host.failed_transcript = None
+        host.suspended_turn = host.last_suspended_turn = None
+        host.wait_until = 0
+        host.retries.half_done.pop(turn, None)
+        self._end(host, host.mailbox.popleft(), steps, rejected, by=by)
+
     @staticmethod
     def final_if_cleaned_up(turn: Turn, error: BaseException) -> BaseException:
         """Under ``strict``, make an error after a cleanup's commit final. An automatic retry would silently skip it."""
@@ -343,6 +360,7 @@ class Canceller:
         first: bool = True,
         retry_steps: tuple[FinishedStep, ...] | None = None,
         report: str = "",
+        by: str = "",
     ) -> None:
         from participant.runtime.execution.scheduling import retryable
 
@@ -377,7 +395,7 @@ class Canceller:
         if host.history is not None:
             outcome, reason = (CANCELLED, skip_reason) if rejected is None else (REJECTED, describe(rejected))
             reason = with_note(reason, report) if reason else report
-            host.history.ended(host, message, outcome, reason, message.attempts + 1, steps)
+            host.history.ended(host, message, outcome, reason, message.attempts + 1, steps, by)
         result = TurnResult(
             sends, None, (), steps=steps, history_digest=host.history_digest, version=host.agent.state_version
         )
@@ -385,4 +403,19 @@ class Canceller:
             result = host.undo.ends(message, result)
         if retry_steps is not None:
             result = retryable.save_after_rollback(host, message, retry_steps, result)
+        if by and rejected is not None and host.agent.__cleancut_fallback__:
+            result = _with_outcome(host, message, steps, rejected, result)
         self._ended(Committed(message, message.attempts + 1, result), len(delivery[1]))
+
+
+def _with_outcome(
+    host: AgentHost, start: Envelope, steps: tuple[FinishedStep, ...], rejected: Rejected, result: TurnResult
+) -> TurnResult:
+    """Commit only the outcome of an ended workflow, in the same record of the turn log as the end of its message."""
+    state = host.state
+    base_state = committed_state(host.agent) if state.logged and not host.state_is_logged else result.state
+    state.begin()
+    cast("WorkflowAgent", host.agent).end_for_operator(host, start, steps, rejected)
+    state.commit()
+    host.state_is_logged |= state.logged
+    return replace(result, changes=state.changes, state=base_state)

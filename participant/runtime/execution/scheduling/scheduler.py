@@ -67,6 +67,7 @@ if TYPE_CHECKING:
     import asyncio
     from collections.abc import Callable, Sequence
 
+    from participant.agents.calls.errors import Rejected
     from participant.agents.hosting.host import AgentHost
     from participant.agents.hosting.task_controls import TaskControls
     from participant.agents.streaming import Streamer
@@ -512,6 +513,21 @@ class TurnScheduler(Part):
     def refuse(self, host: AgentHost, reason: str) -> None:
         """Give up on an agent's next message without a turn. See `AgentHost.refuse`."""
         self._failures.not_handled(host, host.refuse(reason, 0, self._clock.now()))
+
+    def abandon(self, host: AgentHost) -> None:
+        """Interrupt an agent's running turn, if it has one. Its handler can start nothing more."""
+        if host.turn is not None:
+            self._handlers.cancel(next(handler for handler, owner in self._handlers.running.items() if owner is host))
+            host.turn.abandon()
+
+    def end_turn(self, host: AgentHost, rejected: Rejected, by: str) -> None:
+        """Reject an agent's next message for an operator, and continue with the one behind it."""
+        self._cancelling.end_without_cleanup(host, rejected, by)
+        self._batch.flush()
+        if host.undone_effects is not None and host.retries:
+            self._failures.review_set_aside(host)
+        self._wake_ups.schedule(self.queue.agents[host.id])
+        self.reschedule(host.id)
 
     def has_started(self, host: AgentHost, message: Envelope) -> bool | None:
         """See `Canceller.has_started`."""

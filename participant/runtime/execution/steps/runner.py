@@ -208,6 +208,9 @@ class StepRunner(Part):
         self._waiting: dict[Context, None] = {}
         """Turns that only wait, for an answer or for time to pass."""
         self._closed = False
+        self._ended_turns: set[bytes] = set()
+        self.closing_ended: asyncio.Task[None] | None = None
+        """The latest work of `close_ended`. After a crash nobody would repeat it, so the decision waits for it."""
         self._unreported_rollback: tuple[int, int] | None = None
         """Rollbacks not yet reported to the ledger: the oldest target epoch, and the newest incarnation."""
         self._rollbacks_reported = asyncio.Event()
@@ -294,6 +297,36 @@ class StepRunner(Part):
         if calls.tokens or history is not None:
             # If the newest epoch has not cut here yet, the entry is kept for one epoch longer than needed.
             self.spawn(self._close_turn(context, calls, history, self._epoch(), self._fence().incarnation))
+
+    async def prepare_end(self, host: AgentHost) -> None:
+        """Keep other turns from the entries of the turn that an operator is about to end, also after a crash."""
+        await self.tokens.reclaim(host, host.mailbox[0][0].turn_id, self._epoch())
+
+    def close_ended(self, host: AgentHost, turn_id: bytes) -> None:
+        """Close the ledger entries of a turn that an operator has ended. No run is left that would know them."""
+        if (undone := host.undone_effects) is not None:
+            for entry in undone.of_turn(turn_id):
+                undone.discard(entry)
+        if not self._ended_turns:
+            self.closing_ended = self.spawn(self._close_ended(self._fence().incarnation))
+        self._ended_turns.add(turn_id)
+
+    async def _close_ended(self, incarnation: int) -> None:
+        # The turns of one decision share a search.
+        turns, self._ended_turns = self._ended_turns, set()
+        entries = await self.search(lambda view: list(view.not_closed_before(None)))
+        own = [entry for entry in entries if entry.assignments[-1].message_id in turns]
+        tokens = [entry.token for entry in own]
+        questions = [entry.token for entry in own if entry.kind is Kind.QUESTION and not entry.ended]
+        if self._fence().incarnation == incarnation:
+            await asyncio.gather(*map(self.questions.withdraw_now, questions))
+
+        async def close() -> None:
+            fence = self._ledger.fence()
+            if tokens and fence.incarnation == incarnation:  # after a rollback the turns may run again
+                await self.backend.close_turn(tokens, self._epoch(), fence)
+
+        await self._ledger.ask(close)
 
     def _inner_tokens(self, context: Context) -> Iterator[str]:
         """Yield the tokens of the turn's nested steps, including those of earlier attempts."""

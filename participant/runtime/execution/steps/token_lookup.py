@@ -23,7 +23,7 @@ from participant.agents.replay.history import identity_in, objects_in, owner_in
 from participant.agents.replay.late_answers import is_late
 from participant.agents.steps.other_turns import canonical_digest, is_same_effect
 from participant.agents.steps.owners import is_another
-from participant.effects.entries import State, next_token
+from participant.effects.entries import Place, State, next_token
 from participant.effects.undone import StepRequest, UndoneEffects
 from protocol.errors import SnapshotError
 
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
     from participant.agents.steps.rules import Call
-    from participant.effects.entries import Entry, Place
+    from participant.effects.entries import Entry
     from participant.effects.recovery_history import RecoveryHistory
     from participant.runtime.execution.steps.ledger_client import LedgerClient
     from participant.runtime.persistence.ledgers.view import LedgerView
@@ -298,6 +298,18 @@ class TokenLookup:
         given = undone.decided(place.token, entry) if entry is not None and entry.ended else None
         if given is not None:
             await self._record_positions(given.token, given.placed(place))
+
+    async def reclaim(self, host: AgentHost, turn_id: bytes, epoch: int) -> None:
+        """Record that a turn has reached its undone entries again, because it is about to end without a run.
+
+        Otherwise a later turn with an equal call would take such a result, and skip its own side effect.
+        """
+        undone = host.undone_effects
+        fence = self._ledger.fence()
+        for entry in [] if undone is None else list(filter(undone.is_unassigned, undone.of_turn(turn_id))):
+            position_id = entry.assignments[-1].token
+            place = Place(position_id, host.id, turn_id, epoch, fence.participant, fence.incarnation, fence.session)
+            await self._record_positions(entry.token, entry.placed(place))
 
     async def _record_positions(self, token: str, places: tuple[Place, ...]) -> None:
         await self._ledger.ask(lambda: self._ledger.backend.place(token, places, self._ledger.fence()))
