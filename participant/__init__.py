@@ -52,6 +52,9 @@ if TYPE_CHECKING:
     from participant.agents.steps.usage import report_usage as report_usage
     from participant.runtime.api.calling.stream import Stream as Stream
     from participant.runtime.api.calling.task_handle import TaskHandle as TaskHandle
+    from protocol.control.blocked_turns import BlockedTurn as BlockedTurn
+    from protocol.control.blocked_turns import SideEffect as SideEffect
+    from protocol.control.blocked_turns import TurnDecision as TurnDecision
     from protocol.control.tasks import BulkResult as BulkResult
     from protocol.control.tasks import TaskStatus as TaskStatus
     from protocol.following import TranscriptItem as TranscriptItem, TranscriptUpdate as TranscriptUpdate
@@ -202,6 +205,7 @@ else:
             "participant.clients.client": ("Client",),
             "participant.runtime.api.calling.stream": ("Stream",),
             "participant.runtime.api.calling.task_handle": ("TaskHandle",),
+            "protocol.control.blocked_turns": ("BlockedTurn", "SideEffect", "TurnDecision"),
             "protocol.control.tasks": ("BulkResult", "TaskStatus"),
             "protocol.following": ("TranscriptItem", "TranscriptUpdate"),
             "participant.runtime.participant": ("Participant",),

@@ -93,6 +93,7 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
     "task": ("coordinator.cli.commands.agents.task:task", "Trace the work caused by one input."),
     "timers": ("coordinator.cli.commands.agents.timers:timers", "List upcoming timers and schedules."),
     "topology": ("coordinator.cli.commands.operations.cluster:topology", "Members and channels."),
+    "turns": ("coordinator.cli.commands.agents.turns:turns", "List blocked turns; accept new code or end them."),
     "ui": ("coordinator.cli.commands.operations.ui:ui", "Open the web UI."),
     "verify": ("coordinator.cli.commands.epochs.verify:verify", "Verify exported epochs with the public key."),
 }
@@ -104,7 +105,7 @@ ALIASES: Final = {"effects": "steps"}
 GROUPS: Final = {
     "Get started": ("quickstart", "new", "dev", "demo"),
     "See what agents do": ("ui", "status", "doctor", "task", "agent", "files", "timers", "sources", "events"),
-    "Resolve blocked work": ("questions", "steps", "dead-letters", "limits"),
+    "Resolve blocked work": ("questions", "steps", "dead-letters", "turns", "limits"),
     "Test your code": ("check", "rules", "simulate", "bench"),
     "Back up and restore": ("epoch", "policy", "backup", "recover", "verify", "store", "move"),
     "Run a cluster": ("keys", "coordinator", "coordinators", "participants", "topology", "audit", "log", "mqtt"),

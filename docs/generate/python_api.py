@@ -128,6 +128,9 @@ GIVEN_TO_USERS: Final = {
     "TaskHandle",
     "TaskStatus",
     "BulkResult",
+    "BlockedTurn",
+    "SideEffect",
+    "TurnDecision",
     "UndoReport",
 }
 """Classes that users receive but never construct, so the constructor is not shown."""

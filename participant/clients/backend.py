@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from participant.runtime.api.calling.stream import Stream
     from participant.runtime.api.calling.task_handle import TaskHandle
     from participant.runtime.api.ingress.input_log import Taken
+    from protocol.control.operator_requests import DecideTurns, ListTurns
     from protocol.control.tasks import BulkResult, TaskAction
     from protocol.offline.agent_search import AgentQuery, FoundPage
     from protocol.task_selection import TaskSelection
@@ -58,6 +59,12 @@ class Backend(Protocol):
 
     async def act_on_tasks(self, action: TaskAction, selection: TaskSelection) -> BulkResult:
         """Cancel or retry many tasks. The caller limits the time."""
+
+    async def list_turns(self, query: ListTurns, seconds: float | None) -> dict[str, Any]:
+        """Return a page as ``GET /v1/blocked-turns`` does."""
+
+    async def decide_turns(self, decision: DecideTurns, seconds: float | None) -> dict[str, Any]:
+        """Respond as ``POST /v1/blocked-turns/accept`` and ``end`` do."""
 
     async def find_agents(self, query: AgentQuery) -> FoundPage:
         """Make one attempt to get a page, as ``POST /v1/agents/find`` does. The caller limits the time."""

@@ -13,7 +13,7 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Coroutine, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, ClassVar, Final, Generic, Self, Unpack, overload
 
@@ -30,6 +30,7 @@ from participant.runtime.api.ingress.input_log import Taken
 from participant.runtime.execution.steps.settlement import AnswerResult, Question
 from participant.workflows.definition import Arguments, Workflow
 from participant.workflows.late import LateMessage
+from protocol.control.blocked_turns import BlockedTurn, Cause, TurnDecision
 from protocol.control.tasks import BulkResult, TaskStatus
 from protocol.errors import Refused
 from protocol.following import TranscriptUpdate
@@ -572,6 +573,32 @@ class BlockingClient:
         return self._thread().run(
             self._client.erase_agents(pattern, dry_run=dry_run, delete_folders=delete_folders, timeout=timeout)
         )
+
+    def blocked_turns(
+        self,
+        *,
+        agent: str = "",
+        kind: str = "",
+        cause: Cause | None = None,
+        partial: bool = False,
+        timeout: float | None = 30,
+    ) -> list[BlockedTurn]:
+        """See `Client.blocked_turns`."""
+        return self._thread().run(
+            self._client.blocked_turns(agent=agent, kind=kind, cause=cause, partial=partial, timeout=timeout)
+        )
+
+    def accept_code(
+        self, turns: BlockedTurn | Iterable[BlockedTurn], /, *, why: str = "", timeout: float | None = 60
+    ) -> TurnDecision:
+        """See `Client.accept_code`."""
+        return self._thread().run(self._client.accept_code(turns, why=why, timeout=timeout))
+
+    def end_turns(
+        self, turns: BlockedTurn | Iterable[BlockedTurn], /, *, why: str = "", timeout: float | None = 60
+    ) -> TurnDecision:
+        """See `Client.end_turns`."""
+        return self._thread().run(self._client.end_turns(turns, why=why, timeout=timeout))
 
     def start(
         self,

@@ -11,8 +11,8 @@ import logging
 import os
 import secrets
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
-from typing import Any, Final, Self, Unpack, overload
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping, Sequence
+from typing import Any, Final, Literal, Self, Unpack, cast, overload
 
 import msgspec
 
@@ -37,7 +37,17 @@ from participant.state.encoding.untyped_enums import enum_values
 from participant.workflows.definition import Arguments, Workflow, definition_of
 from protocol import checks
 from protocol.agent_selection import AgentPattern
+from protocol.control.blocked_turns import (
+    OLDER_WORKER,
+    TURNS_PER_DECISION_MAX,
+    BlockedTurn,
+    Cause,
+    TurnDecision,
+    checked_decision,
+    checked_listing,
+)
 from protocol.control.tasks import BulkResult, TaskAction
+from protocol.epochs.course import PROGRAM
 from protocol.errors import Refused, Unsavable, describe
 from protocol.following import TranscriptUpdate
 from protocol.ids import agent_id
@@ -473,6 +483,99 @@ class Client(UndoMethods):
         if result.skipped:
             log.warning("retry_tasks needs confirm=True for %d of the tasks: see `skipped`", len(result.skipped))
         return result
+
+    async def blocked_turns(
+        self,
+        *,
+        agent: str = "",
+        kind: str = "",
+        cause: Cause | None = None,
+        partial: bool = False,
+        timeout: float | None = 30,
+    ) -> list[BlockedTurn]:
+        """List the turns that wait for an operator, by agent. Each is a preview for `accept_code` and `end_turns`.
+
+        Args:
+            agent: Only this agent's turn. It is also listed if it waits for a reply or a retry.
+            kind: Only the turns of this kind of agent.
+            cause: Only the turns with this cause.
+            partial: Accept a list that may be incomplete, instead of waiting for unavailable participants.
+            timeout: Seconds; None: no limit.
+
+        Raises:
+            Refused: ``bad-value``: a filter is invalid. ``not-reached``: the list would be incomplete.
+        """
+        query = checked_listing(agent, kind, () if cause is None else (cause,), "", CONSULT_ROWS_MAX)
+        deadline = _Deadline(timeout, "blocked_turns")
+        turns: list[BlockedTurn] = []
+        while True:
+            page = await self._backend.list_turns(query, deadline.left())
+            if page["unanswered"] and not partial:
+                if deadline.expired() or any(silent["why"] == OLDER_WORKER for silent in page["unanswered"]):
+                    raise _incomplete("blocked turns", page["unanswered"])
+                await self._backend.pause()
+                continue
+            turns += msgspec.convert(page["turns"], list[BlockedTurn])
+            if not page["before"]:
+                return sorted(turns, key=lambda turn: turn.agent)
+            query = msgspec.structs.replace(query, before=page["before"])
+
+    async def accept_code(
+        self, turns: BlockedTurn | Iterable[BlockedTurn], /, *, why: str = "", timeout: float | None = 60
+    ) -> TurnDecision:
+        """Let held turns continue on the code that holds them. It needs an operator's access token.
+
+        A step that may repeat a recorded side effect still parks its turn. The next undeclared edit holds it again.
+
+        Args:
+            turns: From `blocked_turns`. One that has changed since, or whose code has, is skipped.
+            why: A note for the history.
+            timeout: Seconds; None: no limit.
+
+        Raises:
+            Refused: ``not-decided``: all turns were skipped.
+        """
+        return await self._decide_turns("accept", turns, why, timeout)
+
+    async def end_turns(
+        self, turns: BlockedTurn | Iterable[BlockedTurn], /, *, why: str = "", timeout: float | None = 60
+    ) -> TurnDecision:
+        """End blocked turns without their cleanup. The arguments, rights and errors are those of `accept_code`.
+
+        Their side effects stay, and their state changes are dropped. Their callers get `Rejected`, with `why`.
+        """
+        return await self._decide_turns("end", turns, why, timeout)
+
+    async def _decide_turns(
+        self,
+        action: Literal["accept", "end"],
+        turns: BlockedTurn | Iterable[BlockedTurn],
+        why: str,
+        timeout: float | None,
+    ) -> TurnDecision:
+        given: object = turns
+        previews = list(given) if isinstance(given, Iterable) and not isinstance(given, BlockedTurn | str) else [given]
+        if wrong := [preview for preview in previews if not isinstance(preview, BlockedTurn)]:
+            raise TypeError(f"expected turns from blocked_turns(), which are their preview; got {wrong[0]!r:.80}")
+        selected = [*{turn.agent: turn for turn in cast("list[BlockedTurn]", previews)}.values()]
+        deadline = _Deadline(timeout, "accept_code" if action == "accept" else "end_turns")
+        skipped: dict[str, str] = {}
+        is_durable = True
+        for start in range(0, len(selected), TURNS_PER_DECISION_MAX):
+            batch = {turn.agent: turn.id for turn in selected[start : start + TURNS_PER_DECISION_MAX]}
+            try:
+                done = await self._backend.decide_turns(checked_decision(action, batch, why, PROGRAM), deadline.left())
+            except Refused as refusal:
+                skipped |= dict.fromkeys(batch, str(refusal))
+                if refusal.code != "not-decided" or len(skipped) == len(selected):
+                    raise
+            else:
+                skipped |= done["skipped"]
+                is_durable = is_durable and done["durable"]
+        if skipped:
+            log.warning("%d of the turns were not decided: see `skipped`", len(skipped))
+        decided = [turn for turn in selected if turn.agent not in skipped]
+        return TurnDecision(turns=decided, skipped=skipped, durable=is_durable)
 
     async def start(
         self,

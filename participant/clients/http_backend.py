@@ -42,6 +42,7 @@ from protocol.task_selection import TaskSelection
 
 if TYPE_CHECKING:
     from participant.clients.backend import InputOptions
+    from protocol.control.operator_requests import DecideTurns, ListTurns
     from protocol.offline.agent_search import AgentQuery, FoundPage
 
 _FIRST_WAIT_SECONDS: Final = 1.0
@@ -184,6 +185,19 @@ class HttpBackend:
             slow_seconds=BULK_TASKS_SECONDS,
         )
         return msgspec.convert(response, BulkResult)
+
+    async def list_turns(self, query: ListTurns, seconds: float | None) -> dict[str, Any]:
+        filters = {"agent": query.agent, "kind": query.kind, "cause": ",".join(query.causes), "before": query.before}
+        given = {name: value for name, value in filters.items() if value} | {"limit": str(query.limit)}
+        async with self._within(seconds, "blocked_turns"):
+            return await self.link.ask("GET", "blocked-turns", query=given, seconds=seconds)
+
+    async def decide_turns(self, decision: DecideTurns, seconds: float | None) -> dict[str, Any]:
+        body = {"turns": decision.turns, "why": decision.why}
+        path = f"blocked-turns/{decision.action}"
+        async with self._within(seconds, "accept_code" if decision.action == "accept" else "end_turns"):
+            # A second request would find no such turns, and report that nothing was done.
+            return await self.link.ask("POST", path, body=body, repeatable=False, seconds=seconds)
 
     async def find_agents(self, query: AgentQuery) -> FoundPage:
         from protocol.offline.agent_search import FoundPage

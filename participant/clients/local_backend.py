@@ -26,6 +26,7 @@ from protocol.control.catalogs import declared_states
 from protocol.control.messages import Consult, Consulted
 from protocol.control.operator_requests import (
     AnswerQuestion,
+    ListLetters,
     ListQuestions,
     Page,
     ReadRecords,
@@ -46,7 +47,7 @@ if TYPE_CHECKING:
     from participant.runtime.api.ingress.input_log import Taken
     from participant.runtime.lifecycle.folder_mode.open_folder import OpenFolder
     from participant.runtime.lifecycle.wiring import Wiring
-    from protocol.control.operator_requests import ConsultRequest
+    from protocol.control.operator_requests import ConsultRequest, DecideTurns, ListTurns
     from protocol.control.tasks import BulkResult, TaskAction
     from protocol.offline.agent_search import AgentQuery, FoundPage
     from protocol.ports import ObjectStore
@@ -191,6 +192,19 @@ class InProcessBackend(ABC):
             agents += await forget_all_pages(partial(_consult, member, seconds=seconds), pattern, dry_run=dry_run)
         return sorted(agents)
 
+    async def list_turns(self, query: ListTurns, seconds: float | None) -> dict[str, Any]:
+        responses = [await _consult(member, ListLetters(instead=query), seconds) for member in self._members()]
+        page = merged([Page(response["turns"], response["more"]) for response in responses], query.limit)
+        cursor = page.rows[-1]["cursor"] if page.more and page.rows else None
+        return {"turns": page.rows, "before": cursor, "unanswered": self._unanswered(query.agent)}
+
+    async def decide_turns(self, decision: DecideTurns, seconds: float | None) -> dict[str, Any]:
+        from protocol.control.blocked_turns import merged_decision
+
+        responses = [await _consult(member, ListLetters(instead=decision), seconds) for member in self._members()]
+        silent = [f"{down['participant']}: {down['why']}" for down in self._unanswered("")]
+        return merged_decision(decision, responses, silent)
+
     async def erase_agents(self, body: Mapping[str, object], seconds: float | None) -> dict[str, Any]:
         raise Refused("refused", "a cluster in memory cannot erase agents; test that with Participant(folder=...)")
 
@@ -288,6 +302,16 @@ class ParticipantBackend(InProcessBackend):
         if (coordinators := self._coordinators()) is not None:
             return await coordinators.forget_agents(pattern, seconds, dry_run=dry_run)
         return await super().forget_agents(pattern, seconds, dry_run=dry_run)
+
+    async def list_turns(self, query: ListTurns, seconds: float | None) -> dict[str, Any]:
+        if (coordinators := self._coordinators()) is not None:
+            return await coordinators.list_turns(query, seconds)
+        return await super().list_turns(query, seconds)
+
+    async def decide_turns(self, decision: DecideTurns, seconds: float | None) -> dict[str, Any]:
+        if (coordinators := self._coordinators()) is not None:
+            return await coordinators.decide_turns(decision, seconds)
+        return await super().decide_turns(decision, seconds)
 
     async def find_agents(self, query: AgentQuery) -> FoundPage:
         if (coordinators := self._coordinators()) is not None:

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from participant.runtime.api.calling.stream import Stream
     from participant.runtime.api.calling.task_handle import TaskHandle
     from participant.runtime.participant import Participant
+    from protocol.control.operator_requests import DecideTurns
     from protocol.control.tasks import BulkResult, TaskAction
     from protocol.task_selection import TaskSelection
 
@@ -72,6 +73,9 @@ class ClusterBackend(InProcessBackend):
 
     async def act_on_tasks(self, action: TaskAction, selection: TaskSelection) -> BulkResult:
         return await self._cluster._while_time_passes(super().act_on_tasks(action, selection))
+
+    async def decide_turns(self, decision: DecideTurns, seconds: float | None) -> dict[str, Any]:
+        return await self._cluster._while_time_passes(super().decide_turns(decision, seconds))
 
     async def _take_epoch(self, reason: str) -> int:
         if down := self._unanswered(""):

@@ -144,12 +144,35 @@ class ProbeTasks(msgspec.Struct, frozen=True, kw_only=True, tag="probe-tasks"):
     """If set, retry the failed messages instead."""
 
 
-class ListLetters(msgspec.Struct, frozen=True, kw_only=True, tag="list-letters"):
+class ListTurns(msgspec.Struct, frozen=True, kw_only=True, tag="list-turns"):
+    """Blocked turns (`protocol.control.blocked_turns`). Empty filters match all."""
+
+    agent: str = ""
+    kind: str = ""
+    causes: tuple[str, ...] = ()
+    before: str = ""
+    limit: int = 100
+
+
+class DecideTurns(msgspec.Struct, frozen=True, kw_only=True, tag="decide-turns"):
+    """Accept the code that holds some turns, or end them without their cleanup."""
+
+    action: Literal["accept", "end"]
+    turns: dict[str, str]
+    """For each agent, the id of the preview that the operator has seen."""
+    why: str = ""
+    by: str = ""
+    """As in `AnswerQuestion`."""
+
+
+class ListLetters(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag="list-letters"):
     """Dead letters, newest first."""
 
     agent: str = ""
     before: str = ""
     limit: int = 100
+    instead: ListTurns | DecideTurns | None = None
+    """An older worker could not decode these as requests of their own. It ignores this, and returns no ``turns``."""
 
 
 class DecideLetters(msgspec.Struct, frozen=True, kw_only=True, tag="decide-letters"):

@@ -218,6 +218,8 @@ class _Files:
                 return stopped.steps("effects", in_doubt=query.get("in_doubt") == "1", **page)
             case "GET", "dead-letters":
                 return stopped.dead_letters(**page)
+            case "GET", "blocked-turns":
+                return {"turns": [], "more": False}  # only running code can tell
             case "GET", "agents" if query.get("busy") == "1":
                 return {"agents": [], "more": False}
             case "GET", "agents":

@@ -27,6 +27,7 @@ from coordinator.runtime.api.agent_search import AgentSearch
 from coordinator.runtime.api.agents import add_agent_routes
 from coordinator.runtime.api.alerts import ClusterAlerts, add_alert_metrics
 from coordinator.runtime.api.balancing import add_balancing_routes
+from coordinator.runtime.api.blocked_turns import add_blocked_turn_routes
 from coordinator.runtime.api.dead_letters import add_dead_letter_routes
 from coordinator.runtime.api.gaps import GapRequests
 from coordinator.runtime.api.group import add_group_routes
@@ -436,6 +437,7 @@ def build_app(service: RunningCoordinator) -> web.Application:
     add_agent_routes(app, service, reader, asking)
     app.router.add_post("/v1/agents/find", AgentSearch(service, reader).find)
     add_dead_letter_routes(app, service, asking)
+    add_blocked_turn_routes(app, service, asking)
     add_key_routes(app, keys)
     app.router.add_post("/v1/gaps/close", GapRequests(service).close)
     add_rule_routes(app, service, reader)

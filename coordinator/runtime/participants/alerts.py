@@ -136,7 +136,11 @@ _TEXTS: Final = {
         "full epochs are overdue",
         "remove the cause, or raise `cleancut policy set --deadline`; then run `cleancut epoch trigger --full`",
     ),
-    STOPPED: AlertText("stopped agent", "stopped agents", "fix the cause, then `cleancut agent resume {agent}`"),
+    STOPPED: AlertText(
+        "stopped agent",
+        "stopped agents",
+        "fix the cause, then `cleancut agent resume {agent}`; or give its turn up with `cleancut turns end {agent}`",
+    ),
     DEAD_LETTERS: AlertText(
         "dead letter",
         "dead letters",
@@ -229,7 +233,9 @@ _TEXTS: Final = {
     HELD_MESSAGE: AlertText(
         "agent holds a message for another version of the code",
         "agents hold a message for another version of the code",
-        "finish the rollout, or repeat it if it was undone: {agent} continues on a worker with that code",
+        "finish the rollout, or repeat it if it was undone: {agent} continues on a worker with that code. "
+        "For a turn that has begun, `cleancut turns accept {agent}` accepts the new code, and "
+        "`cleancut turns end {agent}` ends it without its cleanup; both show a preview first",
     ),
     PAUSED_LIMIT: AlertText(
         "step waits for a paused limit",
@@ -259,7 +265,8 @@ _TEXTS: Final = {
     DEADLOCKED: AlertText(
         "cycle of calls waits for a person",
         "cycles of calls wait for a person",
-        "cancel one of its turns, as with `cleancut agent cancel {agent}`, and check that turn's side effects; "
+        "cancel one of its turns, as with `cleancut agent cancel {agent}`, or end it without its cleanup, with "
+        "`cleancut turns end {agent}`, which lists its side effects; "
         "in the code, let one agent use `ctx.send` instead of `ctx.call`",
     ),
     HELD_AGENT: AlertText(

@@ -44,6 +44,7 @@ from participant.runtime.cluster.hosting.restorer import Restorer
 from participant.runtime.cluster.hosting.scrubber import Scrubber
 from participant.runtime.cluster.operators.agent_list import list_agents
 from participant.runtime.cluster.operators.answers import OperatorAnswers
+from participant.runtime.cluster.operators.failure_answers import answer_blocked_turns
 from participant.runtime.cluster.operators.failures import Failures
 from participant.runtime.cluster.operators.inspection import Inspection
 from participant.runtime.execution.history import Recorder
@@ -778,6 +779,7 @@ class Wiring(ABC):
             probe_tasks=lambda query: self.local_tasks().probe(query),
             erase_agent=lambda query: self._get_erasure(resources).answer(query),
             class_of=self.reads.class_of,
+            blocked_turns=partial(answer_blocked_turns, self.failures, scheduler, steps),
             list_agents=partial(list_agents, core, scheduler, self.sleepers),
             clock=self.clock,
         )

@@ -1,5 +1,6 @@
 // Items that need an operator's decision, with their controls. Used by the overview, agent and search views.
 import { agentPath, appState, request, useApi, v1 } from "./api.js";
+import { ExitButton, KindButtons, LISTED_CAUSES, TurnDetails } from "./exits.js";
 import { Form, isApproval } from "./form.js";
 import { capitalize, formatArguments, formatDuration, formatNumber, plural } from "./format.js";
 import {
@@ -31,7 +32,7 @@ const Item = ({ row, more, children }) => html`
       <${AgentLink} id=${row.agent} />
       <${TaskLink} token=${row.task ?? row.input_token} />
       ${more}
-      <${Time} ms=${row.claimed_at_ms ?? row.at_ms} />
+      ${(row.claimed_at_ms ?? row.at_ms) && html`<${Time} ms=${row.claimed_at_ms ?? row.at_ms} />`}
     </div>
     ${children}
   </article>
@@ -188,6 +189,7 @@ function StepInDoubt({ row, decide }) {
               alternative=${rerunButton}
             />
           `}
+      ${row.waits && html`<div class="row"><${ExitButton} action="end" query=${{ agent: row.agent }} /></div>`}
     <//>
   `;
 }
@@ -227,6 +229,16 @@ function DeadLetter({ row, decide }) {
     <//>
   `;
 }
+
+const BlockedTurn = ({ row }) => html`
+  <${Item} row=${row} more=${html`<${Badge} word=${row.cause} tone="warn" /><span>${row.type}</span>`}>
+    <${TurnDetails} turn=${row} />
+    <div class="row">
+      ${row.can_accept && html`<${ExitButton} action="accept" query=${{ agent: row.agent }} />`}
+      <${ExitButton} action="end" query=${{ agent: row.agent }} />
+    </div>
+  <//>
+`;
 
 export const Resume = ({ agent }) => html`
   <${ActionButton}
@@ -297,6 +309,14 @@ export const Running = ({ row }) => html`
 // Questions come last, since there may be so many that nobody would see what is below them.
 const KINDS = [
   { title: "Steps in doubt", route: "effects", rows: "effects", Row: StepInDoubt, query: { in_doubt: 1 } },
+  {
+    title: "Blocked turns",
+    route: "blocked-turns",
+    rows: "turns",
+    Row: BlockedTurn,
+    Footer: KindButtons,
+    query: { cause: LISTED_CAUSES },
+  },
   { title: "Dead letters", route: "dead-letters", rows: "dead_letters", Row: DeadLetter },
   { title: "Questions", route: "questions", rows: "questions", Row: Question },
 ];
@@ -374,6 +394,7 @@ export function Waiting({ agent, only, totals = {}, none, size = Infinity }) {
               rows=${matches.slice(0, size)}
               next=${matches.length > size ? matches[size - 1].cursor : data.before}
             />
+            ${kind.Footer && !agent && !only && html`<${kind.Footer} rows=${matches} more=${data.more} />`}
           `}
         <//>
       <//>

@@ -11,8 +11,10 @@ from protocol.control.messages import Consult, Ingest, Inspect, Inspected
 from protocol.control.operator_requests import (
     AnswerQuestion,
     DecideLetters,
+    DecideTurns,
     ForgetAgent,
     ForgetMatching,
+    ListLetters,
     ReadReply,
     ReadStreams,
     ResumeAgent,
@@ -139,8 +141,8 @@ class Requests:
             self._send(await self._streams.serve(request, request.what), connection)
             return
         answer = await self._operator_answers.answer(request)
-        if isinstance(
-            request.what, SettleEffect | AnswerQuestion | DecideLetters | ResumeAgent | ForgetAgent | ForgetMatching
-        ):
+        what = request.what.instead if isinstance(request.what, ListLetters) else request.what
+        decisions = SettleEffect, AnswerQuestion, DecideLetters, DecideTurns, ResumeAgent, ForgetAgent, ForgetMatching
+        if isinstance(what, decisions):
             self._heartbeats.report_waiting()
         self._send(answer, connection)

@@ -85,7 +85,7 @@ if TYPE_CHECKING:
     from participant.runtime.execution.steps.settlement import Settlement
     from participant.state.encoding.schema import Schema
     from protocol.control.messages import Consult
-    from protocol.control.operator_requests import ConsultRequest
+    from protocol.control.operator_requests import ConsultRequest, DecideTurns, ListTurns
     from protocol.ids import AgentId
 
 ANSWER_SECONDS_MAX: Final = 8.0
@@ -110,6 +110,7 @@ class OperatorAnswers:
         probe_tasks: Reports the work that tasks have here.
         erase_agent: Erases an agent's data.
         class_of: Returns the class of an agent that is here, or would begin here.
+        blocked_turns: Lists, accepts or ends blocked turns.
     """
 
     def __init__(
@@ -129,6 +130,7 @@ class OperatorAnswers:
         probe_tasks: Callable[[ProbeTasks], Awaitable[dict[str, Any]]],
         erase_agent: Callable[[EraseAgent], Awaitable[dict[str, Any]]],
         class_of: Callable[[str], type[Agent] | None],
+        blocked_turns: Callable[[ListTurns | DecideTurns], Awaitable[dict[str, Any]]],
     ) -> None:
         self._hosts = hosts
         self._steps = steps
@@ -144,6 +146,7 @@ class OperatorAnswers:
         self._probe_tasks = probe_tasks
         self._erase_agent = erase_agent
         self._class_of = class_of
+        self._blocked_turns = blocked_turns
         self.save_outside_edits: Callable[[], Awaitable[list[str]]] | None = None
         """Set if agents have workspaces."""
         self._reading = asyncio.Lock()
@@ -215,6 +218,8 @@ class OperatorAnswers:
             case ReadAgent():
                 host = next((candidate for candidate in self._hosts if candidate.id == request.agent), None)
                 return {**await agent_now(host, request, self._clock.now()), "participant": self._participant}
+            case ListLetters(instead=instead) if instead is not None:
+                return await self._blocked_turns(instead)
             case ListLetters() | DecideLetters() | ResumeAgent() | ForgetAgent() | ForgetMatching():
                 return await answer_failures(self._failures, request)
             case _:

@@ -1,4 +1,4 @@
-"""Answers operators' requests about dead letters and stopped agents, as JSON documents."""
+"""Answers operators' requests about dead letters, stopped agents and blocked turns, as JSON documents."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from participant.runtime.cluster.operators.failures import Failures
-    from protocol.control.operator_requests import FailureRequest
+    from participant.runtime.execution.scheduling.scheduler import TurnScheduler
+    from participant.runtime.execution.steps.runner import StepRunner
+    from protocol.control.operator_requests import DecideTurns, FailureRequest, ListTurns
     from protocol.epochs.dead_letters import Letter
 
 
@@ -46,6 +48,15 @@ async def answer_failures(failures: Failures, request: FailureRequest | ForgetMa
     decided = await failures.decide(letters, retry=request.retry, by=request.by, seconds=DECISION_SECONDS)
     named = [] if request.ids is None else [letter.message.id.hex() for _, letter in letters]
     return {"count": decided.count, "durable": decided.durable, "ids": named}
+
+
+async def answer_blocked_turns(
+    failures: Failures, scheduler: TurnScheduler, steps: StepRunner | None, request: ListTurns | DecideTurns
+) -> dict[str, Any]:
+    """Carry out a request about blocked turns. Most participants never get one, and need not load its code."""
+    from participant.runtime.cluster.operators.blocked_turns import BlockedTurns
+
+    return await BlockedTurns(failures, scheduler, steps).answer(request)
 
 
 def _page(failures: Failures, query: ListLetters) -> dict[str, Any]:

@@ -274,7 +274,7 @@ class Failures(Part):
         Raises:
             Refused: The agents are not running, so their state does not count.
         """
-        self._require_running()
+        self.require_running()
         wanted = None if ids is None else frozenset((ids,) if isinstance(ids, str) else ids)
         return [
             (host, letter)
@@ -306,7 +306,7 @@ class Failures(Part):
             by_host.setdefault(host, []).append(letter.message.id)
         for host, identities in by_host.items():
             self._apply(host, identities, retry=retry, by=by)
-        return Decided(count=len(letters), durable=not letters or await self._durable(seconds))
+        return Decided(count=len(letters), durable=not letters or await self.durable(seconds))
 
     def amend(self, host: AgentHost, letter: Letter) -> None:
         """Replace the journal of a dead letter."""
@@ -407,7 +407,7 @@ class Failures(Part):
         return True
 
     async def resume(self, agent: str, *, seconds: float, by: str = PROGRAM) -> Decided:
-        self._require_running()
+        self.require_running()
         self._require_not_leaving()
         host = self._core.roster.get(agent)
         if agent in self._sleepers.asleep:
@@ -419,28 +419,36 @@ class Failures(Part):
             return Decided(count=0, durable=True)
         if host.dead_letters.full:
             raise Refused("cannot-resume", f"{agent} stays stopped: {dead_letters.FULL.reason}")
-        if host.capture_cell is not None:
-            # It may have stopped because its restore() failed. Then it still has the changes of the failed turn.
-            try:
-                host.capture_cell.restore_agent()
-            except Exception as error:
-                problem = f"{agent} stays stopped: its restore() failed: {one_line(describe(error))}"
-                raise Refused("cannot-resume", problem) from error
+        self.restore_captured(host)
         self._resume(host, "it was requested", by)
-        return Decided(count=1, durable=await self._durable(seconds))
+        return Decided(count=1, durable=await self.durable(seconds))
+
+    def restore_captured(self, host: AgentHost) -> None:
+        """Undo what an interrupted turn, or a failed ``restore()``, has left in an agent that captures its state."""
+        if host.capture_cell is None:
+            return
+        try:
+            host.capture_cell.restore_agent()
+        except Exception as error:
+            reason = f"its restore() failed: {one_line(describe(error))}"
+            if not host.stopped:
+                now = self._core.clock.now()
+                host.stopped = True
+                self.turn_failed(Stopped(agent=host.id, message=host.mailbox[0][0], reason=reason, attempts=0, at=now))
+            raise Refused("cannot-resume", f"{host.id} stays stopped: {reason}") from error
 
     async def forget(self, agent: str, *, seconds: float) -> Decided:
-        self._require_running()
+        self.require_running()
         self._require_not_leaving()
         if agent not in self._core.machine.router.shards:
             raise Refused("no-agent", f"{self._core.id} does not host {agent[:200]!a} on demand")
         self._require_not_moving(agent)
         # Also wait if there is none: it may have been forgotten a moment ago.
-        return Decided(count=int(self._forgetting.forget_now(agent)), durable=await self._durable(seconds))
+        return Decided(count=int(self._forgetting.forget_now(agent)), durable=await self.durable(seconds))
 
     async def forget_matching(self, request: ForgetMatching, *, seconds: float) -> tuple[list[str], str]:
         """Durably forget one page of `Forgetting.matching`, and return it."""
-        self._require_running()
+        self.require_running()
         self._require_not_leaving()
         agents, after = self._forgetting.matching(AgentPattern(request.pattern), request.after)
         if request.dry_run:
@@ -450,13 +458,17 @@ class Failures(Part):
         for agent in agents:
             self._forgetting.forget_now(agent)
         # The last page waits even if it is empty, because an earlier request may have timed out.
-        if (agents or not after) and not await self._durable(seconds):
+        if (agents or not after) and not await self.durable(seconds):
             raise Refused("not-running", f"a crash of {self._core.id} could still bring the agents back; try again")
         return agents, after
 
     def _resume(self, host: AgentHost, reason: str, by: str = "") -> None:
         if host.history is not None and host.mailbox:
             host.history.decided(host, host.mailbox[0][0], RETRIED, by, "" if by else reason)
+        self.start_again(host, reason)
+
+    def start_again(self, host: AgentHost, reason: str) -> None:
+        """Let a stopped agent begin turns again."""
         self._log(ResumedRecord(host.id))
         dead_letters.resume(host)
         self._announce_resumed(host, reason)
@@ -470,7 +482,14 @@ class Failures(Part):
         if self._turn_log is not None:
             self._turn_log.add(record)
 
-    def _require_running(self) -> None:
+    def require_decidable(self, agent: str) -> None:
+        """Raise `Refused` unless a decision about this agent would last."""
+        self.require_running()
+        self._require_not_leaving()
+        self._require_not_moving(agent)
+
+    def require_running(self) -> None:
+        """Raise `Refused` unless the agents are running."""
         if not self._running:
             raise Refused("not-running", f"the agents of {self._core.id} are not running")
 
@@ -484,7 +503,7 @@ class Failures(Part):
 
     # --- until it is durable ------------------------------------------------------------------------------------------
 
-    async def _durable(self, seconds: float) -> bool:
+    async def durable(self, seconds: float) -> bool:
         """Wait until no crash undoes what was decided so far. False: the time is over, or the agents were halted."""
         self._core.wake()
         if seconds <= 0:

@@ -57,7 +57,7 @@ function Health({ status: { stopped, problems, waiting, alerts, recovery } }) {
   let pending = "";
   if (open.length) {
     pending = `Waiting for people: ${open.join(", ")}.`;
-  } else if (waiting) {
+  } else if (waiting && !alerts?.totals["held-message"]) {
     pending = "Nothing needs a decision.";
   }
   function summary() {

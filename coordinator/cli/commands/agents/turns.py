@@ -1,0 +1,225 @@
+"""``cleancut turns``: lists blocked turns, and previews and applies an operator's two exits."""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import click
+
+from coordinator.cli.arguments.parameter_types import AGENT
+from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.commands.agents.steps import DECISION_SECONDS, warn_unanswered
+from coordinator.cli.display.output import items, note, plural, print_json, print_pairs, say
+from coordinator.cli.exits import Exit, Failure
+from protocol.control.blocked_turns import CAUSES, TURNS_PER_DECISION_MAX, WHY_CHARS_MAX
+from protocol.limits import CONSULT_ROWS_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from coordinator.cli.arguments.settings import Session
+
+Command = TypeVar("Command", bound="Callable[..., None]")
+
+_PAST: Final = {"accept": "accepted the new code for", "end": "ended"}
+_CONSEQUENCES: Final = {
+    "accept": "They continue on the code that runs now. An edited step or question may get the recorded result, and "
+    "an edited wait may end at once. A step that may repeat a side effect still waits for a decision.",
+    "end": "No cleanup runs, and their side effects stay. Their state changes are dropped, and their callers get "
+    "Rejected.",
+}
+
+_agents = click.argument("agents", nargs=-1, type=AGENT, metavar="[AGENT]...")
+_kind = click.option("--kind", default="", help="All agents of this kind.")
+_cause = click.option("--cause", type=click.Choice(CAUSES), help="Only turns with this cause.")
+
+
+def _decision_options(command: Command) -> Command:
+    options = (
+        _agents,
+        _kind,
+        click.option("--all", "everything", is_flag=True, help="The turns of all agents."),
+        click.option("--id", "ids", multiple=True, help="Only a turn that still has this id from a preview."),
+        click.option("--why", default="", metavar="TEXT", help="A note for the history."),
+        click.option("--dry-run", is_flag=True, help="Show the preview, and change nothing."),
+        click.option("--yes", is_flag=True, help="Do not ask for confirmation."),
+    )
+    for option in reversed(options):
+        command = option(command)
+    return command
+
+
+@click.group()
+def turns() -> None:
+    """List the turns that wait for an operator. Accept the code that holds them, or end them."""
+
+
+@turns.command(name="list")
+@_agents
+@_kind
+@_cause
+@pass_session
+def list_turns(session: Session, *, agents: tuple[str, ...], kind: str, cause: str | None) -> None:
+    """Held, stopped, parked and deadlocked turns, with their reasons and side effects.
+
+    For an AGENT, it also shows a turn that waits for a reply or a retry.
+    """
+    document = _find(session, agents, kind, cause)
+    if session.as_json:
+        print_json(document)
+    elif document["turns"]:
+        _print_turns(document["turns"])
+    else:
+        say("no blocked turns")
+    warn_unanswered(document)
+
+
+@turns.command()
+@_decision_options
+@pass_session
+def accept(session: Session, **options: Any) -> None:  # noqa: ANN401 - those of `_decide`
+    """Let held turns continue on the code that runs now, after a preview of what differs.
+
+    A step that may repeat a recorded side effect still waits for a decision. The next undeclared edit holds them again.
+    """
+    _decide(session, "accept", cause=None, **options)
+
+
+@turns.command()
+@_decision_options
+@_cause
+@pass_session
+def end(session: Session, **options: Any) -> None:  # noqa: ANN401 - those of `_decide`
+    """End blocked turns without their cleanup, after a preview of their side effects.
+
+    Their state changes are dropped, their callers get `Rejected`, and their agents continue with the next message.
+    """
+    _decide(session, "end", **options)
+
+
+def _find(session: Session, agents: tuple[str, ...], kind: str, cause: str | None) -> dict[str, Any]:
+    rows: list[dict[str, Any]] = []
+    unanswered: dict[str, object] = {}
+    for agent in dict.fromkeys(agents) or [None]:
+        query: dict[str, object] = {"agent": agent, "kind": kind or None, "cause": cause, "limit": CONSULT_ROWS_MAX}
+        while True:
+            page = session.client.get("blocked-turns", query=query)
+            rows += items(page, "turns")
+            unanswered |= {silent["participant"]: silent for silent in items(page, "unanswered")}
+            if not page.get("before"):
+                break
+            query["before"] = page["before"]
+    return {"turns": sorted(rows, key=lambda row: row["agent"]), "unanswered": [*unanswered.values()]}
+
+
+def _decide(
+    session: Session,
+    action: str,
+    *,
+    agents: tuple[str, ...],
+    kind: str,
+    cause: str | None,
+    everything: bool,
+    ids: tuple[str, ...],
+    why: str,
+    dry_run: bool,
+    yes: bool,
+) -> None:
+    if sum(map(bool, (agents, kind, everything))) > 1 or not (agents or kind or everything or ids):
+        raise click.UsageError("select turns from `cleancut turns list`: by AGENT, or --kind, or --all, or --id")
+    if len(why) > WHY_CHARS_MAX:
+        raise click.UsageError(f"--why has at most {WHY_CHARS_MAX} characters")
+    found = _find(session, agents, kind, cause)
+    warn_unanswered(found)
+    selected = _select(found, action, agents, ids)
+    if not session.as_json:
+        _print_turns(selected)
+        say("")
+        say(f"This would {'end' if action == 'end' else 'accept the new code for'} {plural(len(selected), 'turn')}.")
+        say(_CONSEQUENCES[action])
+    if dry_run:
+        if session.as_json:
+            print_json({**found, "turns": selected})
+        return
+    is_interactive = not session.as_json and sys.stdin.isatty() and sys.stderr.isatty()
+    if not (yes or (is_interactive and click.confirm("Continue?", default=False, err=True))):
+        hint = "confirm with --yes, and add --id ID for each turn to apply exactly this preview"
+        raise Failure(Exit.REFUSED, "nothing was changed", hint, code="not-confirmed")
+    _report(session, action, {**_send(session, action, selected, why), "unanswered": found["unanswered"]})
+
+
+def _select(found: dict[str, Any], action: str, agents: tuple[str, ...], ids: tuple[str, ...]) -> list[dict[str, Any]]:
+    """Return the turns to decide. Whatever was named must be among them."""
+    rows = [row for row in found["turns"] if (action == "end" or row["can_accept"]) and (not ids or row["id"] in ids)]
+    wanted = "blocked turn" if action == "end" else "turn that is held for an edit"
+    if stale := sorted(set(ids) - {row["id"] for row in rows}):
+        problem = f"no {wanted} has the id {stale[0]}; the turn or its code may have changed since the preview"
+    elif missing := sorted(set(agents) - {row["agent"] for row in rows}):
+        problem = f"{missing[0]} has no {wanted}"
+    elif not rows:
+        problem = f"there is no {wanted}"
+    else:
+        return rows
+    if found["unanswered"]:
+        silent = found["unanswered"][0]
+        problem = f"nothing was changed, since {silent['participant']} did not list its turns: {silent['why']}"
+        raise Failure(Exit.FAILED, problem, "see `cleancut status`", code="unanswered")
+    raise Failure(Exit.NOT_FOUND, problem, "see `cleancut turns list`", code="no-turn")
+
+
+def _send(session: Session, action: str, rows: list[dict[str, Any]], why: str) -> dict[str, Any]:
+    skipped: dict[str, str] = {}
+    is_durable = True
+    for start in range(0, len(rows), TURNS_PER_DECISION_MAX):
+        batch = {row["agent"]: row["id"] for row in rows[start : start + TURNS_PER_DECISION_MAX]}
+        timeout = session.given.timeout or DECISION_SECONDS
+        body = {"turns": batch, "why": why}
+        try:
+            done = session.client.call("POST", "blocked-turns", action, body=body, repeatable=False, timeout=timeout)
+        except Failure as failure:
+            if len(batch) == len(rows):
+                raise
+            done = {"skipped": dict.fromkeys(batch, str(failure)), "durable": True}  # the other batches still count
+        skipped |= done["skipped"]
+        is_durable = is_durable and done["durable"]
+    return {"turns": [row for row in rows if row["agent"] not in skipped], "skipped": skipped, "durable": is_durable}
+
+
+def _report(session: Session, action: str, result: dict[str, Any]) -> None:
+    if session.as_json:
+        print_json(result)
+    else:
+        say(f"{_PAST[action]} {plural(len(result['turns']), 'turn')}")
+        if action == "end" and result["turns"]:
+            print_pairs([(row["agent"], f"side effects: {_effects(row)}") for row in result["turns"]])
+        for agent, why in result["skipped"].items():
+            note(f"skipped {agent}: {why}")
+    if not result["durable"]:
+        note("cleancut: this is not saved yet: a crash before the next epoch undoes it; see `cleancut status`")
+    if result["skipped"]:
+        problem = f"skipped {plural(len(result['skipped']), 'turn')}"
+        raise Failure(Exit.FAILED, problem, "see `cleancut turns list`", code="not-decided", shown=session.as_json)
+
+
+def _print_turns(rows: list[dict[str, Any]]) -> None:
+    for number, row in enumerate(rows):
+        if number:
+            say("")
+        print_pairs(
+            [
+                ("agent", row["agent"]),
+                ("message", row["type"] + (f", in the task {row['task']}" if row["task"] else "")),
+                (row["cause"], row["reason"]),
+                ("side effects", _effects(row)),
+                ("exits", "accept or end" if row["can_accept"] else "end"),
+                ("id", row["id"]),
+            ]
+        )
+
+
+def _effects(row: dict[str, Any]) -> str:
+    names = [f"{effect['name']} ({'finished' if effect['finished'] else 'in doubt'})" for effect in row["effects"]]
+    if more := row["effect_count"] - len(names):
+        names.append(f"and {more:,} more")
+    return ", ".join(names) or "none"

@@ -1,0 +1,112 @@
+"""Routes for blocked turns: the list, and an operator's two exits. The leader asks the agents' hosts."""
+
+from __future__ import annotations
+
+import json
+import time
+from typing import TYPE_CHECKING, Literal
+
+from coordinator.runtime.api.operator_requests import QueryResult, listing, page_wanted, pages_of
+from coordinator.runtime.http.access import caller_of
+from coordinator.runtime.http.command_log import WHAT_KEY
+from coordinator.runtime.http.errors import ApiError, json_answer, read_large_object
+from protocol.control.blocked_turns import OLDER_WORKER, checked_decision, checked_listing, merged_decision
+from protocol.control.operator_requests import ListLetters, merged
+from protocol.errors import Refused
+from protocol.limits import MIB
+
+if TYPE_CHECKING:
+    from aiohttp import web
+
+    from coordinator.runtime.api.operator_requests import OperatorRequests
+    from coordinator.runtime.api.running import RunningCoordinator
+    from protocol.control.operator_requests import DecideTurns, ListTurns
+
+
+class BlockedTurnRequests:
+    """Handlers that list, accept and end blocked turns."""
+
+    def __init__(self, service: RunningCoordinator, asking: OperatorRequests) -> None:
+        self._service = service
+        self._asking = asking
+
+    async def listed(self, request: web.Request) -> web.Response:
+        """Turns that [wait for an operator](docs/reference/runbook.md#blocked-turns), with their side effects.
+
+        Query:
+            kind: Only those of this kind of agent.
+            cause: Only those with one of these causes, separated by commas.
+
+        Returns:
+            ``turns``: a list of `protocol.control.blocked_turns.BlockedTurn`, and `listing`.
+        """
+        agent, before, limit = page_wanted(request)
+        causes = filter(None, request.query.get("cause", "").split(","))
+        try:
+            query = checked_listing(agent, request.query.get("kind", ""), causes, before, limit)
+        except Refused as error:
+            raise ApiError(400, "bad-value", str(error)) from None
+        if not self._service.leads:
+            return await self._asking.passed_on(request)
+        asked, silent = await self._ask(query, agent)
+        page = merged(pages_of(asked, "turns"), limit)
+        return json_answer(listing("turns", page, page.rows, asked, silent))
+
+    async def accept(self, request: web.Request) -> web.Response:
+        """Let held turns continue on the code that holds them.
+
+        Returns:
+            200, or 202 if it is not durable yet: `protocol.control.blocked_turns.merged_decision`.
+        """
+        return await self._decide(request, "accept")
+
+    async def end(self, request: web.Request) -> web.Response:
+        """End blocked turns without their cleanup. Their side effects stay as they were listed.
+
+        Returns:
+            200, or 202 if it is not durable yet: `protocol.control.blocked_turns.merged_decision`.
+        """
+        return await self._decide(request, "end")
+
+    async def _decide(self, request: web.Request, action: Literal["accept", "end"]) -> web.Response:
+        """Apply a decision to the turns that are still as they were listed.
+
+        Body:
+            turns: Required. Up to 200 agents, each with the ``id`` of its turn in the list.
+            why: A note for the history. The callers of an ended turn see it too.
+
+        Refusals:
+            not-decided: All turns have changed since they were listed, or the decision does not apply to them.
+        """
+        body = await read_large_object(request, {"turns": dict, "why": str}, MIB)
+        request[WHAT_KEY] = json.dumps(body, default=str)
+        try:
+            decision = checked_decision(action, body.get("turns", {}), body.get("why", ""), caller_of(request))
+        except Refused as error:
+            raise ApiError(400, "bad-value", str(error)) from None
+        if not self._service.leads:
+            return await self._asking.passed_on(request, body)
+        asked, silent = await self._ask(decision, next(iter(decision.turns)) if len(decision.turns) == 1 else "")
+        responses = [result.document for result in asked if result.document is not None]
+        try:
+            done = merged_decision(decision, responses, [f"{result.participant}: {result.why}" for result in silent])
+        except Refused as error:
+            raise ApiError(409, "not-decided", str(error), "`cleancut turns list` shows the turns now") from None
+        kind = "turns-accepted" if action == "accept" else "turns-ended"
+        self._service.events.record(kind, time.time_ns() // 1_000_000, count=len(done["decided"]))
+        return json_answer(done, status=200 if done["durable"] else 202)
+
+    async def _ask(self, query: ListTurns | DecideTurns, agent: str) -> tuple[list[QueryResult], list[QueryResult]]:
+        """Return the responses, and the participants that gave none or did not understand the request."""
+        asked, silent = await self._asking.ask_all(ListLetters(limit=1, instead=query), agent)
+        current = [result for result in asked if "turns" in (result.document or {})]
+        older = [QueryResult(result.participant, None, OLDER_WORKER) for result in asked if result not in current]
+        return current, [*silent, *older]
+
+
+def add_blocked_turn_routes(app: web.Application, service: RunningCoordinator, asking: OperatorRequests) -> None:
+    """Register the routes for blocked turns."""
+    requests = BlockedTurnRequests(service, asking)
+    app.router.add_get("/v1/blocked-turns", requests.listed)
+    app.router.add_post("/v1/blocked-turns/accept", requests.accept)
+    app.router.add_post("/v1/blocked-turns/end", requests.end)

@@ -1,0 +1,111 @@
+"""Describes the turn that blocks an agent, for an operator who may accept its code or end it. No I/O.
+
+The description is the preview of both decisions, and its id is a digest of what the operator has seen. Nothing is
+stored: the same turn under the same code has the same id after a restart.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from blake3 import blake3
+
+from participant.agents.failures.side_effects import Effect, side_effects
+from participant.agents.replay.history import calls_in, failed_calls_in
+from participant.effects.entries import Kind, plain_name
+from protocol import checks
+from protocol.calls import CALL, UNDO_PREFIX, decode_note
+from protocol.control.alerts import one_line
+from protocol.control.blocked_turns import BlockedTurn, SideEffect
+from protocol.epochs.journal import OUTPUT, SEND
+from protocol.limits import REASON_CHARS_MAX
+
+if TYPE_CHECKING:
+    from participant.agents.failures.side_effects import Effects
+    from participant.agents.hosting.host import AgentHost
+    from protocol.control.blocked_turns import Cause
+
+_EFFECTS_LISTED_MAX: Final = 50
+_NAME_CHARS_MAX: Final = 160
+"""With these limits, a description fits into one row of a response."""
+
+
+def cause_of(host: AgentHost, cycle: str) -> tuple[Cause, str] | None:
+    """Return why the first message does not finish, with the details. `cycle` is the agent's deadlock, if any."""
+    if not host.mailbox or host.stored_snapshot is not None or host.lacks_code:
+        return None
+    journal = host.journals.get(host.mailbox[0][0].turn_id, {})
+    if host.stopped:
+        stop = host.stop_cause
+        if stop is not None and stop.full:
+            return None  # its next message has not failed
+        return "stopped", "its handler failed" if stop is None else stop.reason
+    if host.parked is not None:
+        return "parked", host.parked.why or host.parked.reason
+    if host.hold_reason and (hold := host.version_hold) is not None:
+        # A message that only waits for a rollout has no turn yet, and can be cancelled.
+        has_begun = hold.stops_replay or (host.turn is None and bool(journal))
+        return ("held", hold.mismatch.problem) if has_begun else None
+    if cycle:
+        return "deadlocked", cycle
+    if host.turn is None and host.wait_until and host.failure is not None:
+        return "waiting", f"it waits for its next attempt after {host.failure.reason}"
+    notes = (decode_note(entry.result) for entry in journal.values() if entry.kind == CALL)
+    targets = sorted({note.target for note in notes if note.answer is None})
+    return ("waiting", f"it waits for a reply of {', '.join(targets)}") if targets else None
+
+
+def edited_version(host: AgentHost) -> int:
+    """Return the version of the code that an operator may accept for an agent's turn, or 0."""
+    return host.version_hold.mismatch.edited_version if host.version_hold is not None and host.hold_reason else 0
+
+
+def why_unendable(host: AgentHost) -> str:
+    """Return why the first message must not be given up, or "" if it may."""
+    if host.must_succeed or host.mailbox[0][0].type.startswith(UNDO_PREFIX):
+        return "its turn is a hook, a migration or an undo, which the agent cannot do without; deploy corrected code"
+    return ""
+
+
+def effects_of(host: AgentHost) -> Effects:
+    """Return all that the first message's turn may have done outside. The effect ledger must be loaded."""
+    turn_id = host.mailbox[0][0].turn_id
+    journal = host.journals.get(turn_id, {})
+    # Listing a read does no harm here, so idempotent steps count at every level.
+    effects = side_effects(host, turn_id, frozenset({checks.IDEMPOTENT_EFFECT}))
+    repeatable = {call.position for call in calls_in(journal.values()) if call.traits.repeatable}
+    for position, failure in failed_calls_in(journal.values()).items():
+        if position[0] == Kind.STEP and failure.in_doubt and position not in repeatable:
+            effects.setdefault(position, Effect(plain_name(position[1]), is_finished=False))
+    if host.parked is not None and host.parked.awaits_outcome:
+        in_doubt = Effect(plain_name(host.parked.step), is_finished=False)
+        if in_doubt not in effects.values():
+            effects[Kind.STEP, host.parked.step, -1, b""] = in_doubt
+    for entry in journal.values():
+        is_child_start = (CALL, entry.name, 0, entry.key) in journal
+        if entry.kind in {SEND, OUTPUT} and not is_child_start:
+            effects[entry.position] = Effect(f"the {entry.kind} of {entry.name} {entry.shown}", is_finished=True)
+    return effects
+
+
+def describe_turn(host: AgentHost, cause: Cause, reason: str) -> BlockedTurn:
+    """Describe the turn of the first message. The effect ledger must be loaded."""
+    message = host.mailbox[0][0]
+    effects = sorted(effects_of(host).values(), key=lambda effect: effect.is_finished)
+    version = edited_version(host)
+    seen = host.id, message.turn_id, cause, reason, version, sorted(effects)
+    return BlockedTurn(
+        id=blake3(msgspec.msgpack.encode(seen)).hexdigest(length=16),
+        agent=host.id,
+        task=message.origin,
+        type=message.type,
+        cause=cause,
+        reason=one_line(reason, REASON_CHARS_MAX),
+        can_accept=bool(version),
+        effects=[
+            SideEffect(one_line(effect.name, _NAME_CHARS_MAX), effect.is_finished)
+            for effect in effects[:_EFFECTS_LISTED_MAX]
+        ],
+        effect_count=len(effects),
+    )

@@ -1,0 +1,177 @@
+"""Lists one participant's blocked turns, and applies an operator's two exits (`participant.agents.failures.blocked`).
+
+Nothing awaits between the check of a preview and its decision, so a decision never applies to anything else.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import logging
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from blake3 import blake3
+
+from participant.agents.calls.errors import Rejected
+from participant.agents.calls.journal import record_call
+from participant.agents.failures import blocked
+from participant.agents.failures.policies import with_note
+from participant.agents.failures.side_effects import describe_effects
+from participant.agents.replay import acceptance
+from protocol.control.alerts import one_line
+from protocol.control.blocked_turns import WHY_CHARS_MAX
+from protocol.control.operator_requests import Cursor, ListTurns, cursor_of, page_of
+from protocol.errors import Refused
+from protocol.history.records import RETRIED
+from protocol.limits import DECISION_SECONDS
+from protocol.system.uptime import read_clocks
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from participant.agents.hosting.host import AgentHost
+    from participant.runtime.cluster.operators.failures import Failures
+    from participant.runtime.execution.scheduling.scheduler import TurnScheduler
+    from participant.runtime.execution.steps.runner import StepRunner
+    from protocol.control.blocked_turns import BlockedTurn, Cause
+    from protocol.control.operator_requests import DecideTurns
+
+log = logging.getLogger("cleancut.participant")
+
+
+class BlockedTurns:
+    """Answers one request. `steps` is None if there is no effect ledger."""
+
+    def __init__(self, failures: Failures, scheduler: TurnScheduler, steps: StepRunner | None) -> None:
+        self._failures = failures
+        self._scheduler = scheduler
+        self._steps = steps
+        self._cycles: dict[str, str] = {}
+
+    async def answer(self, request: ListTurns | DecideTurns) -> dict[str, Any]:
+        """Carry out a request. Raises `Refused` if the agents are not running."""
+        self._failures.require_running()
+        # One agent reports each cycle, so ending all deadlocked turns ends no more of them than it takes.
+        self._cycles = {alert.agent: alert.detail for alert in self._scheduler.calls.deadlocks.withdrawals.alerts()}
+        return await (self._list(request) if isinstance(request, ListTurns) else self._decide(request))
+
+    # --- looking ------------------------------------------------------------------------------------------------------
+
+    async def _list(self, query: ListTurns) -> dict[str, Any]:
+        before = cursor_of(query.before)
+        hosts = self._hosts([query.agent]) if query.agent else self._scheduler.needing_attention()
+        wanted = [host for host in hosts if self._matches(host, query) and (before is None or _cursor(host) < before)]
+        first = heapq.nlargest(query.limit + 1, wanted, key=_cursor)
+        await self._load_ledger(first)
+        turns = ((host, self._describe(host)) for host in first)
+        rows = ({**msgspec.to_builtins(turn), "cursor": str(_cursor(host))} for host, turn in turns if turn is not None)
+        page = page_of(rows, query.limit)
+        return {"turns": page.rows, "more": page.more}
+
+    def _hosts(self, agents: Iterable[str]) -> list[AgentHost]:
+        scheduled = self._scheduler.queue.agents
+        return [scheduled[agent].host for agent in agents if agent in scheduled]
+
+    def _matches(self, host: AgentHost, query: ListTurns) -> bool:
+        if query.kind and not host.id.startswith(f"{query.kind}/"):
+            return False
+        found = self._cause_of(host)
+        if found is None or (query.causes and found[0] not in query.causes):
+            return False
+        return found[0] != "waiting" or bool(query.agent)
+
+    def _cause_of(self, host: AgentHost) -> tuple[Cause, str] | None:
+        found = blocked.cause_of(host, self._cycles.get(host.id, ""))
+        is_working = host.turn is not None and not self._scheduler.only_waits(host)
+        return None if found is not None and found[0] == "waiting" and is_working else found
+
+    def _describe(self, host: AgentHost) -> BlockedTurn | None:
+        found = self._cause_of(host)
+        return None if found is None else blocked.describe_turn(host, *found)
+
+    async def _load_ledger(self, hosts: list[AgentHost]) -> None:
+        """After a crash, only the effect ledger has a turn's steps."""
+        if self._steps is None:
+            return
+        histories = self._steps.histories
+        for host in hosts:
+            while host.mailbox and histories.earlier(host, host.mailbox[0][0].turn_id) is None:
+                await histories.wait_earlier(host, host.mailbox[0][0].turn_id)
+
+    # --- deciding -----------------------------------------------------------------------------------------------------
+
+    async def _decide(self, decision: DecideTurns) -> dict[str, Any]:
+        await self._load_ledger(self._hosts(decision.turns))
+        if decision.action == "end" and (steps := self._steps) is not None:
+            # Concurrent writes share a sync.
+            await asyncio.gather(*(self._prepare_end(steps, host, decision) for host in self._hosts(decision.turns)))
+        decided: list[str] = []
+        skipped: dict[str, str] = {}
+        apply = self._accept if decision.action == "accept" else self._end
+        why = one_line(decision.why, WHY_CHARS_MAX)
+        for host in self._hosts(decision.turns):
+            try:
+                self._failures.require_decidable(host.id)
+                self._require_unchanged(host, decision.turns[host.id])
+                apply(host, decision.by, why)
+            except Refused as refusal:
+                skipped[host.id] = str(refusal)
+            else:
+                decided.append(host.id)
+        closing = None if self._steps is None else self._steps.closing_ended
+        is_durable = not decided or await self._failures.durable(DECISION_SECONDS)
+        if decided and closing is not None:
+            await asyncio.wait([closing])
+        return {"turns": decided, "skipped": skipped, "durable": is_durable}
+
+    async def _prepare_end(self, steps: StepRunner, host: AgentHost, decision: DecideTurns) -> None:
+        turn = self._describe(host)
+        if turn is not None and turn.id == decision.turns[host.id]:
+            await steps.prepare_end(host)
+
+    def _require_unchanged(self, host: AgentHost, preview: str) -> None:
+        turn = self._describe(host)
+        if turn is None:
+            raise Refused("not-decided", "it has no blocked turn any more")
+        if turn.id != preview:
+            raise Refused("not-decided", "its turn or its code has changed since the preview; look at it again")
+
+    def _accept(self, host: AgentHost, by: str, why: str) -> None:
+        version = blocked.edited_version(host)
+        if not version:
+            raise Refused("not-decided", "its turn is not held for an edit that could be accepted; it can be ended")
+        assert host.version_hold is not None, "it has a version"
+        message = host.mailbox[0][0]
+        problem = host.version_hold.mismatch.problem
+        reason = with_note(f"the new code was accepted{why and f' ({why})'}", f"It was held because {problem}")
+        entry = acceptance.new_entry(message.turn_id, version, read_clocks().wall)
+        record_call(host, entry)
+        host.touch()
+        self._scheduler.calls.environment.log_call(host.id, entry, [])
+        if host.history is not None:
+            host.history.decided(host, message, RETRIED, by, reason)
+        log.warning("agent %s continues: %s has accepted the new code", host.id, by)
+        host.version_hold = None
+        self._scheduler.reschedule(host.id)
+
+    def _end(self, host: AgentHost, by: str, why: str) -> None:
+        if problem := blocked.why_unendable(host):
+            raise Refused("not-decided", problem)
+        effects = blocked.effects_of(host)
+        reason = with_note(
+            f"an operator has ended the turn of {host.id} without its cleanup{why and f' ({why})'}",
+            f"It had {describe_effects(effects)}" if effects else "It had no side effects",
+        )
+        may_have_changed_agent = host.stopped or host.turn is not None
+        self._scheduler.abandon(host)
+        if may_have_changed_agent:
+            self._failures.restore_captured(host)
+        self._scheduler.end_turn(host, Rejected(reason), by)
+        log.warning("%s", reason)
+        if host.stopped:
+            self._failures.start_again(host, "the turn that stopped it was ended")
+
+
+def _cursor(host: AgentHost) -> Cursor:
+    return Cursor(0, blake3(host.id.encode()).hexdigest(length=16))
