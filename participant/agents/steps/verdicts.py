@@ -4,8 +4,8 @@ No rule can tell a rotated key from the next payee when both sit in a closure. S
 argument, and in a workflow in ``intent=``. For other programs `judge` weighs the evidence, and where that runs out it
 prefers a stop to a wrong receipt.
 
-The rows are those of the table in ``docs/reference/steps.md``. Row 7 concerns calls without a record in their own turn,
-so `participant.agents.replay.before_commit` applies it before a call gets here.
+The rows are those of the table in ``docs/reference/lower-levels.md``. Row 7 concerns calls without a record in their
+own turn, so `participant.agents.replay.before_commit` applies it before a call gets here.
 
 `participant.agents.steps.evidence` gathers the evidence for steps, questions, tools and nested runs, and
 `participant.runtime.execution.edits.edited_calls` for calls to other agents.
