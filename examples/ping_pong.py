@@ -69,7 +69,7 @@ async def main(folder: Path, name: str, other: str) -> None:
         Player(name, other=other),
         id=name,
         folder=folder,
-        strict=2,
+        strict=3,
     )
     telling = asyncio.create_task(tell(participant))
     try:

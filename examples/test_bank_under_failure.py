@@ -93,6 +93,6 @@ def test_money_is_conserved() -> None:
         start=[("teller/main", Go())],
         invariant=lambda cut: money(cut) == 2 * START,
         seeds=range(10),
-        strict=2,
+        strict=3,
     )
     print(found.statistics())

@@ -19,7 +19,7 @@ def conversation(request: Request, chat_id: str) -> str | None:
 
 
 app = FastAPI()
-team = Client(folder=os.environ.get("CLEANCUT_DIR", "data"), strict=2)
+team = Client(folder=os.environ.get("CLEANCUT_DIR", "data"), strict=3)
 app.mount("/chat", ag_ui("chat", team, conversation=conversation, show_reasoning=False))
 
 

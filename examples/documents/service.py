@@ -58,4 +58,4 @@ agents = [Batch, Document, Chat]
 
 if __name__ == "__main__":
     print("serving from ./data until Ctrl-C", flush=True)
-    asyncio.run(Participant(hosts=agents, folder="data", strict=2).run())
+    asyncio.run(Participant(hosts=agents, folder="data", strict=3).run())

@@ -64,7 +64,7 @@ class Supplier(Agent, kind="supplier"):  # many invoices share its credit, so it
 
 async def approve_and_pay(ctx: WorkflowContext, invoice: Invoice) -> str:
     for subject in ("please approve", "reminder"):
-        await ctx.step(send_mail, f"{subject}: {ctx.name}", idempotent=True)
+        await ctx.step(send_mail, f"{subject}: {ctx.name}", intent=ctx.name, idempotent=True)  # may be reworded
         ctx.set_status(subject)
         if decision := await ctx.receive(Decision, timeout=REMIND_AFTER):
             break

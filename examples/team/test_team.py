@@ -24,7 +24,7 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cards: Memory
     monkeypatch.setattr(settings, "BANK_SECONDS", 0)
     agents = (Desk("main"), Writer("main"), Cashier("main"), Mailer("main"))
     async with Cluster(
-        *agents, hosts=[Reviewer], sinks=[cards], local=str(tmp_path), raise_errors=True, strict=2
+        *agents, hosts=[Reviewer], sinks=[cards], local=str(tmp_path), raise_errors=True, strict=3
     ) as cluster:
         yield cluster
 

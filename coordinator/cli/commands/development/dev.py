@@ -55,7 +55,7 @@ _FOLDER_POLL_SECONDS: Final = 0.1
     type=click.IntRange(min=0),
     default=0,
     metavar="LEVEL",
-    help="The level of `strict` that your worker has, such as 2 [off].",
+    help="The level of `strict` that your worker has, such as 3 [off].",
 )
 @click.option("--port", type=click.IntRange(0, 65_535), help=f"Port of the web UI [{PORT}, or a free one].")
 @click.option("--open/--no-open", "opens", default=True, help="Open a browser, or only print the link [open].")
