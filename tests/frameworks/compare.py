@@ -5,8 +5,8 @@
 A *program* is a function marked `@program` that returns a `Scenario`: an agent of the framework, the user's messages,
 and the model's responses. Any module can define programs, even outside the repository.
 
-The participant is strict, as in the guides. Apart from random ids and timestamps, the runs must have the same model
-requests, tool calls, questions, answers or errors, and files in the working folder. So after a kill, only the
+The participant has ``strict=3``, as in the guides. Apart from random ids and timestamps, the runs must have the same
+model requests, tool calls, questions, answers or errors, and files in the working folder. So after a kill, only the
 interrupted call may be repeated.
 
 An interrupted tool must be in doubt unless the scenario lists it in `repeated`, and no other step may be. A simulated
@@ -40,6 +40,7 @@ from tests.support.waiting import block_until
 ALONE = "alone"
 HOSTED = "under Cleancut"
 KILLED = "with kills"
+STRICT = 3
 PATIENCE = int(os.environ.get("RIG_PATIENCE", "40"))
 """Seconds to wait for an answer. Without a timeout, a failing turn would be retried for minutes."""
 BREAK = {"raise": "ConnectionError"}
@@ -195,7 +196,7 @@ async def _operator(scenario, host):
         await asyncio.sleep(0.02)
 
 
-async def _hosted(scenario, folder, *, strict=True):
+async def _hosted(scenario, folder, *, strict=STRICT):
     answers = []
     participant = Participant(hosts=[scenario.kind()], folder=folder, strict=strict)
     async with participant as host, asyncio.TaskGroup() as group:
@@ -262,7 +263,7 @@ class Comparison:
     `beside` names another module of programs for the same framework. Sharing its fork server saves seconds of imports.
     """
 
-    def __init__(self, rig, module, name, beside=None, *, strict=True):
+    def __init__(self, rig, module, name, beside=None, *, strict=STRICT):
         self.strict = strict
         self.rig = rig
         self._module = beside or module
@@ -451,7 +452,7 @@ def main():
     parser.add_argument("programs", nargs="*", help="default: all of the module")
     parser.add_argument("--kills", choices=("each", "last", "none"), default="each", help="which calls get a kill")
     parser.add_argument("--no-kills", action="store_const", dest="kills", const="none")
-    parser.add_argument("--no-strict", action="store_true", help="run the participant without strict=True")
+    parser.add_argument("--no-strict", action="store_true", help="run the participant without strict")
     parser.add_argument("--skip-unavailable", action="store_true", help="skip programs that fail without Cleancut")
     parser.add_argument("--verbose", action="store_true", help="show each run's log, tool calls and answers")
     given = parser.parse_args()
@@ -461,7 +462,7 @@ def main():
         comparison = None
         with tempfile.TemporaryDirectory() as folder, Rig(folder) as rig:
             try:
-                comparison = Comparison(rig, given.module, name, strict=not given.no_strict)
+                comparison = Comparison(rig, given.module, name, strict=0 if given.no_strict else STRICT)
                 found = comparison.differences(given.kills)
             except AssertionError as error:
                 if given.skip_unavailable and isinstance(error, Unavailable):

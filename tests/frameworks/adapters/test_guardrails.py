@@ -57,7 +57,7 @@ def hosting(rig, monkeypatch):
         monkeypatch.setenv(name, value)
 
     @asynccontextmanager
-    async def start(kind, strict=2):
+    async def start(kind, strict=3):
         kind.failure = Retry(attempts=2, backoff=Backoff(first=0.01))
         async with Participant(hosts=[kind], folder=rig.folder / "data", strict=strict) as host:
             yield host.client
