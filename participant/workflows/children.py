@@ -58,7 +58,7 @@ class ChildWorkflow(Generic[R]):
         parent = running_workflow(self._context, "child.cancel")
         if parent.cancelled is not None:
             parent.cancelled.has_sent = True
-        parent.children.cancel(self.id, self._start.type, self._start.id)
+        parent.children.cancel_by_handle(self.id, self._start.type, self._start.id)
         return _OptionalWait(self._ends_cancelled)
 
     async def _ends_cancelled(self) -> bool:

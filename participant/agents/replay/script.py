@@ -6,6 +6,7 @@ one that began on this code. The script is a part of the replay history, and the
 Rules:
     * A request must equal the next line of its lane. ``intent=`` says what is compared, a ``repeatable`` step has no
       line, and ``ctx.patched`` keeps an open turn on its old lines.
+    * Tasks may start in any order, as over a set. So those that have asked for the same so far may swap their lanes.
     * Nothing new starts, and the turn does not end, before the run has reached all lines.
     * The table says which lines bind (`participant.agents.replay.binding`). The others are dropped.
     * A line binds only as long as what has led to it. Another state, another reply or a forgotten error ends the script
@@ -151,7 +152,8 @@ class Script:
             self._history.replace_lines([line for line in self._history.lines if line in kept])
 
     def _has_started(self, line: Line) -> bool:
-        if line.sort in {Sort.STEP, Sort.QUESTION}:
+        # A question counts at once, because a rollback removes its record although a person may have seen it.
+        if line.sort is Sort.STEP:
             earlier = self._past.earlier
             return line.position in earlier.ranks or line.position in earlier.open_arguments
         return line.sort is not Sort.READING
@@ -179,10 +181,12 @@ class Script:
             line.after = tuple([event.of for event in events if event.of[0] != PAUSE])
             self._events_seen = history.at
         line.replies, self._replies = self._replies, ()
+        if self.lines_left and is_ordered and line.lane != self._suffix:
+            self._find_lane(line)
         if self.lines_left and (lines := self._by_lane[line.lane]):
             if not is_ordered:
                 recorded = next((other for other in lines if _is_same(other, line)), None)
-            elif _is_same(lines[0], line) and lines[0].draws == line.draws:
+            elif _fits(lines[0], line):
                 recorded = lines[0]
             else:
                 is_omitted = not _is_same(lines[0], line) and any(_is_same(later, line) for later in lines)
@@ -193,6 +197,41 @@ class Script:
         self._pending.append(line)
         self.keep_pending()
         return None
+
+    def _find_lane(self, line: Line) -> None:
+        """If a task's request is not its next line, look for a lane that fits all its requests, and take that."""
+        own = self._by_lane[line.lane]
+        lanes_ahead = {pending.lane for pending in self._pending}
+        if (own and _fits(own[0], line)) or line.lane in lanes_ahead:
+            return
+        reached: defaultdict[str, list[Line]] = defaultdict(list)
+        for earlier in self._reached:
+            reached[earlier.lane].append(earlier)
+        asked = reached[line.lane]
+        fitting = []
+        for lane, lines in self._by_lane.items():
+            if lane in {line.lane, self._suffix, *lanes_ahead} or len(reached[lane]) > len(asked):
+                continue
+            recorded = [*reached[lane], *lines]
+            # The request may also be new, if the other lane had come no further.
+            may_be_new = bool(own and asked) and len(recorded) == len(asked)
+            if (may_be_new or len(recorded) > len(asked)) and all(map(_fits, recorded, [*asked, line])):
+                fitting.append((may_be_new, lane))
+        if fitting:
+            self._swap_lanes(line.lane, min(fitting)[1], reached)
+
+    def _swap_lanes(self, first: str, second: str, reached: dict[str, list[Line]]) -> None:
+        """Give each of two tasks the other's lines. Each keeps the number of lines that it has reached."""
+        recorded = {lane: [*reached[lane], *self._by_lane[lane]] for lane in (first, second)}
+        for line in (*reached[first], *reached[second]):
+            del self._reached[line]
+        for lane, lines in ((first, recorded[second]), (second, recorded[first])):
+            for line in lines:
+                line.lane = lane
+            count = len(reached[lane])
+            self._reached.update(dict.fromkeys(lines[:count]))
+            self._by_lane[lane] = deque(lines[count:])
+        self._history.replace_lines(self._history.lines)
 
     def _reach(self, recorded: Line, line: Line) -> None:
         self._by_lane[line.lane].remove(recorded)
@@ -268,6 +307,10 @@ class Script:
                 break
         if count < len(history.lines):
             history.replace_lines(history.lines[:count])
+
+
+def _fits(recorded: Line, line: Line) -> bool:
+    return _is_same(recorded, line) and recorded.draws == line.draws
 
 
 def _is_same(recorded: Line, line: Line) -> bool:

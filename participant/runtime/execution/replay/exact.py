@@ -106,7 +106,7 @@ class ExactReplay:
         """Let the handler's other tasks reach their lines. If they do not, hold the turn."""
         run = self._run
         if self.is_behind and not run.sequencer.closed:
-            await run.stall(operation, lambda: not self.is_behind)
+            await run.stall(operation, lambda: not self.is_behind, is_idle=True)
             run.cancel_if_over()
             self.require_all(wanted)
 

@@ -10,6 +10,7 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self, cast
 
+from participant.agents.replay.lanes import OF_A_TASK
 from participant.runtime.execution.replay.supervision import end_parked
 
 if TYPE_CHECKING:
@@ -149,9 +150,14 @@ class RunState:
         if self.context.closed:
             raise asyncio.CancelledError
 
-    async def stall(self, operation: Operation | None, until: Callable[[], bool]) -> None:
-        """Block a call, or without one a send, until a condition holds, or the turn has nothing else to do."""
+    async def stall(self, operation: Operation | None, until: Callable[[], bool], *, is_idle: bool = False) -> None:
+        """Block a call, or without one a send, until a condition holds, or the turn has nothing else to do.
+
+        `is_idle`: the task does not count as busy. One that is in no call would otherwise seem to wait for I/O.
+        """
         future: asyncio.Future[None] = self.sequencer.loop.create_future()
+        if is_idle:
+            setattr(future, OF_A_TASK, True)
         self.calls.futures.append(future)  # the end of the turn cancels these
         self.sequencer.stalled[future] = until
         if operation is not None:

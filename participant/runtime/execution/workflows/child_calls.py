@@ -173,6 +173,12 @@ class ChildCalls:
 
     # --- cancelling ---------------------------------------------------------------------------------------------------
 
+    def cancel_by_handle(self, target: str, name: str, request_id: bytes) -> None:
+        """Like `cancel`, as a request of the function. One that follows from an abandoned wait has no line."""
+        if self._run.exact is not None:
+            self._run.exact.request(Sort.SEND, f"the cancellation of {target}")
+        self.cancel(target, name, request_id)
+
     def cancel(self, target: str, name: str, request_id: bytes) -> None:
         """Cancel the child that this request has started, unless it has ended."""
         self.cancel_abandoned()
@@ -189,7 +195,7 @@ class ChildCalls:
             if is_new and not self._guard.admits_cancellation(target):
                 return
             history.record_read(_CANCEL_SENT + request_id, b"")
-            self._sender.in_order(partial(self._send_cancellation, target, request_id))
+            self._sender.in_order(partial(self._send_cancellation, target, request_id), is_new=is_new)
 
     def request_sent(self, request: Envelope) -> None:
         """Repeat the cancellation of a request that a rollback has erased."""

@@ -67,6 +67,7 @@ class Sender:
         self._contents: dict[Send, Envelope | bytes] = {}
         """The message or payload of each send that this run has not released."""
         self._queue: dict[Send | Callable[[], None], None] = {}
+        self._new_signals: set[Callable[[], None]] = set()
         self._task: asyncio.Task[None] | None = None
         self._trailing: list[Send] = []
         """The sends since the run last started a call."""
@@ -89,11 +90,16 @@ class Sender:
     @property
     def waits_for_replay(self) -> bool:
         """Whether a new send is held back, because the replay has not reached a side effect or an open wait."""
-        if self._guard.is_unproven or (self._run.exact is not None and self._run.exact.is_behind):
+        if self._guard.is_unproven:
             return not all(isinstance(send, Send) and send.id in self._run.history.requests for send in self._queue)
+        if self._run.exact is not None and self._run.exact.is_behind:
+            return any(map(self._is_new, self._queue))
         if self._is_cleared or not self._run.omissions.unreached_after_edit():
             return False
         return any(isinstance(send, Send) and send.id not in self._run.history.requests for send in self._queue)
+
+    def _is_new(self, send: Send | Callable[[], None]) -> bool:
+        return send.id not in self._run.history.requests if isinstance(send, Send) else send in self._new_signals
 
     def send(self, message: Envelope, value: object, intent: object = EVERYTHING) -> Send:
         """Queue a message unless it has left before. `value` is what its body encodes."""
@@ -108,8 +114,10 @@ class Sender:
         self._note_action(f"emitted to {sink}", payload)
         self._add(f"{OUTPUT} {sink}", sink, identity, payload)
 
-    def in_order(self, send_signal: Callable[[], None]) -> None:
-        """Queue a signal, which has no record."""
+    def in_order(self, send_signal: Callable[[], None], *, is_new: bool = False) -> None:
+        """Queue a signal, which has no record. `is_new`: no earlier run has sent it."""
+        if is_new:
+            self._new_signals.add(send_signal)
         self._queue[send_signal] = None
         self._release_soon()
 
@@ -195,6 +203,7 @@ class Sender:
                         if isinstance(send, Send):
                             self._release(send)
                         else:
+                            self._new_signals.discard(send)
                             send()
         finally:
             self._task = None

@@ -102,10 +102,15 @@ def vocabulary(ctx):
             if ctx.cancelled:
                 await run_code(ctx, cleanup)
 
+    async def start_child(*, cancel=False):
+        child = await ctx.start(errand, "1")
+        if cancel:
+            child.cancel()
+
     def send(what, text="", **options):
         ctx.send("desk/1", Notice(what, text), **options)
 
-    functions = (Signed, within, reject, fail_once, patched, on_attempt, committed, with_cleanup)
+    functions = (Signed, within, reject, fail_once, patched, on_attempt, committed, with_cleanup, start_child)
     return {
         **{function.__name__: function for function in functions},
         "do": lambda what, *details, **options: ctx.step(act, what, *details, name=what, idempotent=True, **options),
@@ -151,6 +156,11 @@ async def job(ctx: WorkflowContext) -> None:
     await run_code(ctx, world.code)
 
 
+@workflow(kind="errand")
+async def errand(ctx: WorkflowContext) -> None:
+    await ctx.receive(Signed)
+
+
 def read_scenarios():
     for path in sorted(Path(__file__).with_name("exact_scenarios").glob("*.txt")):
         for text in path.read_text().split("\n== ")[1:]:
@@ -180,7 +190,7 @@ async def play_scenario(tmp_path, monkeypatch, form, lines, source):
     codes = []
     level = int(lines[0].split()[1]) if lines[0].startswith("level") else 3
     settings = {"durability": "turn" if source == "log" else "epoch", "strict": level, "idle_after": None}
-    async with Cluster(hosts=[job, Clerk, Plain, Desk], local=str(tmp_path), **settings) as cluster:
+    async with Cluster(hosts=[job, errand, Clerk, Plain, Desk], local=str(tmp_path), **settings) as cluster:
 
         def load(code, *, is_edit=True):
             codes.append(code)
