@@ -95,6 +95,8 @@ OPT_IN_WORKLOADS: Final = (
     "mistakes",
     "books",
     "rewrites",
+    "exact",
+    "exact-unchanged",
 )
 """Workloads that run only when selected with `--workload`. Each generates its own options and faults."""
 RECOVERING_WORKLOADS: Final = (*WORKLOADS, "orders", "failing", "calls", "customers", "guests", *OPT_IN_WORKLOADS)
@@ -301,6 +303,8 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """With `database`: the coordinators' ledger is in the database too, and each participant runs a coordinator."""
     brisk: bool = False
     """With `database`: the leader behaves as if its ledger were in that database (`Leader`'s `in_database`)."""
+    exact: Literal["", "always", "mixed"] = ""
+    """Which processes have ``strict=3`` in place of the workload's level. ``mixed``: the others have level 2."""
     mutant: str = ""
     """Name of a deliberate bug to inject (`simulations.mutants.catalog`), to test the oracles."""
 

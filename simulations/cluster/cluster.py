@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from participant.agents.hosting.host import AgentHost
 from participant.effects.entries import plain_name
+from participant.runtime.execution.workflows.workflow_holds import WorkflowHolds
 from participant.state.warn_once import warn_once
 from protocol.channels.frames import FrameCodec
 from protocol.control.messages import Registered, Restore, StartEpoch, TopologyChanged
@@ -65,6 +66,7 @@ if TYPE_CHECKING:
     from participant.agents.agent import Agent
     from participant.agents.failures.policies import DeadLettered, Stopped
     from participant.agents.hosting.turn import Turn
+    from participant.agents.versions.policy import Mismatch
     from protocol.control.messages import ToParticipant
     from simulations.cluster.api.world import ApiWorld
     from simulations.cluster.lines import Client
@@ -267,8 +269,24 @@ class SimulatedCluster:
                 self.api.apply(stack)
             if isinstance(forms := self.workload.forms, AwaitingForms):
                 self._watch_turns(stack, forms)
+            if self.options.exact or self.workload.strict == 3:
+                self._watch_holds(stack)
             stack.callback(self.unwind)
             yield
+
+    def _watch_holds(self, stack: ExitStack) -> None:
+        """Report each held replay at once. Polling would miss one that a restart ends."""
+        hold = WorkflowHolds.hold
+
+        def watched(holds: WorkflowHolds, host: AgentHost, mismatch: Mismatch, *, stops_replay: bool = False) -> None:
+            hold(holds, host, mismatch, stops_replay=stops_replay)
+            process = self.acting
+            # `cleancut check` has hosts of its own.
+            if stops_replay and isinstance(process, ParticipantProcess) and host in process.hosts:
+                process.observer.replay_held(host)
+
+        stack.callback(setattr, WorkflowHolds, "hold", hold)
+        WorkflowHolds.hold = watched  # type: ignore[method-assign, assignment]
 
     def _watch_turns(self, stack: ExitStack, forms: AwaitingForms) -> None:
         """Report the start of each turn to the oracles: a cut during a turn must contain the state from before it."""

@@ -270,6 +270,11 @@ class ParticipantObserver:
     def turn_failed(self, outcome: DeadLettered | Stopped | Parked) -> None:
         self._report(self._turn_failed, outcome)
 
+    def replay_held(self, host: AgentHost) -> None:
+        """Tell the workload that a turn waits for other code."""
+        self._process.cluster.probes.hit("exact.held")
+        self._report(self._process.cluster.workload.replay_held, self._process, host)
+
     def fell_asleep(self, host: AgentHost) -> None:
         self._process.truth.sleep.fell_asleep(host)
 

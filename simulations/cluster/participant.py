@@ -167,6 +167,9 @@ class ParticipantProcess(Process):
         self.folder: SimulatedFolder | None = kind(cluster.disk_of(name)) if needed else None
         if self.folder is not None and cluster.forked is not None and cluster.forked.fork.dry_run:
             self.folder.path = None  # outputs of a dry run are kept in memory
+        self.strict = cluster.workload.strict_at(self)
+        if options.exact:
+            cluster.trace.note(cluster.world.now, name, "Level", self.strict)
         sinks = cluster.workload.sinks(self)
         cluster.workload.connect(self, sinks)
         self.observer = ParticipantObserver(self)
@@ -182,8 +185,8 @@ class ParticipantProcess(Process):
             secret=secret_of(cluster, name),
             targets=cluster.targets[name],
             messages=cluster.workload.messages,
-            strict=cluster.workload.strict,
-            new_kinds=sorted(new_kinds) if cluster.workload.strict else (),
+            strict=self.strict,
+            new_kinds=sorted(new_kinds) if self.strict else (),
             takes={kind.kind: self._agent_factory(kind.kind) for kind in self.takes},
             hosts=hosted,
             idle_after=cluster.workload.idle_after,

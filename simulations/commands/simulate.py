@@ -86,6 +86,8 @@ def simulate() -> None:
             "mistakes",
             "books",
             "rewrites",
+            "exact",
+            "exact-unchanged",
         ]
     ),
     help="What the agents do.",

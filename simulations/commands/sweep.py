@@ -108,6 +108,8 @@ class SeedRange(click.ParamType[range]):
             "mistakes",
             "books",
             "rewrites",
+            "exact",
+            "exact-unchanged",
             ALL,
         ]
     ),

@@ -31,11 +31,11 @@ from simulations.mutants.execution import cancels as at_cancels
 from simulations.mutants.execution import dead_letters as at_letters
 from simulations.mutants.execution import edited_waits as at_waits
 from simulations.mutants.execution import edits as at_edits
+from simulations.mutants.execution import exact_replay, one_turn
 from simulations.mutants.execution import half_done as at_half_done
 from simulations.mutants.execution import limits as at_limits
 from simulations.mutants.execution import long_turns as at_long_turns
 from simulations.mutants.execution import mistakes as at_mistakes
-from simulations.mutants.execution import one_turn
 from simulations.mutants.execution import refused_outputs as at_refused_outputs
 from simulations.mutants.execution import replay as at_replay
 from simulations.mutants.execution import replay_rule as at_replay_rule
@@ -1239,6 +1239,10 @@ MUTANTS: Final[dict[str, Mutant]] = {
     **{
         name: Mutant(what=what, patch=patch, blind=False, workload="waits")
         for name, (what, patch) in at_waits.BUGS.items()
+    },
+    **{
+        name: Mutant(what=what, patch=patch, blind=False, workload=workload, world={"exact": exact})
+        for name, (what, patch, workload, exact) in exact_replay.BUGS.items()
     },
     **{
         name: Mutant(what=what, patch=patch, blind=False, workload="mistakes")

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from simulations.mutants.catalog import MUTANTS
 from simulations.mutants.epochs.history import BUGS as HISTORY_BUGS
 from simulations.mutants.epochs.offline import BUGS as OFFLINE_BUGS
-from simulations.mutants.execution import half_done, replay_rule, sagas
+from simulations.mutants.execution import exact_replay, half_done, replay_rule, sagas
 from simulations.mutants.execution.edited_waits import BUGS as WAIT_BUGS
 from simulations.mutants.execution.edits import BUGS as EDIT_BUGS
 from simulations.mutants.execution.mistakes import BUGS as MISTAKE_BUGS
@@ -448,6 +448,7 @@ EXPECTED_INVARIANTS: Final = {
     **dict.fromkeys(replay_rule.BUGS, "I100"),
     **dict.fromkeys(replay_rule.CHECK_BUGS, "I102"),
     **dict.fromkeys(WAIT_BUGS, "I100 I102"),
+    **dict.fromkeys(exact_replay.BUGS, "I100 I102 I103"),
     **dict.fromkeys(sagas.BUGS, "I141"),
     **dict.fromkeys(half_done.BUGS, "I170"),
     **dict.fromkeys(MISTAKE_BUGS, "I101"),

@@ -22,6 +22,7 @@ from simulations.faults.books import generate_books
 from simulations.faults.database_mode import generate_database_mode
 from simulations.faults.edits import generate_edits, generate_restarts
 from simulations.faults.erasure import generate_erasure
+from simulations.faults.exact import EDITED, UNCHANGED, generate_exact
 from simulations.faults.fleet import generate_fleet
 from simulations.faults.keys import generate_keys
 from simulations.faults.left_out import generate_left_out
@@ -86,6 +87,8 @@ _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
     "waits": partial(generate_restarts, workload="waits"),
     "sagas": partial(generate_restarts, workload="sagas"),
     "mistakes": partial(generate_restarts, workload="mistakes"),
+    "exact": lambda seed: generate_exact(seed, EDITED, _generate_named),
+    "exact-unchanged": lambda seed: generate_exact(seed, UNCHANGED, _generate_named),
     "books": generate_books,
     "rewrites": generate_rewrites,
     "routine": generate_routine,
@@ -154,8 +157,7 @@ def generate_run(seed: int, mutant: str = "", *, workload: str = "") -> Run:
     if not workload and bug is not None and bug.workload in OPT_IN_WORKLOADS:
         workload = bug.workload
     if workload:
-        generate = _DRAWS.get(workload)
-        spec = generate_replay(seed, workload) if generate is None else generate(seed)
+        spec = _generate_named(seed, workload)
         spec.options.mutant = mutant
         if bug is not None and bug.workload == workload:
             spec.options = replace(spec.options, **bug.world)
@@ -205,6 +207,11 @@ def generate_run(seed: int, mutant: str = "", *, workload: str = "") -> Run:
     if bug.asks:
         add_asks(spec)
     return spec
+
+
+def _generate_named(seed: int, workload: str) -> Run:
+    generate = _DRAWS.get(workload)
+    return generate_replay(seed, workload) if generate is None else generate(seed)
 
 
 def _apply_faults(spec: Run, bug: Mutant) -> None:

@@ -16,6 +16,7 @@ import msgspec
 from protocol.envelope import Envelope
 from protocol.limits import IN_FLIGHT_BYTES_MAX
 from simulations.world.names import Names
+from simulations.world.prng import stream
 from simulations.world.state_forms import StateForms
 from simulations.world.violations import Violation
 
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 
     from participant.agents.agent import Agent
     from participant.agents.failures.policies import DeadLettered, Stopped
+    from participant.agents.hosting.host import AgentHost
     from participant.effects.backend import EffectBackend
     from participant.effects.parked import Parked
     from participant.machine.events import DeadLetter
@@ -110,6 +112,12 @@ class Workload(ABC):
         """Like `take`, but with the code version that this process runs."""
         return self.take(agent)
 
+    def strict_at(self, process: ParticipantProcess) -> bool | int:
+        """Like `strict`, but for one process. With mixed levels, a restart may raise the level or roll it back."""
+        if self.options.exact == "mixed":
+            return stream(self.options.seed, f"level of {process.name} {process.number}").pick((2, 3))
+        return 3 if self.options.exact else self.strict
+
     def hosted_by(self, process: ParticipantProcess) -> tuple[type[Agent], ...]:
         """Like `hosted`, but for the code version that this process runs."""
         return self.hosted
@@ -185,6 +193,14 @@ class Workload(ABC):
         if not (self.options.settled and turn.cause == "in-doubt"):
             raise Violation("I29", f"{turn.agent} is parked: {turn.reason}")
         process.cluster.probes.hit("turn.parked")
+
+    def replay_held(self, process: ParticipantProcess, host: AgentHost) -> None:
+        """Under ``strict=3``: handle a turn that waits for other code. By default the code never changes.
+
+        Raises:
+            Violation: I103.
+        """
+        raise Violation("I103", f"{host.id} is held on unchanged code: {host.hold_reason}")
 
     def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:  # noqa: B027 - as above
         """Check an epoch whose manifest has become visible. This runs after the general oracles."""

@@ -1,4 +1,4 @@
-"""A payment happens once and gets its own receipt, however it is spelled and edited (I100)."""
+"""A payment happens once and gets its own receipt, however it is spelled and edited (I100, I103)."""
 
 import pytest
 
@@ -25,6 +25,16 @@ def test_edited_waits_continue_or_are_held_as_check_predicts():
     held = {f"waits.held_{edit}" for edit in ("remove", "add", "swap", "rename")}
     continued = {f"waits.continued_{edit}" for edit in ("remove", "change", "patch")}
     run_until_reached("edits", {*held, *continued, "waits.check_problem"}, seeds=range(3, 240, 4))
+
+
+def test_at_level_3_edits_are_held_as_check_predicts_and_continue_after_a_rollback():
+    held = {"edits.held_swap", "payrolls.held_reword-step", "waits.held_remove"}
+    run_until_reached("exact", {f"exact.{name}" for name in (*held, "rolled_back")}, seeds=range(100))
+
+
+def test_at_level_3_unchanged_code_is_never_held():
+    for seed in range(4):
+        run_until_reached("exact-unchanged", (), seeds=[seed])
 
 
 @pytest.mark.parametrize(

@@ -25,6 +25,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
 from participant.agents.steps.rules import Parking
+from participant.runtime.execution.replay.run import run_of
 from protocol.system.folder import LOG_NAME
 from simulations.world.prng import stream
 from simulations.world.storage.log_disk import Unsynced
@@ -99,7 +100,10 @@ class TurnRun:
         """An error that leaves the block fails the attempt."""
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if isinstance(error, Exception) and not isinstance(error, Parking) and self._is_live():
+        has_raised = isinstance(error, Exception) and not isinstance(error, Parking) and self._is_live()
+        # Under ``strict=3`` a tool's error that leaves its outcome unknown reaches the handler only as a cancellation.
+        has_unknown_outcome = self._ctx.run is not None and run_of(self._ctx).hidden_error is not None
+        if has_raised or has_unknown_outcome:
             known = self.known
             self.has_failed = True
             del known.outcomes[known.binding_outcomes :]

@@ -24,6 +24,7 @@ from simulations.workloads.edits.plans import (
     Plan,
     Wait,
 )
+from simulations.workloads.edits.requests import END, Requests
 from simulations.workloads.edits.spellings import pay_in_step
 
 if TYPE_CHECKING:
@@ -72,14 +73,37 @@ class Order:
     """Whether it has rightly stopped in a way that neither release may get past."""
     changed_branch: bool = False
     """Whether an automatic retry has skipped a payment under ``strict``, which may then refuse to commit."""
+    turns: tuple[Requests, Requests] = field(default_factory=lambda: (Requests(), Requests()))
+    """What its runs have asked for, before and after the commit."""
+    is_past_commit: bool = False
+    """Whether the latest run is."""
+    lanes: dict[str, str] = field(default_factory=dict)
+    """For each payee, the lane of its latest request."""
 
-    def stopped(self, bank: Bank, reason: str) -> None:
+    @property
+    def requests(self) -> Requests:
+        """Those of the turn that has run last."""
+        return self.turns[self.is_past_commit]
+
+    def predicted(self, verdict: str) -> None:
+        """Record the verdict of ``cleancut check``, or with "" that the last one no longer applies."""
+        for requests in self.turns:
+            requests.verdict = verdict
+
+    def held(self, bank: Bank, reason: str) -> None:
+        """Check a turn that its script has held, and switch to the other release."""
+        self.requests.held(reason)
+        # An ``idempotent`` step has a line, so to add or move one is no longer routine.
+        self.stopped(bank, reason, is_expected=self.plan.edit.endswith("lookup"))
+
+    def stopped(self, bank: Bank, reason: str, *, is_expected: bool = False) -> None:
         """Check that the edit may stop a turn, and switch to the other release, as an operator would."""
+        self.predicted("")
         # Code from before the patch cannot know the payments of its new branch. If the answer was given long before
         # that branch, the old code may also take its own, which the recorded answer then contradicts.
         lacks_branch = self.was_reverted and (self.release == 0 or self.plan.asks_at_top)
         # An order that already waits for a decision stops again at each restart.
-        if self.plan.edit in ROUTINE_EDITS and not (lacks_branch or self.needs_decision):
+        if self.plan.edit in ROUTINE_EDITS and not (is_expected or lacks_branch or self.needs_decision):
             bank.report(f"the edit {self.plan.edit!r} needs an operator: {reason}")
         self.pinned_release = 1 - self.release
         # With these edits a run may continue on other data, and leave records that fit neither release.
@@ -138,6 +162,10 @@ class Buyer(Agent, kind="buyer"):
         """Run the plan of the deployed release."""
         order = self._order
         self._deployment.begin_run(order)
+        order.is_past_commit = self.status == "committed"
+        order.requests.run_begins(ctx)
+        if order.plan.edit in DATA_EDITS and (order.is_past_commit or ctx.attempt > 1):
+            order.requests.release_past()  # a retry or a restart of the same code may read other data
         actions = order.plan.versions[order.release]
         if order.plan.asks_at_top and order.release:
             self._is_patched(ctx)  # the answer must then last through the commit
@@ -152,6 +180,7 @@ class Buyer(Agent, kind="buyer"):
         except LocalProtocolError as error:
             order.stopped(self._bank, str(error))  # a diverged call or a repetition fails the attempt
             raise
+        order.requests.ask(END)
         for payment, receipt in receipts.items():
             self._bank.check_receipt(payment, receipt)
         self.status = "done"
@@ -166,30 +195,39 @@ class Buyer(Agent, kind="buyer"):
         steps = [action for action in rest if isinstance(action, Pay) and action.spelling != "call"]
         return self._deployment.strict or any(step.payee in self._bank.book for step in steps)
 
-    async def _perform(self, ctx: Context, action: Action, receipts: dict[Pay, str]) -> None:
+    async def _perform(self, ctx: Context, action: Action, receipts: dict[Pay, str], *, in_task: bool = False) -> None:
+        requests = self._order.requests
         match action:
             case Pay():
-                await self._pay(ctx, action, receipts)
+                await self._pay(ctx, action, receipts, in_task=in_task)
             case Lookup():
+                if action.option != "repeatable":
+                    requests.ask(f"a lookup of {action.topic}")
                 options: dict[str, Any] = {action.option: True}
                 await ctx.step(self._bank.look_up, action.topic, **options)
             case Wait(question=""):
+                requests.ask("a sleep")
                 await ctx.sleep(0.7)
             case Wait():
                 addition = " The price has changed." if self._order.plan.quoted_payment in receipts else ""
+                requests.ask(action.question + addition)
                 await ctx.ask(action.question + addition, answer=bool)
             case Commit():
                 self.status = "committed"
+                requests.ask(END)
                 await ctx.commit()
+                self._order.is_past_commit = True
+                self._order.requests.run_begins(ctx)
                 await asyncio.sleep(0.3)  # a restart now finds no record of what comes next
             case Gather():
-                await asyncio.gather(*(self._perform(ctx, inner, receipts) for inner in action.actions))
+                requests.ask("tasks", bound=repr(action))
+                await asyncio.gather(*(self._perform(ctx, inner, receipts, in_task=True) for inner in action.actions))
             case Patched():
                 if self._is_patched(ctx):
                     for payment in action.new:
-                        await self._pay(ctx, payment, receipts)
+                        await self._pay(ctx, payment, receipts, in_task=in_task)
                 else:
-                    await self._pay(ctx, action.old, receipts)
+                    await self._pay(ctx, action.old, receipts, in_task=in_task)
 
     def _is_patched(self, ctx: Context) -> bool:
         order = self._order
@@ -199,7 +237,7 @@ class Buyer(Agent, kind="buyer"):
             self._bank.report(f"ctx.patched is false in {order.name}, which the old code has never run")
         return is_new
 
-    async def _pay(self, ctx: Context, payment: Pay, receipts: dict[Pay, str]) -> None:
+    async def _pay(self, ctx: Context, payment: Pay, receipts: dict[Pay, str], *, in_task: bool) -> None:
         order = self._order
         reads_open_invoices = order.plan.edit == "skip-paid" and order.pinned_release is None
         if reads_open_invoices and payment.payee in self._bank.book:
@@ -207,7 +245,11 @@ class Buyer(Agent, kind="buyer"):
                 order.changed_branch = True
                 # A commit ends the turn that has paid, and a rollback undoes a call.
                 self.forgot_payment |= not ctx.commit_count and payment.spelling != "call"
+            order.requests.ask("no payment")
             return
+        lane = payment.arguments if in_task else ""  # tasks may start in any order
+        order.requests.ask(payment.arguments, lane, bound=repr(payment))
+        order.lanes[payment.payee] = lane
         receipt = await self._make_payment(ctx, payment)
         if receipt is None:
             return

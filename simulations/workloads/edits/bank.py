@@ -16,6 +16,8 @@ from simulations.world.prng import stream
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.workloads.edits.plans import Pay
 
@@ -25,8 +27,9 @@ INVARIANT: Final = "I100"
 class Bank:
     """An external service, which no crash or rollback affects."""
 
-    def __init__(self, cluster: SimulatedCluster) -> None:
+    def __init__(self, cluster: SimulatedCluster, on_payment: Callable[[Invoice], None] = lambda _: None) -> None:
         self._cluster = cluster
+        self._on_payment = on_payment
         self._random = stream(cluster.options.seed, "edits bank")
         self.book: dict[str, str] = {}
         """The receipt of each payee."""
@@ -41,6 +44,7 @@ class Bank:
         self._cluster.trace.note(self._cluster.world.now, "bank", "Pays", f"{invoice.cents} to {payee}")
         if payee in self.book:
             self.report(f"{payee} is paid twice")
+        self._on_payment(invoice)
         self.book[payee] = _receipt(payee, invoice.cents)
         await self._delay()
         return self.book[payee]

@@ -13,7 +13,8 @@ if TYPE_CHECKING:
 BOUND_SPELLINGS: Final = ("lambda", "partial", "method")
 """The invoice reaches the step's function without being an argument of the step."""
 SPELLINGS: Final = ("argument", *BOUND_SPELLINGS, "once", "once-method", "call")
-SHAPES: Final = ("dataclass", "struct", "model", "excluded", "secret", "private")
+_OPEN_SHAPES: Final = ("dataclass", "struct", "model")
+SHAPES: Final = (*_OPEN_SHAPES, "excluded", "secret", "private")
 """The class of an invoice. The last three are pydantic models whose ``model_dump`` hides the payee."""
 _CLOCK_STAMPS: Final = ("datetime", "seconds", "date")
 
@@ -35,6 +36,15 @@ class Pay(msgspec.Struct, frozen=True):
     stamp: str = ""
     """A value in the function's closure that differs in each run: a clock reading, today's date or a UUID."""
     cents: int = 100
+
+    @property
+    def arguments(self) -> str:
+        """Describes the request as far as its arguments show it."""
+        if self.spelling == "call":
+            return f"a call for {self.cents} to {self.payee}"
+        if self.spelling != "argument":
+            return "a payment"
+        return f"a payment of {self.cents} to {self.payee if self.shape in _OPEN_SHAPES else 'somebody'}"
 
 
 class Lookup(msgspec.Struct, frozen=True):

@@ -8,6 +8,7 @@ retries a message that ``strict`` has refused.
 from __future__ import annotations
 
 import asyncio
+import copy
 from contextlib import suppress
 from contextvars import Context as Variables
 from datetime import UTC, datetime
@@ -17,15 +18,20 @@ from uuid import UUID
 from participant.agents.failures.policies import DeadLettered, Stopped
 from protocol.errors import SnapshotError
 from simulations.workloads.awaited import WorkloadWithoutTotal
-from simulations.workloads.edits.agents import Buy, Buyer, NewTeller, Order, Teller
+from simulations.workloads.edits.agents import Buy, Buyer, NewTeller, Order, Teller, Transfer
 from simulations.workloads.edits.bank import INVARIANT, Bank
+from simulations.workloads.edits.invoices import Invoice, payee_of
 from simulations.workloads.edits.plans import generate_plan
+from simulations.workloads.edits.requests import redeploy
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import stream
 from simulations.world.violations import LivenessViolation
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from participant import Agent
+    from participant.agents.hosting.host import AgentHost
     from participant.effects.parked import Parked
     from participant.machine.events import DeadLetter
     from participant.sinks.base import Sink
@@ -41,8 +47,9 @@ _FINISH_NS: Final = 30 * SECOND
 class Deployment:
     """One process as its agents see it: its release, and its sources of fresh values."""
 
-    def __init__(self, process: ParticipantProcess, release: int, *, strict: bool) -> None:
+    def __init__(self, process: ParticipantProcess, release: int, *, strict: bool, is_check: bool = False) -> None:
         self._process = process
+        self._is_check = is_check
         self._random = stream(process.cluster.options.seed, f"edits:{process.name}:{process.number}")
         self.release = release
         self.strict = strict
@@ -52,6 +59,8 @@ class Deployment:
         order.release = self.release if order.pinned_release is None else order.pinned_release
         order.releases_seen.add(order.release)
         order.was_reverted |= order.took_new_branch and order.release == 0
+        if self._is_check:
+            return
         plan = order.plan
         self._process.note("Runs", f"{order.name} {plan.edit}, release {order.release}")
         if len(order.releases_seen) > 1:
@@ -83,11 +92,12 @@ class Edits(WorkloadWithoutTotal):
 
     def connected(self, cluster: SimulatedCluster) -> None:
         self._random = stream(self.options.seed, "edits")
-        self._bank = Bank(cluster)
+        self._bank = Bank(cluster, self._paid)
+        self._incarnation = 0
         self._orders: dict[str, Order] = {}
         self._deployments: dict[ParticipantProcess, Deployment] = {}
         self._release = self._random.below(2)
-        self.strict = bool(self._random.chance(1, 2))
+        self.strict = bool(self._random.chance(1, 2) or self.options.exact)
         self.idle_after = self._random.pick((None, None, 0.3))
 
     def connect(self, process: ParticipantProcess, sinks: list[Sink]) -> None:
@@ -98,6 +108,52 @@ class Edits(WorkloadWithoutTotal):
         if self._random.chance(1, 4):
             process.cluster.jump_wall(process.name, _DAY_NS)
         self._deployments[process] = Deployment(process, self._release, strict=bool(self.strict))
+        self._forget_predictions()
+        previous = process.cluster.processes.get(process.name)
+        if self.options.exact and self.options.nodes == 1 and previous is not None and previous.ended == "left":
+            self._check_release(previous, process)
+
+    def _check_release(self, stopped: ParticipantProcess, process: ParticipantProcess) -> None:
+        # Imported here, because few workloads need the command's code.
+        from simulations.workloads.edits.payrolls.predictions import run_check
+
+        bank = Bank(process.cluster)
+        bank.book.update(self._bank.book)
+        deployment = Deployment(process, self._release, strict=True, is_check=True)
+        teller = self._teller_class(process)
+        hosts: dict[type[Agent], Callable[[str], Agent]] = {
+            Buyer: lambda name: Buyer(copy.deepcopy(self._orders[name]), bank, deployment),
+            teller: lambda name: teller(name, bank),
+        }
+        findings = run_check(stopped, hosts, strict=process.strict)
+        if findings is None:
+            return
+        for name, order in self._orders.items():
+            verdict, text = findings.get(f"buyer/{name}", ("passed", ""))
+            process.cluster.trace.note(process.cluster.world.now, "check", verdict, f"{name} {text}")
+            process.cluster.probes.hit(f"exact.edits.check_{verdict}")
+            order.predicted(verdict)
+
+    def check_fenced(self, incarnation: int) -> None:
+        if incarnation > self._incarnation:
+            self._incarnation = incarnation
+            self._forget_predictions()
+
+    def _forget_predictions(self) -> None:
+        for order in self._orders.values():
+            order.predicted("")
+
+    def _paid(self, invoice: Invoice) -> None:
+        payee = payee_of(invoice)
+        order = self._orders[payee.partition("/")[0]]
+        if not isinstance(invoice, Transfer) and payee in order.lanes:  # a teller pays whatever its caller does
+            order.requests.act(order.lanes.pop(payee))
+
+    def _raise_violations(self) -> None:
+        self._bank.raise_violations()
+        for order in self._orders.values():
+            for violation in (*order.turns[0].violations, *order.turns[1].violations):
+                raise violation
 
     def agents(self, participant: str) -> list[Agent]:
         return []
@@ -131,7 +187,7 @@ class Edits(WorkloadWithoutTotal):
     async def _use(self, process: ParticipantProcess) -> None:
         """Place orders, and answer questions after a random time."""
         while True:
-            self._bank.raise_violations()
+            self._raise_violations()
             with suppress(SnapshotError):  # the participant is leaving or being restored
                 if process.member:
                     await self._place_order(process)
@@ -160,9 +216,21 @@ class Edits(WorkloadWithoutTotal):
         order = self._orders[name]
         order.stopped(self._bank, turn.reason)
         order.needs_decision |= kind == Teller.kind  # the changed request stays in its mailbox
-        self._bank.raise_violations()
+        self._raise_violations()
         process.cluster.probes.hit("edits.stopped")
         process.loop.call_later(0.3, process.scheduler.resume, turn.agent, context=Variables())
+
+    def replay_held(self, process: ParticipantProcess, host: AgentHost) -> None:
+        kind, _, name = host.id.partition("/")
+        order = self._orders[name]
+        process.note("Held", f"{host.id}: {host.hold_reason}")
+        if kind == Teller.kind:  # as in `parked`
+            order.stopped(self._bank, host.hold_reason)
+            order.needs_decision = True
+        else:
+            order.held(self._bank, host.hold_reason)
+        process.cluster.probes.hit(f"exact.edits.held_{order.plan.edit}")
+        self._raise_violations()
 
     def on_dead_letter(self, process: ParticipantProcess, letter: DeadLettered | Stopped | DeadLetter) -> None:
         """Retry what ``strict`` has rightly refused. Accept the dead letter of a call that fits neither release."""
@@ -179,19 +247,22 @@ class Edits(WorkloadWithoutTotal):
         """Wait until each acknowledged order is done.
 
         Raises:
-            Violation: I100.
+            Violation: I100 or I103.
         """
         deadline = cluster.world.now + _FINISH_NS
         while unfinished := self._unfinished(cluster):
             if cluster.world.now > deadline:
                 raise LivenessViolation(INVARIANT, f"orders do not finish with either release: {unfinished}")
             cluster.world.run(cluster.world.now + 500 * MS)
-        self._bank.raise_violations()
+            if any(order.requests.is_held and not order.needs_decision for order in self._orders.values()):
+                redeploy(cluster)  # only a new worker lets a held turn try its other release
+        self._raise_violations()
 
     def _unfinished(self, cluster: SimulatedCluster) -> list[str]:
         agents = [host.agent for process in cluster.processes.values() for host in process.truth.sleep.hosts()]
         done = {agent.id: agent for agent in agents if isinstance(agent, Buyer) and agent.status == "done"}
         for buyer in done.values():
+            self._orders[buyer.name].requests.check_past()
             if buyer.forgot_payment:
                 self._bank.report(f"an automatic retry of {buyer.id} has committed without a payment that it had made")
         return [

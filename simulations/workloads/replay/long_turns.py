@@ -6,7 +6,7 @@ round, and each step that contains steps, as a separate turn.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, ClassVar, Final, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 
 import msgspec
 
@@ -51,7 +51,9 @@ class InnerWalk(Walk):
             with run:
                 return await InnerWalk(self._workload, self._process, current(), run).node(child, given)
 
-        return await self.end(node.path, "", lambda: self._ctx.step(sub_agent, name, given, idempotent=True))
+        # The tree may catch a lasting error of the step. Under ``strict=3``, only ``retry=`` allows that.
+        options: dict[str, Any] = {"retry": Retry(attempts=1)} if self._workload.options.exact else {}
+        return await self.end(node.path, "", lambda: self._ctx.step(sub_agent, name, given, idempotent=True, **options))
 
 
 class Counter(Clerk, kind="clerk"):

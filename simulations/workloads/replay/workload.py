@@ -110,6 +110,8 @@ class Actor(_Connected, kind="actor"):
         name = f"{job.origin}-{job.number}"
         random = stream(workload.options.seed, f"job {name}")
         change = random.pick(("renamed", "reworded")) if random.chance(1, CHANGED_ONE_OF) else ""
+        if workload.options.exact:
+            change = ""  # any hold is then a violation
         tree = workload.draw(random)
         run = workload.oracle.begins(self.process, ctx, name, change or str(tree))
         workload.fixed.discard((self.process, self.id))

@@ -29,6 +29,7 @@ async def run_plan(ctx: Context, clearance_type: type) -> None:
     payroll, release = cast("Any", ctx.host.agent).assignment()
     PAYROLL.set(payroll)
     payroll.run_begins(release)
+    payroll.requests.run_begins(ctx)
     plan = payroll.plan
     if release and plan.edit == UNRELATED_EDIT:
         run_of(ctx).records._versions = _EditedModules(ctx.host)  # noqa: SLF001 - see that class
@@ -51,13 +52,19 @@ async def _wait(ctx: Context, payroll: Payroll, index: int, clearance_type: type
     match payroll.plan.waits[index]:
         case "question":
             is_reworded = payroll.release and payroll.plan.edit == "reword-question"
-            await ctx.ask(f"Is payment {index} right?" if is_reworded else f"Continue after {index}?", answer=bool)
+            text = f"Is payment {index} right?" if is_reworded else f"Continue after {index}?"
+            payroll.requests.ask(text)
+            await ctx.ask(text, answer=bool)
         case "sleep":
+            payroll.requests.ask("a sleep")
             await ctx.sleep(0.9)
         case "receive":
+            payroll.requests.ask("a message")
             payroll.awaited.add(index)
             clearance: Any = await cast("WorkflowContext", ctx).receive(clearance_type)
             payroll.received(index, clearance.wait)
         case "failure" if not payroll.has_failed:
             payroll.has_failed = True
+            if not payroll.plan.changes_code:
+                payroll.requests.release_past()  # a retry of the same code may read other data
             raise ConnectionError("the accounts are unavailable")

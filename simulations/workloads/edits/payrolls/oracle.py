@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 from simulations.workloads.edits.bank import INVARIANT
 from simulations.workloads.edits.payrolls.plans import ARGUMENT_EDITS, LIST_EDITS, SPELLINGS, Plan
 from simulations.workloads.edits.payrolls.programs import START
+from simulations.workloads.edits.requests import END, Requests, is_exact_hold
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
@@ -49,12 +50,14 @@ class Payroll:
     """They are raised later, because an exception in a handler would only fail its turn."""
     booked: dict[str, str] = field(default_factory=dict)
     """The bank's book: the payee of each step id. The bank does not deduplicate."""
+    requests: Requests = field(default_factory=Requests)
 
     # The latest run.
     release: int = 0
     receipts: dict[str, str | None] = field(default_factory=dict)
     has_ended: bool = False
     has_stopped: bool = False
+    has_finished: bool = False
     prediction: Prediction | None = None
     """It holds until the next restart or rollback."""
     furthest: int = 0
@@ -122,6 +125,7 @@ class Payroll:
         """Record that the handler calls its step."""
         self.trace(f"asks to pay {payee}")
         self.begun.add(payee)
+        self.requests.ask(f"a payment of {self.plan.arguments(payee, self.release)}", bound=payee)
 
     def book(self, payee: str, token: str) -> None:
         """Make a payment."""
@@ -129,6 +133,7 @@ class Payroll:
         if payee in self.booked.values():
             self._report(f"{payee} is paid twice")
         self.booked[token] = payee
+        self.requests.act()
         self.unused_notes.clear()
 
     def payment_ends(self, payee: str, receipt: str | None) -> None:
@@ -159,6 +164,7 @@ class Payroll:
         """Record that the handler returns."""
         self.trace("ends")
         self.has_ended = True
+        self.requests.ask(END)
         for payee, receipt in self.receipts.items():
             if receipt not in {payee, None}:
                 self._report(f"it ends with the receipt of {receipt} for {payee}")
@@ -189,17 +195,32 @@ class Payroll:
         if self.furthest < self.prediction.payments or not may_stop_later:
             self._report(f"`cleancut check` has passed it, but it stops: {reason}", CHECK_INVARIANT)
 
+    def held(self, reason: str) -> None:
+        """Check a turn that its script has held."""
+        self.trace(f"is held: {reason}")
+        self.has_stopped = True
+        self.requests.held(reason)
+        if self.plan.edit == "patch" and not self.may_stop(self.release):
+            self._report(f"it is held in spite of ctx.patched: {reason}")
+
     def predicted(self, release: int, prediction: Prediction) -> None:
         """Record the result of ``cleancut check`` for the release that starts next."""
         self.trace(f"check of release {release}: {prediction}")
         self.prediction = prediction
         self.furthest = 0
         was_half_paid = self.plan.edit == "swap" and not self.returned.keys() >= {"a", "b"}
+        self.requests.verdict = prediction.verdict
+        if is_exact_hold(prediction.text):
+            return  # `finished` checks that it does not continue
+        if prediction.verdict == "untried" and self.requests.is_held:
+            return  # the held run has not taken its messages again since a rollback, and the check ends no wait
         if prediction.verdict != "passed" and not (self.may_stop(release) or was_half_paid):
             self._report(f"it must continue, but `cleancut check` says: {prediction.text}", CHECK_INVARIANT)
 
     def finished(self) -> None:
         """Check a payroll whose turn has committed."""
+        self.has_finished = True
+        self.requests.check_past()
         if self.prediction is not None and self.prediction.verdict == "problem":
             self._report(f"it has finished, but `cleancut check` said: {self.prediction.text}", CHECK_INVARIANT)
 

@@ -69,6 +69,14 @@ class Plan(msgspec.Struct, frozen=True):
             return [second, *rest]
         return [first, second, *rest]
 
+    def arguments(self, payee: str, release: int) -> str:
+        """Describe the arguments of a payment's step, or its ``intent=``. Bound values have rules of their own."""
+        spelling = SPELLINGS[self.spelling]
+        if spelling.payee not in {"argument", "intent"}:
+            return "somebody"
+        is_edited = release and self.edit in ARGUMENT_EDITS and self.spelling != "intent"
+        return f"{payee}, edited" if is_edited else payee
+
     @property
     def ignores_bound_values(self) -> bool:
         """Whether row 3 of the rule applies in every replay."""

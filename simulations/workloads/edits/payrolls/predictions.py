@@ -49,7 +49,9 @@ class _ReportByAgent(Report):
             self.worst.setdefault(agent, (level, text))
 
 
-def predict(stopped: ParticipantProcess, payrolls: Mapping[str, Payroll], release: int) -> dict[str, Prediction]:
+def predict(
+    stopped: ParticipantProcess, payrolls: Mapping[str, Payroll], release: int, *, strict: bool | int
+) -> dict[str, Prediction]:
     """Check a release against what a process has left. Both mappings are by the name of the payroll."""
     random = stream(stopped.cluster.options.seed, f"copies after {stopped.number}")
     copies = {
@@ -57,7 +59,7 @@ def predict(stopped: ParticipantProcess, payrolls: Mapping[str, Payroll], releas
         for name, payroll in payrolls.items()
     }
     hosts = dict.fromkeys(CLASSES[release], lambda name: make_agent(copies[name], release))
-    findings = run_check(stopped, hosts)
+    findings = run_check(stopped, hosts, strict=strict)
     if findings is None:
         return {}
     return {
@@ -66,7 +68,9 @@ def predict(stopped: ParticipantProcess, payrolls: Mapping[str, Payroll], releas
     }
 
 
-def run_check(stopped: ParticipantProcess, hosts: Mapping[type[Agent], Callable[[str], Agent]]) -> _Findings | None:
+def run_check(
+    stopped: ParticipantProcess, hosts: Mapping[type[Agent], Callable[[str], Agent]], *, strict: bool | int
+) -> _Findings | None:
     """Return each agent's worst finding, or None if there is nothing to check."""
     cluster = stopped.cluster
     store = cluster.store.as_written
@@ -76,7 +80,7 @@ def run_check(stopped: ParticipantProcess, hosts: Mapping[type[Agent], Callable[
         return None
     random = stream(cluster.options.seed, f"check after {stopped.number}")
     program = Program((), hosts=hosts, messages=(), takes=(), sinks=(), allow_cloudpickle=False)
-    program.mistakes.enabled = checks.enabled(strict=cluster.workload.strict)
+    program.mistakes.enabled = checks.enabled(strict=strict)
     catalogs = leader.ledger.state.catalogs.values()
     program.versions.update([CatalogStatus(catalog, live=False) for catalog in catalogs], 0)
     report = _ReportByAgent()

@@ -17,6 +17,7 @@ from simulations.workloads.edits.bank import INVARIANT
 from simulations.workloads.edits.payrolls.oracle import Payroll
 from simulations.workloads.edits.payrolls.plans import generate_plan
 from simulations.workloads.edits.payrolls.programs import CLASSES, make_agent, make_message
+from simulations.workloads.edits.requests import EXACT_INVARIANT, is_exact_hold, redeploy
 from simulations.workloads.workflows import RecordForms
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import stream
@@ -24,6 +25,7 @@ from simulations.world.violations import LivenessViolation
 
 if TYPE_CHECKING:
     from participant import Agent
+    from participant.agents.hosting.host import AgentHost
     from participant.effects.parked import Parked
     from participant.machine.events import DeadLetter
     from participant.sinks.base import Sink
@@ -51,7 +53,8 @@ class Payrolls(WorkloadWithoutTotal):
         self._releases: dict[ParticipantProcess, int] = {}
         self._incarnation = 0
         self.forms = RecordForms()
-        self.strict = bool(self._random.chance(1, 2))
+        self.strict = bool(self._random.chance(1, 2) or self.options.exact)
+        self._is_rolling_back = False
         self.idle_after = self._random.pick((None, None, 0.3))
         self._payrolls = {str(number): self._generate(str(number)) for number in range(_PAYROLLS)}
 
@@ -77,25 +80,27 @@ class Payrolls(WorkloadWithoutTotal):
     def connect(self, process: ParticipantProcess, sinks: list[Sink]) -> None:
         """Give most new processes the other release."""
         process.loop.in_order = True
-        if self._random.chance(4, 5):
+        if self._random.chance(4, 5) and not self._is_rolling_back:
             self._release = 1 - self._release
         self._releases[process] = self._release
         previous = self._cluster.processes.get(process.name)
         if previous is None:
             return
+        for payroll in self._payrolls.values():
+            payroll.requests.verdict = ""
         if previous.ended != "left":
             self._interrupt()
             if self.options.turns:
                 for payroll in self._payrolls.values():
                     payroll.may_lose_results(since=previous.now - _UNSYNCED_NS)
         elif self.options.nodes == 1:
-            self._check_release(previous)
+            self._check_release(previous, strict=process.strict)
 
-    def _check_release(self, stopped: ParticipantProcess) -> None:
+    def _check_release(self, stopped: ParticipantProcess, *, strict: bool | int) -> None:
         # Imported here, because no other workload needs the command's code.
         from simulations.workloads.edits.payrolls.predictions import predict
 
-        for name, prediction in predict(stopped, self._payrolls, self._release).items():
+        for name, prediction in predict(stopped, self._payrolls, self._release, strict=strict).items():
             payroll = self._payrolls[name]
             if payroll.releases_seen:
                 payroll.predicted(self._release, prediction)
@@ -110,6 +115,7 @@ class Payrolls(WorkloadWithoutTotal):
         for payroll in self._payrolls.values():
             payroll.interrupted()
             payroll.prediction = None
+            payroll.requests.verdict = ""
 
     def agents(self, participant: str) -> list[Agent]:
         return []
@@ -170,6 +176,13 @@ class Payrolls(WorkloadWithoutTotal):
         else:
             super().on_dead_letter(process, letter)
 
+    def replay_held(self, process: ParticipantProcess, host: AgentHost) -> None:
+        payroll = self._payroll_of(host.id)
+        if is_exact_hold(host.hold_reason):
+            payroll.held(host.hold_reason)
+            self._cluster.probes.hit(f"exact.payrolls.held_{payroll.plan.edit}")
+        self._raise_violations()
+
     def _stopped(self, process: ParticipantProcess, agent: str, reason: str) -> None:
         self._payroll_of(agent).stopped(self._releases[process], reason)
         self._cluster.probes.hit("payrolls.stopped")
@@ -177,15 +190,29 @@ class Payrolls(WorkloadWithoutTotal):
 
     def _raise_violations(self) -> None:
         for payroll in self._payrolls.values():
-            if payroll.violations:
-                raise payroll.violations[0]
+            for violation in (*payroll.violations, *payroll.requests.violations):
+                raise violation
 
     def check_liveness(self, cluster: SimulatedCluster) -> None:
-        """Wait until each payroll has ended, or has stopped where it may.
+        """Wait until each payroll has ended, or has stopped where it may. A held one must end with some release.
 
         Raises:
-            Violation: I100 or I102.
+            Violation: I100, I102 or I103.
         """
+        self._settle(cluster)
+        self._is_rolling_back = True
+        held = [payroll for payroll in self._payrolls.values() if payroll.requests.is_held]
+        # Two hosts may have different releases, so each release gets its turn on both.
+        for _ in range(self.options.nodes):
+            if held:
+                self._release = 1 - self._release
+                redeploy(cluster)
+                self._settle(cluster)
+                held = [payroll for payroll in held if payroll.requests.is_held]
+        if held:
+            raise LivenessViolation(EXACT_INVARIANT, f"{held[0].agent} is held by both releases: {held[0].plan}")
+
+    def _settle(self, cluster: SimulatedCluster) -> None:
         deadline = cluster.world.now + _FINISH_NS
         while True:
             cluster.world.run(cluster.world.now + 500 * MS)
@@ -197,7 +224,7 @@ class Payrolls(WorkloadWithoutTotal):
                 first = unfinished[0]
                 raise LivenessViolation(INVARIANT, f"{first.agent} does not finish: {first.plan}")
         for payroll in self._payrolls.values():
-            if payroll.has_ended and not payroll.has_stopped:
+            if payroll.has_ended and not (payroll.has_stopped or payroll.has_finished):
                 payroll.finished()
                 if len(payroll.releases_seen) > 1:
                     cluster.probes.hit(f"payrolls.continued_{payroll.plan.edit}")
@@ -208,6 +235,8 @@ class Payrolls(WorkloadWithoutTotal):
         releases = {self._releases[process] for process in self._cluster.processes.values()}
         if payroll.unread_notes and 0 in releases:
             return True  # the message may be held for a worker that can read it
+        if payroll.requests.is_held:
+            return True
         if payroll.has_stopped:
             return any(payroll.may_stop(release) for release in releases)
         return payroll.has_ended

@@ -11,7 +11,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from simulations.workloads.edits.waits.plans import CHILD, LONG, TIMED_KINDS
+from simulations.workloads.edits.requests import END, Requests
+from simulations.workloads.edits.waits.plans import CHILD, LONG, QUOTE, TIMED_KINDS
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.violations import Violation
 
@@ -41,6 +42,7 @@ class Case:
     """When the latest run has come to the long wait."""
     is_deployable: bool = False
     """Whether its long wait is durably open. The edit of an open wait cannot be told from a change of its length."""
+    is_final_release: bool = False
     has_ended: bool = False
     is_held: bool = False
     prediction: str = ""
@@ -57,6 +59,7 @@ class Case:
     """Describes a wait of the latest run that has got another's outcome."""
     violations: list[Violation] = field(default_factory=list)
     """They are raised later, because an exception in a step would only fail its turn."""
+    requests: Requests = field(default_factory=Requests)
 
     def __cleancut_parts__(self) -> tuple[()]:
         return ()  # to a step it is a client, whose state does not identify the call
@@ -70,13 +73,23 @@ class Case:
 
     def deploy(self) -> None:
         """Switch to the other release. Only an edit that is held, symmetric or on trial is rolled back."""
-        self.prediction = ""
+        self.prediction = self.requests.verdict = ""
+        if self.is_durably_waiting() and not self.is_held:
+            self.requests.wait()
         is_tried = self.plan.edit == "try_approver" and self.is_durably_waiting()
         self.waits_since = None
         may_switch = self.release == 0 or self.is_held or self.plan.edit == "change" or is_tried
-        if self.is_deployable and may_switch and LONG not in self.completed:
+        may_switch = may_switch and self.plan.edit != QUOTE  # its code never changes
+        if self.is_deployable and may_switch and LONG not in self.completed and not self.is_final_release:
             self.release = 1 - self.release
             self.is_held = False
+
+    def roll_back(self) -> None:
+        """Give a workflow that its script holds the other release."""
+        if self.requests.is_held:
+            self.release = 1 - self.running_release
+            self.is_held = False
+        self.is_final_release = True
 
     def run_begins(self, release: int) -> None:
         self.trace(f"runs release {release}")
@@ -90,6 +103,7 @@ class Case:
         # With nothing between them, a wait that replaces the open one is that wait with another length.
         replaces_open = self.plan.edit == "remove_open" and self.running_release and not self.plan.releases[0][0].acts
         self.began.setdefault(stage.name, self.began.get(LONG, self.now()) if replaces_open else self.now())
+        self.requests.ask(stage.request, bound=str(stage.seconds))
         if stage.name == LONG:
             self.waits_since = self.now()
         if stage.kind == "receive":
@@ -116,11 +130,14 @@ class Case:
         self.trace(f"acts after {name}")
         if name not in self.effects and self.confusion:
             self._report(f"acts, although {self.confusion}")
+        if name not in self.effects:
+            self.requests.act()
         if self.effects.setdefault(name, token) != token:
             self._report(f"acts twice after {name}")
 
     def run_ends(self) -> None:
         self.has_ended = True
+        self.requests.ask(END)
         if self.prediction == "problem":
             self._report("ends, although the check has refused it", _CHECK_INVARIANT)
 
@@ -128,6 +145,14 @@ class Case:
         """Check a question that the effect ledger would still accept an answer to."""
         if self.has_ended:
             self._report(f"has ended, and its question {text} is still open")
+
+    def held_by_script(self, reason: str) -> None:
+        """Check a workflow that is held under ``strict=3``."""
+        self.trace(f"is held: {reason}")
+        self.is_held = True
+        self.requests.held(reason)
+        if self.plan.edit == "patch" and self.running_release:
+            self._report(f"is held in spite of ctx.patched: {reason}")
 
     def held(self, release: int, reason: str) -> None:
         """Check a workflow that is held or parked."""

@@ -19,6 +19,8 @@ CHILD: Final = "child"
 """The kind of a wait for a child that times out."""
 STEP: Final = "step"
 """The kind of a slow step, during which no wait is open."""
+QUOTE: Final = "quote"
+"""The kind of a call, and of a sleep whose length depends on the reply. That differs after a rollback."""
 LONG: Final = "long"
 """The name of the wait that is open at the deploy."""
 _SHORT_SECONDS: Final = 0.1
@@ -36,6 +38,20 @@ class Stage(msgspec.Struct, frozen=True):
     is_reworded: bool = False
     is_patched_out: bool = False
     shares_intent: bool = False
+    in_task: bool = False
+
+    @property
+    def request(self) -> str:
+        """Describes the wait as far as the runtime can see it."""
+        match self.kind:
+            case "question":
+                return "a question on the amount" if self.shares_intent else f"question {self.name} {self.is_reworded}"
+            case "receive":
+                return f"message {self.name}"
+            case "timeout" if self.seconds <= 1:
+                return "a short timeout"  # asyncio passes on a deadline, so the script allows a second of slack
+            case _:
+                return f"{self.kind} of {self.seconds} s"
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -78,6 +94,27 @@ def generate_plan(random: Prng, *, checks_fields: bool) -> Plan:
         case _:
             edited = [first, *rest]
     return Plan(([first, *rest], edited), edit, may_be_held)
+
+
+def generate_plan_ahead(random: Prng) -> Plan:
+    """Generate a workflow whose edit adds, removes or changes a wait after the open one."""
+    first, long, last, added = (
+        Stage(name, random.pick(KINDS), seconds, acts=bool(random.chance(1, 2)))
+        for name, seconds in (("first", _SHORT_SECONDS), (LONG, _LONG_SECONDS), ("last", 0.6), ("added", 0.2))
+    )
+    ending = random.pick(([], [added, last], [replace(last, seconds=0.2, is_reworded=True)]))
+    return Plan(([first, long, last], [first, long, *ending]), "ahead", may_be_held=False)
+
+
+def generate_plan_for_script(random: Prng) -> Plan:
+    """Generate a workflow for a rule of ``strict=3`` that the other plans do not reach."""
+    long = Stage(LONG, "sleep", _LONG_SECONDS, acts=False)
+    if random.chance(1, 2):
+        stages = [Stage("first", QUOTE, _SHORT_SECONDS, acts=True), long]
+        return Plan((stages, stages), QUOTE, may_be_held=False)
+    # The added step takes the place of no line, since the only one is another task's.
+    long = replace(long, in_task=True)
+    return Plan(([long], [Stage("added", "", 0, acts=True), long]), "add_before_task", may_be_held=True)
 
 
 def generate_plan_at_open_wait(random: Prng, *, extends_deadlines: bool) -> Plan:

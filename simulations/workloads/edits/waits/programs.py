@@ -48,10 +48,17 @@ async def inquiry(ctx: WorkflowContext) -> None:
 
 
 @workflow
+async def quotation(ctx: WorkflowContext) -> float:
+    """Return a fraction that differs in each run."""
+    return ctx.wall() % 1_000_003 / 1_000_003
+
+
+@workflow
 async def procedure(ctx: WorkflowContext, _open_case: OpenCase) -> None:
     """Pass the stages of the agent's release, and tell the oracle what happens."""
     case, release = cast("Any", ctx.host.agent).assignment()
     case.run_begins(release)
+    case.requests.run_begins(ctx)
     consent_type = _RENAMED["Consent"] if release and case.plan.edit == "rename" else Consent
     stages = case.plan.releases[release]
     child = await ctx.start(inquiry, ctx.name) if stages[-1].kind == CHILD else None
@@ -63,11 +70,14 @@ async def procedure(ctx: WorkflowContext, _open_case: OpenCase) -> None:
             case.wait_ends(stage, "")
         elif stage.kind and not (stage.is_patched_out and ctx.patched("removal")):
             case.wait_begins(stage)
-            case.wait_ends(stage, await _wait(ctx, stage, consent_type))
+            wait = _wait(ctx, stage, consent_type)
+            case.wait_ends(stage, await (asyncio.create_task(wait) if stage.in_task else wait))
         if stage.acts:
+            case.requests.ask(f"step {stage.name}")
             await ctx.step(case.act, stage.name, name=stage.name, idempotent=True)
     if child is not None:
         child.cancel()
+    case.requests.ask("the last step")
     await ctx.step(case.act, "all", idempotent=True)
     case.run_ends()
 
@@ -77,6 +87,9 @@ async def _wait(ctx: WorkflowContext, stage: Stage, consent_type: type[Consent])
     match stage.kind:
         case "sleep":
             await ctx.sleep(stage.seconds)
+        case "quote":
+            await ctx.sleep(stage.seconds * (1 + await ctx.call_workflow(quotation, ctx.name)))
+            return stage.name
         case "step":
             return await ctx.step(_work_slowly, stage.name, stage.seconds, idempotent=True)
         case "silence":
@@ -114,3 +127,8 @@ def make_agent(case: Case) -> Agent:
 def make_child(name: str) -> Agent:
     """Create the child of the workflow with this name."""
     return cast("Agent", cast("Any", inquiry)(f"inquiry/{name}"))
+
+
+def make_quotation(name: str) -> Agent:
+    """Create the quotation of the workflow with this name."""
+    return cast("Agent", cast("Any", quotation)(f"quotation/{name}"))

@@ -9,22 +9,37 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 from participant.effects.entries import Kind
 from protocol.errors import SnapshotError
 from simulations.workloads.awaited import WorkloadWithoutTotal
+from simulations.workloads.edits.requests import EXACT_INVARIANT, is_exact_hold, redeploy
 from simulations.workloads.edits.waits.oracle import INVARIANT, Case
 from simulations.workloads.edits.waits.plans import (
     LONG,
     generate_plan,
+    generate_plan_ahead,
     generate_plan_at_open_wait,
     generate_plan_at_running_step,
+    generate_plan_for_script,
     generate_plan_without_question,
 )
-from simulations.workloads.edits.waits.programs import Consent, OpenCase, inquiry, make_agent, make_child, procedure
+from simulations.workloads.edits.waits.programs import (
+    Consent,
+    OpenCase,
+    inquiry,
+    make_agent,
+    make_child,
+    make_quotation,
+    procedure,
+    quotation,
+)
 from simulations.workloads.workflows import RecordForms
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import stream
 from simulations.world.violations import LivenessViolation
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from participant import Agent
+    from participant.agents.hosting.host import AgentHost
     from participant.effects.parked import Parked
     from participant.sinks.base import Sink
     from simulations.cluster.cluster import SimulatedCluster
@@ -48,6 +63,7 @@ class Waits(WorkloadWithoutTotal):
         random = stream(self.options.seed, "waits")
         self.forms = RecordForms()
         self.strict, is_level_2 = random.pick(((False, False), (True, False), (2, True)))
+        is_level_2 = is_level_2 or bool(self.options.exact)
         self.idle_after = random.pick((None, None, 0.3))
         agents = [f"procedure/{number}" for number in range(_CASES)]
         self._cases = {agent: self._generate(agent, is_level_2=is_level_2) for agent in agents}
@@ -55,7 +71,11 @@ class Waits(WorkloadWithoutTotal):
     def _generate(self, agent: str, *, is_level_2: bool) -> Case:
         cluster = self._cluster
         random = stream(self.options.seed, agent)
-        if self.options.seed % 5 == 4:
+        if self.options.exact and agent.endswith(("/4", "/5")):
+            plan = generate_plan_ahead(random)
+        elif self.options.exact and agent.endswith("/3"):
+            plan = generate_plan_for_script(random)
+        elif self.options.seed % 5 == 4:
             plan = generate_plan_at_open_wait(random, extends_deadlines=is_level_2)
         elif self.options.seed % 10 == 6:
             plan = generate_plan_at_running_step(random)
@@ -79,9 +99,9 @@ class Waits(WorkloadWithoutTotal):
         for case in self._cases.values():
             case.deploy()
         if previous.ended == "left" and self.options.nodes == 1:
-            self._check_release(previous)
+            self._check_release(previous, strict=process.strict)
 
-    def _check_release(self, stopped: ParticipantProcess) -> None:
+    def _check_release(self, stopped: ParticipantProcess, *, strict: bool | int) -> None:
         # Imported here, because few workloads need the command's code.
         from simulations.workloads.edits.payrolls.predictions import run_check
 
@@ -89,17 +109,25 @@ class Waits(WorkloadWithoutTotal):
             case = self._cases[f"procedure/{name}"]
             return make_agent(Case(case.agent, case.plan, case.now, lambda _: None, case.release))
 
-        findings = run_check(stopped, {procedure: make_copy, inquiry: make_child})
+        hosts: dict[type[Agent], Callable[[str], Agent]] = {procedure: make_copy, inquiry: make_child}
+        if self.options.exact:
+            hosts[quotation] = make_quotation
+        findings = run_check(stopped, hosts, strict=strict)
         if findings is None:
             return
         for agent, case in self._cases.items():
-            case.prediction = findings.get(agent, ("passed", ""))[0]
+            case.prediction = case.requests.verdict = findings.get(agent, ("passed", ""))[0]
             self._cluster.probes.hit(f"waits.check_{case.prediction}")
 
     def agents(self, participant: str) -> list[Agent]:
         return []
 
+    def hosted_by(self, process: ParticipantProcess) -> tuple[type[Agent], ...]:
+        return (*self.hosted, quotation) if self.options.exact else self.hosted
+
     def take(self, agent: str) -> Agent:
+        if agent.startswith("quotation/"):
+            return make_quotation(agent.partition("/")[2])
         return make_agent(self._cases[agent]) if agent in self._cases else make_child(agent.partition("/")[2])
 
     def begin(self, process: ParticipantProcess) -> None:
@@ -139,10 +167,18 @@ class Waits(WorkloadWithoutTotal):
         for turn in process.participant.parked:  # it stays parked here when the other worker restarts
             self.parked(process, turn)
         for host in process.scheduler.needing_attention():
-            if host.hold_reason:
+            if host.hold_reason and not is_exact_hold(host.hold_reason):
                 case, release = cast("Any", host.agent).assignment()
                 case.held(release, host.hold_reason)
                 self._cluster.probes.hit(f"waits.held_{case.plan.edit}")
+
+    def replay_held(self, process: ParticipantProcess, host: AgentHost) -> None:
+        case = self._cases[host.id]
+        case.waits_since = None
+        if is_exact_hold(host.hold_reason):  # `_observe` finds the others
+            case.held_by_script(host.hold_reason)
+            self._cluster.probes.hit(f"exact.waits.held_{case.plan.edit}")
+            self._raise_violations()
 
     def parked(self, process: ParticipantProcess, turn: Parked) -> None:
         # A worker that is leaving still lists the turn when another release already runs it elsewhere.
@@ -152,24 +188,24 @@ class Waits(WorkloadWithoutTotal):
 
     def _raise_violations(self) -> None:
         for case in self._cases.values():
-            if case.violations:
-                raise case.violations[0]
+            for violation in (*case.violations, *case.requests.violations):
+                raise violation
 
     def check_liveness(self, cluster: SimulatedCluster) -> None:
         """Wait until each workflow has ended, or is held where it may be.
 
         Raises:
-            Violation: I100 or I102.
+            Violation: I100, I102 or I103.
         """
-        deadline = cluster.world.now + _FINISH_NS
-        while True:
-            cluster.world.run(cluster.world.now + 500 * MS)
-            self._raise_violations()
-            unfinished = [case for case in self._cases.values() if not (case.has_ended or case.is_held)]
-            if not unfinished:
-                break
-            if cluster.world.now > deadline:
-                raise LivenessViolation(INVARIANT, f"{unfinished[0].agent} does not finish: {unfinished[0].plan}")
+        self._settle(cluster)
+        if any(case.requests.is_held for case in self._cases.values()):
+            for case in self._cases.values():
+                case.roll_back()
+            redeploy(cluster)
+            self._settle(cluster)
+        for case in self._cases.values():
+            if case.requests.is_held:
+                raise LivenessViolation(EXACT_INVARIANT, f"{case.agent} is held by both releases: {case.plan}")
         for case in self._cases.values():
             if case.has_ended and case.running_release:
                 cluster.probes.hit(f"waits.continued_{case.plan.edit}")
@@ -178,6 +214,19 @@ class Waits(WorkloadWithoutTotal):
                 process.run(self._check_questions(process), name="operator")
         cluster.world.run(cluster.world.now + 2 * _WITHDRAWN_SECONDS * SECOND)
         self._raise_violations()
+
+    def _settle(self, cluster: SimulatedCluster) -> None:
+        deadline = cluster.world.now + _FINISH_NS
+        while True:
+            cluster.world.run(cluster.world.now + 500 * MS)
+            self._raise_violations()
+            unfinished = [
+                case for case in self._cases.values() if not (case.has_ended or case.is_held or case.requests.is_held)
+            ]
+            if not unfinished:
+                return
+            if cluster.world.now > deadline:
+                raise LivenessViolation(INVARIANT, f"{unfinished[0].agent} does not finish: {unfinished[0].plan}")
 
     async def _check_questions(self, process: ParticipantProcess) -> None:
         await asyncio.sleep(_WITHDRAWN_SECONDS)
