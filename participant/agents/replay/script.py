@@ -7,6 +7,7 @@ Rules:
     * A request must equal the next line of its lane. ``intent=`` says what is compared, a ``repeatable`` step has no
       line, and ``ctx.patched`` keeps an open turn on its old lines.
     * Tasks may start in any order, as over a set. So those that have asked for the same so far may swap their lanes.
+    * A call that a recorded timeout prevents has no line. Only a replay that is faster than its first run makes one.
     * Nothing new starts, and the turn does not end, before the run has reached all lines.
     * The table says which lines bind (`participant.agents.replay.binding`). The others are dropped.
     * A line binds only as long as what has led to it. Another state, another reply or a forgotten error ends the script
@@ -171,6 +172,11 @@ class Script:
         return next((line for line in self._history.lines if line in heads), None) if heads else None
 
     # --- what the run does --------------------------------------------------------------------------------------------
+
+    def is_next(self, line: Line) -> bool:
+        """Whether a request is the next line of its lane."""
+        recorded = self.next_line(line.lane)
+        return recorded is not None and _fits(recorded, line)
 
     def request(self, line: Line, *, is_ordered: bool) -> Departure | None:
         """Compare a request with the script, or append it. Threads make theirs in any order."""

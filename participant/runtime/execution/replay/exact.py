@@ -165,6 +165,12 @@ class ExactReplay:
             return f"{has_recorded}, but this code would {wanted} without it. {keep}"
         if departure.is_omitted:
             return f"{has_recorded}, but this code goes on to {_with_length(line)} without it. {keep}"
+        if recorded.name != line.name and recorded.sort is line.sort is Sort.STEP and recorded.values == line.values:
+            old_name = recorded.name.removeprefix(step_name(""))
+            return (
+                f"{has_recorded}, but this code asks for {line.name} with the same values. "
+                f"If only its function was renamed, pass name={old_name!r}. Otherwise use `if ctx.patched(NAME):`"
+            )
         if recorded.name != line.name:
             return (
                 f"{has_recorded}, but this code asks for {_with_length(line)} first. "

@@ -114,6 +114,7 @@ def vocabulary(ctx):
     return {
         **{function.__name__: function for function in functions},
         "do": lambda what, *details, **options: ctx.step(act, what, *details, name=what, idempotent=True, **options),
+        "do_as": lambda name, what: ctx.step(act, what, name=name, idempotent=True),
         "pay_to": lambda account: ctx.step(refuse, account, idempotent=True),
         "hang": lambda: ctx.step(hang, idempotent=True),
         "read": lambda value=1: ctx.step(str, value, repeatable=True),
