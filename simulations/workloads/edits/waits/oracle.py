@@ -93,6 +93,8 @@ class Case:
 
     def run_begins(self, release: int) -> None:
         self.trace(f"runs release {release}")
+        if self.requests.is_held:
+            self.is_held = False  # a worker at level 2 may continue it, and then nobody rolls the edit back
         self.running_release = release
         self.waits_since = None
         self.confusion = ""
