@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from participant.agents.calls.errors import Rejected
-from participant.agents.steps.rules import NotDone, Parking, StepFailed, is_async
+from participant.agents.steps.rules import DidNotHappen, NotDone, Parking, StepFailed, is_async
 from protocol.offline.history import shown_turn
 from simulations.world.violations import Violation
 
@@ -49,7 +49,7 @@ class StepOutcomes:
         self._truths: defaultdict[str, _Truth] = defaultdict(_Truth)
         self._tokens: defaultdict[tuple[str, str, int, str, float], set[str]] = defaultdict(set)
         self._doubtful: defaultdict[tuple[bytes, str, int], set[bool]] = defaultdict(set)
-        """(turn, step name, ordinal) -> whether each execution left the step in doubt."""
+        """(turn, step name, ordinal) -> whether each execution, or answer of its resolver, left the step in doubt."""
 
     def watch(self, steps: StepRunner) -> None:
         """Intercept this process's step calls and the outcomes that turns receive from the effect ledger."""
@@ -59,13 +59,18 @@ class StepOutcomes:
             real = own(function, call, context, token)
             resolver = function is not call.function
 
+            def returned(result: object) -> object:
+                if resolver and (result is DidNotHappen or isinstance(result, DidNotHappen)):
+                    self._doubtful[call.turn_id, call.name, call.ordinal] |= {False}
+                return result
+
             def plain(*arguments: object, **keywords: object) -> object:
                 with self._called(call, token, resolver=resolver):
-                    return real(*arguments, **keywords)
+                    return returned(real(*arguments, **keywords))
 
             async def awaited(*arguments: object, **keywords: object) -> object:
                 with self._called(call, token, resolver=resolver):
-                    return await real(*arguments, **keywords)
+                    return returned(await real(*arguments, **keywords))
 
             return awaited if is_async(real) else plain
 
