@@ -47,8 +47,9 @@ class Sort(Enum):
     SEND = "send"
     """A workflow's message or output."""
     STEP = "step"
-    """This and the next two are sorts of a script's lines only. Its steps are all that are not ``repeatable``."""
+    """This and the next three are sorts of a script's lines only. Its steps are all that are not ``repeatable``."""
     WAIT = "wait"
+    RECEIVE = "receive"
     READING = "clock reading"
 
 
@@ -73,6 +74,8 @@ class Facts(TypedDict, total=False):
     """A timeout that was open around it has expired in this run."""
     started: bool
     """It has a claim in the effect ledger or an outcome. For a line: it or a later one has begun."""
+    leads_to_answer: bool
+    """It or a later line is a receive, or a question that has its answer."""
     claimed: bool
     """It is in the effect ledger."""
     succeeded: bool
@@ -106,7 +109,7 @@ _ALWAYS: Final = (
     Moment.FAILURE,
     Moment.ASKING_AGAIN,
 )
-_LINES: Final = (Sort.STEP, Sort.QUESTION, Sort.CALL, Sort.SEND, Sort.WAIT, Sort.READING)
+_LINES: Final = (Sort.STEP, Sort.QUESTION, Sort.CALL, Sort.SEND, Sort.WAIT, Sort.RECEIVE, Sort.READING)
 _UNEXPLAINED: Final[Facts] = {"cancelled": False, "follows_error": False}
 """A cleanup and an error path are the two causes for which a run may leave out what another has done."""
 
@@ -219,6 +222,13 @@ ROWS: Final = (
         "A retry or a restart may rightly take another path, but not on edited code.",
         _LINES,
         {"edited": True, "cancelled": False, "started": True, "same_input": True},
+        (Moment.DEPARTURE,),
+        checks.EXACT_REPLAY,
+    ),
+    Row(
+        "No retry may skip a decision. A changed setting does not show as an edit.",
+        _LINES,
+        {"failed_attempt": True, "cancelled": False, "restarted": False, "leads_to_answer": True, "same_input": True},
         (Moment.DEPARTURE,),
         checks.EXACT_REPLAY,
     ),

@@ -135,12 +135,16 @@ class Script:
         """Of the recorded lines that the run has not reached, keep these as far as they bind, and drop all others."""
         earlier = self._past.earlier
         binding: list[Line] = []
+        leads_to_answer = False
         for line in reversed(unreached):
+            has_succeeded = line.position in earlier.ranks and line.position not in earlier.failed
+            leads_to_answer |= line.sort is Sort.RECEIVE or (line.sort is Sort.QUESTION and has_succeeded)
             facts: Facts = {
                 **self._facts,
                 "cancelled": is_cancelled and not line.lane.endswith(CLEANUP_SUFFIX),
                 "started": self._has_started(line) or bool(binding),
-                "succeeded": line.position in earlier.ranks and line.position not in earlier.failed,
+                "succeeded": has_succeeded,
+                "leads_to_answer": leads_to_answer,
             }
             if binds(Moment.DEPARTURE, line.sort, facts, self._enabled_checks):
                 binding.append(line)

@@ -24,8 +24,9 @@ Command = TypeVar("Command", bound="Callable[..., None]")
 
 _PAST: Final = {"accept": "accepted the new code for", "end": "ended"}
 _CONSEQUENCES: Final = {
-    "accept": "They continue on the code that runs now. An edited step or question may get the recorded result, and "
-    "an edited wait may end at once. A step that may repeat a side effect still waits for a decision.",
+    "accept": "They continue on the code that runs now. It ignores an answer or a message that it does not ask for, "
+    "even a refusal. An edited step or question may get the recorded result, and an edited wait may end at once. "
+    "A step that may repeat a side effect still waits for a decision.",
     "end": "No cleanup runs, and their side effects stay. Their state changes are dropped, and their callers get "
     "Rejected.",
 }

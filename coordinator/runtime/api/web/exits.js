@@ -13,8 +13,9 @@ const ACTIONS = {
     verb: "Accept the new code",
     past: "Accepted the new code for",
     effect:
-      "The turn continues on the code that runs now. An edited step or question may get the recorded result, and an " +
-      "edited wait may end at once. A step that may repeat a side effect still waits for a decision.",
+      "The turn continues on the code that runs now. It ignores an answer or a message that it does not ask for, " +
+      "even a refusal. An edited step or question may get the recorded result, and an edited wait may end at once. " +
+      "A step that may repeat a side effect still waits for a decision.",
   },
   end: {
     verb: "End without cleanup",

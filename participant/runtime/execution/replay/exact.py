@@ -8,6 +8,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final, cast
 
+import msgspec
+
 from participant.agents.calls.answers import rejection_in
 from participant.agents.replay import acceptance
 from participant.agents.replay.binding import Sort
@@ -29,6 +31,8 @@ if TYPE_CHECKING:
     from participant.runtime.execution.workflows.exchanges import Exchanges
 
 _UNITS: Final = (("d", 86_400), ("h", 3_600), ("min", 60))
+_SHOWN_ANSWERS: Final = {msgspec.msgpack.encode(answer): f"the answer {answer}" for answer in (True, False)}
+"""Any other answer may be a secret, and the reason for a hold is logged."""
 
 
 class ExactReplay:
@@ -188,7 +192,12 @@ class ExactReplay:
             return _with_length(line)
         outcome = records.journal.get(line.position)
         shown = records.earlier.shown.get(line.position, "") if outcome is None else outcome.shown
-        return f"{_with_length(line)} {shown:.200}".rstrip()
+        described = f"{_with_length(line)} {shown:.200}".rstrip()
+        # An operator who accepts code without this question must see a refusal.
+        if line.sort is Sort.QUESTION and records.has_succeeded(line.position):
+            answer = b"" if outcome is None else bytes(outcome.result)
+            return f"{described} with {_SHOWN_ANSWERS.get(answer, 'its answer')}"
+        return described
 
 
 def is_final(context: Context, error: BaseException | None) -> bool:

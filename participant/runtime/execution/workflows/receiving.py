@@ -113,7 +113,7 @@ class Receiver:
         series = f"receive {types.name}"
         line = None
         if self._run.exact is not None:
-            line = self._run.exact.request(Sort.WAIT, f"ctx.receive({types.name})", seconds=(timeout_ns or 0) / 1e9)
+            line = self._run.exact.request(Sort.RECEIVE, f"ctx.receive({types.name})", None, (timeout_ns or 0) / 1e9)
         number = lane.count(series)
         while self._guard.passes_over(("sleep", lane.name, number, series.encode())):
             number = lane.count(series)
