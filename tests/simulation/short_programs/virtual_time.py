@@ -45,6 +45,9 @@ class VirtualLoop(asyncio.BaseEventLoop):
             future.set_exception(error)
         return future
 
+    async def shutdown_default_executor(self, *_) -> None:
+        """It has run nothing. Waiting for the thread that shuts it down would race with virtual time."""
+
     def _process_events(self, events) -> None:
         """There are no sockets."""
 
