@@ -31,7 +31,7 @@ class BlockedTurnRequests:
         self._asking = asking
 
     async def listed(self, request: web.Request) -> web.Response:
-        """Turns that [wait for an operator](docs/reference/runbook.md#blocked-turns), with their side effects.
+        """Turns that [wait for an operator](docs/reference/deploys.md#blocked-turns), with their side effects.
 
         Query:
             kind: Only those of this kind of agent.

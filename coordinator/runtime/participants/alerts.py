@@ -139,7 +139,7 @@ _TEXTS: Final = {
     STOPPED: AlertText(
         "stopped agent",
         "stopped agents",
-        "fix the cause, then `cleancut agent resume {agent}`; or give its turn up with `cleancut turns end {agent}`",
+        "fix the cause, then `cleancut agent resume {agent}`; to give its turn up, see `cleancut turns list`",
     ),
     DEAD_LETTERS: AlertText(
         "dead letter",

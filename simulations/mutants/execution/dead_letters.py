@@ -84,7 +84,7 @@ def decision_durable_at_once(patcher: Patcher) -> None:
     async def durable(self: Failures, seconds: float) -> bool:
         return True
 
-    patcher.method(Failures, "_durable", lambda _: durable)
+    patcher.method(Failures, "durable", lambda _: durable)
 
 
 def failed_step_stays(patcher: Patcher) -> None:

@@ -194,7 +194,7 @@ def test_the_agents_of_a_stopped_program_are_found_on_a_phone(open_tab, tmp_path
 def test_a_mistyped_message_type_is_refused_with_those_of_its_kind(shop):
     status, document = shop.ask("/v1/agents/subscription/c01/messages", {"type": "Renwe", "body": {}})
     assert 400 <= status < 500
-    assert "kind subscription takes ChangePlan, " in document["error"]["message"]
+    assert "kind subscription takes AskForReview, ChangePlan, " in document["error"]["message"]
 
 
 @pytest.mark.thorough

@@ -14,7 +14,7 @@ from fastapi import FastAPI
 from fastapi.testclient import TestClient
 from pydantic import BaseModel
 
-from cleancut import Agent, BlockingClient, Client, Context, Participant, Restarted, Say, handler, value, workflow
+from cleancut import Agent, BlockingClient, Client, Context, Participant, Restarted, Say, Stop, handler, value, workflow
 from participant.runtime.api.ingress.input_log import Taken
 from participant.state.encoding.schema import Schema
 from tests.support.waiting import until
@@ -47,6 +47,14 @@ class Account(Agent, kind="account", undo=3):
     @handler
     async def on_review(self, ctx: Context, review: Review) -> bool:
         return await ctx.ask("Approve?", answer=bool)
+
+
+class Till(Agent, kind="till"):
+    failure = Stop()
+
+    @handler
+    def on_say(self, ctx: Context, say: Say) -> None:
+        raise ValueError("no receipt")
 
 
 @workflow
@@ -93,7 +101,7 @@ async def test_fastapi_returns_the_result_of_every_method(client_class, tmp_path
         return result
 
     review = Review(datetime(2030, 1, 31, tzinfo=ZoneInfo("Europe/Oslo")))
-    async with Participant(hosts=[Account, trial], folder=tmp_path) as participant:
+    async with Participant(hosts=[Account, Till, trial], folder=tmp_path) as participant:
         team = client_class(folder=tmp_path)
         await use(team.call, "account/ann", Say("Oslo"), token="move")
         await use(team.undo, "account/ann")
@@ -110,6 +118,11 @@ async def test_fastapi_returns_the_result_of_every_method(client_class, tmp_path
         (question,) = await use(team.questions)
         await use(team.answer, question.token, True)
         await use(team.cancel, "account/bob")
+        await run(team.ingest, "till/1", Say("fail"))
+        await until(lambda: participant.stopped)
+        blocked = await use(team.blocked_turns)
+        await use(team.accept_code, [])
+        await use(team.end_turns, blocked)
         await use((await use(team.start, trial, "ann")).result)
         await run(team.ingest, "trial/ann", review)
         await use(team.wait_quiet)
