@@ -14,7 +14,7 @@ from tests.simulation.short_programs.programs import ACTIONS, is_saga
 from tests.simulation.short_programs.runner import Result, run
 from tests.simulation.short_programs.world import Case
 
-LEVELS = (0, 1, 2)
+LEVELS = (0, 1, 2, 3)
 
 
 def _is_slow_replay(earlier: tuple[Fault, ...], fault: Fault) -> bool:

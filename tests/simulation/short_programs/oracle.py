@@ -19,6 +19,7 @@ class Ending(StrEnum):
     DEAD_LETTER = "dead-letter"
     PARKED = "parked"
     STOPPED = "stopped"
+    DEADLOCKED = "deadlocked"
     RETRYING = "retrying"
     RUNNING = "running"
     VANISHED = "vanished"
@@ -37,6 +38,7 @@ class Outcome:
     """Whether the bank has left a request without an answer."""
     has_unanswered_call: bool = False
     was_passed_by_call: bool = False
+    peer_has_paid: bool = False
     peer_was_passed: bool = False
 
 
@@ -46,15 +48,18 @@ class Verdict(StrEnum):
     # The turn waits for a person, with a reason.
     IN_DOUBT = "waits: unknown outcome"
     HALF_DONE = "waits: half done"
-    DROPPED_SEND = "waits: its rejection would drop a send"
+    DROPPED_SEND = "waits: its end would drop a send"
+    ACTED_CYCLE = "waits: all turns of a cycle have acted"
 
-    # The books are wrong, in a way that levels 0 to 2 allow.
+    # The books are wrong, because the program or a person has given something up.
     REJECTED = "gap: rejected after acting"
     CANCELLED = "gap: cancelled after acting"
     DEAD_LETTER = "gap: dead letter after acting"
-    CAUGHT = "gap: caught an unknown outcome"
     OWN_RETRY = "gap: its own retry= gave up"
     OWN_TIMEOUT = "gap: its own timeout gave up"
+
+    # The books are wrong, in a way that only levels 0 to 2 allow.
+    CAUGHT = "gap: caught an unknown outcome"
     PASSED = "gap: a call passed a turn that had acted"
 
     # No level allows these.
@@ -96,7 +101,15 @@ def judge(case: Case, outcome: Outcome) -> Verdict:
 def _of_repeats(case: Case, number: int, count: int) -> Verdict:
     """A card that answers too late is charged, and the program has chosen to send an invoice too."""
     is_late = Fault(Kind.LATE, f"card{number}") in case.faults
-    return Verdict.OWN_TIMEOUT if is_late and count == 2 else Verdict.TWICE
+    has_given_up = is_late or _has_missed_deadline_in_doubt(case, number)
+    return Verdict.OWN_TIMEOUT if has_given_up and count == 2 else Verdict.TWICE
+
+
+def _has_missed_deadline_in_doubt(case: Case, number: int) -> bool:
+    """A workflow's deadline counts through its replays, so it passes while an earlier action is slow."""
+    is_in_doubt = {Fault(Kind.LOST, f"card{number}"), Fault(Kind.CRASH, f"card{number}.after")} & set(case.faults)
+    is_delayed = any(Fault(Kind.SLOW, f"limit{earlier}") in case.faults for earlier in range(number))
+    return case.form == "flow" and bool(is_in_doubt) and is_delayed
 
 
 def _of_beliefs(case: Case, outcome: Outcome) -> list[Verdict]:
@@ -130,6 +143,8 @@ def _of_unfinished(case: Case, outcome: Outcome) -> Verdict:
         return _GIVEN_UP[outcome.ending] if has_acted else Verdict.RIGHT
     if outcome.ending == Ending.PARKED:
         return Verdict.IN_DOUBT if outcome.has_unanswered_request else Verdict.NEEDLESS_STOP
+    if outcome.ending == Ending.DEADLOCKED:
+        return Verdict.ACTED_CYCLE if has_acted and outcome.peer_has_paid else Verdict.NEEDLESS_STOP
     # Only a refusal lasts, or the loss of the money. All other faults are over long before the run ends.
     cannot_finish = outcome.was_passed_by_call or any(fault.kind == Kind.REFUSED for fault in case.faults)
     may_have_acted = has_acted or outcome.has_unanswered_request or outcome.has_unanswered_call
@@ -143,7 +158,7 @@ def _of_unfinished(case: Case, outcome: Outcome) -> Verdict:
 
 
 def _would_drop_send(case: Case, outcome: Outcome) -> bool:
-    """Whether the program rejects its message after a send that may compensate for an earlier effect."""
-    rejects = any(fault.kind == Kind.REJECT for fault in case.faults)
+    """Whether the turn is rejected or cancelled after a send that may compensate for an earlier effect."""
+    is_given_up = any(fault.kind in {Kind.REJECT, Kind.CANCEL} for fault in case.faults)
     sends = [number for number, action in enumerate(case.actions) if action == "send"]
-    return rejects and any(any(outcome.effects[:number]) for number in sends)
+    return is_given_up and any(any(outcome.effects[:number]) for number in sends)

@@ -17,6 +17,7 @@ from tests.simulation.short_programs.oracle import Ending, Outcome, Verdict, jud
 from tests.simulation.short_programs.programs import LOG, PEER
 from tests.simulation.short_programs.virtual_time import VirtualLoop, reproducibly
 from tests.simulation.short_programs.world import Case, World, worlds
+from tests.support.accounts import alerts_of
 
 QUIET_SECONDS = 40 * 60
 """A run ends this long after its last fault. That outlasts all sleeps, timeouts and retries of the default policy."""
@@ -123,14 +124,18 @@ class _Run:
             effects.update(self._field(agent, "effects"))
         effects.subtract(self._field(PEER, "given_back"))
         reports = self._field(LOG, "reports")
+        ending = Ending.FINISHED if reports else self._unfinished_ending()
+        # The fields of a deadlocked agent show the changes of its open turn.
+        has_books = self._case.form == "account" and ending != Ending.DEADLOCKED
         outcome = Outcome(
-            ending=Ending.FINISHED if reports else self._unfinished_ending(),
+            ending=ending,
             effects=tuple(effects[number] for number in range(len(self._case.actions))),
             reports=reports,
-            booked=self._field(self._agent, "believed") if self._case.form == "account" else None,
+            booked=self._field(self._agent, "believed") if has_books else None,
             has_unanswered_request=bool(world.bank.unanswered),
             has_unanswered_call=bool(world.unanswered_calls),
             was_passed_by_call=world.was_passed_by_call,
+            peer_has_paid=world.peer_has_paid,
             peer_was_passed=world.peer_was_passed,
         )
         return Result(
@@ -154,6 +159,8 @@ class _Run:
         agents_by_ending = {
             Ending.PARKED: [turn.agent for turn in participant.parked],
             Ending.STOPPED: participant.stopped,
+            # Only one agent of a cycle raises the alert.
+            Ending.DEADLOCKED: [self._agent, PEER] if alerts_of(self._cluster, "deadlocked") else [],
             Ending.RETRYING: [retry.agent for retry in participant.retrying],
             # No public call says whether a turn is running.
             Ending.RUNNING: [host.id for host in participant._driver.roster.hosts if host.mailbox],

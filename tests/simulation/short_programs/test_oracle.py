@@ -44,6 +44,9 @@ def finished(count: int, *reports: Done, **facts) -> Outcome:
         (Outcome(Ending.PARKED, (0,), has_unanswered_request=True), Verdict.IN_DOUBT),
         (Outcome(Ending.PARKED, (1,)), Verdict.NEEDLESS_STOP),
         (Outcome(Ending.STOPPED, (1,)), Verdict.NEEDLESS_STOP),
+        (Outcome(Ending.DEADLOCKED, (1,), peer_has_paid=True), Verdict.ACTED_CYCLE),
+        (Outcome(Ending.DEADLOCKED, (0,), peer_has_paid=True), Verdict.NEEDLESS_STOP),
+        (Outcome(Ending.DEADLOCKED, (1,)), Verdict.NEEDLESS_STOP),
         (Outcome(Ending.RETRYING, (1,)), Verdict.NEVER_ENDS),
         (Outcome(Ending.RUNNING, (0,)), Verdict.NEVER_ENDS),
         (Outcome(Ending.VANISHED, (0,)), Verdict.VANISHED),
@@ -73,9 +76,23 @@ def test_a_fault_excuses_only_what_it_explains(action, fault, outcome, verdict):
     ("actions", "effects", "verdict"),
     [(("plain", "send"), (1, 0), Verdict.DROPPED_SEND), (("send", "plain"), (0, 1), Verdict.NEEDLESS_STOP)],
 )
-def test_a_rejection_may_stop_its_agent_only_for_a_send_after_an_effect(actions, effects, verdict):
-    case = Case("account", actions, (Fault(Kind.REJECT, "end"),))
+@pytest.mark.parametrize("kind", [Kind.REJECT, Kind.CANCEL])
+def test_a_turn_that_is_given_up_may_stop_its_agent_only_for_a_send_after_an_effect(kind, actions, effects, verdict):
+    case = Case("account", actions, (Fault(kind, "end"),))
     assert judge(case, Outcome(Ending.STOPPED, effects)) == verdict
+
+
+@pytest.mark.parametrize(
+    ("form", "fault", "verdict"),
+    [
+        ("flow", Fault(Kind.LOST, "card1"), Verdict.OWN_TIMEOUT),
+        ("flow", Fault(Kind.CRASH, "end"), Verdict.TWICE),
+        ("bare", Fault(Kind.LOST, "card1"), Verdict.TWICE),
+    ],
+)
+def test_only_a_workflow_may_miss_a_deadline_in_a_replay_and_only_without_an_answer(form, fault, verdict):
+    case = Case(form, ("timed", "timed"), (fault, Fault(Kind.SLOW, "limit0")))
+    assert judge(case, Outcome(Ending.FINISHED, (1, 2), (Done(believed=(0, 1), caught=()),))) == verdict
 
 
 def test_a_retry_without_its_idempotency_key_is_found(monkeypatch):

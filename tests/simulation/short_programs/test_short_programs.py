@@ -1,5 +1,7 @@
 """Every short program behaves under every fault as the golden tables say, at each level of `strict`."""
 
+from collections import Counter
+
 import pytest
 
 from tests.simulation.hash_seeds import run_under_two_hash_seeds
@@ -25,6 +27,17 @@ def quick_rows() -> list[list[str]]:
     return [row.strip().split(" | ") for path in paths for rows in tables.read(path).values() for row in rows]
 
 
+def verdicts_at(level: int) -> Counter[Verdict]:
+    """Count the verdicts of all tables. A case's last row at or below a level holds for that level."""
+    by_case = {}
+    for path in tables.FOLDER.glob("*.txt"):
+        for heading, rows in tables.read(path).items():
+            for faults, since, verdict, *_ in (row.strip().split(" | ") for row in rows):
+                if int(since.removesuffix("+")) <= level:
+                    by_case[path, heading, faults] = verdict
+    return Counter(Verdict(verdict) for verdict in by_case.values() if verdict != "-")
+
+
 @pytest.mark.parametrize("part", QUICK_PARTS, ids=str)
 def test_programs_of_one_action_behave_as_their_table_says(part):
     compare_with_table(part)
@@ -35,6 +48,18 @@ def test_programs_of_one_action_behave_as_their_table_says(part):
 @pytest.mark.parametrize("part", LONG_PARTS, ids=str)
 def test_longer_programs_and_pairs_of_faults_behave_as_their_table_says(part):
     compare_with_table(part)
+
+
+def test_at_level_3_the_books_are_wrong_only_where_something_was_given_up():
+    forbidden = {Verdict.CAUGHT, Verdict.PASSED, *(verdict for verdict in Verdict if verdict.is_wrong)}
+    assert not forbidden & verdicts_at(3).keys()
+    assert verdicts_at(2).keys() >= {Verdict.CAUGHT, Verdict.PASSED}
+
+
+def test_at_level_3_needless_stops_are_rare():
+    verdicts = verdicts_at(3)
+    # The sends of these programs compensate for nothing, so a stop for one is needless too.
+    assert verdicts[Verdict.NEEDLESS_STOP] + verdicts[Verdict.DROPPED_SEND] < verdicts.total() / 200
 
 
 def test_the_tables_have_exactly_the_enumerated_programs():
