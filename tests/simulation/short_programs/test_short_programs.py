@@ -62,6 +62,12 @@ def test_at_level_3_needless_stops_are_rare():
     assert verdicts[Verdict.NEEDLESS_STOP] + verdicts[Verdict.DROPPED_SEND] < verdicts.total() / 200
 
 
+@pytest.mark.parametrize("form", ["account", "flow"])
+def test_at_level_3_a_faster_replay_is_not_held_for_the_payment_that_a_timeout_has_prevented(form):
+    case = Case(form, ("timed",), (Fault(Kind.SLOW, "limit0"), Fault(Kind.CRASH, "end")))
+    assert run(case, level=3).verdict == Verdict.RIGHT
+
+
 def test_the_tables_have_exactly_the_enumerated_programs():
     expected = {path: tables.headings_in(path) for path in map(tables.path_of, PARTS)}
     assert {path: list(tables.read(path)) for path in tables.FOLDER.glob("*.txt")} == expected
