@@ -450,7 +450,7 @@ class Cluster(UndoMethods):
         quiet = 0
         patient_until = monotonic_ns() + _PATIENCE_NS
         try:
-            while not (await asyncio.wait({outcome}, timeout=_STEP_SECONDS))[0]:
+            while (polled_at := await self._poll(outcome)) is not None:
                 self._raise_handler_error()
                 if timeout is not None and self.clock.now() - began >= timeout * NS_PER_SECOND:
                     failing = (retry for participant in self.participants.values() for retry in participant.retrying)
@@ -458,7 +458,7 @@ class Cluster(UndoMethods):
                     raise CallTimeout(f"{agent} has not answered within {timeout:g} s{why}")
                 # While handlers await something real, the clock must not run ahead of them.
                 busy = any(participant.busy for participant in self.participants.values())
-                to = self.clock.now() + (round(_STEP_SECONDS * NS_PER_SECOND) if busy else _STEP_NS)
+                to = polled_at + (round(_STEP_SECONDS * NS_PER_SECOND) if busy else _STEP_NS)
                 quiet = quiet + 1 if not busy and self._only_time_helps(agent) else 0
                 if quiet >= _QUIET_ROUNDS and monotonic_ns() > patient_until:
                     end = None if timeout is None else began + round(timeout * NS_PER_SECOND)
@@ -471,6 +471,15 @@ class Cluster(UndoMethods):
                 self._raise_handler_error()
         finally:
             outcome.cancel()
+
+    async def _poll(self, outcome: asyncio.Future[_T]) -> int | None:
+        """Wait a moment for an outcome. If it is still open, return the clock's reading from before the wait.
+
+        A step of the clock starts from that reading. Otherwise a hundred calls at once would each add their own step.
+        """
+        polled_at = self.clock.now()
+        await asyncio.wait({outcome}, timeout=_STEP_SECONDS)
+        return None if outcome.done() else polled_at
 
     def _only_time_helps(self, agent: str) -> bool:
         """Whether nothing travels, and an agent waits in a call, a sleep, a question with a limit, or for a retry."""
@@ -653,10 +662,8 @@ class Cluster(UndoMethods):
     async def _while_time_passes(self, work: Awaitable[_T]) -> _T:
         outcome = asyncio.ensure_future(work)
         try:
-            while not outcome.done():
-                await asyncio.wait({outcome}, timeout=_STEP_SECONDS)
-                if not outcome.done():
-                    self.clock.move_to(self.clock.now() + _STEP_NS)
+            while (polled_at := await self._poll(outcome)) is not None:
+                self.clock.move_to(polled_at + _STEP_NS)
             return outcome.result()
         finally:
             outcome.cancel()

@@ -534,6 +534,14 @@ async def test_participants_that_have_ended_hold_no_file(tmp_path, durability) -
     assert open_files(folder) == []
 
 
+async def test_calls_that_wait_together_do_not_speed_up_the_clock(tmp_path):
+    """Each reply needs an epoch, which takes real time. One call moves the clock at most five times as fast."""
+    async with Cluster([Account("a")], local=str(tmp_path)) as cluster:
+        began, real_began = cluster.clock.now(), time.monotonic_ns()
+        await asyncio.gather(*(cluster.call("account/a", Pay(1)) for _ in range(100)))
+        assert cluster.clock.now() - began <= 5 * (time.monotonic_ns() - real_began)
+
+
 async def test_the_clock_stands_still_while_messages_wait_for_a_slow_disk(tmp_path, monkeypatch):
     write = LogFiles.write
 
