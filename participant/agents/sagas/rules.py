@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 from participant.agents.calls.answers import rejection_in
 from participant.agents.calls.errors import CallCancelled, Rejected, is_repairable
 from participant.agents.failures.side_effects import side_effects
+from participant.agents.steps.doubt import is_refusal_after_doubt
 from participant.agents.steps.rules import StepFailed
 from participant.effects.entries import step_around, took_effect
 from participant.state.held import changes_so_far
@@ -66,7 +67,8 @@ def is_refusal(error: BaseException) -> bool:
 
 def step_did_nothing(error: BaseException, outcome: FinishedStep | None) -> bool:
     """Whether a step that has raised needs no compensation. One whose result cannot be saved fails after its effect."""
-    return is_refusal(error) and not (outcome is not None and took_effect(outcome))
+    has_taken_effect = outcome is not None and took_effect(outcome)
+    return is_refusal(error) and not has_taken_effect and not is_refusal_after_doubt(error)
 
 
 def has_committed(answer: Answer) -> bool | None:

@@ -10,13 +10,14 @@ Rules:
       The open claim is the only record that is needed: whoever comes next finds it.
     * The doubt ends with an answer about the whole step: its result, a resolver's answer or an operator's decision.
       `StepFailed` is such an answer too, because a service that deduplicates gives it for the token.
+      A saga does not rely on that, since its compensations tolerate a step that never happened.
     * An attempt of a ``repeatable`` step does no harm. Only a side effect that is in doubt inside it counts.
     * The same holds for a step that only passes a nested step's `NotDone` on (`only_passes_on`).
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -34,6 +35,8 @@ if TYPE_CHECKING:
     from participant.agents.steps.rules import StepCall
     from participant.agents.steps.table import Facts
     from participant.effects.entries import Entry
+
+_AFTER_DOUBT: Final = "_cleancut_after_doubt"
 
 
 class Doubt(msgspec.Struct, gc=False):
@@ -59,6 +62,16 @@ def error_in_doubt(step_name: str, error: Exception) -> Exception:
     )
     replacement.__cause__ = error  # it may have a Retry-After
     return replacement
+
+
+def mark_refusal_after_doubt(error: Exception) -> None:
+    """Note that an earlier attempt was in doubt. The mark is recorded with the error, so each replay sees it."""
+    vars(error)[_AFTER_DOUBT] = True
+
+
+def is_refusal_after_doubt(error: BaseException) -> bool:
+    """Whether `mark_refusal_after_doubt` has marked an error."""
+    return _AFTER_DOUBT in vars(error)
 
 
 def may_have_lost_claim(facts: Facts, entry: Entry | None) -> bool:

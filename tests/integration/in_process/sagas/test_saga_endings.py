@@ -107,6 +107,26 @@ async def test_a_step_whose_own_retries_run_out_is_compensated_and_no_longer_in_
     assert agency.outcomes == ["rejected: the saga was compensated after ConnectionError: the answer is lost"]
 
 
+@LEVELS
+@pytest.mark.parametrize("crashes", ["never", "after the lost answer", "while compensating"])
+async def test_a_refusal_after_a_lost_answer_is_compensated(form, tmp_path, strict, crashes):
+    """The service may refuse before it looks at the token, as for an expired login."""
+    agency.lost.add("book flight")
+    agency.errors["cancel flight"] = ConnectionError("down")
+    async with running(holiday, form, tmp_path, strict=strict) as trip:
+        await agency.reached("book flight")
+        agency.errors["book flight"] = StepFailed("full")
+        if crashes == "after the lost answer":
+            await trip.crash()
+        await trip.cluster.advance(10)
+        if crashes == "while compensating":
+            await trip.crash()
+        del agency.errors["cancel flight"]
+        await trip.cluster.advance(90)
+    assert agency.log == [*BOOKED, "book flight", "cancel flight", *UNDONE]
+    assert agency.outcomes == [FULL]
+
+
 async def test_cancelling_a_turn_that_is_parked_compensates_its_step_in_doubt(form, tmp_path):
     async def program(ctx, planner):
         async with ctx.saga() as saga:
