@@ -6,6 +6,8 @@ stored: the same turn under the same code has the same id after a restart.
 
 from __future__ import annotations
 
+from collections import Counter
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -13,12 +15,12 @@ from blake3 import blake3
 
 from participant.agents.failures.side_effects import Effect, side_effects
 from participant.agents.replay.history import calls_in, failed_calls_in
-from participant.effects.entries import Kind, plain_name
+from participant.effects.entries import Kind, State, plain_name
 from protocol import checks
 from protocol.calls import CALL, UNDO_PREFIX, decode_note
 from protocol.control.alerts import one_line
 from protocol.control.blocked_turns import BlockedTurn, SideEffect
-from protocol.epochs.journal import OUTPUT, SEND
+from protocol.epochs.journal import OUTPUT, RECEIVE, SEND
 from protocol.limits import REASON_CHARS_MAX
 
 if TYPE_CHECKING:
@@ -26,6 +28,9 @@ if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
     from protocol.control.blocked_turns import Cause
 
+_SHOWN_ANSWERS: Final = {msgspec.msgpack.encode(answer): f"the answer {answer}" for answer in (True, False)}
+"""Any other answer may be a secret."""
+_INPUT_CHARS_MAX: Final = 800
 _EFFECTS_LISTED_MAX: Final = 50
 _NAME_CHARS_MAX: Final = 160
 """With these limits, a description fits into one row of a response."""
@@ -89,19 +94,44 @@ def effects_of(host: AgentHost) -> Effects:
     return effects
 
 
+def _describe_input(host: AgentHost) -> str:
+    """Name the answers and messages that a turn has got. One of them may be a refusal that accepted code ignores."""
+    turn_id = host.mailbox[0][0].turn_id
+    answers = {
+        (entry.ordinal, entry.key): (entry.shown, bytes(entry.result))
+        for entry in (host.steps and host.steps.histories.earlier(host, turn_id)) or ()
+        if entry.kind is Kind.QUESTION and entry.state is State.DONE
+    }
+    journal = host.journals.get(turn_id, {}).values()
+    answers |= {
+        (entry.ordinal, entry.key): (entry.shown, bytes(entry.result))
+        for entry in journal
+        if entry.kind == Kind.QUESTION and entry.state == State.DONE
+    }
+    names = [f"{_SHOWN_ANSWERS.get(answer, 'an answer')} to {question:.80}" for question, answer in answers.values()]
+    if host.agent.__cleancut_context__.is_workflow:
+        types = Counter(entry.name for entry in journal if entry.kind == RECEIVE and entry.state == State.DONE)
+        types.update(message.type for message, _ in islice(host.mailbox, 1, None))
+        names += [f"the message {name}" if count == 1 else f"{count} messages {name}" for name, count in types.items()]
+    if not names:
+        return ""
+    return f". Accepted code may ignore what the turn has got: {one_line('; '.join(names), _INPUT_CHARS_MAX)}"
+
+
 def describe_turn(host: AgentHost, cause: Cause, reason: str) -> BlockedTurn:
     """Describe the turn of the first message. The effect ledger must be loaded."""
     message = host.mailbox[0][0]
     effects = sorted(effects_of(host).values(), key=lambda effect: effect.is_finished)
     version = edited_version(host)
-    seen = host.id, message.turn_id, cause, reason, version, sorted(effects)
+    unread = _describe_input(host) if version else ""
+    seen = host.id, message.turn_id, cause, reason, unread, version, sorted(effects)
     return BlockedTurn(
         id=blake3(msgspec.msgpack.encode(seen)).hexdigest(length=16),
         agent=host.id,
         task=message.origin,
         type=message.type,
         cause=cause,
-        reason=one_line(reason, REASON_CHARS_MAX),
+        reason=one_line(reason, REASON_CHARS_MAX - len(unread)) + unread,
         can_accept=bool(version),
         effects=[
             SideEffect(one_line(effect.name, _NAME_CHARS_MAX), effect.is_finished)

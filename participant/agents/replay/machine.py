@@ -397,10 +397,8 @@ class ReplayMachine:
         assert script is not None, "only a run with a script reports these"
         departure = None
         match event:
-            case Requested(line) if self._is_prevented(line) and not script.is_next(line):
-                pass
             case Requested(line, is_ordered):
-                departure = script.request(line, is_ordered=is_ordered)
+                departure = script.request(line, is_ordered=is_ordered, is_prevented=self._is_prevented(line))
             case Replied(position, checksum):
                 script.reply(position, checksum)
             case Proceeding():

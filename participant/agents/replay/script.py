@@ -177,22 +177,25 @@ class Script:
 
     # --- what the run does --------------------------------------------------------------------------------------------
 
-    def is_next(self, line: Line) -> bool:
-        """Whether a request is the next line of its lane."""
-        recorded = self.next_line(line.lane)
-        return recorded is not None and _fits(recorded, line)
+    def request(self, line: Line, *, is_ordered: bool, is_prevented: bool = False) -> Departure | None:
+        """Compare a request with the script, or append it.
 
-    def request(self, line: Line, *, is_ordered: bool) -> Departure | None:
-        """Compare a request with the script, or append it. Threads make theirs in any order."""
+        Args:
+            line: The request.
+            is_ordered: False for threads, which make theirs in any order.
+            is_prevented: A recorded timeout is about to cancel it, so it counts only if it has a line already.
+        """
         history = self._history
         line.lane += self._suffix
+        if self.lines_left and is_ordered and line.lane != self._suffix:
+            self._find_lane(line)
+        if is_prevented and not self._has_line(line, is_ordered=is_ordered):
+            return None
         if self._events_seen != history.at:
             events = history.events[self._events_seen : history.at]
             line.after = tuple([event.of for event in events if event.of[0] != PAUSE])
             self._events_seen = history.at
         line.replies, self._replies = self._replies, ()
-        if self.lines_left and is_ordered and line.lane != self._suffix:
-            self._find_lane(line)
         if self.lines_left and (lines := self._by_lane[line.lane]):
             if not is_ordered:
                 recorded = next((other for other in lines if _is_same(other, line)), None)
@@ -207,6 +210,12 @@ class Script:
         self._pending.append(line)
         self.keep_pending()
         return None
+
+    def _has_line(self, line: Line, *, is_ordered: bool) -> bool:
+        lines = self._by_lane[line.lane]
+        if is_ordered:
+            return bool(lines) and _fits(lines[0], line)
+        return any(_is_same(recorded, line) for recorded in lines)
 
     def _find_lane(self, line: Line) -> None:
         """If a task's request is not its next line, look for a lane that fits all its requests, and take that."""

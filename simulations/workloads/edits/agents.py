@@ -239,15 +239,15 @@ class Buyer(Agent, kind="buyer"):
 
     async def _pay(self, ctx: Context, payment: Pay, receipts: dict[Pay, str], *, in_task: bool) -> None:
         order = self._order
+        lane = payment.arguments if in_task else ""  # tasks may start in any order
         reads_open_invoices = order.plan.edit == "skip-paid" and order.pinned_release is None
         if reads_open_invoices and payment.payee in self._bank.book:
             if ctx.attempt > 1 and self._deployment.strict:
                 order.changed_branch = True
                 # A commit ends the turn that has paid, and a rollback undoes a call.
                 self.forgot_payment |= not ctx.commit_count and payment.spelling != "call"
-            order.requests.ask("no payment")
+            order.requests.ask("no payment", lane)
             return
-        lane = payment.arguments if in_task else ""  # tasks may start in any order
         order.requests.ask(payment.arguments, lane, bound=repr(payment))
         order.lanes[payment.payee] = lane
         receipt = await self._make_payment(ctx, payment)

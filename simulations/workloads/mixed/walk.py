@@ -114,7 +114,9 @@ class MixedWalk(InnerWalk):
             what = self._named(child)
             self._asks(what)
             try:
-                return await self._ctx.step(self._bank.service, what, child.how == "back", idempotent=True)
+                return await self._ctx.step(
+                    self._bank.service, what, child.how == "back", idempotent=True, **self._catchable()
+                )
             except Down:
                 if child is node.children[-1]:
                     raise

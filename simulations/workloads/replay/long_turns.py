@@ -38,11 +38,20 @@ def with_inner_steps(random: Prng, node: Node) -> Node:
     return Node("inner", f"{node.path}^", (node,)) if random.chance(1, _INNER_ONE_OF) else node
 
 
+def _may_raise_after_call(tree: Node) -> bool:
+    nodes = [tree]
+    for node in nodes:
+        nodes += node.children
+    return any(node.may_fail for node in nodes) and any(node.form in {"call", "bill"} for node in nodes)
+
+
 class InnerWalk(Walk):
     """A tree interpreter that also supports ``inner`` nodes (nested steps)."""
 
     async def _inner(self, node: Node, given: str) -> object:
         name, (child,) = f"{self._run.job}{node.path}", node.children
+        if self._workload.options.exact and _may_raise_after_call(child):
+            return await self.node(child, given)  # as a step, the check `undone-calls` would rightly fail its turn
 
         async def sub_agent(name: str, given: str) -> str:
             oracle = self._workload.oracle
@@ -51,9 +60,12 @@ class InnerWalk(Walk):
             with run:
                 return await InnerWalk(self._workload, self._process, current(), run).node(child, given)
 
-        # The tree may catch a lasting error of the step. Under ``strict=3``, only ``retry=`` allows that.
-        options: dict[str, Any] = {"retry": Retry(attempts=1)} if self._workload.options.exact else {}
+        options = self._catchable()
         return await self.end(node.path, "", lambda: self._ctx.step(sub_agent, name, given, idempotent=True, **options))
+
+    def _catchable(self) -> dict[str, Any]:
+        """Return the options of a step whose lasting error the tree may catch. ``strict=3`` requires ``retry=``."""
+        return {"retry": Retry(attempts=1)} if self._workload.options.exact else {}
 
 
 class Counter(Clerk, kind="clerk"):

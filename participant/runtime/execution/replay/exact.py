@@ -8,8 +8,6 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final, cast
 
-import msgspec
-
 from participant.agents.calls.answers import rejection_in
 from participant.agents.replay import acceptance
 from participant.agents.replay.binding import Sort
@@ -21,6 +19,8 @@ from participant.agents.steps.spec import NO_SPEC, spec_of
 from protocol import checks
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from participant.agents.context import Context
     from participant.agents.replay.events import Event
     from participant.agents.steps.identity import Fingerprint
@@ -31,8 +31,6 @@ if TYPE_CHECKING:
     from participant.runtime.execution.workflows.exchanges import Exchanges
 
 _UNITS: Final = (("d", 86_400), ("h", 3_600), ("min", 60))
-_SHOWN_ANSWERS: Final = {msgspec.msgpack.encode(answer): f"the answer {answer}" for answer in (True, False)}
-"""Any other answer may be a secret, and the reason for a hold is logged."""
 
 
 class ExactReplay:
@@ -45,6 +43,8 @@ class ExactReplay:
         self._before_load: list[Requested] = []
         self._is_held = False
         self._has_left_script = False
+        self.after_replay: Callable[[], None] | None = None
+        """Called once the run has reached all lines."""
 
     def load(self) -> Script:
         """Read the script from the loaded records."""
@@ -137,6 +137,8 @@ class ExactReplay:
             assert isinstance(effect, Halt), "these events have no other effect"
             if not self._leave_if_accepted(effect.departure.wanted):
                 self._hold(self._explain(effect.departure, wanted))
+        if self.after_replay is not None and not (self._is_held or self.is_behind):
+            self.after_replay()
 
     def _leave_if_accepted(self, wanted: Line | None) -> bool:
         """End the script, if an operator has accepted this code. Return whether the run may continue."""
@@ -192,12 +194,7 @@ class ExactReplay:
             return _with_length(line)
         outcome = records.journal.get(line.position)
         shown = records.earlier.shown.get(line.position, "") if outcome is None else outcome.shown
-        described = f"{_with_length(line)} {shown:.200}".rstrip()
-        # An operator who accepts code without this question must see a refusal.
-        if line.sort is Sort.QUESTION and records.has_succeeded(line.position):
-            answer = b"" if outcome is None else bytes(outcome.result)
-            return f"{described} with {_SHOWN_ANSWERS.get(answer, 'its answer')}"
-        return described
+        return f"{_with_length(line)} {shown:.200}".rstrip()
 
 
 def is_final(context: Context, error: BaseException | None) -> bool:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -279,6 +280,15 @@ class Sender:
     def set_status(self, text: str) -> None:
         """Publish a status, unless the replay is only passing one that a later status has replaced."""
         self._status_count += 1
+        exact = self._run.exact
+        if exact is not None and exact.is_behind:
+            exact.after_replay = partial(self._publish_status, text)  # a run that is held must not show its own
+        else:
+            self._publish_status(text)
+
+    def _publish_status(self, text: str) -> None:
+        if self._run.exact is not None:
+            self._run.exact.after_replay = None
         turn_id = self._context.turn_id
         current = self._host.journals.get(turn_id, {}).get(STATUS_POSITION)
         if current is not None:

@@ -1,11 +1,18 @@
 """An operator accepts the code that holds a turn."""
 
+from dataclasses import dataclass
+
 import pytest
 
 from cleancut import Refused
-from tests.support.edited_shop import DONE, edited_shop, mail, pay, reserve
+from tests.support.edited_shop import DONE, edited_shop, mail, pay, purchase, reserve
 
 both_kinds = pytest.mark.parametrize("agent", ["purchase/1", "buyer/1"])
+
+
+@dataclass
+class Refusal:
+    pass
 
 
 async def original(ctx):
@@ -110,6 +117,103 @@ async def test_a_preview_does_not_apply_to_a_later_deploy(tmp_path, agent):
         assert (await shop.blocked())[0].reason == seen.reason
         with pytest.raises(Refused, match="has changed since the preview"):
             await shop.team.accept_code(seen)
+
+
+@both_kinds
+@pytest.mark.parametrize("durability", ["turn", "epoch"])
+async def test_the_preview_shows_a_refusal_that_comes_after_the_difference(tmp_path, agent, durability):
+    async def asks_twice(ctx):
+        await ctx.step(reserve, "desk")
+        await ctx.ask("Pay?")
+        await ctx.ask("Close?")
+
+    async with edited_shop(tmp_path, asks_twice, durability=durability) as shop:
+        await shop.start(agent)
+        await shop.cluster.answer(shop.cluster.questions()[0].token, False)
+        await shop.cluster.idle()
+        await shop.deploy(with_clock)
+        (turn,) = await shop.blocked()
+    assert turn.reason.endswith("may ignore what the turn has got: the answer False to 'Pay?'")
+
+
+async def test_a_refusal_that_arrives_after_the_preview_stops_the_decision(tmp_path):
+    async def waits_for_refusal(ctx):
+        await ctx.receive(Refusal, timeout="1d")
+
+    async def pays_at_once(ctx):
+        await ctx.step(pay, "desk")
+
+    async with edited_shop(tmp_path, waits_for_refusal) as shop:
+        await shop.start("purchase/1")
+        await shop.deploy(pays_at_once)
+        (seen,) = await shop.blocked()
+        assert "may ignore" not in seen.reason
+        await shop.cluster.send("purchase/1", Refusal())
+
+        (turn,) = await shop.blocked()
+        assert turn.reason.endswith("the message Refusal")
+        with pytest.raises(Refused, match="has changed since the preview"):
+            await shop.team.accept_code(seen)
+        assert DONE == []
+
+
+async def test_a_held_workflow_keeps_its_status_and_shows_the_new_one_once_it_is_accepted(tmp_path):
+    async def asks(ctx):
+        ctx.set_status("waiting")
+        await ctx.ask("Pay?")
+
+    async def skips_the_question(ctx):
+        ctx.set_status("approved")
+        await ctx.sleep("1d")
+
+    async with edited_shop(tmp_path, asks) as shop:
+        await shop.start("purchase/1")
+        await shop.deploy(skips_the_question)
+        assert (await shop.team.workflow(purchase, "1").status()).status == "waiting"
+        await shop.team.accept_code(await shop.blocked())
+        await shop.cluster.idle()
+        assert (await shop.team.workflow(purchase, "1").status()).status == "approved"
+
+
+async def test_an_edit_that_only_rewords_a_status_shows_it_after_the_replay(tmp_path):
+    def with_status(text):
+        async def body(ctx):
+            await ctx.step(reserve, "desk")
+            ctx.set_status(text)
+            await ctx.ask("Pay?")
+
+        return body
+
+    async with edited_shop(tmp_path, with_status("waiting")) as shop:
+        await shop.start("purchase/1")
+        await shop.deploy(with_status("with the manager"))
+        assert (await shop.team.workflow(purchase, "1").status()).status == "with the manager"
+
+
+@both_kinds
+async def test_a_turn_that_was_accepted_on_reverted_code_finishes_on_the_patched_code(tmp_path, agent):
+    async def old(ctx):
+        await ctx.ask("Over the limit?")
+        await ctx.step(pay, "desk")
+        await ctx.ask("Delivered?")
+        return "old"
+
+    async def patched(ctx):
+        if not ctx.patched("higher limit"):
+            await ctx.ask("Over the limit?")
+        await ctx.step(pay, "desk")
+        await ctx.ask("Delivered?")
+        return "patched"
+
+    async with edited_shop(tmp_path, patched) as shop:
+        await shop.start(agent)
+        await shop.deploy(old)
+        await shop.team.accept_code(await shop.blocked())
+        await shop.deploy(patched)
+        await shop.team.accept_code(await shop.blocked())
+        await shop.approve_all()
+        assert await shop.result(agent) == "patched"
+        assert DONE == ["pay desk"]
 
 
 @both_kinds
