@@ -152,7 +152,11 @@ class FailureRecords:
         for entry in self._records.nested.entries:
             if entry.ended and entry.reason != WITHDRAWN:
                 outcome = finished_of(entry)
-                records[outcome.position] = merge_step(records.get(outcome.position), step_of(outcome, {}))
+                step = merge_step(records.get(outcome.position), step_of(outcome, {}))
+                if step.course is not None and step.in_doubt:
+                    # A failed entry has no course, so this one is from an attempt before the outcome.
+                    step.course = replace(step.course.recorded(), exact=False)
+                records[outcome.position] = step
         return records
 
     def add_open(self, operation: Operation, records: dict[Position, Step]) -> None:
