@@ -305,6 +305,8 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """With `database`: the leader behaves as if its ledger were in that database (`Leader`'s `in_database`)."""
     exact: Literal["", "always", "mixed"] = ""
     """Which processes have ``strict=3`` in place of the workload's level. ``mixed``: the others have level 2."""
+    exits: bool = False
+    """With `exact`: the operator of `edits` ends or accepts held turns, instead of waiting for a rollback."""
     mutant: str = ""
     """Name of a deliberate bug to inject (`simulations.mutants.catalog`), to test the oracles."""
 

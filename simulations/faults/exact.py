@@ -24,4 +24,5 @@ def generate_exact(seed: int, workloads: tuple[str, ...], generate: Callable[[in
     random = stream(seed, "exact")
     run = generate(seed, random.pick(workloads))
     run.options.exact = "mixed" if random.chance(1, 3) else "always"
+    run.options.exits = run.options.workload == "edits" and bool(random.chance(1, 3))
     return run

@@ -1241,8 +1241,8 @@ MUTANTS: Final[dict[str, Mutant]] = {
         for name, (what, patch) in at_waits.BUGS.items()
     },
     **{
-        name: Mutant(what=what, patch=patch, blind=False, workload=workload, world={"exact": exact})
-        for name, (what, patch, workload, exact) in exact_replay.BUGS.items()
+        name: Mutant(what=what, patch=patch, blind=False, workload=workload, world={"exact": exact, "exits": exits})
+        for name, (what, patch, workload, exact, exits) in exact_replay.BUGS.items()
     },
     **{
         name: Mutant(what=what, patch=patch, blind=False, workload="mistakes")

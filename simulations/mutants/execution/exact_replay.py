@@ -6,9 +6,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from participant.agents.replay import script
+from participant.agents.failures import blocked
+from participant.agents.replay import acceptance, script
 from participant.agents.replay.history import ReplayHistory
 from participant.agents.replay.script import Script
+from participant.runtime.cluster.operators.blocked_turns import BlockedTurns
 from participant.runtime.execution.replay.exact import ExactReplay
 from participant.runtime.execution.workflows.sending import Sender
 from participant.testing.check.rehearsal import Rehearsal
@@ -31,9 +33,10 @@ class Bug(NamedTuple):
     workload: str
     exact: str = "always"
     """The value of `Options.exact`. `books` chooses its level itself."""
+    exits: bool = False
 
 
-def _returning(owner: type, method: str, *, result: object = None) -> _Patch:
+def _returning(owner: object, method: str, *, result: object = None) -> _Patch:
     return lambda patcher: patcher.method(owner, method, lambda _: lambda *_arguments, **_keywords: result)
 
 
@@ -90,4 +93,9 @@ BUGS: Final = {
         "a child's replayed cancellation counts as new", _returning(Sender, "_is_new", result=True), "sagas"
     ),
     "check-misses-hold": Bug("check passes a turn that its script will hold", _check_is_silent, "waits"),
+    "accepted-turn-held": Bug("a run ignores the acceptance", _returning(acceptance, "use"), "exact", exits=True),
+    "ended-turn-stays": Bug("an ended turn keeps its message", _returning(BlockedTurns, "_end"), "exact", exits=True),
+    "preview-without-effects": Bug(
+        "a preview omits side effects", _returning(blocked, "effects_of", result={}), "exact", exits=True
+    ),
 }

@@ -24,7 +24,7 @@ from simulations.workloads.edits.plans import (
     Plan,
     Wait,
 )
-from simulations.workloads.edits.requests import END, Requests
+from simulations.workloads.edits.requests import END, TASKS, Requests
 from simulations.workloads.edits.spellings import pay_in_step
 
 if TYPE_CHECKING:
@@ -77,6 +77,8 @@ class Order:
     """What its runs have asked for, before and after the commit."""
     is_past_commit: bool = False
     """Whether the latest run is."""
+    payments: list[int] = field(default_factory=lambda: [0, 0])
+    """How many its own steps have made, before and after the commit."""
     lanes: dict[str, str] = field(default_factory=dict)
     """For each payee, the lane of its latest request."""
 
@@ -220,7 +222,7 @@ class Buyer(Agent, kind="buyer"):
                 self._order.requests.run_begins(ctx)
                 await asyncio.sleep(0.3)  # a restart now finds no record of what comes next
             case Gather():
-                requests.ask("tasks", bound=repr(action))
+                requests.ask(TASKS, bound=repr(action))
                 await asyncio.gather(*(self._perform(ctx, inner, receipts, in_task=True) for inner in action.actions))
             case Patched():
                 if self._is_patched(ctx):

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 EXACT_INVARIANT: Final = "I103"
 END: Final = "the end"
 """The last request of a lane."""
+TASKS: Final = "tasks"
+"""Stands for the start of tasks. It is no request, since each task has its own order."""
 _RESTART_NS: Final = 30 * SECOND
 
 
@@ -45,6 +47,8 @@ class Requests:
     """Whether the latest run was held."""
     verdict: str = ""
     """What ``cleancut check`` has said of the running release, if it has run."""
+    exit: str = ""
+    """An operator's acknowledged decision (`simulations.workloads.edits.exits`)."""
     _agent: str = ""
     _is_exact: bool = False
     _latest: _Lanes = field(default_factory=dict)
@@ -55,6 +59,8 @@ class Requests:
 
     def run_begins(self, ctx: Context) -> None:
         """Record that the handler starts from the top."""
+        if self.exit == "end":
+            self.report("runs, although an operator has ended its turn")
         if self._is_exact and not self.is_held:
             self._earlier.append(self._latest)
         self._agent = ctx.self_id
@@ -73,7 +79,7 @@ class Requests:
         self._latest.setdefault(lane, []).append(_Request(what, bound))
 
     def _asked(self, lane: str) -> list[str]:
-        return [request.what for request in self._latest.get(lane, ())]
+        return [request.what for request in self._latest.get(lane, ()) if request.what != TASKS]
 
     def act(self, lane: str = "") -> None:
         """Check a run that has a new side effect in this lane. All that has led to it binds later runs."""
@@ -95,7 +101,7 @@ class Requests:
         for name, past in self._past.items():
             asked = self._asked(name)
             if asked[: len(past)] != past:
-                self._report(f"continues after {asked}, although an earlier run has acted after {past}")
+                self.report(f"continues after {asked}, although an earlier run has acted after {past}")
 
     @property
     def has_departed(self) -> bool:
@@ -110,12 +116,15 @@ class Requests:
     def held(self, reason: str) -> None:
         """Check a hold."""
         self.is_held = True
+        if self.exit == "accept":
+            self.report(f"is held, although an operator has accepted its code: {reason}")
         if not self.has_departed:
-            self._report(f"is held, although it has only asked for {self._asked('')} again: {reason}")
+            self.report(f"is held, although it has only asked for {self._asked('')} again: {reason}")
         if self.verdict not in {"", "problem"}:
-            self._report(f"is held, but `cleancut check` has said {self.verdict}: {reason}")
+            self.report(f"is held, but `cleancut check` has said {self.verdict}: {reason}")
 
-    def _report(self, text: str) -> None:
+    def report(self, text: str) -> None:
+        """Keep a violation."""
         self.violations.append(Violation(EXACT_INVARIANT, f"{self._agent} {text}"))
 
 

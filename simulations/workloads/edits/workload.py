@@ -2,7 +2,7 @@
 
 Each order has its own buyer, plan and edit. The operator never settles a step. If an edit rightly stops a turn, the
 operator gives that order the other release, with which it must finish unless `Order.needs_decision`. The operator also
-retries a message that ``strict`` has refused.
+retries a message that ``strict`` has refused, and in some runs ends or accepts held turns.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from protocol.errors import SnapshotError
 from simulations.workloads.awaited import WorkloadWithoutTotal
 from simulations.workloads.edits.agents import Buy, Buyer, NewTeller, Order, Teller, Transfer
 from simulations.workloads.edits.bank import INVARIANT, Bank
+from simulations.workloads.edits.exits import take_exits
 from simulations.workloads.edits.invoices import Invoice, payee_of
 from simulations.workloads.edits.plans import generate_plan
 from simulations.workloads.edits.requests import redeploy
@@ -138,6 +139,8 @@ class Edits(WorkloadWithoutTotal):
         if incarnation > self._incarnation:
             self._incarnation = incarnation
             self._forget_predictions()
+            for order in self._orders.values():
+                order.requests.exit = ""  # a rollback undoes an operator's decision, too
 
     def _forget_predictions(self) -> None:
         for order in self._orders.values():
@@ -147,6 +150,7 @@ class Edits(WorkloadWithoutTotal):
         payee = payee_of(invoice)
         order = self._orders[payee.partition("/")[0]]
         if not isinstance(invoice, Transfer) and payee in order.lanes:  # a teller pays whatever its caller does
+            order.payments[order.is_past_commit] += 1
             order.requests.act(order.lanes.pop(payee))
 
     def _raise_violations(self) -> None:
@@ -196,6 +200,8 @@ class Edits(WorkloadWithoutTotal):
                         if process.cluster.healing or self._random.chance(1, 4):
                             await process.participant.answer(question.token, value=True)
                     await self._retry_refused(process)
+                    if self.options.exits:
+                        await take_exits(process, self._orders)
             await asyncio.sleep(_POLL_SECONDS)
 
     async def _retry_refused(self, process: ParticipantProcess) -> None:
