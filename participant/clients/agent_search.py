@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import math
 from collections.abc import Mapping
+from copy import copy
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
-import msgspec
 from msgspec.structs import replace
 
 from participant.agents.agent import Agent
@@ -21,14 +20,15 @@ from participant.agents.persistence.loading import load_fields, needs_turn, scra
 from participant.agents.persistence.migrations import SavedField
 from participant.agents.steps.rules import nanoseconds
 from participant.agents.versions.declared_state import declared_state
-from participant.clients.found_agents import FoundAgent, ResultPage
+from participant.clients.found_agents import FoundAgent, NextPage, ResultPage
+from participant.clients.search_values import where_as_json
 from participant.runtime.api.calling.api_link import NOT_REACHED, UNKNOWN_OUTCOME
 from participant.runtime.base.threads import in_thread
-from participant.state.encoding.models import is_pydantic
 from protocol.epochs.contents import decode_value
 from protocol.errors import ConfigError, Refused, describe
-from protocol.offline.agent_search import ROWS_MAX, MatchingAgent, parse_paths, read_query
-from protocol.offline.field_filter import UnreadableField, item_of, without_marks
+from protocol.offline.agent_search import ROWS_MAX, MatchingAgent, parse_paths, read_query, require_operators_known
+from protocol.offline.field_filter import PartialRecord
+from protocol.offline.field_values import UnreadableField, item_of, without_marks
 from protocol.offline.reader import shown
 from protocol.values.field_types import NIL, FieldType
 
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
     from participant.clients.backend import Backend
     from protocol.offline.agent_search import AgentQuery, FoundPage, UnreadableAgent
-    from protocol.offline.field_filter import FieldPath
+    from protocol.offline.field_paths import FieldPath
 
 
 class SearchPages:
@@ -64,16 +64,27 @@ class SearchPages:
         self._timeout = timeout
         # A class also runs the agents of the kinds from which it was renamed.
         first, *self._later_kinds = [kind] if isinstance(kind, str) else sorted(kind.__cleancut_kinds__)
-        self._query = read_query(
-            {"kind": first, "where": _as_json(where), "fields": list(fields), "epoch": epoch, "limit": ROWS_MAX}
+        self._cls = None if isinstance(kind, str) else kind
+        wanted = where_as_json(where, first, None if self._cls is None else declared_state(self._cls).fields)
+        self._use(
+            read_query({"kind": first, "where": wanted, "fields": list(fields), "epoch": epoch, "limit": ROWS_MAX})
         )
-        self._reader = None if isinstance(kind, str) else ClassReader(kind, self._query)
-        if self._reader is not None:
-            self._query = replace(self._query, declared=self._reader.declared)
+
+    def _use(self, query: AgentQuery) -> None:
+        self._reader = None if self._cls is None else ClassReader(self._cls, query)
+        self._query = query if self._reader is None else replace(query, declared=self._reader.declared)
+
+    def begin(self, epoch: int, *, with_fields: bool) -> NextPage:
+        """Start a pass over the pages; see `BeginPages`."""
+        pages = copy(self)
+        fields = self._query.fields if with_fields else []
+        pages._use(replace(self._query, epoch=epoch or self._query.epoch, fields=fields))  # noqa: SLF001 - a copy of this
+        return pages.next_page
 
     async def next_page(self) -> ResultPage:
         """Fetch and decode the next page."""
         page = await self._request()
+        require_operators_known(self._query.where, page.samples)
         if self._reader is None:
             agents = [_found(row.agent, row.fields, page.epoch) for row in page.agents]
             unreadable = {row.agent: row.why for row in page.unreadable}
@@ -84,8 +95,9 @@ class SearchPages:
         more = page.more or bool(self._later_kinds)
         self._query = replace(self._query, epoch=page.epoch, after=page.after or "")
         if more and not page.more:
-            self._query = replace(self._query, kind=self._later_kinds.pop(0))
-        return ResultPage(page.epoch, agents, unreadable, more)
+            kind, *self._later_kinds = self._later_kinds
+            self._query = replace(self._query, kind=kind)
+        return ResultPage(page.epoch, agents, unreadable, more, unhandled_of(page, agents, unreadable))
 
     async def _request(self) -> FoundPage:
         """Ask for a page, and wait out a restart or a deploy, during which no epoch can be taken."""
@@ -131,6 +143,8 @@ class ClassReader:
                 if values is not None:
                     fields = {path.text: self._value_at(path, values[path.root], row.agent) for path in self._paths}
                     agents.append(_found(row.agent, fields, page.epoch))
+            except PartialRecord:
+                raise
             except UnreadableField as error:
                 unreadable[row.agent] = str(error)
             except Exception as error:  # noqa: BLE001 - migrations and validators may raise anything
@@ -176,44 +190,24 @@ class ClassReader:
         return {path.root: getattr(agent, path.root, None) for path in self._paths}
 
 
+def unhandled_of(page: FoundPage, agents: list[FoundAgent], unreadable: Mapping[str, str]) -> int | None:
+    """Return a page's unhandled messages, without those of the agents that their class has ruled out."""
+    if page.unhandled is None:
+        return None
+    kept = {found.agent for found in agents} | unreadable.keys()
+    return page.unhandled - sum(row.unhandled for row in page.unreadable if row.agent not in kept)
+
+
 def _found(agent: str, fields: dict[str, Any], epoch: int) -> FoundAgent:
     return FoundAgent(agent, agent.partition("/")[2], fields, epoch)
 
 
 def _follow(path: FieldPath, value: object) -> object:
     """As `FieldPath.follow`, in a value of the declared type."""
-    for name, _ in path.steps:
+    for name in path.steps:
         try:
             value = item_of(value, name)
         except LookupError:
             is_plain = type(value).__module__ == "builtins"
             value = None if is_plain else getattr(value, name, None)
     return value
-
-
-def _as_json(where: object) -> dict[str, object]:
-    if not isinstance(where, Mapping) or not all(isinstance(path, str) for path in where):
-        raise ConfigError("where", 'give a dict of fields and values, such as {"standing": "past due"}')
-    converted = {}
-    for path, wanted in where.items():
-        try:
-            converted[path] = _finite(msgspec.to_builtins(wanted, str_keys=True, enc_hook=_model_fields))
-        except (TypeError, ValueError):
-            remedy = "give a value or a list of values. For other conditions, use `cleancut epoch export` and SQL"
-            raise ConfigError("where", f"{path} cannot be compared with {wanted!r:.80}: {remedy}") from None
-    return converted
-
-
-def _finite(value: object) -> object:
-    """Spell out infinities, which JSON would turn into null."""
-    if isinstance(value, list | tuple):
-        return list(map(_finite, value))
-    if isinstance(value, dict):
-        return {key: _finite(item) for key, item in value.items()}
-    return str(value) if isinstance(value, float) and not math.isfinite(value) else value
-
-
-def _model_fields(model: object) -> object:
-    if not is_pydantic(type(model)):
-        raise TypeError(type(model).__name__)
-    return vars(model)

@@ -8,10 +8,10 @@ from typing import Any
 import msgspec
 
 from participant.agents.versions.declared_state import declared_state
-from participant.clients.agent_search import ClassReader
+from participant.clients.agent_search import ClassReader, unhandled_of
 from participant.clients.openapi import classes_in
 from protocol.errors import ConfigError
-from protocol.offline.agent_search import FoundPage, kind_with_fields, read_query
+from protocol.offline.agent_search import FoundPage, MatchingAgent, UnreadableAgent, kind_with_fields, read_query
 
 
 def page_with_class(
@@ -28,10 +28,14 @@ def page_with_class(
     page = msgspec.convert(document, FoundPage)
     agents, unreadable = reader.read(page)
     versions = {row.agent: row.state_version for row in page.unreadable}
+    rows: list[MatchingAgent | UnreadableAgent] = [*page.agents, *page.unreadable]
+    messages = {row.agent: {"unhandled": row.unhandled} for row in rows if row.unhandled}
     return document | {
-        "agents": [{"agent": found.agent, "fields": found.fields} for found in agents],
+        "unhandled": unhandled_of(page, agents, unreadable),
+        "agents": [{"agent": found.agent, "fields": found.fields} | messages.get(found.agent, {}) for found in agents],
         "unreadable": [
             {"agent": agent, "why": why, "state_version": versions.get(agent, reader.declared.version)}
+            | messages.get(agent, {})
             for agent, why in unreadable.items()
         ],
     }

@@ -676,11 +676,12 @@ class Client(UndoMethods):
             async for found in team.agents(Subscription, where={"standing": "past due"}, fields=["owed"]):
                 print(found.name, found.fields["owed"])
 
-        It needs a viewer's or an operator's access token.
+        ``await team.agents(...).count()`` only counts them. It needs a viewer's or an operator's access token.
 
         Args:
             kind: The agents' class. With a kind's name instead, values are JSON data, and no migration runs.
-            where: A `value` field, or a path such as ``address.city`` -> a value, or a list of allowed values.
+            where: A `value` field, or a path such as ``address.city`` -> a value, a list of allowed values, or
+                comparisons such as ``{">": 0, "<=": 100}``. The operators are ``<``, ``<=``, ``>``, ``>=`` and ``!=``.
             fields: The fields or paths to return.
             epoch: A number, ``"latest"`` or a savepoint. By default, a new epoch is taken when the loop starts.
             partial: Accept a result without the agents that cannot be read. `FoundAgents` counts and names them.
@@ -694,7 +695,7 @@ class Client(UndoMethods):
         from participant.clients.agent_search import SearchPages
 
         pages = SearchPages(self._backend, kind, where=where or {}, fields=fields, epoch=epoch, timeout=timeout)
-        return FoundAgents(pages.next_page, partial=partial)
+        return FoundAgents(pages.begin, partial=partial)
 
     async def forget_agents(self, pattern: str, *, dry_run: bool = False, timeout: float | None = 600) -> list[str]:
         """Delete the on-demand agents that match, and return their ids. It needs an operator's access token.

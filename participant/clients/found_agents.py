@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from itertools import islice
-from typing import Any, Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Protocol, Self, TypeAlias
 
 from protocol.errors import Refused
 from protocol.json_struct import FrozenJsonStruct
@@ -35,29 +35,51 @@ class ResultPage(NamedTuple):
     agents: list[FoundAgent]
     unreadable: dict[str, str]
     more: bool
+    unhandled: int | None
+
+
+NextPage: TypeAlias = Callable[[], Awaitable[ResultPage]]
+
+
+class BeginPages(Protocol):
+    """Starts a pass over the results, in this epoch. With 0, in the one that the search names."""
+
+    def __call__(self, epoch: int, *, with_fields: bool) -> NextPage:
+        """Return the function that fetches one page after the other."""
 
 
 class _Results:
     """What the two iterators share."""
 
     # FastAPI would return the `vars` of an iterator as if they were its result.
-    __slots__ = ("_fetched", "_more", "_next_page", "_partial", "epoch", "unreadable", "unreadable_count")
+    __slots__ = (
+        *("_begin", "_fetched", "_more", "_next_page", "_partial"),
+        *("epoch", "unhandled", "unreadable", "unreadable_count"),
+    )
 
-    def __init__(self, next_page: Callable[[], Awaitable[ResultPage]], *, partial: bool) -> None:
+    def __init__(self, begin: BeginPages, *, partial: bool) -> None:
         self.epoch = 0
+        self.unhandled: int | None = 0
         self.unreadable: dict[str, str] = {}
         self.unreadable_count = 0
-        self._next_page = next_page
+        self._begin = begin
+        self._next_page: NextPage | None = None
         self._partial = partial
         self._fetched: deque[FoundAgent] = deque()
         self._more = True
 
     async def _fetch(self) -> None:
         """Fetch pages until one has an agent, or none is left."""
+        if self._next_page is None:
+            self._next_page = self._begin(self.epoch, with_fields=True)
+            # A count may have set these.
+            self.unhandled, self.unreadable, self.unreadable_count = 0, {}, 0
         while self._more and not self._fetched:
             page = await self._next_page()
             self.epoch = page.epoch
             self._more = page.more
+            is_known = self.unhandled is not None and page.unhandled is not None
+            self.unhandled = (self.unhandled or 0) + (page.unhandled or 0) if is_known else None
             self._fetched.extend(page.agents)
             self.unreadable_count += len(page.unreadable)
             self.unreadable.update(islice(page.unreadable.items(), _NAMED_MAX - len(self.unreadable)))
@@ -67,12 +89,29 @@ class _Results:
             problem = f"{self.unreadable_count} of the agents in epoch {self.epoch} cannot be read ({named})"
             raise Refused("unreadable", f"{problem}. With partial=True, the result lists them in `unreadable` instead")
 
+    async def _count(self) -> int:
+        """Count in a pass of its own, so that the loop can run before or after it, on the same epoch."""
+        counting = _Results(self._begin, partial=self._partial)
+        counting._next_page = self._begin(self.epoch, with_fields=False)
+        count = 0
+        await counting._fetch()
+        while counting._fetched:
+            count += len(counting._fetched)
+            counting._fetched.clear()
+            await counting._fetch()
+        if self._next_page is None:
+            self.epoch, self.unhandled = counting.epoch, counting.unhandled
+            self.unreadable, self.unreadable_count = counting.unreadable, counting.unreadable_count
+        return count
+
 
 class FoundAgents(_Results):
-    """An async iterator of `FoundAgent`, for one loop. Its attributes are complete when the loop has ended.
+    """An async iterator of `FoundAgent`, for one loop. Its attributes are complete when the loop or a count has ended.
 
     Attributes:
         epoch: The epoch that is searched; 0 before the loop.
+        unhandled: The messages that the found agents have not handled yet: on their way, in mailboxes, in open turns
+            or dead letters. What they carry is in no agent's fields. None: not known.
         unreadable: Id -> cause, for the first 1,000 agents that may match but cannot be read.
         unreadable_count: The number of all such agents.
     """
@@ -90,14 +129,18 @@ class FoundAgents(_Results):
             raise StopAsyncIteration
         return self._fetched.popleft()
 
+    async def count(self) -> int:
+        """Return the number of all matches. It raises as the loop does, and uses the same epoch."""
+        return await self._count()
+
 
 class BlockingFoundAgents(_Results):
     """`FoundAgents` for a ``for`` loop."""
 
     __slots__ = ("_run",)
 
-    def __init__(self, found: FoundAgents, run: Callable[[Coroutine[Any, Any, None]], None]) -> None:
-        super().__init__(found._next_page, partial=found._partial)  # noqa: SLF001 - of the common base class
+    def __init__(self, found: FoundAgents, run: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
+        super().__init__(found._begin, partial=found._partial)  # noqa: SLF001 - of the common base class
         self._run = run
 
     def __iter__(self) -> Self:
@@ -111,3 +154,8 @@ class BlockingFoundAgents(_Results):
         if not self._fetched:
             raise StopIteration
         return self._fetched.popleft()
+
+    def count(self) -> int:
+        """See `FoundAgents.count`."""
+        count: int = self._run(self._count())
+        return count

@@ -5,16 +5,18 @@ All functions block, and raise `StoreError`.
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from contextlib import suppress
 from heapq import merge
 from itertools import chain, takewhile
 from operator import attrgetter
 from typing import TYPE_CHECKING, TypeAlias
 
+from protocol.epochs.contents import decode_channel, messages_of
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.sleeper_files import FiledAgent
 from protocol.errors import ObjectCorrupt, ObjectMissing, StoreError
+from protocol.offline.reader import EpochReader
 from protocol.ports import map_parallel
 
 if TYPE_CHECKING:
@@ -30,15 +32,35 @@ Chunks: TypeAlias = "dict[ChunkRef, bytes | StoreError]"
 
 def records_of_kind(epoch: StoredEpoch, kind: str, after: str) -> Iterator[AgentSnapshot]:
     """Yield the agents with ids above `after` that have state, sorted."""
+    # Version 0 is an agent that is forgotten, or not created yet.
+    return (record for record in all_records_of_kind(epoch, kind, after) if record.state_version)
+
+
+def all_records_of_kind(epoch: StoredEpoch, kind: str, after: str) -> Iterator[AgentSnapshot]:
+    """As `records_of_kind`, with the agents that have no state but may have messages."""
     prefix = f"{kind}/"
     after = max(after, prefix)
     sources: list[Iterable[AgentSnapshot]] = []
     for member in epoch.rows:
         sources.append(record for record in epoch.unfiled(member) if record.id > after)
         sources.append(map(FiledAgent.record, epoch.filed(member, after, records=True)))
-    of_kind = takewhile(lambda record: record.id.startswith(prefix), merge(*sources, key=attrgetter("id")))
-    # Version 0 is an agent that is forgotten, or not created yet.
-    return (record for record in of_kind if record.state_version)
+    return takewhile(lambda record: record.id.startswith(prefix), merge(*sources, key=attrgetter("id")))
+
+
+def messages_outside_mailboxes(store: ObjectStore, epoch: StoredEpoch, kind: str) -> Counter[str]:
+    """Count, for each agent of a kind, the messages in channels and those that a participant holds for it."""
+    reader = EpochReader(store, epoch.outline, samples=True)
+    counts: Counter[str] = Counter()
+    for member, row in epoch.rows.items():
+        snapshot = epoch.without_sleepers(member)
+        messages = reader.unrouted(member) if snapshot.unrouted or snapshot.backlog else []
+        # The snapshot of a participant that has left is from an earlier epoch, and its channels are gone.
+        for channel in () if row.left else snapshot.incoming:
+            if channel.messages:
+                name = f"channel {channel.source}->{member}"
+                messages += messages_of(decode_channel(reader.read(channel.chunks), channel.items, name), name)
+        counts.update(message.target for message in messages if message.target.startswith(f"{kind}/"))
+    return counts
 
 
 def sample_records(epoch: StoredEpoch) -> Iterator[AgentSnapshot]:

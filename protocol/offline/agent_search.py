@@ -9,11 +9,14 @@ as with a migration, a client that has the class gets its saved fields and decid
 
 from __future__ import annotations
 
+import json
 from base64 import b64encode
+from collections import Counter
 from itertools import islice
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from protocol.calls import UNDO_FIELD
 from protocol.envelope import MIGRATION_TYPE
@@ -23,9 +26,11 @@ from protocol.epochs.stored import StoredEpoch, read_outline
 from protocol.errors import ConfigError, IllegalName, ObjectCorrupt, ObjectMissing, Refused, StoreError
 from protocol.ids import check_name
 from protocol.limits import MIB
-from protocol.offline.agent_scan import read_chunks, records_of_kind, sample_records
+from protocol.offline.agent_scan import all_records_of_kind, messages_outside_mailboxes, read_chunks, sample_records
 from protocol.offline.erased_agents import ErasedAgents
-from protocol.offline.field_filter import Condition, FieldPath, UnreadableField, default_of, searchable, without_marks
+from protocol.offline.field_filter import OPERATORS, Condition, PartialRecord, parse_condition
+from protocol.offline.field_paths import FieldPath, is_workflow, searchable, use_labels
+from protocol.offline.field_values import RenamedPart, UnreadableField, default_of, without_marks
 from protocol.offline.reader import shown
 from protocol.offline.retained_epochs import is_removed
 from protocol.values.field_types import NIL, DeclaredState, FieldType
@@ -46,6 +51,11 @@ BYTES_MAX: Final = 4 * MIB
 """The most that is read of one agent, since decoding holds the GIL. A batch and a page also end at this size."""
 _EXAMINED_BYTES_MAX: Final = 64 * MIB
 """As `EXAMINED_MAX`, for large agents."""
+_OPERATIONS_MAX: Final = 20 * EXAMINED_MAX
+"""As `EXAMINED_MAX`, for a query with many or long paths."""
+SAMPLES_MAX: Final = 5
+"""Enough to show how a field's values are written."""
+_SAMPLE_CHARS_MAX: Final = 80
 _decode_record: Final = msgspec.msgpack.Decoder(AgentSnapshot).decode
 
 
@@ -61,6 +71,7 @@ class AgentQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     after: str = ""
     limit: Annotated[int, msgspec.Meta(ge=1)] = 100
     declared: DeclaredState | None = None
+    count: bool = False
 
 
 class EncodedField(msgspec.Struct, gc=False):
@@ -83,6 +94,8 @@ class MatchingAgent(msgspec.Struct, omit_defaults=True, gc=False):
     """Its id."""
     fields: dict[str, Any]
     """The value at each requested path. With ``declared``: each of their fields as msgpack, in base64."""
+    unhandled: int = 0
+    """The messages that it has not handled yet."""
 
 
 class UnreadableAgent(msgspec.Struct, omit_defaults=True, gc=False):
@@ -96,6 +109,8 @@ class UnreadableAgent(msgspec.Struct, omit_defaults=True, gc=False):
     """The version of its saved state."""
     saved: dict[str, EncodedField] | None = None
     """With ``declared``: its state, if its class may be able to read that."""
+    unhandled: int = 0
+    """The messages that it has not handled yet."""
 
 
 class FoundPage(msgspec.Struct, kw_only=True):
@@ -115,6 +130,44 @@ class FoundPage(msgspec.Struct, kw_only=True):
     """Whether there is another page."""
     after: str | None
     """The cursor for the next page."""
+    unhandled: int | None = None
+    """The messages that this page's agents have not handled yet. null: not known, as in a damaged epoch."""
+    samples: dict[str, list[str]] | None = None
+    """If the page has no match: up to five values that agents do have at each path of ``where``, as JSON text."""
+    hints: list[str] = []
+    """If the page has no match: what a typed value may have been meant as."""
+    workflow: bool = False
+    """Whether the kind is a workflow. Its runs are found by their labels."""
+    count: int | None = None
+    """With ``count``: the number of all matches."""
+    unreadable_count: int | None = None
+    """With ``count``: the number of all agents that may match but cannot be read."""
+
+
+def join_samples(first: Mapping[str, list[str]], second: Mapping[str, list[str]]) -> dict[str, list[str]]:
+    """Return the `FoundPage.samples` of two pages together."""
+    paths = {*first, *second}
+    return {path: sorted({*first.get(path, ()), *second.get(path, ())})[:SAMPLES_MAX] for path in sorted(paths)}
+
+
+def join_counts(first: FoundPage, second: FoundPage, limit: int) -> FoundPage:
+    """Add up two consecutive pages of a query with ``count``."""
+    count = (first.count or 0) + (second.count or 0)
+    return replace(
+        second,
+        count=count,
+        unreadable=[*first.unreadable, *second.unreadable][: min(limit, ROWS_MAX)],
+        unreadable_count=(first.unreadable_count or 0) + (second.unreadable_count or 0),
+        unhandled=None if first.unhandled is None or second.unhandled is None else first.unhandled + second.unhandled,
+        samples={} if count else join_samples(first.samples or {}, second.samples or {}),
+        hints=[] if count else second.hints,
+    )
+
+
+def require_operators_known(where: Mapping[str, object], samples: object) -> None:
+    """Refuse a page of a release that has taken operators for a value. Such a release sends no `FoundPage.samples`."""
+    if samples is None and any(isinstance(wanted, dict) and wanted.keys() & OPERATORS for wanted in where.values()):
+        raise ConfigError("where", "the coordinators run an earlier release, which only knows =; upgrade them")
 
 
 def read_query(body: Mapping[str, object]) -> AgentQuery:
@@ -127,6 +180,8 @@ def read_query(body: Mapping[str, object]) -> AgentQuery:
         raise ConfigError("search", str(error)) from None
     if isinstance(query.epoch, int) and not 0 < query.epoch < 10**18:
         raise ConfigError("epoch", f"there is no epoch {query.epoch}; they are numbered from 1")
+    if query.count and (query.fields or query.declared):
+        raise ConfigError("count", "a count returns no agents, so leave out `fields` and `declared`")
     if query.after and query.epoch is None:
         raise ConfigError("after", "all pages must come from one epoch, so also give the epoch of the first page")
     return query
@@ -135,9 +190,9 @@ def read_query(body: Mapping[str, object]) -> AgentQuery:
 def parse_paths(query: AgentQuery, fields: Mapping[str, FieldType]) -> tuple[list[Condition], list[FieldPath]]:
     """Return a query's conditions and its requested paths. Raises `ConfigError`."""
     conditions = [
-        Condition(FieldPath(path, query.kind, fields), wanted, text=query.text) for path, wanted in query.where.items()
+        parse_condition(path, wanted, query.kind, fields, text=query.text) for path, wanted in query.where.items()
     ]
-    return conditions, [FieldPath(path, query.kind, fields) for path in query.fields]
+    return conditions, [FieldPath(path, query.kind, fields) for path in dict.fromkeys(query.fields)]
 
 
 def epoch_gone(epoch: int) -> Refused:
@@ -180,7 +235,7 @@ def _prepare(store: ObjectStore, epoch: StoredEpoch, query: AgentQuery, kinds: M
     """Resolve a query's kind and paths. The error for a field that only older code had says how to read it."""
     try:
         if not query.kind:
-            query = msgspec.structs.replace(query, kind=_only_kind(epoch, query, kinds))
+            query = replace(query, kind=_only_kind(epoch, query, kinds))
         return _Search(store, epoch, query, kinds)
     except ConfigError as error:
         if error.setting != "field" or query.as_saved:
@@ -206,8 +261,13 @@ def kind_with_fields(query: AgentQuery, kinds: Mapping[str, Mapping[str, FieldTy
     """Return the only kind that has all fields of a query. Raises `ConfigError` otherwise."""
     names = {path.partition(".")[0] for path in (*query.where, *query.fields)}
     fitting = [kind for kind, fields in kinds.items() if names <= fields.keys()] or list(kinds)
+    # A workflow's internal fields must not make a user's field of the same name ambiguous.
+    agents = [kind for kind in fitting if names and names <= set(searchable(kinds[kind]))]
+    fitting = agents or fitting
     if len(fitting) != 1:
         known = "; ".join(f"{kind} has {', '.join(searchable(kinds[kind])) or 'no field'}" for kind in sorted(fitting))
+        if workflows := [kind for kind in fitting if is_workflow(kinds[kind])]:
+            known += f". {use_labels(min(workflows))}"
         if unknown := names.difference(*kinds.values()):
             raise ConfigError("field", f"no kind has a field {min(unknown)[:80]!r}: {known}")
         raise ConfigError("kind", f"name the kind to search, since the fields do not identify one: {known}")
@@ -258,38 +318,73 @@ class _Search:
         """The remaining agents of the batch that may match."""
         self._examined_bytes = 0
         self._returned_bytes = 0
+        self._samples: dict[str, set[str]] = {condition.path.text: set() for condition in self._conditions}
+        self._waiting: Counter[str] = Counter()
+        """By agent: the messages that are in no mailbox of an agent with state. A row takes out its own."""
 
     def page(self) -> FoundPage:
         query = self._query
         outline = self._epoch.outline
         erased = ErasedAgents(self._store, outline.epoch)
-        records = (
-            record for record in records_of_kind(self._epoch, query.kind, query.after) if record.id not in erased
-        )
-        limit = min(query.limit, ROWS_MAX)
-        rows: list[MatchingAgent | UnreadableAgent] = []
-        after = None
-        last = ""
-        for examined, (agent, row) in enumerate(self._examine_all(records, ROWS_MAX if query.where else limit + 1), 1):
-            if row is not None:
-                if len(rows) == limit or self._returned_bytes >= BYTES_MAX:
-                    after = last
-                    break
-                rows.append(row)
-                self._returned_bytes += len(msgspec.json.encode(row))
-            last = agent
-            if examined == EXAMINED_MAX or self._examined_bytes >= _EXAMINED_BYTES_MAX:
-                after = last
-                break
-        return FoundPage(
+        try:
+            self._waiting = messages_outside_mailboxes(self._store, self._epoch, query.kind)
+            knows_messages = True
+        except (ObjectCorrupt, ObjectMissing):
+            knows_messages = False
+        rows, after = self._rows(self._records(erased))
+        agents = [row for row in rows if isinstance(row, MatchingAgent)]
+        unreadable = [row for row in rows if isinstance(row, UnreadableAgent)]
+        unhandled = sum(row.unhandled for row in rows)
+        if not self._conditions:
+            # A message that will create its agent belongs to a report over the whole kind.
+            in_page = (agent for agent in self._waiting if agent > query.after and (after is None or agent <= after))
+            unhandled += sum(self._waiting[agent] for agent in in_page if agent not in erased)
+        page = FoundPage(
             epoch=outline.epoch,
             taken_at_ms=outline.started_at // 1_000_000,
-            agents=[row for row in rows if isinstance(row, MatchingAgent)],
-            unreadable=[row for row in rows if isinstance(row, UnreadableAgent)],
+            agents=agents,
+            unreadable=unreadable,
             known_fields=searchable(self._fields),
             more=after is not None,
             after=after,
+            unhandled=unhandled if knows_messages else None,
+            samples={} if agents else {path: sorted(values) for path, values in self._samples.items() if values},
+            hints=[] if agents else [f"{each.path.text}: {hint}" for each in self._conditions for hint in each.hints],
+            workflow=is_workflow(self._fields),
         )
+        if query.count:
+            named = unreadable[: min(query.limit, ROWS_MAX)]
+            return replace(page, agents=[], unreadable=named, count=len(agents), unreadable_count=len(unreadable))
+        return page
+
+    def _records(self, erased: ErasedAgents) -> Iterator[AgentSnapshot]:
+        for record in all_records_of_kind(self._epoch, self._query.kind, self._query.after):
+            if record.id in erased:
+                continue
+            if record.state_version:
+                yield record
+            elif messages := _unhandled_in(record):
+                self._waiting[record.id] += messages
+
+    def _rows(self, records: Iterator[AgentSnapshot]) -> tuple[list[MatchingAgent | UnreadableAgent], str | None]:
+        """Return the rows of the page, and the cursor of the next one."""
+        query = self._query
+        cost = sum(condition.cost for condition in self._conditions) + sum(1 + len(path.steps) for path in self._paths)
+        examined_max = min(EXAMINED_MAX, 1 + _OPERATIONS_MAX // (1 + cost))
+        limit = examined_max if query.count else min(query.limit, ROWS_MAX)
+        batch_size = min(ROWS_MAX if query.where else limit + 1, ROWS_MAX + 1, examined_max)
+        rows: list[MatchingAgent | UnreadableAgent] = []
+        last = ""
+        for examined, (agent, row) in enumerate(self._examine_all(records, batch_size), 1):
+            if row is not None:
+                if len(rows) == limit or self._returned_bytes >= BYTES_MAX:
+                    return rows, last
+                rows.append(row)
+                self._returned_bytes += len(msgspec.json.encode(row))
+            last = agent
+            if examined == examined_max or self._examined_bytes >= _EXAMINED_BYTES_MAX:
+                return rows, last
+        return rows, None
 
     def _examine_all(
         self, records: Iterator[AgentSnapshot], batch_size: int
@@ -346,17 +441,31 @@ class _Search:
             try:
                 if not self._holds(condition, record):
                     return False
-            except (UnreadableField, ObjectCorrupt):
+            except (UnreadableField, ObjectCorrupt, PartialRecord):
                 continue  # `_row` reports it
         return True
 
     def _holds(self, condition: Condition, record: AgentSnapshot) -> bool:
         data = self._encoded(record, condition.path.root)
         if (condition, data) not in self._verdicts:
-            self._verdicts[condition, data] = condition.holds(decode_value(data, condition.path.root))
+            value = decode_value(data, condition.path.root)
+            self._verdicts[condition, data] = condition.holds(value)
+            self._note_sample(condition.path, value)
         return self._verdicts[condition, data]
 
+    def _note_sample(self, path: FieldPath, field: object) -> None:
+        samples = self._samples[path.text]
+        if len(samples) < SAMPLES_MAX:
+            text = json.dumps(shown(without_marks(path.follow(field))), ensure_ascii=False)
+            samples.add(text if len(text) <= _SAMPLE_CHARS_MAX else f"{text[:_SAMPLE_CHARS_MAX]}...")
+
     def _row(self, record: AgentSnapshot) -> MatchingAgent | UnreadableAgent | None:
+        row = self._row_without_messages(record)
+        if row is not None:
+            row.unhandled = _unhandled_in(record) + self._waiting.pop(record.id, 0)
+        return row
+
+    def _row_without_messages(self, record: AgentSnapshot) -> MatchingAgent | UnreadableAgent | None:
         try:
             if not all(self._holds(condition, record) for condition in self._conditions):
                 return None
@@ -365,6 +474,8 @@ class _Search:
                 return MatchingAgent(record.id, {name: b64encode(data).decode() for name, data in encoded.items()})
             values = {name: without_marks(decode_value(data, name)) for name, data in encoded.items()}
             return MatchingAgent(record.id, {path.text: shown(path.follow(values[path.root])) for path in self._paths})
+        except RenamedPart as error:
+            return UnreadableAgent(record.id, str(error), record.state_version)
         except (UnreadableField, ObjectCorrupt) as error:
             return UnreadableAgent(record.id, str(error), record.state_version, self._for_class(record))
 
@@ -449,6 +560,11 @@ def _require_decodable(fields: list[FieldRef]) -> None:
             raise UnreadableField(f"its {field.name} is saved with {field.serializer}, which a search never loads")
     if _size(_refs_in(fields)) > BYTES_MAX:
         raise UnreadableField(f"its value has over {BYTES_MAX // MIB} MiB; read it with `cleancut epoch state`")
+
+
+def _unhandled_in(record: AgentSnapshot) -> int:
+    """The message of an open turn is still in the mailbox."""
+    return record.mailbox_count + record.letters_count
 
 
 def _mailbox_head(record: AgentSnapshot) -> tuple[ChunkRef, ...]:

@@ -1,13 +1,14 @@
-"""Compares an agent's saved fields with wanted values, without its class. No I/O.
+"""Decides whether an agent's saved field meets a condition, without its class. No I/O.
 
-A *path* is a field's name, followed by attributes, keys or positions: ``address.city``. Both sides of a comparison are
-converted to the type that is declared there, so ``9.9`` equals ``Decimal("9.90")``. A path or a value that can never
-match is refused, because the empty result would look right.
+A condition is a value, a list of values of which one must match, or a dict of operators: ``{">": 0, "<=": 100}``.
+Both sides are converted to the declared type (`protocol.offline.field_values`). A condition that can never match is
+refused, because the empty result would look right.
 """
 
 from __future__ import annotations
 
 import datetime
+import operator
 import re
 import unicodedata
 from contextlib import suppress
@@ -16,148 +17,288 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from protocol.epochs.contents import decode_value
 from protocol.errors import ConfigError
-from protocol.values.field_types import FieldType
+from protocol.offline.field_paths import FieldPath, members_of
+from protocol.offline.field_values import (
+    ANY,
+    UnreadableField,
+    agrees,
+    converted,
+    equal,
+    expected,
+    is_text_for_a_number,
+    members_for,
+    require_comparable,
+    require_not_renamed,
+    scalar,
+    without_marks,
+)
+from protocol.values.field_types import CLASS_KEY, VALUE_KEY, FieldType, TypeName
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-_ANY: Final = FieldType()
-_SCALARS: Final[dict[str, tuple[type, str]]] = {
-    "bool": (bool, "true or false"),
-    "number": (Decimal, "a number"),
-    "text": (str, "text"),
-    "bytes": (bytes, "bytes, in base64"),
-    "date": (datetime.date, "a date such as 2030-01-31"),
-    "datetime": (datetime.datetime, "a time such as 2030-01-31T09:00:00Z"),
-    "time": (datetime.time, "a time of day such as 09:00:00"),
-    "duration": (datetime.timedelta, "a duration such as P30D or PT90S"),
-}
+_ORDERINGS: Final = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
+OPERATORS: Final = frozenset({"=", "!=", *_ORDERINGS})
+_HOW_TO_COMPARE: Final = 'to compare, write {"FIELD": {">": 0}}, with any of <, <=, >, >=, != and ='
+_FOREIGN_OPERATORS: Final = frozenset({"$gt", "$gte", "$lt", "$lte", "$ne", "$eq", "$in", "$nin", "==", "<>"})
+_OPERATOR_IN_PATH: Final = re.compile(r"\s[<>!=]{1,2}\Z|\A\w+([<>!=]{1,2}|__(gt|gte|lt|lte|ne))\Z")
+_ORDERED_TYPES: Final[tuple[TypeName, ...]] = ("number", "datetime", "date", "time", "duration", "text")
+"""If a bound fits several of the types at its path, the first of these counts."""
 _WORDS: Final = {"true": True, "false": False, "null": None, "none": None}
-_UUID: Final = re.compile(r"[0-9a-f]{32}")
 _QUOTED: Final = re.compile("['\u2018\u201c](.*)['\u2019\u201d]")
 """Single quotes, and the curly ones of text that is pasted from a document. Double quotes are read as JSON."""
-_ZONE_NAME: Final = re.compile(r"\[[^\[]*\]\Z")
-_ENCODER_MARKS: Final = frozenset({"__unset__", "__private__", "__values__", "__subclass__"})
-"""Keys that the encoder adds to a pydantic model."""
 
 
-class UnreadableField(Exception):
-    """An agent's value is not known. The text says why."""
-
-
-class FieldPath:
-    """A path in the declared fields of a kind. Raises `ConfigError` if there is no such path."""
-
-    def __init__(self, text: str, kind: str, fields: Mapping[str, FieldType]) -> None:
-        self.text = text
-        self.root, *names = text.split(".")
-        self.type = _field_of(kind, fields, self.root)
-        if self.type.name == "keyed":
-            raise ConfigError(self.root, "only `value` fields can be searched; `cleancut epoch export` has keyed ones")
-        self.steps: list[tuple[str, FieldType]] = []
-        for depth, name in enumerate(names):
-            self.type = _part_of(".".join((self.root, *names[:depth])), self.type, name)
-            self.steps.append((name, self.type))
-
-    def follow(self, value: object) -> object:
-        """Return the part of a field's decoded value. It is None if the path leads through None or a missing key."""
-        for name, declared in self.steps:
-            if value is None:
-                break
-            value = _part_in(value, name, declared)
-        return value
+class PartialRecord(ConfigError):
+    """An agent has the parts that a condition names, but not the defaults of those that it leaves out."""
 
 
 class Condition:
-    """Requires one of some JSON values at a path. With `text`, they are strings that a person has typed."""
+    """What is wanted at a path, as JSON. With `text`, the values are strings that a person has typed."""
 
-    def __init__(self, path: FieldPath, wanted: object, *, text: bool = False) -> None:
-        if path.type.name == "opaque":
+    def __init__(self, path: FieldPath, wanted: Any, *, text: bool = False) -> None:  # noqa: ANN401 - JSON
+        if all(declared.name == "opaque" for declared in path.types):
             raise ConfigError(path.text, "protobuf and Avro values cannot be compared; copy the part into a field")
         self.path = path
-        self._wanted: list[object] = []
-        if wanted == [] and path.type.name in {"list", "set"}:
-            raise ConfigError(path.text, f"[] offers no value to match; for an empty {path.type.name}, write [[]]")
-        for given in wanted if isinstance(wanted, list) else [wanted]:
-            accepted = []
-            for reading in _typed_readings(given, path.type) if text and isinstance(given, str) else [given]:
-                if _has_unknown_keys(reading, path.type):
-                    continue
-                with suppress(ValueError, UnreadableField):
-                    accepted.append(_converted(reading, path.type))
-            if not accepted:
-                problem = f"expected {_expected(path.type)}, not {repr(given)[:80]}"
-                if path.type.name in {"list", "set"}:
-                    example = '["a", "b"]' if text else '[["a", "b"]]'
-                    problem += f". Write it as {example}; to look for one item, use `cleancut epoch export` and SQL"
-                raise ConfigError(path.text, problem)
-            self._wanted += accepted
-        self._hashed = {value for value in self._wanted if isinstance(value, str | Decimal)}
-        """So that a long list of ids costs no more than one."""
+        self.has_operators = _has_operators(wanted, path)
+        operands = wanted if self.has_operators else {"=": wanted}
+        self._allowed = _Values(path, operands["="], text=text) if "=" in operands else None
+        self._excluded = _Values(path, operands["!="], text=text) if "!=" in operands else None
+        self._bounds = [_Bound(path, sign, operands[sign], text=text) for sign in _ORDERINGS if sign in operands]
+        _require_nonempty_range(path, self._bounds)
+        # `!=` would hide such a mistake behind a long result.
+        if self._excluded and self._excluded.hints:
+            remedy = "Put the value in quotes if it is meant as it is"
+            raise ConfigError(path.text, f"{self._excluded.hints[0]}. {remedy}")
+        self.hints = self._allowed.hints if self._allowed else []
+        """What a person may have meant, in case nothing matches."""
+        self.cost = 1 + len(path.steps) + sum(values.cost for values in (self._allowed, self._excluded) if values)
+        """Roughly the number of operations for one agent."""
 
     def holds(self, field: object) -> bool:
-        """Whether a field's decoded value matches. Raises `UnreadableField`."""
-        declared = self.path.type
+        """Whether a field's decoded value matches. Raises `UnreadableField` and `PartialRecord`."""
+        part, declared = self.path.locate(field, check_names=True)
+        for name in declared.fields:
+            require_not_renamed(part, name, declared)
+        saved = without_marks(part)
         try:
-            value = _converted(without_marks(self.path.follow(field)), declared)
+            value = converted(saved, declared)
         except ValueError:
-            raise UnreadableField(f"its saved {self.path.text} is not {_expected(declared)}") from None
-        if isinstance(value, str | Decimal):
+            raise UnreadableField(f"its saved {self.path.text} is not {expected(declared)}") from None
+        if not all(bound.admits(saved, declared) for bound in self._bounds):
+            return False
+        if self._excluded and self._excluded.has(value, declared):
+            return False
+        return self._allowed is None or self._allowed.has(value, declared)
+
+
+def parse_condition(path: str, wanted: object, kind: str, fields: Mapping[str, FieldType], *, text: bool) -> Condition:
+    """Parse one entry of ``where``. Raises `ConfigError`."""
+    if _OPERATOR_IN_PATH.search(path) and path not in fields:
+        raise ConfigError("where", f"{path[-80:]!r} is no field; {_HOW_TO_COMPARE}")
+    return Condition(FieldPath(path, kind, fields), wanted, text=text)
+
+
+def _has_operators(wanted: object, path: FieldPath) -> bool:
+    """Whether a condition is a dict of operators. In a list, such a dict is an ordinary value."""
+    if not isinstance(wanted, dict) or not wanted:
+        return False
+    is_map = all(declared.name == "map" for declared in path.types)
+    if wanted.keys() <= OPERATORS:
+        return not is_map or wanted.keys().isdisjoint(_ORDERINGS)
+    if not is_map and wanted.keys() <= OPERATORS | _FOREIGN_OPERATORS:
+        unknown = min(wanted.keys() - OPERATORS)
+        raise ConfigError(path.text, f"there is no operator {unknown}; {_HOW_TO_COMPARE}")
+    return False
+
+
+class _Values:
+    """The values of ``=`` or ``!=``."""
+
+    def __init__(self, path: FieldPath, wanted: object, *, text: bool) -> None:
+        self._path = path
+        self._text = text
+        self._hashed: set[object] = set()
+        """So that a long list of ids costs no more than one."""
+        self._others: list[object] = []
+        self._partial: list[object] = []
+        """The records among them that leave parts out."""
+        self.hints: list[str] = []
+        collection = next((declared.name for declared in path.types if declared.name in {"list", "set"}), None)
+        if wanted == [] and collection:
+            raise ConfigError(path.text, f"[] offers no value to match; for an empty {collection}, write [[]]")
+        for given in wanted if isinstance(wanted, list) else [wanted]:
+            self._add(given)
+        self.cost = len(self._others) + len(self._partial)
+
+    def has(self, value: object, declared: FieldType) -> bool:
+        """Whether a converted value is one of them. Raises `UnreadableField` and `PartialRecord`."""
+        if _is_hashed(value):
             return value in self._hashed
-        return any(_equal(value, wanted) for wanted in self._wanted)
+        if isinstance(value, datetime.datetime):
+            # Where no type is declared, a wanted time is still text.
+            return any(equal(value, wanted) for wanted in (*self._others, *self._hashed))
+        if any(equal(value, wanted) for wanted in self._others):
+            return True
+        is_untyped = declared.name == "any" and not declared.members
+        if is_untyped and isinstance(value, dict | list):
+            # It may be in a union that is not described, and then has the name of its class.
+            return without_marks(value, frozenset({CLASS_KEY})) in self._others
+        if any(agrees(value, wanted) for wanted in self._partial):
+            remedy = f"To match some parts, give each its own path, as in {self._path.text}.PART. Or give all parts"
+            raise PartialRecord(self._path.text, f"the record leaves out parts in which agents differ. {remedy}")
+        return False
+
+    def _add(self, given: object) -> None:
+        is_typed = self._text and isinstance(given, str)
+        # Every reading is tried, so this is no `any()` over a generator.
+        accepted = [
+            self._add_reading(reading, declared)
+            for declared in self._path.types
+            for reading in (_typed_readings(str(given), declared) if is_typed else [given])
+        ]
+        if not any(accepted):
+            raise ConfigError(self._path.text, self._mismatch(given))
+        if is_typed:
+            self.hints += _hints(str(given).strip(), self._path)
+
+    def _add_reading(self, reading: object, declared: FieldType) -> bool:
+        """Add a value as one of the path's types, and return whether it has that type."""
+        if len(self._path.types) > 1 and not self._text and is_text_for_a_number(reading, declared):
+            return False
+        accepted = False
+        for single in self._as_each_member(reading, declared):
+            with suppress(ValueError, UnreadableField):
+                partial = converted(single, declared, wanted=True)
+                value = converted(single, declared)
+                if _is_hashed(value):
+                    self._hashed.add(value)
+                else:
+                    self._others.append(value)
+                if partial != value:
+                    self._partial.append(partial)
+                accepted = True
+        return accepted
+
+    def _as_each_member(self, reading: object, declared: FieldType) -> list[object]:
+        """Return a value once for each member of a union that it may be, with that member's name."""
+        if not declared.members or reading is None:
+            return [reading]
+        fitting = members_for(reading, declared)
+        if self._text and isinstance(reading, str):
+            # Typed digits are a number too, and as text they are not rounded.
+            fitting += [(name, member, reading) for name, member in declared.members.items() if member.name == "number"]
+        classes = [name for name, member, bare in fitting if member.is_class and _has_only_own_keys(bare, member)]
+        if len(classes) > 1:
+            remedy = f'add "{CLASS_KEY}": "{classes[0]}", or in Python search by the agents\' class'
+            raise ConfigError(self._path.text, f"the value may be {' or '.join(classes)}; {remedy}")
+        return [{CLASS_KEY: name, VALUE_KEY: bare} for name, _, bare in fitting]
+
+    def _mismatch(self, given: object) -> str:
+        problem = f"expected {' or '.join(dict.fromkeys(map(expected, self._path.types)))}, not {repr(given)[:80]}"
+        if any(declared.name in {"list", "set"} for declared in self._path.types):
+            example = '["a", "b"]' if self._text else '[["a", "b"]]'
+            return f"{problem}. Write it as {example}; to look for one item, use `cleancut epoch export` and SQL"
+        if any(member.fields for declared in self._path.types for member in declared.members.values()):
+            return f"{problem}. To match one part, write its path: {self._path.text}.PART"
+        return problem
 
 
-def default_of(path: str, declared: FieldType) -> bytes:
-    """Return the encoded default of a field that an agent has not saved. Raises `UnreadableField`."""
-    if declared.default is None:
-        raise UnreadableField(f"it has not saved {path}, and only its class knows the default")
-    return declared.default
+class _Bound:
+    """One of ``<``, ``<=``, ``>`` and ``>=``. None, NaN and the other members of a union meet none of them."""
+
+    def __init__(self, path: FieldPath, sign: str, given: object, *, text: bool) -> None:
+        self._path = path
+        self.sign = sign
+        members = members_of(path.types)
+        names = set(map(_ordered_as, members))
+        ordered = [name for name in _ORDERED_TYPES if name in names or "any" in names]
+        if not ordered:
+            raise ConfigError(path.text, f"its values have no order, so {sign} cannot compare them; use = or !=")
+        bound = _unquoted(given) if text and isinstance(given, str) else given
+        is_string_in_union = not text and "text" in names and not any(member.is_decimal for member in members)
+        for name in ordered:
+            if name == "number" and is_string_in_union and isinstance(bound, str):
+                continue
+            with suppress(ValueError):
+                self.type_name = name
+                self.value = scalar(bound, name)
+                if name != "number" or isinstance(self.value, Decimal):
+                    return
+        wanted = " or ".join(expected(FieldType(name)) for name in ordered)
+        raise ConfigError(path.text, f"{sign} expects {wanted}, not {repr(given)[:80]}")
+
+    def admits(self, saved: object, declared: FieldType) -> bool:
+        """Whether a decoded value is on the right side. Raises `UnreadableField`."""
+        if declared.members:
+            _, declared, saved = next(iter(members_for(saved, declared)), ("", ANY, saved))
+        if saved is None or _ordered_as(declared) not in {self.type_name, "any"}:
+            return False
+        try:
+            value = scalar(saved, self.type_name)
+        except ValueError:
+            wanted = expected(FieldType(self.type_name))
+            raise UnreadableField(f"its {self._path.text} is not {wanted}, so {self.sign} cannot compare it") from None
+        is_nan = self.type_name == "number" and not isinstance(value, Decimal)
+        return not is_nan and self.admits_converted(value)
+
+    def admits_converted(self, value: Any) -> bool:  # noqa: ANN401 - of the bound's type
+        """As `admits`, for a value of the bound's own type."""
+        require_comparable(value, self.value)
+        compare = _ORDERINGS[self.sign]
+        if isinstance(value, str):
+            return bool(compare(unicodedata.normalize("NFC", value), unicodedata.normalize("NFC", self.value)))
+        return bool(compare(value, self.value))
 
 
-def item_of(container: object, name: str) -> object:
-    """Return the item with a key or position that is given as text. Raises `LookupError`."""
-    if isinstance(container, dict):
-        if name in container:
-            return container[name]
-        return {str(getattr(key, "value", key)): item for key, item in container.items()}[name]
-    if isinstance(container, list | tuple) and _is_position(name):
-        return container[int(name)]
-    raise LookupError(name)
+def _ordered_as(declared: FieldType) -> str:
+    """An enum has an order only if its values are numbers. That of the alphabet would surprise."""
+    is_numbered = declared.name == "enum" and all(isinstance(value, int) for value in declared.choices.values())
+    return "number" if is_numbered else declared.name
 
 
-def without_marks(value: object) -> object:
-    """Return a decoded value with only the user's keys."""
-    if isinstance(value, dict):
-        return {key: without_marks(item) for key, item in value.items() if key not in _ENCODER_MARKS}
-    return list(map(without_marks, value)) if isinstance(value, list) else value
+def _require_nonempty_range(path: FieldPath, bounds: list[_Bound]) -> None:
+    for lower in (bound for bound in bounds if ">" in bound.sign):
+        for upper in (bound for bound in bounds if "<" in bound.sign):
+            try:
+                has_one_type = lower.type_name == upper.type_name
+                overlap = has_one_type and lower.admits_converted(upper.value) and upper.admits_converted(lower.value)
+            except UnreadableField as error:
+                raise ConfigError(path.text, str(error)) from None
+            if not overlap:
+                problem = f"no value is {lower.sign} {lower.value!s:.40} and {upper.sign} {upper.value!s:.40}"
+                raise ConfigError(path.text, f"{problem}. All conditions must hold, so search once for each range")
 
 
-def searchable(fields: Mapping[str, FieldType]) -> list[str]:
-    """Return the names with which a path can start."""
-    return sorted(name for name, declared in fields.items() if declared.name != "keyed")
+def _is_hashed(value: object) -> bool:
+    """A bool is not, because it would equal a number."""
+    return type(value) in {str, Decimal, int, float}
 
 
-def _is_position(name: str) -> bool:
-    return re.fullmatch(r"-?[0-9]{1,9}", name) is not None
+def _has_only_own_keys(value: object, member: FieldType) -> bool:
+    try:
+        converted(value, member, wanted=True)
+    except ValueError:
+        return False
+    return True
 
 
-def _field_of(owner: str, fields: Mapping[str, FieldType], name: str) -> FieldType:
-    if name not in fields:
-        raise ConfigError(
-            "field", f"{owner} has no field {name[:80]!r}; it has {', '.join(searchable(fields)) or 'none'}"
-        )
-    return fields[name]
+def _hints(typed: str, path: FieldPath) -> list[str]:
+    """Return what else a typed value may stand for. It is read as text, which it may well be."""
+    if typed.lower() == "none" and all(declared.name == "text" for declared in path.types):
+        return [f"{typed} is read as a word; for no value, write null"]
+    is_bare = not typed.startswith(("[", "{", '"', "'", "\u2018", "\u201c"))
+    if "," in typed and is_bare and any(member.name in {"text", "any"} for member in members_of(path.types)):
+        values = msgspec.json.encode([value.strip() for value in typed.split(",")]).decode()
+        return [f"{typed[:80]!r} is read as one value; for several, write {values[:160]}"]
+    return []
 
 
-def _part_of(owner: str, declared: FieldType, name: str) -> FieldType:
-    if declared.name == "record":
-        return _field_of(owner, declared.fields, name)
-    is_list_item = declared.name == "list" and _is_position(name)
-    if is_list_item or declared.name in {"map", "any"}:
-        return declared.item or _ANY
-    raise ConfigError("field", f"{owner} is of type {declared.name}, so it has no field {name[:80]!r}")
+def _unquoted(text: str) -> str:
+    bare = text.strip()
+    quoted = _QUOTED.fullmatch(bare) or re.fullmatch('"(.*)"', bare)
+    return quoted[1] if quoted else bare
 
 
 def _typed_readings(text: str, declared: FieldType) -> list[object]:
@@ -166,7 +307,8 @@ def _typed_readings(text: str, declared: FieldType) -> list[object]:
     if quoted := _QUOTED.fullmatch(bare):
         bare = quoted[1]
     spellings = dict.fromkeys((text, bare, unicodedata.normalize("NFC", bare), unicodedata.normalize("NFD", bare)))
-    return [reading for spelling in spellings for reading in _readings(spelling, declared)]
+    types = [declared, *(member for member in declared.members.values() if member.choices)]
+    return [reading for spelling in spellings for single in types for reading in _readings(spelling, single)]
 
 
 def _readings(text: str, declared: FieldType) -> list[object]:
@@ -186,72 +328,3 @@ def _readings(text: str, declared: FieldType) -> list[object]:
         return [text, parsed, *parsed]
     is_rounded = declared.name == "number" and isinstance(parsed, float)
     return [text] if is_rounded else [text, parsed]
-
-
-def _has_unknown_keys(wanted: object, declared: FieldType) -> bool:
-    """Whether a wanted record has a misspelled field, which would otherwise stand for that field's default."""
-    if declared.name != "record" or not isinstance(wanted, dict):
-        return False
-    known = {part.saved_as or name for name, part in declared.fields.items()}
-    return not wanted.keys() <= known | {"type"}  # the tag of a Struct
-
-
-def _converted(value: Any, declared: FieldType) -> object:  # noqa: ANN401 - plain data
-    """Return a value in the form in which it is compared. Raises `ValueError` if it has another type."""
-    if value is None or declared.name == "any":
-        return value
-    if declared.name in _SCALARS:
-        return _scalar(value, _SCALARS[declared.name][0])
-    if declared.name == "uuid" and _UUID.fullmatch(digits := str(value).lower().replace("-", "")):
-        return digits
-    if declared.name == "enum" and value in declared.choices.values():
-        return value
-    if declared.name in {"list", "set"} and isinstance(value, list):
-        items = [_converted(item, declared.item or _ANY) for item in value]
-        return sorted(items, key=str) if declared.name == "set" else items
-    if declared.name == "map" and isinstance(value, dict):
-        return {str(key): _converted(item, declared.item or _ANY) for key, item in value.items()}
-    if declared.name == "record" and isinstance(value, dict | list):
-        return {name: _converted(_part_in(value, name, part), part) for name, part in declared.fields.items()}
-    raise ValueError(declared.name)
-
-
-def _part_in(container: object, name: str, declared: FieldType) -> object:
-    try:
-        return item_of(container, name if declared.saved_as is None else str(declared.saved_as))
-    except LookupError:
-        return decode_value(default_of(name, declared), name)
-
-
-def _scalar(value: object, cls: type) -> object:
-    if cls is datetime.datetime and isinstance(value, str):
-        value = _ZONE_NAME.sub("", value)
-    try:
-        converted: object = msgspec.convert(value, cls)
-    except msgspec.ValidationError as error:
-        raise ValueError(str(error)) from None
-    is_nan = isinstance(converted, Decimal) and converted.is_nan()
-    return "NaN" if is_nan else converted
-
-
-def _expected(declared: FieldType) -> str:
-    if declared.name in _SCALARS:
-        return _SCALARS[declared.name][1]
-    if declared.name == "enum":
-        return f"one of {', '.join(map(repr, declared.choices.values()))}"
-    if declared.name == "record":
-        return f"a whole record, or a path to one of its fields ({', '.join(declared.fields)})"
-    return "a UUID" if declared.name == "uuid" else f"a whole {declared.name}"
-
-
-def _equal(saved: object, wanted: object) -> bool:
-    if not isinstance(saved, datetime.datetime):
-        return saved == wanted and isinstance(saved, bool) == isinstance(wanted, bool)
-    with suppress(ValueError):
-        wanted = _scalar(wanted, datetime.datetime)
-    if not isinstance(wanted, datetime.datetime):
-        return False
-    if (saved.tzinfo is None) != (wanted.tzinfo is None):
-        raise UnreadableField("a time with a zone cannot be compared with one without; a final Z means UTC")
-    # `==` is never true across zones in the hour that a change of clocks repeats.
-    return not saved - wanted

@@ -27,6 +27,10 @@ TypeName: TypeAlias = Literal[
 ]
 NIL: Final = b"\xc0"
 """None in msgpack."""
+CLASS_KEY: Final = "__type__"
+"""In a saved member of a union: the member's name."""
+VALUE_KEY: Final = "__value__"
+"""Beside `CLASS_KEY`: the member's value, unless that is a plain record."""
 
 
 class FieldType(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -38,11 +42,19 @@ class FieldType(msgspec.Struct, frozen=True, omit_defaults=True):
     fields: "dict[str, FieldType]" = {}
     """Those of a record, by their names in Python."""
     item: "FieldType | None" = None
-    """The values of a list or a map."""
+    """The values of a list or a map, or the undeclared ones of a record that takes any key."""
     choices: dict[str, str | int | None] = {}
     """The values of an enum, by name."""
     saved_as: str | int | None = None
     """Its key or position in its record, if that is not its name."""
+    members: "dict[str, FieldType]" = {}
+    """Those of a union, by name. Its own `name` is ``any``, which is how earlier releases read it."""
+    is_class: bool = False
+    """A member that equals no other member with the same parts, unlike a TypedDict."""
+    is_decimal: bool = False
+    """A number that is saved as text. Only set inside a union."""
+    tag: tuple[str, str | int] | None = None
+    """The key or position, and the value, by which a tagged Struct names its class."""
 
 
 class DeclaredState(msgspec.Struct, frozen=True):

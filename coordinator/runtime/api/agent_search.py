@@ -19,9 +19,12 @@ if TYPE_CHECKING:
     from coordinator.ledger import EpochRecord
     from coordinator.runtime.api.ledger_reader import LedgerReader
     from coordinator.runtime.api.running import RunningCoordinator
+    from protocol.offline.agent_search import AgentQuery, FoundPage
 
 _SECONDS_MAX: Final = 120.0
 """For an epoch to commit, and again for reading a page."""
+_COUNT_SECONDS_MAX: Final = 100.0
+"""So that the answer comes before a replica that has forwarded the request gives up."""
 _OPEN_MAX: Final = 256
 """Each open request holds its body in memory."""
 _OLDER_EPOCH: Final = "see `cleancut status`, or search the epoch `latest`"
@@ -44,13 +47,15 @@ class AgentSearch:
 
         Body:
             kind: The agents' kind, or an empty string for the only one that has the named fields. Required.
-            where: Field or path -> a value, or a list of values of which one must match.
+            where: Field or path -> a value, a list of values of which one must match, or operators with their
+                values, such as ``{">": 0, "<=": 100}``. They are ``<``, ``<=``, ``>``, ``>=``, ``!=`` and ``=``.
             fields: The fields or paths to return.
             text: true: the values in ``where`` are strings as a person types them, such as ``"true"``.
             as_saved: true: ignore the state version, types and defaults of the current code.
             epoch: A number, ``latest`` or a savepoint. Default: a new epoch, or the last one of a stopped cluster.
             after: The cursor from the page before. It needs that page's ``epoch``.
             limit: Page size, up to 5,000. Default: 100.
+            count: true: return the number of all matches instead of a page of them.
             declared: Used by the Python client, to describe its class.
 
         Returns:
@@ -61,7 +66,7 @@ class AgentSearch:
             not-ready: No epoch can be taken, as while a participant is lost.
             busy: Too many searches are open.
         """
-        from protocol.offline.agent_search import find_agents, read_query
+        from protocol.offline.agent_search import read_query
 
         service = self._service
         body = await read_object(
@@ -76,6 +81,7 @@ class AgentSearch:
                 "after": str,
                 "limit": int,
                 "declared": dict,
+                "count": bool,
             },
         )
         query = read_query(body)
@@ -87,13 +93,34 @@ class AgentSearch:
         self._open += 1
         try:
             record = await self._current_epoch() if query.epoch is None else self._named_epoch(str(query.epoch))
-            kinds = declared_kinds(service.ledger.state)
-            read = partial(find_agents, service.store, record.epoch, query, kinds, sealed=record.manifest)
-            async with self._reading:
-                page = await service.driver.in_thread(read, _SECONDS_MAX, threads=service.driver.search_thread)
+            page = await (self._count if query.count else self._page)(record, query)
         finally:
             self._open -= 1
         return json_answer(msgspec.to_builtins(page))
+
+    async def _page(self, record: EpochRecord, query: AgentQuery) -> FoundPage:
+        from protocol.offline.agent_search import find_agents
+
+        service = self._service
+        kinds = declared_kinds(service.ledger.state)
+        read = partial(find_agents, service.store, record.epoch, query, kinds, sealed=record.manifest)
+        async with self._reading:
+            return await service.driver.in_thread(read, _SECONDS_MAX, threads=service.driver.search_thread)
+
+    async def _count(self, record: EpochRecord, query: AgentQuery) -> FoundPage:
+        """Read all pages, since the count of one would look like the answer. Other searches run between them."""
+        from protocol.offline.agent_search import join_counts
+
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + _COUNT_SECONDS_MAX
+        total = await self._page(record, query)
+        while total.after is not None:
+            if clock() > deadline:
+                remedy = "use `cleancut agent list --count`, or count the agents of the pages"
+                raise ApiError(409, "refused", f"the count takes more than {_COUNT_SECONDS_MAX:.0f} s", remedy)
+            page = await self._page(record, msgspec.structs.replace(query, after=total.after))
+            total = join_counts(total, page, query.limit)
+        return total
 
     def _needs_leader(self, epoch: int | str | None) -> bool:
         """Whether to forward a request. A replica may not know yet that the first page's epoch has committed."""

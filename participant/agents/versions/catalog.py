@@ -57,20 +57,22 @@ _SCALARS: Final[dict[type, Node]] = {
 
 def encode_catalog(classes: Sequence[type[Agent]], level: int = 0) -> str:
     """The catalog of these agent classes. If it is too large, the largest types are listed without their fields."""
-    fields_chars = len(_encoded([_fields_entry(classes, DEPTH_MAX)]))
+    fields_chars = len(_encoded([_fields_entry(classes, DEPTH_MAX, unions=False)]))
     entries = _message_entries(classes, level, reserve=min(fields_chars, CATALOG_CHARS_MAX // 5))
     if not entries:
         return ""
     # Deploys depend on the message types, so the description for searches gets only the room that they leave.
-    for depth in range(DEPTH_MAX, -1, -1):
-        data = _encoded([*entries, _fields_entry(classes, depth)])
+    for depth, unions in [(DEPTH_MAX, True), *((depth, False) for depth in range(DEPTH_MAX, -1, -1))]:
+        data = _encoded([*entries, _fields_entry(classes, depth, unions=unions)])
         if len(data) <= CATALOG_CHARS_MAX:
             return data
     return _encoded(entries)
 
 
-def _fields_entry(classes: Sequence[type[Agent]], depth: int) -> tuple[MessageKey, Shape]:
-    states = {kind: declared_state(cls, depth) for cls in reversed(classes) for kind in cls.__cleancut_kinds__}
+def _fields_entry(classes: Sequence[type[Agent]], depth: int, *, unions: bool) -> tuple[MessageKey, Shape]:
+    states = {
+        kind: declared_state(cls, depth, unions=unions) for cls in reversed(classes) for kind in cls.__cleancut_kinds__
+    }
     node = Node("any", values=(msgspec.msgpack.encode(dict(sorted(states.items()))),))
     return ("", FIELDS_ENTRY, 0), (node,)
 

@@ -13,6 +13,7 @@ from types import UnionType
 from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, Protocol, Union, get_args, get_origin
 
 from participant.state.encoding.exact import difference
+from protocol.values.field_types import CLASS_KEY, VALUE_KEY
 
 if TYPE_CHECKING:
     from participant.state.encoding.exact import FastCheck
@@ -155,9 +156,9 @@ def _checked(plain: Any, cls: type) -> Any:  # noqa: ANN401 - plain data
     return plain
 
 
-TYPE: Final = "__type__"
+TYPE: Final = CLASS_KEY
 """The key that holds the name of a union value's type."""
-VALUE: Final = "__value__"
+VALUE: Final = VALUE_KEY
 
 
 class _UnionCodec(NamedTuple):

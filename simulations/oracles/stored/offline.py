@@ -333,6 +333,10 @@ class _Tools:
                     agent for agent, fields in states.items() if agent not in undecided and fields[name] == value
                 ]
                 _same(f"agents with {name}={value}", found, expected)
+                above, _ = self._search(epoch, msgspec.structs.replace(everyone, where={name: {">": value}}))
+                numbered = {agent: fields.get(name) for agent, fields in states.items() if agent not in undecided}
+                larger = [agent for agent, number in numbered.items() if type(number) is int and number > value]
+                _same(f"agents with {name}>{value}", above, larger)
                 _same(f"agents whose {name} is unreadable for no reason", sorted({*unreadable} - {*undecided}), [])
 
     def _search(self, epoch: int, query: AgentQuery) -> tuple[list[str], list[str]]:

@@ -40,8 +40,12 @@ HISTORY_SECONDS = 20.0
 )
 @click.option("--after", type=AGENT, metavar="AGENT", help="Show the next page, starting after this agent.")
 @click.option(
-    "--where", multiple=True, metavar="FIELD=VALUE", help="Search by state. Repeat a field to allow several values."
+    "--where",
+    multiple=True,
+    metavar="FIELD=VALUE",
+    help="Search by state; also with !=, <, <=, > or >=. Repeat FIELD= to allow several values.",
 )
+@click.option("--count", is_flag=True, help="Print only the number of agents that a search finds.")
 @click.option(
     "--fields", "--field", multiple=True, metavar="FIELD,...", help="Columns of a search. Default: those of --where."
 )
@@ -62,14 +66,17 @@ def list_agents(
     epoch: int | str | None,
     app: str | None,
     as_saved: bool,
+    count: bool,
     local: Path | None,
 ) -> None:
     """List agents, their hosts, and what they are waiting for. With --local, list agents that have logged turns.
 
-    With --where, --fields or --epoch, search the state of one kind's agents instead. That wakes none of them, and also
-    works on a stopped cluster. It exits with 1 if some cannot be read.
+    With --where, --fields, --count or --epoch, search the state of one kind's agents instead. That wakes none of them,
+    and also works on a stopped cluster. It exits with 1 if some cannot be read.
     """
-    if where or fields or epoch is not None or as_saved or app:
+    if where or fields or epoch is not None or as_saved or app or count:
+        if count and (fields or limit):
+            raise click.UsageError("--count counts all matches and lists none, so leave out --fields and --limit")
         if app and as_saved:
             raise click.UsageError("--app runs migrations and --as-saved skips them, so give only one")
         if asleep is not None or local is not None:
@@ -82,12 +89,12 @@ def list_agents(
             "kind": kind or "",
             "where": conditions,
             "text": True,
-            "fields": columns,
+            "fields": [] if count else columns,
             "as_saved": as_saved,
             "epoch": epoch,
             "after": after or "",
         }
-        print_search(session, search, limit, app)
+        print_search(session, search, limit, app, count=count)
         return
     from protocol.control.operator_requests import AGENTS_LISTED, ListAgents
 

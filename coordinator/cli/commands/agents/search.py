@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import json
+import re
 import sys
 import time
 from contextlib import redirect_stdout
@@ -33,42 +34,55 @@ _PAGE_ROWS: Final = 5_000
 _NAMED_MAX: Final = 1_000
 """Further unreadable agents are only counted."""
 _PRINTED_MAX: Final = 10
+_WITH_EQUALS: Final = re.compile(r"([^=]*?)([<>!=]?=)(?!=)(.*)", re.DOTALL)
+_WITHOUT_EQUALS: Final = re.compile(r"([^<>=]*)([<>])([^<>=]+)")
 
 
-def parse_conditions(conditions: tuple[str, ...]) -> dict[str, list[str]]:
-    """Group ``PATH=VALUE`` options by path."""
-    where: dict[str, list[str]] = {}
+def parse_conditions(conditions: tuple[str, ...]) -> dict[str, Any]:
+    """Turn options such as ``PATH>=VALUE`` into the ``where`` of a search."""
+    where: dict[str, dict[str, Any]] = {}
     for condition in conditions:
-        path, equals, value = condition.partition("=")
-        path = path.strip()
-        is_other_operator = path.endswith(("<", ">", "!")) or value.startswith("=")
-        if not (path and equals) or is_other_operator:
-            remedy = "For other comparisons, use `cleancut epoch export` and SQL"
-            raise click.UsageError(f"--where takes FIELD=VALUE, not {condition!r}. {remedy}")
-        where.setdefault(path, []).append(value)
-    return where
+        path, sign, value = _split(condition)
+        operands = where.setdefault(path, {})
+        if sign in {"=", "!="}:
+            operands.setdefault(sign, []).append(value)
+        elif sign in operands:
+            raise click.UsageError(f"--where has {path}{sign} twice; give only the stricter one")
+        else:
+            operands[sign] = value
+    # Earlier releases know only the plain list.
+    return {path: operands["="] if operands.keys() == {"="} else operands for path, operands in where.items()}
 
 
-def print_search(session: Session, query: dict[str, Any], limit: int | None, app: str | None) -> None:
+def _split(condition: str) -> tuple[str, str, str]:
+    """Return the path, the operator and the value. An operator with ``=`` wins, since a key may contain ``<``."""
+    parts = _WITH_EQUALS.fullmatch(condition) or _WITHOUT_EQUALS.fullmatch(condition)
+    if parts is None or not parts[1].strip():
+        forms = "FIELD=VALUE, or one of !=, <, <=, > and >= in place of ="
+        raise click.UsageError(f"--where takes {forms}, not {condition!r}. In a shell, quote it: --where 'owed>0'")
+    return parts[1].strip(), "=" if parts[2] == "==" else parts[2], parts[3]
+
+
+def print_search(session: Session, query: dict[str, Any], limit: int | None, app: str | None, *, count: bool) -> None:
     """Print the matches of a body of ``POST /v1/agents/find``. Raises `Failure` afterwards if some may be missing."""
     request = partial(_request, session)
     if app is None:
-        result = _fetch(request, query, limit)
+        result = _fetch(request, query, limit, count=count)
     else:
         with redirect_stdout(sys.stderr):  # what the user's code prints must not end up in the list
             agents = load("--app", app, "agents", agents_of)
             page_with_class = importlib.import_module(_APP_SEARCH).page_with_class
-            result = _fetch(partial(page_with_class, agents, request), query, limit)
+            result = _fetch(partial(page_with_class, agents, request), query, limit, count=count)
     if session.as_json:
         print_json(result)
     else:
-        _print_result(result, query["fields"])
+        _print_result(result, query)
     if _is_stopped(session) and query["epoch"] is None:
         note("no new epoch can be taken, so this is the last one. After a crash it lacks the latest turns")
-    if count := result["unreadable_count"]:
+    if unreadable := result["unreadable_count"]:
         raise Failure(
             Exit.FAILED,
-            f"{plural(count, 'agent')} cannot be read, and may be missing from this list",
+            f"{plural(unreadable, 'agent')} cannot be read, and may be missing from this result",
             "--app MODULE:NAME applies your code's migrations and defaults; --as-saved reads state as it was saved",
             code="unreadable",
             shown=session.as_json,
@@ -100,22 +114,39 @@ def _request(session: Session, body: dict[str, Any]) -> dict[str, Any]:
 
 
 def _fetch(
-    request: Callable[[dict[str, Any]], dict[str, Any]], query: dict[str, Any], limit: int | None
+    request: Callable[[dict[str, Any]], dict[str, Any]], query: dict[str, Any], limit: int | None, *, count: bool
 ) -> dict[str, Any]:
-    """Join the pages, up to `limit` matches."""
+    """Join the pages, up to `limit` matches. With `count`, keep only their number."""
+    from protocol.offline.agent_search import join_samples, require_operators_known
+
+    matches = 0
+    unhandled: int | None = 0
+    samples: dict[str, list[str]] = {}
     agents: list[object] = []
     unreadable: list[object] = []
     unreadable_count = 0
     query = query | {"limit": limit or _PAGE_ROWS}
     while True:
         page = request(query)
+        require_operators_known(query["where"], page.get("samples"))
         if limit is not None:
-            page = _shortened(page, limit - len(agents))
-        agents += page["agents"]
+            page = _shortened(page, limit - matches)
+        matches += len(page["agents"])
+        agents += [] if count else page["agents"]
+        unhandled = None if unhandled is None or page.get("unhandled") is None else unhandled + page["unhandled"]
+        samples = join_samples(samples, page.get("samples") or {})
         unreadable += page["unreadable"][: _NAMED_MAX - len(unreadable)]
         unreadable_count += len(page["unreadable"])
-        if not page["more"] or len(agents) == limit:
-            return page | {"agents": agents, "unreadable": unreadable, "unreadable_count": unreadable_count}
+        if not page["more"] or matches == limit:
+            return page | {
+                "agents": agents,
+                "unreadable": unreadable,
+                "unreadable_count": unreadable_count,
+                "count": matches if count else None,
+                "unhandled": unhandled,
+                "samples": {} if matches else samples,
+                "hints": [] if matches else page.get("hints", []),
+            }
         # Agents that only their class can read fill pages too, so small pages could take a request for each of them.
         query = query | {"epoch": page["epoch"], "after": page["after"], "limit": _PAGE_ROWS}
 
@@ -126,14 +157,33 @@ def _shortened(page: dict[str, Any], count: int) -> dict[str, Any]:
         return page
     after = page["agents"][count - 1]["agent"]
     unreadable = [row for row in page["unreadable"] if row["agent"] < after]
-    return page | {"agents": page["agents"][:count], "unreadable": unreadable, "more": True, "after": after}
+    shortened = page | {"agents": page["agents"][:count], "unreadable": unreadable, "more": True, "after": after}
+    if page.get("unhandled"):
+        dropped = (row for row in (*page["agents"], *page["unreadable"]) if row["agent"] > after)
+        shortened["unhandled"] -= sum(row.get("unhandled", 0) for row in dropped)
+    return shortened
 
 
-def _print_result(result: dict[str, Any], paths: list[str]) -> None:
+def _print_result(result: dict[str, Any], query: dict[str, Any]) -> None:
+    from protocol.offline.field_paths import use_labels
+
+    paths = query["fields"]
     rows = [(row["agent"], *(_cell(row["fields"][path]) for path in paths)) for row in result["agents"]]
     if rows:
         print_table(("AGENT", *map(str.upper, paths)), rows)
-    note(f"{plural(len(rows), 'agent')} in epoch {result['epoch']}, taken at {format_time(result['taken_at_ms'])}")
+    if result["count"] is not None:
+        say(str(result["count"]))
+    found = plural(result["count"] or len(rows), "agent")
+    note(f"{found} in epoch {result['epoch']}, taken at {format_time(result['taken_at_ms'])}")
+    if result["unhandled"]:
+        waiting = plural(result["unhandled"], "unhandled message")
+        note(f"not in their fields yet: {waiting}")
+    for path, values in result["samples"].items():
+        note(f"some values of {path}: {', '.join(values)}")
+    for hint in result["hints"]:
+        note(hint)
+    if result.get("workflow"):
+        note(use_labels(query["kind"] or "this kind"))
     if result["more"]:
         say(f"more: {command_with(epoch=result['epoch'], after=result['after'])}")
     for row in result["unreadable"][:_PRINTED_MAX]:

@@ -118,10 +118,50 @@ def test_a_condition_may_have_spaces_around_its_field():
     assert list(parse_conditions(("owed = 1", " owed=2"))) == ["owed"]
 
 
-@pytest.mark.parametrize("condition", ["owed >= 1", "owed != 1", "owed == 1", " = 1"])
-def test_another_operator_is_refused_also_between_spaces(condition):
+@pytest.mark.parametrize(
+    ("conditions", "where"),
+    [
+        (["owed >= 1", "owed<5"], {"owed": {">=": " 1", "<": "5"}}),
+        (["plan!=a", "plan!=b", "plan==c"], {"plan": {"!=": ["a", "b"], "=": ["c"]}}),
+        (["note=a>b", "note=a=b", "note="], {"note": ["a>b", "a=b", ""]}),
+        (["tags.<a>.n=1"], {"tags.<a>.n": ["1"]}),
+    ],
+)
+def test_a_condition_is_split_at_its_operator(conditions, where):
+    assert parse_conditions(tuple(conditions)) == where
+
+
+@pytest.mark.parametrize("condition", ["owed", "owed>", "owed<>1", "1<owed<5", "owed===1", " = 1"])
+def test_a_condition_without_one_operator_is_refused(condition):
     with pytest.raises(click.UsageError, match="FIELD=VALUE"):
         parse_conditions((condition,))
+
+
+async def test_the_command_and_the_route_count_all_pages(site, monkeypatch):
+    def count_blocking():
+        with BlockingClient(folder=site.folder) as blocking:
+            return blocking.agents(Account, where={"owed": {">": 0}}).count()
+
+    monkeypatch.setattr(agent_search, "EXAMINED_MAX", 1)
+    await open_accounts(site)
+    assert (await site.command("agent list --where owed>0 --count")).startswith("2 2 agents in epoch")
+    assert (await site.command("agent list --kind account --count --json"))["count"] == 3
+    assert "leave out" in await site.command("agent list --count --limit 1", code=2)
+    assert await asyncio.to_thread(count_blocking) == 2
+
+    async with Client(folder=site.folder) as team:
+        query = agent_search.AgentQuery(kind="account", where={"owed": {"!=": 0}}, count=True)
+        page = await team._backend.find_agents(query)
+    assert (page.count, page.agents, page.more) == (2, [], False)
+
+
+async def test_an_empty_result_shows_values_that_the_field_has(site, monkeypatch):
+    monkeypatch.setattr(agent_search, "EXAMINED_MAX", 1)
+    await open_accounts(site, WithPlan)
+    assert 'some values of owed: "0", "9.9", "9.90"' in await site.command("agent list --where owed=990")
+    assert 'for several, write ["basic","pro"]' in await site.command("agent list --where plan=basic,pro")
+    assert "for no value, write null" in await site.command("agent list --where plan=None")
+    assert "some values" not in await site.command("agent list --where owed=0")
 
 
 async def test_an_epoch_with_an_unknown_erased_agent_is_refused(site):
@@ -146,7 +186,7 @@ async def test_sleepers_have_the_default_of_a_new_field_also_in_a_stopped_cluste
     assert "AGENT PLAN OWED account/bob basic 0 1 agent in epoch" in text
     assert "only its class knows the default" in await site.command("agent list --fields terms", code=1)
     assert "it has owed, plan, terms" in await site.command("agent list --where paln=basic", code=2)
-    assert "FIELD=VALUE" in await site.command("agent list --where owed>=1", code=2)
+    assert await listed(site, "--where owed>=1") == ["ann", "cy"]
     assert "--after account/ann" in await site.command("agent list --fields owed --limit 1")
 
 
