@@ -1,4 +1,5 @@
 // The API client and the login state.
+import { jsonText, parseJson } from "./numbers.js";
 import { useEffect, useState } from "./vendor/hooks.js";
 
 const TOKEN_KEY = "cleancut-token";
@@ -65,7 +66,7 @@ export async function request(path, { body, method = body === undefined ? "GET" 
       headers,
       signal,
       cache: "no-store",
-      body: typeof body === "object" ? JSON.stringify(body) : body,
+      body: typeof body === "object" ? jsonText(body) : body,
     });
   } catch {
     const message = unreachableMessage();
@@ -75,7 +76,10 @@ export async function request(path, { body, method = body === undefined ? "GET" 
       hint: method === "GET" ? "" : "It may or may not have been done. Look again when the page is back.",
     });
   }
-  const json = await response.json().catch(() => null);
+  const json = await response
+    .text()
+    .then(parseJson)
+    .catch(() => null);
   if (response.ok && json !== null) {
     return json;
   }

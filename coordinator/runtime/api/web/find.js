@@ -1,38 +1,118 @@
 // Finds the agents of a kind by their state, with fields as columns. The search is in the address, so it can be shared.
-import { appState, request, v1 } from "./api.js";
-import { formatList, plural } from "./format.js";
-import { AgentLink, ApiText, Card, Empty, EpochLink, html, Loaded, navigate, Note, routeWith, Table, Time } from "./parts.js";
+import { appState, request, useApi, v1 } from "./api.js";
+import { csvLine, saveCsv } from "./csv.js";
+import { formatList, formatNumber, plural } from "./format.js";
+import {
+  AgentLink,
+  ApiText,
+  Card,
+  EpochLink,
+  ErrorNote,
+  html,
+  Loaded,
+  navigate,
+  Note,
+  routeTo,
+  routeWith,
+  Table,
+  Time,
+  useAction,
+} from "./parts.js";
 import { summarize } from "./tree.js";
 import { useEffect, useState } from "./vendor/hooks.js";
 
-const WHERE = "where.";
+/** In the address, a condition is a parameter such as `above.owed=0`. */
+const OPERATORS = [
+  { sign: "=", prefix: "where.", label: "Equals" },
+  { sign: "!=", prefix: "not.", label: "Is not" },
+  { sign: "<", prefix: "below.", label: "Is less than" },
+  { sign: "<=", prefix: "max.", label: "Is at most" },
+  { sign: ">", prefix: "above.", label: "Is more than" },
+  { sign: ">=", prefix: "min.", label: "Is at least" },
+];
+const SAMPLES = 5;
+const EXPORT_PAGE = 5000;
 const PAGE_SIZE = 50;
 const DEFAULT_COLUMNS = 6;
 const FIND = v1(["agents", "find"]);
 
 /** A changed search begins at the first page. */
 const searchWith = (query) => routeWith({ ...query, after: "", page_of: "" });
-const conditionsIn = (query) => Object.entries(query).filter(([key]) => key.startsWith(WHERE));
+const conditionsIn = (query) =>
+  Object.entries(query).flatMap(([key, text]) => {
+    const operator = OPERATORS.find(({ prefix }) => key.startsWith(prefix));
+    return operator ? [{ field: key.slice(operator.prefix.length), operator, text }] : [];
+  });
 
 /** The filtered fields come first, and are all shown. */
 const defaultColumns = (filtered, known) =>
   [...new Set([...filtered, ...known])].slice(0, Math.max(DEFAULT_COLUMNS, filtered.length));
 
+/** The part of a request that says which agents match. */
+function matching(query) {
+  const operands = new Map();
+  for (const { field, operator, text } of conditionsIn(query)) {
+    operands.set(field, { ...operands.get(field), [operator.sign]: text });
+  }
+  // Coordinators of earlier releases know only the plain value.
+  const simplest = (signs) => (Object.keys(signs).join() === "=" ? signs["="] : signs);
+  const where = Object.fromEntries([...operands].map(([field, signs]) => [field, simplest(signs)]));
+  return { kind: query.kind, where, text: true, as_saved: Boolean(query.as_saved) };
+}
+
 /** Fetches a page of rows from one epoch. A response may be short although more follow. */
-async function search({ kind, fields, epoch, page_of: pageOf, after, as_saved: asSaved, ...rest }, signal) {
-  const ask = (body) => request(FIND, { body: { kind, text: true, as_saved: Boolean(asSaved), ...body }, signal });
-  const where = Object.fromEntries(conditionsIn(rest).map(([key, text]) => [key.slice(WHERE.length), text]));
-  const found = { ...(await ask({ epoch: pageOf ?? epoch, limit: 1 })), agents: [], unreadable: [], more: true, after };
+async function search(query, signal) {
+  const { fields, epoch, page_of: pageOf, after } = query;
+  const { where, ...kind } = matching(query);
+  const ask = (body) => request(FIND, { body: { ...kind, ...body }, signal });
+  const first = await ask({ epoch: pageOf ?? epoch, limit: 1 });
+  if (!first.samples && Object.values(where).some((wanted) => typeof wanted !== "string")) {
+    throw new Error("The coordinators run an earlier release, which only knows =. Upgrade them.");
+  }
+  const found = { ...first, agents: [], unreadable: [], more: true, after, unhandled: 0, samples: new Map() };
   found.columns = fields?.split(",").filter(Boolean) ?? defaultColumns(Object.keys(where), found.known_fields);
   while (found.more && found.agents.length + found.unreadable.length < PAGE_SIZE) {
     const limit = PAGE_SIZE - found.agents.length;
     const page = await ask({ where, fields: found.columns, epoch: String(found.epoch), after: found.after, limit });
     found.agents.push(...page.agents);
     found.unreadable.push(...page.unreadable);
-    found.more = page.more;
-    found.after = page.after;
+    found.unhandled += page.unhandled ?? 0;
+    for (const [field, values] of Object.entries(page.samples ?? {})) {
+      found.samples.set(field, [...new Set([...(found.samples.get(field) ?? []), ...values])].slice(0, SAMPLES));
+    }
+    Object.assign(found, { more: page.more, after: page.after, hints: page.hints ?? [] });
   }
   return found;
+}
+
+/** The numbers of the whole search, as `{data, error}`. They take a request of their own if it has several pages. */
+function useCount(query, found) {
+  const isWhole = found && !found.more && !query.after;
+  // While the next page loads, the address still names its epoch, so the count is not requested again.
+  const epoch = found?.epoch ?? query.page_of;
+  const body = { ...matching(query), epoch: String(epoch), count: true, limit: 1 };
+  const counted = useApi(epoch && !isWhole && FIND, { every: 0, body });
+  if (!isWhole) {
+    return counted;
+  }
+  return { data: { count: found.agents.length, unreadable_count: found.unreadable.length, unhandled: found.unhandled } };
+}
+
+/** Saves all matches of the epoch that is shown. An agent that cannot be read gets a row that says so. */
+async function exportAll(query, { columns, epoch }) {
+  const lines = [];
+  const unreadable = [];
+  let page = { more: true };
+  while (page.more) {
+    const body = { ...matching(query), fields: columns, epoch: String(epoch), after: page.after, limit: EXPORT_PAGE };
+    page = await request(FIND, { body });
+    lines.push(...page.agents.map((row) => csvLine([row.agent, ...columns.map((name) => row.fields[name])])));
+    unreadable.push(...page.unreadable.map((row) => csvLine([row.agent, ...columns.map(() => null), row.why])));
+  }
+  const header = csvLine(["agent", ...columns, ...(unreadable.length > 0 ? ["why it cannot be read"] : [])]);
+  saveCsv(`${query.kind}-epoch-${epoch}.csv`, [header, ...lines, ...unreadable]);
+  const undecided = unreadable.length > 0 ? `, and ${formatNumber(unreadable.length)} that could not be read` : "";
+  return `Exported ${plural(lines.length, "agent")}${undecided}.`;
 }
 
 /** Returns `[{data, error}, repeat]`. A search takes an epoch, so it is never polled. */
@@ -54,25 +134,32 @@ function useSearch(query) {
 }
 
 function Conditions({ query, known = [] }) {
+  const [operator, setOperator] = useState(OPERATORS[0]);
   function add(event) {
     event.preventDefault();
-    const { field, equals } = event.target;
-    navigate(searchWith({ [WHERE + field.value.trim()]: equals.value.trim() }));
+    const { field, wanted } = event.target;
+    navigate(searchWith({ [operator.prefix + field.value.trim()]: wanted.value.trim() }));
     event.target.reset();
+    setOperator(OPERATORS[0]);
   }
   return html`
     <form class="row bottom filters" onSubmit=${add}>
       <label><span class="dim">Field</span><input name="field" list="fields" required autocomplete="off" /></label>
       <datalist id="fields">${known.map((name) => html`<option value=${name} />`)}</datalist>
-      <label><span class="dim">Equals</span><input name="equals" required pattern=".*\\S.*" autocapitalize="off" /></label>
+      <select aria-label="Operator" onChange=${(event) => setOperator(OPERATORS[event.target.selectedIndex])}>
+        ${OPERATORS.map(({ sign }) => html`<option>${sign}</option>`)}
+      </select>
+      <label>
+        <span class="dim">${operator.label}</span><input name="wanted" required pattern=".*\\S.*" autocapitalize="off" />
+      </label>
       <button>Filter</button>
     </form>
     ${conditionsIn(query).length > 0 && html`
       <div class="row">
         ${conditionsIn(query).map(
-          ([key, text]) => html`
-            <a class="badge accent cut label" href=${searchWith({ [key]: "" })} title="Remove this filter">
-              ${key.slice(WHERE.length)}=${text} ×
+          ({ field, operator: { prefix, sign }, text }) => html`
+            <a class="badge accent cut label" href=${searchWith({ [prefix + field]: "" })} title="Remove this filter">
+              ${field}${sign}${text} ×
             </a>
           `,
         )}
@@ -119,13 +206,57 @@ function emptyTitle(found) {
   return found.more ? "None so far" : "No such agents";
 }
 
-const Rows = ({ found, query }) => html`
-  <${ColumnPicker} found=${found} />
+const NoMatch = ({ found }) => html`
+  <div class="empty">
+    <strong>${emptyTitle(found)}</strong>
+    ${[...found.samples].map(
+      ([field, values]) => html`<p>Some values of ${field}: ${values.map((text) => html`<code>${text}</code>${" "}`)}</p>`,
+    )}
+    ${found.hints.map((hint) => html`<p>${hint}</p>`)}
+  </div>
+`;
+
+const UseLabels = ({ kind }) => html`
+  <${Note}>
+    <strong>${kind} is a workflow, whose variables cannot be searched.</strong> Start its runs with labels, and filter${" "}
+    <a href=${routeTo("tasks", { kind })}>its tasks</a> by them.
+  <//>
+`;
+
+function Count({ counted: { data, error } }) {
+  if (!data) {
+    return html`<span class="dim">${error ? `Not counted: ${error.message}` : "Counting…"}</span>`;
+  }
+  return html`
+    <span role="status">
+      <strong>${plural(data.count, "agent")}</strong>
+      ${data.unreadable_count > 0 && `, and ${formatNumber(data.unreadable_count)} that could not be read`}
+      ${data.unhandled > 0 && html`
+        <span class="dim"> · not in their fields yet: ${plural(data.unhandled, "unhandled message")}</span>
+      `}
+    </span>
+  `;
+}
+
+function Summary({ found, query, counted }) {
+  const [run, busy, error] = useAction();
+  return html`
+    <div class="item line">
+      <${Count} counted=${counted} />
+      <button type="button" aria-busy=${busy} onClick=${() => run(() => exportAll(query, found))}>Export CSV</button>
+    </div>
+    ${error && html`<${ErrorNote} error=${error} />`}
+  `;
+}
+
+const Rows = ({ found, query, counted }) => html`
+  <${Summary} found=${found} query=${query} counted=${counted} />
+  ${found.workflow ? html`<${UseLabels} kind=${query.kind} />` : html`<${ColumnPicker} found=${found} />`}
   ${found.unreadable.length > 0 && html`<${Unreadable} rows=${found.unreadable} query=${query} />`}
   <${Table}
     rows=${found.agents}
     id=${(row) => row.agent}
-    empty=${html`<${Empty} title=${emptyTitle(found)} />`}
+    empty=${html`<${NoMatch} found=${found} />`}
     columns=${[
       ["Agent", (row) => html`<${AgentLink} id=${row.agent} query=${query.epoch && { at: found.epoch }} />`],
       ...found.columns.map((name) => [name, (row) => cell(row.fields[name])]),
@@ -143,6 +274,7 @@ const Rows = ({ found, query }) => html`
 export function Find({ query }) {
   const [result, repeat] = useSearch(query);
   const { data, error } = result;
+  const counted = useCount(query, data);
   const searchNow = () => (query.epoch || query.page_of ? navigate(searchWith({ epoch: "" })) : repeat());
   const tools = html`
     ${data && html`
@@ -152,9 +284,11 @@ export function Find({ query }) {
     ${!appState.status.stopped && html`<button type="button" onClick=${searchNow}>Refresh</button>`}
   `;
   return html`
-    <${Conditions} query=${query} known=${data?.known_fields} />
+    ${(!data?.workflow || conditionsIn(query).length > 0) && html`
+      <${Conditions} query=${query} known=${data?.known_fields} />
+    `}
     <${Card} title="Matches" tools=${tools}>
-      <${Loaded} from=${result}>${() => html`<${Rows} found=${data} query=${query} />`}<//>
+      <${Loaded} from=${result}>${() => html`<${Rows} found=${data} query=${query} counted=${counted} />`}<//>
     <//>
   `;
 }

@@ -1,7 +1,9 @@
 // A form for a JSON Schema. It builds JSON text directly, since JavaScript numbers would round the input.
 import { appState } from "./api.js";
 import { capitalize } from "./format.js";
+import { jsonText, typedNumber } from "./numbers.js";
 import { ConfirmDialog, ErrorNote, html, isOperator, useAction } from "./parts.js";
+import { isScalar } from "./tree.js";
 import { useId, useState } from "./vendor/hooks.js";
 
 const DEPTH_MAX = 5;
@@ -60,6 +62,19 @@ function choiceLabel(choice) {
 const fieldLabel = (name) => capitalize(name.replaceAll("_", " "));
 const ownProperty = (record, name) => (record && Object.hasOwn(record, name) ? record[name] : undefined);
 
+function numberJson({ kind, minimum = -Infinity, maximum = Infinity }, text, label) {
+  const digits = typedNumber(text, { whole: kind === "integer" });
+  if (digits === null) {
+    const example = kind === "integer" ? "a whole number such as 1250" : "a number such as 1.10";
+    throw new Error(`${label} must be ${example}. Leave out commas and other separators.`);
+  }
+  // This comparison rounds, so a number that is very close to a limit is left to the server.
+  if (Number(digits) < minimum || Number(digits) > maximum) {
+    throw new Error(`${label} must be ${Number(digits) < minimum ? `at least ${minimum}` : `at most ${maximum}`}.`);
+  }
+  return kind === "decimal" ? `"${digits}"` : digits;
+}
+
 /** Returns the JSON text for an entered value, or undefined if the default applies. */
 function toJson(schema, value, name) {
   if (schema.kind === "record") {
@@ -85,21 +100,13 @@ function toJson(schema, value, name) {
     return `[${value.map((item, index) => toJson(schema.item, item, `${name} ${index + 1}`))}]`;
   }
   if (schema.kind === "choice") {
-    return JSON.stringify(schema.enum[value]);
+    return jsonText(schema.enum[value]);
   }
   if (schema.kind === "string") {
     return JSON.stringify(schema.format === "date-time" ? new Date(value).toISOString() : value);
   }
-  if (schema.kind === "decimal") {
-    // Commas are rejected, since 1,100 is ambiguous across locales.
-    if (!/^[-+]?(\d+\.?\d*|\.\d+)(e[-+]?\d+)?$/i.test(value.trim())) {
-      throw new Error(`${fieldLabel(name)} must be a number such as 1.10.`);
-    }
-    return JSON.stringify(value.trim());
-  }
-  // Number inputs accept "007" and ".5", which JSON does not.
   if (schema.kind !== "json") {
-    return value.replace(/^(-?)0*(?=\d)/, "$1").replace(/^(-?)\./, "$10.");
+    return numberJson(schema, value, fieldLabel(name));
   }
   try {
     JSON.parse(value);
@@ -169,7 +176,7 @@ function Field({ name, schema, value, set }) {
     value: value ?? "",
     required: isRequired,
     onInput: (event) => set(event.target.value),
-    placeholder: typeof defaultValue === "object" ? "" : defaultValue,
+    placeholder: isScalar(defaultValue) ? String(defaultValue) : "",
   };
   const dateInputType = { date: "date", "date-time": "datetime-local" }[schema.format];
   const input =
@@ -191,18 +198,10 @@ function Field({ name, schema, value, set }) {
                 maxlength=${schema.maxLength}
               />
             `,
-      decimal: () => html`<input autocomplete="off" ...${common} />`,
       json: () => html`<textarea rows="1" class="mono" spellcheck=${false} ...${common} placeholder="JSON" />`,
     }[schema.kind] ??
-    (() => html`
-      <input
-        type="number"
-        step=${schema.kind === "integer" ? 1 : "any"}
-        min=${schema.minimum}
-        max=${schema.maximum}
-        ...${common}
-      />
-    `);
+    // An input of type "number" drops the comma of 12,50 as it is typed, and changes its value on a scroll.
+    (() => html`<input autocomplete="off" ...${common} />`);
   return html`
     <label>${label}${input()}${schema.description && html`<span class="dim small">${schema.description}</span>`}</label>
   `;
@@ -257,7 +256,7 @@ export function Form({ schema: rawSchema, name, label, confirmation, send, alter
                   type="button"
                   class=${choice === true ? "primary" : ""}
                   aria-busy=${busy}
-                  onClick=${(event) => event.detail > 1 || setEntered({ json: JSON.stringify(answerFor(choice)) })}
+                  onClick=${(event) => event.detail > 1 || setEntered({ json: jsonText(answerFor(choice)) })}
                 >
                   ${choiceLabel(choice)}
                 </button>

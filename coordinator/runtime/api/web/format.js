@@ -2,7 +2,12 @@
 
 const missing = (value) => value === null || value === undefined;
 
-export const formatNumber = (value) => value.toLocaleString("en-US");
+/** Groups the digits of a number, or of a decimal that is given as text. No digit is dropped. */
+export const formatNumber = (value) =>
+  String(value).replace(/^(-?)(\d{4,})/, (_, sign, whole) => sign + BigInt(whole).toLocaleString("en-US"));
+
+/** For a float that is a sum, such as a cost. Past 15 digits it has only the noise of binary addition. */
+export const formatSum = (value) => formatNumber(Number.isInteger(+value) ? value : +(+value).toPrecision(15));
 export const plural = (count, word, many = `${word}s`) => `${formatNumber(count)} ${count === 1 ? word : many}`;
 
 /** Capitalizes the text, unless it starts with an id such as claim/4711. */
@@ -90,7 +95,7 @@ export function formatUsage({ input_tokens: read = 0, output_tokens: written = 0
   return [
     model,
     read + written && `${formatNumber(read)} in, ${formatNumber(written)} out`,
-    cost && `cost ${+cost.toPrecision(4)}`,
+    cost && `cost ${formatSum(cost)}`,
   ]
     .filter(Boolean)
     .join(" · ");

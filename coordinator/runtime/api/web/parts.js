@@ -1,6 +1,7 @@
 // Components and hooks shared by the views.
 import { appState, buildPath, isFolderMode, refresh } from "./api.js";
 import { capitalize, formatAge, formatList, formatTime } from "./format.js";
+import { ExactNumber } from "./numbers.js";
 import { useEffect, useLayoutEffect, useRef, useState } from "./vendor/hooks.js";
 import htm from "./vendor/htm.js";
 import { h } from "./vendor/preact.js";
@@ -12,6 +13,9 @@ const INVISIBLE =
 function escapeInvisible(child) {
   if (Array.isArray(child)) {
     return child.map(escapeInvisible);
+  }
+  if (child instanceof ExactNumber) {
+    return String(child);
   }
   if (typeof child !== "string") {
     return child;

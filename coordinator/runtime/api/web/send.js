@@ -1,6 +1,7 @@
 // Sends a message to an agent, and shows its reply or rejection.
 import { agentPath, refresh, request, useApi } from "./api.js";
 import { Form } from "./form.js";
+import { parseJson } from "./numbers.js";
 import { Card, Empty, ErrorNote, html, Loaded, Note, routeTo } from "./parts.js";
 import { Tree } from "./tree.js";
 import { useEffect, useRef, useState } from "./vendor/hooks.js";
@@ -66,7 +67,7 @@ function MessageForm({ agent, message: { type, version, schema }, onOutcome }) {
   const confirmation = (json) => ({
     prompt: `Send ${type} to ${agent}?`,
     confirmLabel: `Send ${type}`,
-    content: html`<${Tree} value=${JSON.parse(json)} />`,
+    content: html`<${Tree} value=${parseJson(json)} />`,
   });
   return html`<${Form} schema=${schema} name=${type} label="Send" confirmation=${confirmation} send=${send} />`;
 }

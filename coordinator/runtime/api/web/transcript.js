@@ -1,4 +1,5 @@
 // A conversation's saved lines as a transcript. They are read from its state, so this also works for a past epoch.
+import { jsonText } from "./numbers.js";
 import { Card, Empty, html, Loaded, Pagination } from "./parts.js";
 
 export const LINES_PER_PAGE = 100;
@@ -17,7 +18,7 @@ function authorOf({ role, tool, speaker, declined }) {
 }
 
 function Line({ line }) {
-  const text = typeof line.text === "string" ? line.text : JSON.stringify(line.text ?? line);
+  const text = typeof line.text === "string" ? line.text : jsonText(line.text ?? line);
   return html`
     <div class="item transcript-line" data-role=${line.role}>
       <div class="dim small">${authorOf(line)}</div>

@@ -1,12 +1,14 @@
 // Renders application values, as an expandable tree or on one line.
 import { formatBytes, formatNumber, plural } from "./format.js";
+import { ExactNumber, isNumeral, jsonText } from "./numbers.js";
 import { AgentLink, Facts, html } from "./parts.js";
 import { readableBody } from "./records.js";
 import { useState } from "./vendor/hooks.js";
 
 const ENTRIES = 100;
 const CHARACTERS = 400;
-const isMap = (value) => value !== null && typeof value === "object" && !Array.isArray(value);
+export const isScalar = (value) => typeof value !== "object" || value instanceof ExactNumber;
+const isMap = (value) => value !== null && !isScalar(value) && !Array.isArray(value);
 const hasExactKeys = (value, keys) => isMap(value) && Object.keys(value).sort().join() === keys;
 
 /** What the encoding of a pydantic model adds to its fields. */
@@ -29,7 +31,7 @@ export function entriesOf(value, first = 0) {
     return value.map((item, index) => [first + index, item]);
   }
   if (hasExactKeys(value, "pairs") && Array.isArray(value.pairs) && value.pairs.every((pair) => pair?.length === 2)) {
-    return value.pairs.map(([key, item]) => [JSON.stringify(key), item]);
+    return value.pairs.map(([key, item]) => [jsonText(key), item]);
   }
   return isMap(value) && !placeholder(value) ? Object.entries(value).filter(([key]) => !isBookkeeping(key)) : null;
 }
@@ -38,8 +40,10 @@ export function entriesOf(value, first = 0) {
 export function summarize(value, maxLength = 90) {
   const entries = entriesOf(value);
   if (!entries) {
-    const text = placeholder(value) || JSON.stringify(value) || "";
-    return text.length > maxLength ? `${text.slice(0, Math.max(maxLength, 12))}…` : text;
+    const text = placeholder(value) || jsonText(value) || "";
+    const isNumber = isScalar(value) && isNumeral(String(value));
+    // A number without its last digits or its exponent would be another number.
+    return text.length > maxLength && !isNumber ? `${text.slice(0, Math.max(maxLength, 12))}…` : text;
   }
   let text = "";
   for (const [key, item] of entries) {
@@ -55,7 +59,7 @@ export function summarize(value, maxLength = 90) {
 function Leaf({ value }) {
   const [expanded, setExpanded] = useState(false);
   if (typeof value !== "string") {
-    return html`<span class=${typeof value === "object" ? "dim" : "literal"}>${summarize(value)}</span>`;
+    return html`<span class=${isScalar(value) ? "literal" : "dim"}>${summarize(value)}</span>`;
   }
   if (expanded || value.length <= CHARACTERS) {
     return html`<span class="string">"${value}"</span>`;

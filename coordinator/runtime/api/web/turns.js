@@ -1,7 +1,7 @@
 // Records of turns, for an agent's history and for a task.
 import { formatArguments, formatDuration, formatUsage, plural, questionText, unquoted } from "./format.js";
 import { AgentLink, ApiText, Badge, EpochLink, Facts, html, Note, TaskLink, Time, toneOf } from "./parts.js";
-import { Message, summarize, Tree } from "./tree.js";
+import { isScalar, Message, summarize, Tree } from "./tree.js";
 import { useState } from "./vendor/hooks.js";
 
 export function stepName(step) {
@@ -44,7 +44,7 @@ export const Outcome = ({ turn }) => html`
   ${turn.undone && html`<${Badge} word="undone" />`}
 `;
 
-const isShort = (value) => value !== undefined && typeof value !== "object" && String(value).length < 60;
+const isShort = (value) => value !== undefined && isScalar(value) && String(value).length < 60;
 const Section = ({ title, rows = [], children }) =>
   rows.length > 0 && html`<div class="part"><h3>${title}</h3><div>${rows.map(children)}</div></div>`;
 

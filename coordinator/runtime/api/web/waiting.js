@@ -3,6 +3,7 @@ import { agentPath, appState, request, useApi, v1 } from "./api.js";
 import { ExitButton, KindButtons, LISTED_CAUSES, TurnDetails } from "./exits.js";
 import { Form, isApproval } from "./form.js";
 import { capitalize, formatArguments, formatDuration, formatNumber, plural } from "./format.js";
+import { jsonText } from "./numbers.js";
 import {
   ActionButton,
   AgentLink,
@@ -45,7 +46,7 @@ function toolCall({ question, answer_schema: schema }) {
   if (typeof question?.tool !== "string" || !isApproval(schema)) {
     return undefined;
   }
-  const named = entriesOf(question.arguments)?.map(([name, value]) => `${name}=${JSON.stringify(value)}`);
+  const named = entriesOf(question.arguments)?.map(([name, value]) => `${name}=${jsonText(value)}`);
   return `${question.tool}(${named?.join(", ") ?? question.arguments ?? ""})`;
 }
 

@@ -2,6 +2,7 @@
 import { agentPath, appState, isFolderMode, request, useApi, v1 } from "../api.js";
 import { fileDifferences } from "../files.js";
 import { capitalize, formatDuration, formatNumber, formatTime, plural } from "../format.js";
+import { jsonText } from "../numbers.js";
 import {
   Badge,
   Card,
@@ -189,7 +190,7 @@ function* differences(before, after, keyPath = []) {
     for (const key of new Set([...old.keys(), ...present.keys()])) {
       yield* differences(old.get(key), present.get(key), [...keyPath, key]);
     }
-  } else if (JSON.stringify(before) !== JSON.stringify(after)) {
+  } else if (jsonText(before) !== jsonText(after)) {
     yield { kind: "state", path: keyPath, before, after, change: changeType(before, after) };
   }
 }

@@ -1,6 +1,6 @@
 // The limits on steps, each with its use and its queue by tenant.
 import { request, useApi, v1 } from "../api.js";
-import { capitalize, formatDuration, formatNumber, plural } from "../format.js";
+import { capitalize, formatDuration, formatNumber, formatSum, plural } from "../format.js";
 import { ActionButton, Badge, Card, Empty, Facts, Heading, html, Loaded, Note, routeTo, Table } from "../parts.js";
 
 export const path = "limits";
@@ -41,9 +41,9 @@ export const LimitWaits = ({ waits = [] }) =>
 function Use({ limit: { use, quota, per, fair_by: fairBy } }) {
   const formatUse = (amount, allowed) => {
     if (!allowed) {
-      return formatNumber(amount);
+      return formatSum(amount);
     }
-    return per ? `${formatNumber(amount)} (${allowed} per ${per})` : `${formatNumber(amount)} of ${allowed}`;
+    return per ? `${formatSum(amount)} (${allowed} per ${per})` : `${formatSum(amount)} of ${allowed}`;
   };
   const label = [per, fairBy].filter(Boolean).join("/");
   return html`

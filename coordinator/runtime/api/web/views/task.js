@@ -1,6 +1,6 @@
 // A task (all turns caused by one input): its progress, what needs a person, and its turns on a time axis.
 import { appState, useApi, v1 } from "../api.js";
-import { capitalize, formatDuration, formatNumber, plural, taskTitle } from "../format.js";
+import { capitalize, formatDuration, formatNumber, formatSum, plural, taskTitle } from "../format.js";
 import {
   AgentLink,
   ApiText,
@@ -213,8 +213,6 @@ function Attention({ token, task, status, paged }) {
   return agents.map((agent) => html`<${Waiting} key=${agent} agent=${agent} only=${belongsToTask} size=${ITEMS} />`);
 }
 
-const formatCost = (cost) => (cost >= 100 ? formatNumber(+cost.toFixed(2)) : String(+cost.toPrecision(4)));
-
 function Totals({ task, running, paged }) {
   const { input_tokens: read, output_tokens: written, cost } = task.usage;
   const steps = task.turns.filter((turn) => !turn.undone).flatMap((turn) => turn.steps);
@@ -236,7 +234,7 @@ function Totals({ task, running, paged }) {
         read + written
           ? ["Model tokens", formatNumber(read + written), `${formatNumber(read)} in, ${formatNumber(written)} out`]
           : ["Model tokens", "Not reported"],
-        cost ? ["Cost", formatCost(cost), "as its steps report it"] : ["Cost", "Not reported"],
+        cost ? ["Cost", formatSum(cost), "as its steps report it"] : ["Cost", "Not reported"],
       ]}
     />
   `;

@@ -1,0 +1,28 @@
+// Saves rows as a CSV file (RFC 4180) in which a spreadsheet finds no formula.
+import { isNumeral, jsonText } from "./numbers.js";
+
+// A spreadsheet that expects semicolons or tabs ignores our quotes, so a cell may also begin after those, or in a new
+// line. Some skip spaces first, and some accept the full-width signs.
+const FORMULA_START = /(^|[;\t\r\n])(?=(?:(?![\t\r\n])[\s"\p{Cc}\p{Cf}])*[=+\-@\uff1d\uff0b\uff0d\uff20])/gu;
+
+function cell(value) {
+  const text = typeof value === "string" ? value : (jsonText(value ?? undefined) ?? "");
+  // A negative amount must stay a number. With a plus sign it is rather a phone number, whose sign would be lost.
+  const isAmount = isNumeral(text) && !text.startsWith("+");
+  if (isAmount) {
+    return text;
+  }
+  const harmless = text.replace(FORMULA_START, "$1'").replace(/^[\t\r\n]/, "'$&");
+  return `"${harmless.replaceAll('"', '""')}"`;
+}
+
+export const csvLine = (values) => `${values.map(cell).join(",")}\r\n`;
+
+/** Without the byte order mark, Excel would not read the file as UTF-8. */
+export function saveCsv(name, lines) {
+  const link = document.createElement("a");
+  link.href = URL.createObjectURL(new Blob(["\ufeff", ...lines], { type: "text/csv;charset=utf-8" }));
+  link.download = name;
+  link.click();
+  setTimeout(() => URL.revokeObjectURL(link.href), 60_000);
+}
