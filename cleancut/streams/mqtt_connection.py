@@ -7,6 +7,7 @@ earlier connection could acknowledge another message.
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
 from collections.abc import Callable
 from contextlib import suppress
@@ -18,7 +19,8 @@ from paho.mqtt.enums import CallbackAPIVersion
 from paho.mqtt.properties import Properties
 
 from cleancut.streams.mqtt_thread import NetworkThread
-from protocol.errors import ConfigError
+from participant.mqtt_workarounds import allow_byte_order_marks
+from protocol.errors import ConfigError, describe
 
 TOKEN_PROPERTY: Final = "cleancut-token"  # noqa: S105 - the name of a user property
 TIMEOUT_SECONDS: Final = 10
@@ -59,6 +61,7 @@ class MqttConnection:
     """Its `NetworkThread` makes the callbacks. They only record what has happened, and wake the one waiting task."""
 
     def __init__(self, broker: Broker, client_id: str) -> None:
+        allow_byte_order_marks()
         self._broker = broker
         self._client_id = client_id
         self._loop = asyncio.get_running_loop()
@@ -92,7 +95,10 @@ class MqttConnection:
         await asyncio.to_thread(
             self.client.connect, broker.host, broker.port, 30, clean_start=session is None, properties=session
         )
-        thread = NetworkThread(self.client)
+        connection: Any = self.client.socket()
+        # Otherwise the second packet of a batch waits for the broker's delayed acknowledgement of the first.
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        thread = NetworkThread(self.client, self._client_failed)
         thread.start()
         self._thread = thread
         await self.wait(lambda: self.limits is not None)
@@ -120,6 +126,12 @@ class MqttConnection:
     def _fail(self, reason: str) -> None:
         self.failure = self.failure or f"the broker {reason}"
         self.notify()
+
+    def _client_failed(self, error: Exception) -> None:
+        self._fail(
+            f"has sent a packet that the client cannot read ({describe(error)}). If that repeats, upgrade paho-mqtt, "
+            f"or remove the message from the session of {self._client_id!r}"
+        )
 
     def _acknowledged(self, packet: int, codes: list[Any]) -> None:
         self._acknowledgements[packet] = codes

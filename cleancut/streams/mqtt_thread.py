@@ -12,18 +12,28 @@ import threading
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from participant.mqtt_workarounds import acknowledge_at_once
+
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from paho.mqtt.client import Client
 
 _KEEPALIVE_CHECK_MS: Final = 1_000
 
 
 class NetworkThread(threading.Thread):
-    """Serves a connected client through paho's interface for external loops. It ends with the connection."""
+    """Serves a connected client through paho's interface for external loops. It ends with the connection.
 
-    def __init__(self, client: Client) -> None:
+    Args:
+        client: The client.
+        on_error: Gets an exception of paho or of a callback, which ends the thread.
+    """
+
+    def __init__(self, client: Client, on_error: Callable[[Exception], None]) -> None:
         super().__init__(name="cleancut-mqtt", daemon=True)
         self._client = client
+        self._on_error = on_error
         self._wake_reader, self._wake_writer = socket.socketpair()
         self._wake_writer.settimeout(0)
         self._wake_lock = threading.Lock()
@@ -38,8 +48,13 @@ class NetworkThread(threading.Thread):
                 if not has_decrypted_bytes:
                     self._wait(connection.fileno())
                 client.loop_read()
+                acknowledge_at_once(client.socket())
                 client.loop_write()  # also with nothing to write, because only this makes paho wake us again
                 client.loop_misc()
+        except Exception as error:  # noqa: BLE001 - unreported, the connection would look idle for ever
+            self._on_error(error)
+            if (connection := client.socket()) is not None:
+                connection.close()
         finally:
             client.on_socket_register_write = None
             with self._wake_lock:

@@ -32,6 +32,7 @@ class Broker:
         password: str | None = None,
         tls: Path | None = None,
         limit: str = "message_size_limit 8388608",
+        nodelay: bool = True,
     ) -> None:
         """`tls`: a folder with ca.pem, broker.pem and broker.key; clients must show a certificate, too."""
         self.folder = folder
@@ -42,7 +43,7 @@ class Broker:
         lines = [
             f"listener {self.port} 127.0.0.1",
             "protocol mqtt",
-            "set_tcp_nodelay true",
+            f"set_tcp_nodelay {str(nodelay).lower()}",
             "max_queued_messages 100000",
             "max_queued_bytes 67108864",
             limit,

@@ -6,12 +6,15 @@ import threading
 
 import pytest
 from paho.mqtt.client import CallbackAPIVersion, Client
+from paho.mqtt.packettypes import PacketTypes
+from paho.mqtt.properties import MalformedPacket, Properties
 
 from cleancut.streams import mqtt_connection, mqtt_thread
 from coordinator.certificates import make_certificates
+from participant.mqtt_workarounds import allow_byte_order_marks
 from protocol.ids import coordinator_id
 from tests.integration.broker import Broker
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE, until
 
 
 @pytest.fixture(params=["plain", "tls"])
@@ -52,6 +55,40 @@ async def test_messages_beyond_the_socket_buffers_and_small_ones_arrive_in_order
     assert received == sent
 
 
+@pytest.mark.parametrize(
+    "values",
+    [
+        {"UserProperty": [("device", "\ufeffmeter"), ("\ufeffname", "a\ufeffb")]},
+        {"ContentType": "\ufefftext/plain"},
+        {"ResponseTopic": "replies/\ufeff", "CorrelationData": "\ufeff".encode()},
+    ],
+)
+async def test_a_byte_order_mark_in_a_property_arrives_unchanged(connection, values):
+    received = []
+    connection.client.on_message = lambda _client, _data, message: received.append(message)
+    await connection.reason_codes(connection.client.subscribe("orders")[1])
+    connection.client.publish("orders", b"1", properties=mqtt_connection.properties(PacketTypes.PUBLISH, **values))
+    await until(lambda: received)
+    assert {name: getattr(received[0].properties, name) for name in values} == values
+    assert received[0].payload == b"1"
+
+
+@pytest.mark.parametrize("text", [b"\x00\x04\xef\xbb\xbf\x00", b"\x00\x09\xef\xbb\xbf"], ids=["null", "too long"])
+def test_a_string_that_mqtt_forbids_is_still_refused_beside_a_byte_order_mark(text):
+    allow_byte_order_marks()
+    content_type = b"\x03" + text
+    with pytest.raises(MalformedPacket):
+        Properties(PacketTypes.PUBLISH).unpack(bytes([len(content_type)]) + content_type)
+
+
+async def test_an_error_in_the_thread_fails_the_connection(connection):
+    connection.client.on_message = lambda _client, _data, _message: 1 / 0
+    await connection.reason_codes(connection.client.subscribe("orders")[1])
+    connection.client.publish("orders", b"1")
+    with pytest.raises(ConnectionError, match=r"cannot read.*ZeroDivisionError"):
+        await connection.wait(lambda: False, PATIENCE)
+
+
 async def test_closing_ends_the_thread(connection):
     async with asyncio.timeout(30):
         await connection.close()
@@ -66,7 +103,7 @@ async def test_an_idle_connection_sends_keepalives(tmp_path):
     client.on_log = lambda _client, _data, _level, text: events.append(text)
     try:
         client.connect("127.0.0.1", broker.port, keepalive=2)
-        thread = mqtt_thread.NetworkThread(client)
+        thread = mqtt_thread.NetworkThread(client, events.append)
         thread.start()
         await until(lambda: "Received PINGRESP" in events)
     finally:

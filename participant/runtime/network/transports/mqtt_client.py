@@ -11,6 +11,8 @@ from typing import Any, Final, Self
 
 import aiomqtt
 
+from participant.mqtt_workarounds import acknowledge_at_once, allow_byte_order_marks
+
 log = logging.getLogger("cleancut.participant.mqtt")
 
 READ_AT_ONCE: Final = 128
@@ -25,6 +27,7 @@ class MqttClient(aiomqtt.Client):
 
     def __init__(self, *arguments: Any, **more: Any) -> None:  # noqa: ANN401 - as aiomqtt's
         super().__init__(*arguments, **more)
+        allow_byte_order_marks()
         self.delivered = False
         """Set whenever a message arrives. The owner may clear it."""
         self.refused: set[str] = set()
@@ -73,6 +76,7 @@ class MqttClient(aiomqtt.Client):
             if len(self.messages) == waiting:
                 break
             self.delivered = True
+        acknowledge_at_once(self.socket())
         return code
 
     def take_waiting(self) -> list[aiomqtt.Message]:
