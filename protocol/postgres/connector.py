@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 from contextlib import contextmanager
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import psycopg
@@ -33,6 +34,8 @@ _DEFAULTS: Final = {
 _OVERRIDING_VARIABLES: Final = {"application_name": "PGAPPNAME", "connect_timeout": "PGCONNECT_TIMEOUT"}
 _VARIABLES: Final = {"host": "PGHOST", "port": "PGPORT", "dbname": "PGDATABASE"}
 _PORTS: Final = range(1, 65_536)
+_CLIENT_CERTIFICATE: Final = "~/.postgresql/postgresql.crt"
+_NO_FILE: Final = f"{os.devnull}/none"
 _CURRENT_SCHEMA: Final = "SELECT current_schema()"
 
 
@@ -63,6 +66,9 @@ class Connector:
         self.login = Login(host, given.get("user", ""))
         self.has_several_hosts = "," in host
         self._options = _defaults(has_several_hosts=self.has_several_hosts) | given
+        if _default_certificate_is_hidden(given):
+            # libpq would give up TLS, and by default connect in plain text. A file that does not exist is no error.
+            self._options["sslcert"] = _NO_FILE
         # Otherwise it is the database's. In SQL_ASCII, psycopg would give bytes for each text.
         self._options["client_encoding"] = "UTF8"
         server_options = given.get("options", os.environ.get("PGOPTIONS", ""))
@@ -141,6 +147,18 @@ def _defaults(*, has_several_hosts: bool) -> dict[str, Any]:
     if has_several_hosts:
         defaults["target_session_attrs"] = "read-write"
     return defaults
+
+
+def _default_certificate_is_hidden(given: dict[str, Any]) -> bool:
+    """Whether libpq would look for a client certificate in a home that this process may not enter."""
+    may_name_another = given.keys() & {"sslcert", "service"} or os.environ.keys() & {"PGSSLCERT", "PGSERVICE"}
+    if may_name_another:
+        return False
+    try:
+        Path(_CLIENT_CERTIFICATE).expanduser().stat()
+    except (OSError, RuntimeError) as error:  # RuntimeError: the user has no home
+        return isinstance(error, PermissionError)
+    return False
 
 
 def _options_of(text: str, setting: str) -> dict[str, Any]:

@@ -19,8 +19,8 @@ REFUSED_SECONDS: Final = 20.0
 """How long a login may be refused. A rotation changes the server's password a moment before the ``passfile``."""
 _POLL_SECONDS: Final = 1.0
 _REMEDY: Final = (
-    "Start this worker again with valid credentials. To rotate a password without a restart, keep it in a file that "
-    "the URL names with ?passfile="
+    "Start this worker again with a login that the server admits. To rotate a password without a restart, keep it in "
+    "a file that the URL names with ?passfile="
 )
 
 

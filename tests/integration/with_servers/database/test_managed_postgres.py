@@ -1,7 +1,12 @@
 """What a provider's PostgreSQL brings: one URL for everything, a pooler, and passwords that are rotated."""
 
 import asyncio
+import os
 import secrets
+import socket
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
 import psycopg
@@ -13,8 +18,9 @@ from cleancut.streams import PostgresInbox
 from participant.runtime.lifecycle import refused_login
 from protocol.errors import StoreError
 from protocol.postgres.connector import Connector
+from tests.support.prerequisites import program
 from tests.support.servers import databases
-from tests.support.waiting import until
+from tests.support.waiting import block_until, until
 
 INSERT = "INSERT INTO lines VALUES (%s)"
 LINES = 8
@@ -32,6 +38,7 @@ def server():
 
 def sql(server, statement):
     with server.connect() as connection:
+        connection.autocommit = True
         cursor = connection.execute(statement)
         return cursor.fetchall() if cursor.description else []
 
@@ -183,7 +190,86 @@ async def test_a_worker_continues_with_a_password_that_reaches_its_passfile_late
         ("LOGIN", False),
     ],
 )
-def test_only_wrong_credentials_count_as_a_refused_login(server, name, change, is_refusal):
+def test_wrong_credentials_count_as_a_refused_login_and_a_limit_does_not(server, name, change, is_refusal):
     connector = Connector(f"postgresql://{name}:week1@127.0.0.1:{server.port}/postgres", "database")
     sql(server, f"ALTER ROLE {name} {change}")
     assert bool(connector.try_login()) == is_refusal
+
+
+def test_a_missing_database_counts_as_a_refused_login_and_a_closed_one_does_not(server, name):
+    connector = Connector(f"postgresql://{name}:week1@127.0.0.1:{server.port}/{name}", "database")
+    assert "does not exist" in connector.try_login()
+    sql(server, f"CREATE DATABASE {name} ALLOW_CONNECTIONS false")
+    assert not connector.try_login()
+
+
+@pytest.mark.parametrize(
+    ("reason", "is_refusal"),
+    [
+        ("The password that was provided for the role shop is wrong.", True),
+        (
+            "This RDS proxy has no credentials for the role shop. Check the credentials for this role and try again.",
+            True,
+        ),
+        ("The IAM authentication failed for the role shop. Check the IAM token for this role and try again.", True),
+        ("Tenant or user not found", True),
+        ('no pg_hba.conf entry for host "10.0.0.7", user "timeout", database "too many", no encryption', True),
+        ('server login has been failing, cached error: password authentication failed for user "shop"', True),
+        ("the database system is starting up", False),
+        ("the database system is not yet accepting connections", False),
+        ("the database system is in recovery mode", False),
+        ("the database system is shutting down", False),
+        ("terminating connection due to administrator command", False),
+        ("sorry, too many clients already", False),
+        ("remaining connection slots are reserved for non-replication superuser connections", False),
+        ("no more connections allowed (max_client_conn)", False),
+        ("server login has been failing, try again later (server_login_retry)", False),
+        ("client_login_timeout (server down)", False),
+        ("pgbouncer cannot connect to server", False),
+        ("Max client connections reached", False),
+        ("Couldn't connect to compute node", False),
+        ("Timed-out waiting to acquire database connection", False),
+        ("Rate of connection to proxy exceeded 100", False),
+    ],
+)
+def test_any_error_of_a_proxy_is_a_refusal_unless_it_passes_by_itself(reason, is_refusal):
+    fields = f"SFATAL\0M{reason}\0\0".encode()
+
+    def refuse():
+        with listener.accept()[0] as connection:
+            connection.recv(65_536)
+            connection.sendall(b"E" + (len(fields) + 4).to_bytes(4) + fields)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor() as pool:
+        pool.submit(refuse)
+        url = f"postgresql://shop@127.0.0.1:{listener.getsockname()[1]}/shop?sslmode=disable&gssencmode=disable"
+        assert bool(Connector(url, "database").try_login()) == is_refusal
+
+
+# --- TLS --------------------------------------------------------------------------------------------------------------
+
+USES_TLS = """
+import encodings.idna, os, sys
+from protocol.postgres.connector import Connector
+if os.getuid() == 0:
+    os.setuid(65534)
+print(Connector(sys.argv[1], "database").connect().pgconn.ssl_in_use)
+"""
+
+
+def test_a_home_that_may_not_be_entered_does_not_turn_tls_off(server, tmp_path):
+    key = server.data / "server.key"
+    request = ["req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=db", "-keyout", key]
+    subprocess.run([program("openssl"), *request, "-out", server.data / "server.crt"], check=True, capture_output=True)
+    os.chown(key, server.data.stat().st_uid, -1)
+    sql(server, "ALTER SYSTEM SET ssl = on")
+    sql(server, "SELECT pg_reload_conf()")
+    block_until(lambda: sql(server, "SHOW ssl") == [("on",)])
+
+    home = tmp_path / "home"
+    home.mkdir(0)
+    command = [sys.executable, "-c", USES_TLS, f"postgresql://postgres@127.0.0.1:{server.port}/postgres"]
+    try:
+        assert subprocess.check_output(command, env=os.environ | {"HOME": str(home)}, text=True) == "True\n"
+    finally:
+        home.rmdir()
