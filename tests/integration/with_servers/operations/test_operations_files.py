@@ -140,9 +140,24 @@ def installed(unit, folder):
     return text.replace("/opt/cleancut/app/worker.py", str(ROOT / "tests/support/programs/watched_worker.py"))
 
 
-def command_of(unit, folder, instance=""):
-    (line,) = re.findall(r"^ExecStart=(.+)", installed(unit, folder), re.MULTILINE)
-    return shlex.split(line.replace("%i", instance))
+def command_of(unit, folder, instance="", setting="ExecStart"):
+    (line,) = re.findall(rf"^{setting}=(.+)", installed(unit, folder), re.MULTILINE)
+    return shlex.split(line.replace("%i", instance).replace("%%", "%").replace("$$", "$"))
+
+
+@pytest.mark.parametrize(("weeks", "removed"), [(1, 0), (4, 0), (6, 2)])
+def test_the_backup_unit_keeps_the_newest_four_weeks_and_other_folders(tmp_path, weeks, removed):
+    names = ["week-2029-51", "week-2029-52", "week-2030-01", "week-2030-02", "week-2030-09", "week-2030-10"][:weeks]
+    others = ["lost+found", "store", "week-before-the-move"]
+    backups = tmp_path / "backups/cleancut"
+    for name in (*names, *others):
+        (backups / name / "store").mkdir(parents=True)
+    succeeds(*command_of("cleancut-backup.service", tmp_path, setting="ExecStartPost"))
+    assert {path.name for path in backups.iterdir()} == {*names[removed:], *others}
+
+
+def test_a_child_that_is_killed_for_its_memory_does_not_stop_the_worker_unit(tmp_path):
+    assert "\nOOMPolicy=continue\n" in installed("cleancut-worker@.service", tmp_path)
 
 
 def test_systemd_accepts_the_units_without_a_warning(tmp_path):
@@ -221,6 +236,7 @@ def test_prometheus_fills_every_panel_and_follows_a_cluster_until_it_stops(deplo
     with BlockingClient(folder="cluster") as client:
         client.call("clerk/main", Say("hello"), timeout=60)
         succeeds(*command_of("cleancut-backup.service", tmp_path))
+        assert list(tmp_path.glob("backups/cleancut/week-????-??/store"))
         block_until(lambda: len(deployment.query("up == 1")) == 2, "both are scraped")
         block_until(lambda: not deployment.alerts(), "a healthy cluster has no alert")
 
