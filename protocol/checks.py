@@ -210,6 +210,14 @@ UNREADABLE_LOG: Final = Check(
     finds="Logged state [does not fit its class](state.md#changing-the-code), so a field would be dropped.",
     remedy="Raise `state_version`, and add a migration.",
 )
+SINK_SETTINGS: Final = Check(
+    "sink-settings",
+    Action.REFUSES_START,
+    finds="The `config=` of [a Kafka sink without transactions](kafka.md#without-transactions) could lose outputs, or "
+    "allows no producer.",
+    remedy="Remove the setting that the error names.",
+    level=3,
+)
 
 # Refused requests
 

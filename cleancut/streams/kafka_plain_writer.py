@@ -7,6 +7,7 @@ overtakes one that has to be sent again.
 
 from __future__ import annotations
 
+import re
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -27,24 +28,51 @@ if TYPE_CHECKING:
     from participant.sinks.expiry import Expiry
 
 TOKEN_HEADER: Final = "cleancut-token"  # noqa: S105 - the name of a header
+_ACKS: Final = ("acks", "request.required.acks")
+_DELIVERY_TIMEOUT: Final = ("delivery.timeout.ms", "message.timeout.ms")
 _RECORD_OVERHEAD: Final = 128
 """More than a record's framing and its token."""
 _DEFAULTS: Final = {
     **PRODUCER_DEFAULTS,
     # Otherwise the client's own retries could reorder requests.
     "max.in.flight": 1,
-    # A round stays together until its flush, which does not wait for this time.
-    "linger.ms": 1_000,
 }
+_LINGER_MS: Final = 1_000
+"""A round stays together until its flush, which does not wait for this time."""
 
 
 def check_plain_settings(settings: KafkaSettings) -> None:
     """Raise `ConfigError` for settings with which outputs would be lost, or never be written."""
     config = settings.common()
-    if any(str(config.get(name)) == "0" for name in ("acks", "request.required.acks")):
+    if 0 in _numbers(config, _ACKS):
         raise ConfigError("config", "with acks=0 the broker confirms nothing, so outputs could be lost: remove it")
     if "transactional.id" in config:
         raise ConfigError("config", 'delivery="at-least-once" uses no transactions: remove transactional.id')
+
+
+def mistake_in_plain_settings(settings: KafkaSettings) -> str:
+    """Describe a setting that only the check ``sink-settings`` refuses. Returns "" if there is none."""
+    if 1 in _numbers(settings.common(), _ACKS):
+        return (
+            "with acks=1 only the partition's leader confirms an output, so its crash can lose one that counts as "
+            "delivered: remove acks from config="
+        )
+    if reason := settings.refusal_of_producer(_producer_settings(settings)):
+        return f"it can write nothing until config= is corrected: {reason}"
+    return ""
+
+
+def _producer_settings(settings: KafkaSettings) -> dict[str, Any]:
+    config = settings.common()
+    # The client requires a linger below the delivery timeout, where 0 means that there is none.
+    linger_ms = min([_LINGER_MS, *(timeout / 2 for timeout in _numbers(config, _DELIVERY_TIMEOUT) if timeout)])
+    return {**_DEFAULTS, "linger.ms": linger_ms, **config, "delivery.report.only.error": False}
+
+
+def _numbers(config: Mapping[str, Any], aliases: tuple[str, ...]) -> list[int]:
+    """Return the whole numbers that are given for a setting, under any of its names."""
+    texts = (str(config.get(name)).strip() for name in aliases)
+    return [int(match[0]) for text in texts if (match := re.match("[0-9]+", text))]
 
 
 class PlainKafkaWriter:
@@ -66,7 +94,7 @@ class PlainKafkaWriter:
         self._fence.admit(writer, f"sink {self._sink}")
         if self._producer is None:
             self.topics.await_topic()
-            self._producer = Producer({**_DEFAULTS, **self._settings.common(), "delivery.report.only.error": False})
+            self._producer = Producer(_producer_settings(self._settings))
 
     def deliver(self, writer: FencingToken, records: Mapping[str, OutputRecord]) -> dict[str, Receipt]:
         """Return the receipts by token. A `SinkError` has those of the records that were written."""

@@ -13,6 +13,9 @@ from cleancut.streams.libraries import require_library
 from protocol.errors import ConfigError
 
 TIMEOUT_SECONDS: Final = 10.0
+UPGRADE_CLIENT: Final = "pip install 'confluent-kafka>=2.13'"
+_SCRAM_VERSION_MIN: Final = 0x02060100
+"""librdkafka 2.6.1. Earlier ones repeat their nonce, which Kafka 4 answers with "invalid credentials"."""
 _CAUSE_SECONDS: Final = 45.0
 """How long a connection's error explains timeouts. The client repeats a lasting error every 30 s."""
 _SECRET_SETTING: Final = re.compile(r"password|secret|passphrase|key\.pem|oauthbearer\.config|jaas")
@@ -33,6 +36,12 @@ def checked_topic(topic: object, setting: str = "topic") -> str:
     return topic
 
 
+def _offline(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Without servers, a client checks its settings and certificates, and connects to nothing."""
+    ignored = {"bootstrap.servers", "metadata.broker.list", "oauth_cb"}
+    return {name: value for name, value in config.items() if name not in ignored}
+
+
 class KafkaSettings:
     def __init__(self, user: str, servers: str | Sequence[str], config: Mapping[str, Any] | None) -> None:
         require_library("confluent_kafka", "kafka", user)
@@ -50,12 +59,8 @@ class KafkaSettings:
     def _check(self) -> None:
         from confluent_kafka import Consumer, KafkaException
 
-        settings = self.for_consumer("check", reset="error")
-        # Without servers, the client checks its settings and certificates, and connects to nothing.
-        for name in ("bootstrap.servers", "metadata.broker.list", "oauth_cb"):
-            settings.pop(name, None)
         try:
-            Consumer(settings).close()
+            Consumer(_offline(self.for_consumer("check", reset="error"))).close()
         except (KafkaException, TypeError, ValueError) as error:
             reason = Redactor(self.secrets).describe(error)
             raise ConfigError("config", f"takes librdkafka's settings, such as 'sasl.username': {reason}") from None
@@ -63,6 +68,16 @@ class KafkaSettings:
     def common(self) -> dict[str, Any]:
         """Return the settings of any client. The user's override the defaults."""
         return {**_DEFAULTS, "error_cb": self._note_error, **self._config, "bootstrap.servers": self._servers}
+
+    def refusal_of_producer(self, config: Mapping[str, Any]) -> str:
+        """Return why the client makes no producer with these settings, or ""."""
+        from confluent_kafka import KafkaException, Producer
+
+        try:
+            Producer(_offline(config))
+        except KafkaException as error:
+            return Redactor(self.secrets).describe(ValueError(error.args[0].str())).removeprefix("ValueError: ")
+        return ""
 
     def for_consumer(self, name: str, *, reset: str) -> dict[str, Any]:
         """The client requires a group id. It never joins that group, and commits nothing to it."""
@@ -73,8 +88,17 @@ class KafkaSettings:
         if error.name() == "_ALL_BROKERS_DOWN":
             self._disconnected_at = time.monotonic()
         else:
-            self._last_error = error.str()
+            self._last_error = error.str() + self._login_advice(error)
             self._last_error_at = time.monotonic()
+
+    def _login_advice(self, error: Any) -> str:  # noqa: ANN401 - the library's KafkaError
+        from confluent_kafka import libversion
+
+        mechanism = str(self._config.get("sasl.mechanism") or self._config.get("sasl.mechanisms"))
+        version, number = libversion()
+        if error.name() != "_AUTHENTICATION" or "SCRAM" not in mechanism or number >= _SCRAM_VERSION_MIN:
+            return ""
+        return f". Kafka 4 refuses any SCRAM login of librdkafka {version}: {UPGRADE_CLIENT}"
 
     def explain(self, error: Exception) -> str:
         """Describe a `KafkaException`. Refused connections and logins look like timeouts, so their cause is shown.

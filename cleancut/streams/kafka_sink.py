@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar
 
 from cleancut.streams.credentials import Redactor
 from cleancut.streams.kafka_records import OutputRecord
-from cleancut.streams.kafka_settings import KafkaSettings, checked_topic
+from cleancut.streams.kafka_settings import UPGRADE_CLIENT, KafkaSettings, checked_topic
 from cleancut.streams.records import to_bytes
 from participant.sinks.base import (
     FencingToken,
@@ -83,6 +83,8 @@ class KafkaSink:
         self._uses_transactions = delivery == "exactly-once"
         if journal and not self._uses_transactions:
             raise ConfigError("journal", 'delivery="at-least-once" keeps no journal: omit one of the two')
+        self.settings_mistake = ""
+        """Internal: what the participant reports at its start, with the check ``sink-settings``."""
         if config:
             self._check_config(config)
         for setting, function in (("key", key), ("encode", encode), ("headers", headers)):
@@ -97,7 +99,7 @@ class KafkaSink:
         self._fence = 0
 
     def _check_config(self, config: Mapping[str, Any]) -> None:
-        from cleancut.streams.kafka_plain_writer import check_plain_settings
+        from cleancut.streams.kafka_plain_writer import check_plain_settings, mistake_in_plain_settings
         from cleancut.streams.kafka_writer import check_producer_settings
 
         if "oauth_cb" in config:
@@ -106,6 +108,7 @@ class KafkaSink:
             check_producer_settings(self._settings)
         else:
             check_plain_settings(self._settings)
+            self.settings_mistake = mistake_in_plain_settings(self._settings)
 
     @property
     def alert(self) -> Alert | None:
@@ -198,8 +201,9 @@ def _require_oauth_support() -> None:
 
     installed = version("confluent-kafka")
     if tuple(map(int, installed.split(".")[:2])) < _OAUTH_VERSION_MIN:
-        remedy = "pip install 'confluent-kafka>=2.13'"
-        raise ConfigError("config", f"a KafkaSink cannot use oauth_cb with confluent-kafka {installed}: {remedy}")
+        raise ConfigError(
+            "config", f"a KafkaSink cannot use oauth_cb with confluent-kafka {installed}: {UPGRADE_CLIENT}"
+        )
 
 
 def _bytes_or_none(value: object) -> bytes | None:

@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaException, Producer, TopicPartition
 
-from cleancut.streams.credentials import Redactor
 from cleancut.streams.kafka_journal import Delivered, Entry, JournalIndex, Settled, Writer, decode_entry
 from cleancut.streams.kafka_records import PRODUCER_DEFAULTS, TOO_LARGE, OutputRecord, refusal_of
 from cleancut.streams.kafka_settings import TIMEOUT_SECONDS, KafkaSettings
@@ -52,14 +51,8 @@ _PRODUCER_DEFAULTS: Final = {
 
 def check_producer_settings(settings: KafkaSettings) -> None:
     """Raise `ConfigError` for settings that rule out transactions, such as ``acks=1``."""
-    # Without servers, the client connects to nothing.
-    ignored = {"bootstrap.servers", "metadata.broker.list", "oauth_cb"}
-    config = {name: value for name, value in _producer_settings(settings, "check").items() if name not in ignored}
-    try:
-        Producer(config)
-    except KafkaException as error:
-        reason = Redactor(settings.secrets).describe(ValueError(error.args[0].str())).removeprefix("ValueError: ")
-        raise ConfigError("config", f"a KafkaSink writes in transactions, so remove this setting: {reason}") from None
+    if reason := settings.refusal_of_producer(_producer_settings(settings, "check")):
+        raise ConfigError("config", f"a KafkaSink writes in transactions, so remove this setting: {reason}")
 
 
 def _producer_settings(settings: KafkaSettings, identity: str) -> dict[str, Any]:

@@ -25,6 +25,7 @@ from participant.runtime.shared.user_code.hooks import Hooks
 from participant.sources import Source, listed_sources
 from participant.state.fields import CutClock
 from participant.state.strict import Mistakes
+from participant.state.warn_once import warn_once
 from protocol import checks
 from protocol.errors import ConfigError, RecoveryError, SnapshotError
 from protocol.ids import check_name
@@ -85,6 +86,7 @@ class Program:
         check_agents(agents, allow_cloudpickle=allow_cloudpickle)
         self.agents = agents
         self.sinks = tuple(sinks)
+        _check_sinks(self.sinks, enabled_checks)
         self.hooks = Hooks(hooks)
         self.rules = listed_rules(rules)
         drivers = {source.reader_class: source.driver() for source in listed_sources(sources)}
@@ -362,6 +364,16 @@ def _create_with_kind(factory: Callable[[str], Agent], kind: str, name: str) -> 
 
 def _is_agent_class(candidate: object) -> bool:
     return isinstance(candidate, type) and issubclass(candidate, Agent)
+
+
+def _check_sinks(sinks: Iterable[Sink], enabled_checks: frozenset[checks.Check]) -> None:
+    """Report what sinks have found in their settings. They are built before ``strict`` is known."""
+    for sink in sinks:
+        if mistake := getattr(sink, "settings_mistake", ""):
+            problem = checks.SINK_SETTINGS.describe(f"sink {sink.name}: {mistake}")
+            if checks.SINK_SETTINGS in enabled_checks:
+                raise ConfigError("sinks", problem)
+            warn_once(problem)
 
 
 def _watch_frameworks() -> None:

@@ -2,18 +2,20 @@
 
 import asyncio
 import secrets
-from contextlib import AsyncExitStack, closing
+from contextlib import AsyncExitStack, closing, suppress
 from dataclasses import dataclass
 
 import msgspec
 import pytest
-from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
+from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource
 
 from cleancut import Agent, ConfigError, Context, FencedError, Participant, handler
 from cleancut.sinks import BatchRefused, Expiry, FencingToken, OlderIncarnation, SinkError, SinkOutput
 from cleancut.streams import KafkaSink, kafka_plain_writer, kafka_writer
+from cleancut.streams.kafka_settings import KafkaSettings
 from cleancut.streams.kafka_writer import KafkaWriter
+from participant.state.warn_once import warn_once
 from protocol.restore.ancestry import Ancestry
 from tests.support.servers.brokers import kafka_cluster
 from tests.support.waiting import until
@@ -327,6 +329,57 @@ async def test_at_least_once_keeps_the_receipts_from_before_an_outage(kafka, new
 def test_settings_that_contradict_at_least_once_are_refused(settings, cause):
     with pytest.raises(ConfigError, match=cause):
         KafkaSink("receipts", "127.0.0.1:1", topic="receipts", **{"delivery": "at-least-once"} | settings)
+
+
+@pytest.mark.parametrize("name", ["delivery.timeout.ms", "message.timeout.ms"])
+@pytest.mark.parametrize("timeout", [1, 1000, "1000", 0])
+def test_at_least_once_allows_any_delivery_timeout(name, timeout):
+    assert not plain_sink({name: timeout}).settings_mistake
+
+
+async def test_at_least_once_delivers_with_a_timeout_below_its_default_linger(kafka, new_sink):
+    sink = await new_sink(WRITER, delivery="at-least-once", config={"delivery.timeout.ms": 1000})
+
+    async def is_delivered():
+        with suppress(SinkError):  # a busy broker may need more than that second
+            return await outcomes(sink, WRITER, outputs(1)) == ["delivered"]
+
+    await until(is_delivered)
+    assert set(kafka.values(sink.topic)) == {b"1"}
+
+
+def plain_sink(config):
+    return KafkaSink("receipts", "127.0.0.1:1", topic="receipts", delivery="at-least-once", config=config)
+
+
+@pytest.mark.parametrize(
+    ("config", "cause"),
+    [
+        ({"acks": 1}, "remove acks from config="),
+        ({"request.required.acks": "1"}, "remove acks from config="),
+        ({"linger.ms": 2000, "delivery.timeout.ms": 1000}, "must be greater than `linger.ms`"),
+    ],
+)
+def test_a_harmful_setting_without_transactions_warns_and_is_refused_at_level_3(tmp_path, caplog, config, cause):
+    warn_once.cache_clear()
+    with pytest.raises(ConfigError, match=cause):
+        Participant(hosts=[Emitter], sinks=[plain_sink(config)], folder=tmp_path, strict=3)
+    Participant(hosts=[Emitter], sinks=[plain_sink(config)], folder=tmp_path, strict=2)
+    assert cause in caplog.text
+
+
+@pytest.mark.parametrize("config", [{"acks": "all"}, {"acks": -1}, {"linger.ms": 1}, {"enable.idempotence": True}])
+def test_a_harmless_setting_without_transactions_passes_level_3(tmp_path, config):
+    Participant(hosts=[Emitter], sinks=[plain_sink(config)], folder=tmp_path, strict=3)
+
+
+@pytest.mark.parametrize(("version", "advises"), [(("2.6.0", 0x020600FF), True), (("2.6.1", 0x020601FF), False)])
+def test_a_refused_scram_login_names_a_client_that_is_too_old(monkeypatch, version, advises):
+    monkeypatch.setattr("confluent_kafka.libversion", lambda: version)
+    settings = KafkaSettings("KafkaSink", "127.0.0.1:1", {"sasl.mechanism": "SCRAM-SHA-256"})
+    settings.common()["error_cb"](KafkaError(KafkaError._AUTHENTICATION, "invalid credentials"))
+    explanation = settings.explain(KafkaException(KafkaError(KafkaError._TIMED_OUT)))
+    assert ("pip install" in explanation) == advises
 
 
 def test_oauth_callback_needs_a_client_that_calls_it(monkeypatch):
