@@ -284,6 +284,14 @@ UNSAVED_FILES: Final = Check(
     remedy="Remove the cause that the command names, and run it again.",
     otherwise="The command warns.",
 )
+UNTYPED_REPLY: Final = Check(
+    "untyped-reply",
+    Action.REFUSES_REQUEST,
+    finds="A reply [cannot have the form](calls.md#the-json-of-a-reply) that its schema promises to an HTTP client.",
+    remedy="Correct its class, and ask again with the same token.",
+    otherwise="The client gets the stored fields, and a `warning`.",
+    level=3,
+)
 
 # Failed turns: state
 

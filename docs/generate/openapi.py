@@ -74,6 +74,13 @@ ERROR: Final[Schema] = {
                 "code": {"type": "string", "description": "a stable, machine-readable identifier"},
                 "message": {"type": "string", "description": "a human-readable description"},
                 "hint": {"type": "string", "description": "what to do; may be empty"},
+                "type": {"type": "string", "description": "for `rejected`: the class of the rejection"},
+                "data": {
+                    "type": "object",
+                    "additionalProperties": {"$ref": f"{SCHEMAS}JsonValue"},
+                    "description": "for `rejected`: its attributes",
+                },
+                "warning": {"type": "string", "description": "for `rejected`: the attributes that JSON cannot hold"},
             },
         }
     },

@@ -61,6 +61,7 @@ class Event(TypedDict):
     id: NotRequired[str]
     event: str
     data: object
+    warning: NotRequired[str]
 
 
 class Parked(TypedDict):
@@ -133,7 +134,7 @@ STATED: Final[dict[str, dict[str, Any]]] = {
     "Page": {"before": str | None},
     "ParticipantCounts": {"participants_down": list[str], "participants_lost": list[str]},
     "Reasons": {"phases": list[Phase]},
-    "Reply": {"reply": object, "last_error": str | None},
+    "Reply": {"reply": object, "last_error": str | None, "warning": str | None},
     "RetentionStatus": {"oldest": int | None},
     "RetryOrDrop": {"count": int, "unknown": list[str]},
     "Rule": {"state": str, "epoch": int | None, "says": str, "hosts": list[str]},

@@ -30,9 +30,9 @@ from participant.runtime.api.calling.stream import Stream
 from participant.runtime.api.calling.task_handle import TaskHandle
 from participant.runtime.api.calling.undo_methods import UndoMethods
 from participant.runtime.api.ingress.input_log import Taken
-from participant.runtime.api.ingress.reply_json import model_json
 from participant.runtime.execution.steps.settlement import AnswerResult, Question
 from participant.state.encoding.schema import type_name
+from participant.state.encoding.to_json import plain_form
 from participant.state.encoding.untyped_enums import enum_values
 from participant.workflows.definition import Arguments, Workflow, definition_of
 from protocol import checks
@@ -359,7 +359,7 @@ class Client(UndoMethods):
     async def answer(self, token: str, value: object, *, timeout: float | None = 30) -> AnswerResult:
         """Answer a question anywhere in the cluster, as `Participant.answer` does. The value travels as JSON."""
         try:
-            encoded = msgspec.json.encode(value, enc_hook=model_json)
+            encoded = msgspec.json.encode(value, enc_hook=plain_form)
         except Exception as error:  # noqa: BLE001 - a class's own code may raise anything
             raise Unsavable(
                 "", "answer", type_name(value), f"it cannot be encoded as JSON: {describe(error)}"

@@ -143,8 +143,11 @@ class ReplyRequests:
                 break
             await asyncio.sleep(min(end, began + PAUSE_SECONDS) - loop.time())
         if outcome["state"] == REJECTED:
+            details = {key: outcome[key] for key in ("type", "data", "warning") if key in outcome}
+            raise ApiError(422, "rejected", outcome["reason"], details=details)
+        if "refusal" in outcome:
             raise ApiError(
-                422, "rejected", outcome["reason"], details={"type": outcome["type"], "data": outcome["data"]}
+                409, "untyped-reply", outcome["refusal"], "the call was handled: ask again with the same token"
             )
         if outcome["state"] == FAILED and known:
             raise ApiError(422, "read-failed", outcome["reason"], "nothing has changed, and it is not tried again")
@@ -168,6 +171,7 @@ class ReplyRequests:
                 "reply": outcome.get("reply"),  # what the handler returned; null while it is pending
                 "last_error": outcome.get("reason")
                 or None,  # while it is pending: what has failed, if that is the cause
+                "warning": outcome.get("warning"),  # why the reply lacks the form of its class, if it does
                 "location": None if known else location,  # where to ask again; null for a read
                 "ignored": ignored,  # fields of the body just posted that the message does not have
             },

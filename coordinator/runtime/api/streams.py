@@ -199,7 +199,8 @@ class StreamRequests:
             except ApiError as error:
                 return _failed(error)
             if answer.status == 200:
-                return {"id": _END, "event": "reply", "data": document_of(answer)["reply"]}
+                document = document_of(answer)
+                return {"id": _END, "event": "reply", "data": document["reply"], "warning": document["warning"]}
             if not self._router.reaches(call.agent):
                 await asyncio.sleep(PAUSE_SECONDS)
 
@@ -260,4 +261,7 @@ def _failed(error: ApiError) -> dict[str, Any]:
 
 def _frame(event: dict[str, Any]) -> bytes:
     # ASCII JSON on one line: nothing in it can end the field or the event.
-    return f"id: {event['id']}\nevent: {event['event']}\ndata: {json.dumps(event['data'])}\n\n".encode()
+    fields = f"id: {event['id']}\nevent: {event['event']}\ndata: {json.dumps(event['data'])}\n"
+    if warning := event.get("warning"):
+        fields += f"warning: {json.dumps(warning)}\n"  # a client that does not know a field skips it
+    return f"{fields}\n".encode()

@@ -134,6 +134,8 @@ def type_named(name: str, returned: Iterable[Any], modules: Iterable[str]) -> An
         if isinstance(cls, type):
             for alias in (named(cls)[0], *named(cls)[2]):
                 known.setdefault(alias, cls)
+        elif type(cls).__name__ == "TypeAliasType":
+            known.setdefault(cls.__name__, cls)
 
     def build(tree: list[Any]) -> Any:  # noqa: ANN401 - a type form
         head, *arguments = tree

@@ -601,6 +601,7 @@ class Wiring(ABC):
             gate=gate,
             turn_log=turn_log,
             key_upkeep=self.key_upkeep,
+            enabled_checks=self.program.mistakes.enabled,
         )
         self.forgetting = Forgetting(
             core,

@@ -18,8 +18,8 @@ from click.testing import CliRunner
 from cleancut import Agent, ConfigError, handler, message, workflow
 from coordinator.cli.commands.development.openapi import openapi
 from participant.clients.openapi import add_application
-from participant.runtime.api.ingress.reply_json import model_json
 from participant.state.encoding.schema import Schema
+from participant.state.encoding.to_json import to_json
 
 jsonschema = pytest.importorskip("jsonschema")
 
@@ -120,7 +120,7 @@ def agent_for(handled, returned=None, kind="desk"):
 def test_schemas_match_what_is_read_and_returned(declared, valid, invalid):
     document = document_of(agent_for(make_dataclass("Echo", [("value", declared)]), declared))
     decoded = Schema(declared).decode_json(json.dumps(valid).encode())
-    reply = json.loads(msgspec.json.encode(decoded, enc_hook=model_json))
+    reply = json.loads(to_json(decoded))
     assert accepts(document, "Message.desk", {"type": "Echo", "body": {"value": valid}})
     assert not accepts(document, "Message.desk", {"type": "Echo", "body": {"value": invalid}})
     assert accepts(document, "Reply.desk.Echo", reply)

@@ -407,7 +407,7 @@ class Reads(Part):
         if answer is None:
             raise self._has_left(agent)
         if answer.value or answer.error:
-            document = document_of(cls, answer, raw=request.encoded)
+            document = document_of(cls, answer, self._program.mistakes.enabled, raw=request.encoded)
         else:
             document = {"state": FAILED, "reason": failure_message(agent, b"", answer.reason, read=True)}
         data = msgspec.json.encode(document)

@@ -1,61 +1,160 @@
-"""Converts replies and rejections to JSON for the HTTP API."""
+"""Converts replies, rejections and streamed items to JSON for the HTTP API.
+
+A value is decoded by its class, and written in the form that ``cleancut openapi --app`` describes. If that fails, the
+client gets the fields as they are stored, and a ``warning`` that says why. The log has it too.
+"""
 
 from __future__ import annotations
 
 import base64
+import sys
+from collections import defaultdict
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from participant.agents.calls.answer_types import as_defined_now, returned_by, schema_of, type_named
+from participant.agents.messaging.message_types import named
+from participant.agents.persistence.code_digest import is_application_module
 from participant.agents.steps.errors import decode_error
-from participant.state.encoding.protobuf import is_protobuf, protobuf_to_json
+from participant.agents.streaming import INNER_WORDS, STREAMED_TYPES, WORDS
+from participant.state.encoding.to_json import has_class_defaults, set_class_defaults, to_json
+from participant.state.warn_once import warn_once
+from protocol import checks
 from protocol.calls import ANSWERED, REJECTED, encode
 from protocol.epochs.contents import decode_value
+from protocol.errors import describe
 from protocol.offline.reader import shown
 
 if TYPE_CHECKING:
     from participant.agents.agent import Agent
+    from participant.state.encoding.schema import Schema
     from protocol.calls import Answer
 
+_CAUSE_CHARS_MAX: Final = 300
 
-def document_of(cls: type[Agent], answer: Answer, *, raw: bool) -> dict[str, Any]:
+
+def document_of(
+    cls: type[Agent], answer: Answer, enabled_checks: frozenset[checks.Check], *, raw: bool
+) -> dict[str, Any]:
     """Build the API document for a return value or rejection. With `raw`, the answer stays encoded, in base64."""
     if raw:
         return {"state": ANSWERED, "reply": base64.b64encode(encode(answer)).decode()}
-    if not answer.error:
-        return {"state": ANSWERED, "reply": _json(cls, answer)}
+    if answer.error:
+        return _rejection(answer)
+    declared = _handlers_type(cls, answer.type)  # type: ignore[arg-type]  # a class is hashable
+    if declared is None:
+        # No annotation names its class, so no schema promises a form, and nothing is refused.
+        return {"state": ANSWERED, **_by_loaded_class("reply", f"a reply of {cls.kind}", answer.type, answer.value)}
+    try:
+        schema = schema_of(as_defined_now(declared))
+        reply = _written(schema.decode(answer.value), schema)
+    except Exception as error:  # noqa: BLE001 - a class's own code may raise anything
+        problem = _misfit(f"a reply of {cls.kind}", answer.type, error)
+        document = {"state": ANSWERED, **_as_stored("reply", answer.value, problem)}
+        if checks.UNTYPED_REPLY in enabled_checks:
+            document["refusal"] = checks.UNTYPED_REPLY.describe(problem)
+        return document
+    return {"state": ANSWERED, "reply": reply}
+
+
+def item_of(name: str, value: bytes) -> dict[str, Any]:
+    """Return the ``data`` of a streamed item's event, and maybe its ``warning``."""
+    if name.startswith((WORDS, INNER_WORDS)):
+        return {"data": schema_of(str).decode(value)}
+    return _by_loaded_class("data", "a streamed item", name, value, STREAMED_TYPES.get(name))
+
+
+def _rejection(answer: Answer) -> dict[str, Any]:
     error = decode_error(answer.error)
-    data = {name: _datum(value) for name, value in vars(error).items() if not name.startswith("_")}
-    return {"state": REJECTED, "type": answer.type, "reason": str(error), "data": data}
+    data: dict[str, msgspec.Raw | None] = {}
+    document: dict[str, Any] = {"state": REJECTED, "type": answer.type, "reason": str(error), "data": data}
+    for name, value in vars(error).items():
+        if not name.startswith("_"):
+            try:
+                data[name] = _written(value)
+            except Exception:  # noqa: BLE001 - a class's own code may raise anything
+                data[name] = None
+                lost = ", ".join(name for name, datum in data.items() if datum is None)
+                document["warning"] = f"attributes of {answer.type} have no JSON form, and are given as null: {lost}"
+    if "warning" in document:
+        warn_once(document["warning"])
+    return document
 
 
-def _datum(value: object) -> object:
+def _by_loaded_class(key: str, what: str, name: str, value: bytes, known: type | None = None) -> dict[str, Any]:
+    """Write a value whose class is known only by its name."""
+    declared = known or _loaded_type(name)
+    if declared is None:
+        problem = (
+            f"{what} has the type {name}, and this participant has no single class of that name. Import it at the "
+            "top of a module, and name it in the return annotation of a handler that returns it"
+        )
+        return _as_stored(key, value, problem)
     try:
-        return msgspec.Raw(msgspec.json.encode(value, enc_hook=model_json, order="deterministic"))
-    except Exception:  # noqa: BLE001 - JSON has no form for it
-        return None
+        schema = schema_of(declared)
+        # Unlike `decode`, `load` notices the fields of another class with the same name.
+        return {key: _written(schema.load(value), schema)}
+    except Exception as error:  # noqa: BLE001 - a class's own code may raise anything
+        return _as_stored(key, value, _misfit(what, name, error))
 
 
-def _json(cls: type[Agent], answer: Answer) -> object:
-    """A reply in the form in which the API takes messages."""
-    try:
-        value = schema_of(as_defined_now(_type_named(cls, answer.type))).decode(answer.value)  # type: ignore[arg-type]  # a class is hashable
-        return msgspec.Raw(msgspec.json.encode(value, enc_hook=model_json, order="deterministic"))
-    except Exception:  # noqa: BLE001 - the class has changed since, or JSON has no form for the value
-        return shown(decode_value(answer.value, "reply"))
+def _written(value: object, schema: Schema | None = None) -> msgspec.Raw:
+    if schema is None or _has_class_defaults(schema):
+        set_class_defaults(value)
+    return msgspec.Raw(to_json(value))
 
 
 @lru_cache(1024)
-def _type_named(cls: type[Agent], name: str) -> Any:  # noqa: ANN401 - a type form
-    """Resolve a reply type by name. Cached, because the search would take a tenth of a call's CPU time."""
+def _has_class_defaults(schema: Schema) -> bool:
+    return has_class_defaults(schema.info)
+
+
+def _misfit(what: str, name: str, error: Exception) -> str:
+    return (
+        f"{what} cannot be written as JSON of the type {name} ({describe(error)[:_CAUSE_CHARS_MAX]}). Give a new field "
+        "a default, and each part a JSON form"
+    )
+
+
+def _as_stored(key: str, value: bytes, problem: str) -> dict[str, Any]:
+    warning = f"{problem}. Only its stored fields can be given"
+    warn_once(warning)
+    try:
+        stored = msgspec.Raw(to_json(schema_of(Any).decode(value)))
+    except Exception:  # noqa: BLE001 - the form of `cleancut agent show` can hold anything
+        stored = shown(decode_value(value, key))
+    return {key: stored, "warning": warning}
+
+
+@lru_cache(1024)
+def _handlers_type(cls: type[Agent], name: str) -> Any:  # noqa: ANN401 - a type form
+    """Resolve a name among the handlers' classes, or return None. Uncached, it takes a tenth of a call's CPU time."""
     handlers = [entry.function for entry in cls.__cleancut_handlers__.values()]
-    return type_named(name, map(returned_by, handlers), {handler.__module__: 0 for handler in handlers})
+    try:
+        return type_named(name, map(returned_by, handlers), {handler.__module__: 0 for handler in handlers})
+    except (KeyError, TypeError):  # TypeError: a class of that name takes no arguments
+        return None
 
 
-def model_json(model: Any) -> object:  # noqa: ANN401 - a pydantic model or a protobuf message
-    """The msgspec encoding hook for protobuf messages and pydantic models."""
-    if is_protobuf(type(model)):
-        return protobuf_to_json(model)
-    return model.model_dump(mode="json", by_alias=True)
+def _loaded_type(name: str) -> Any:  # noqa: ANN401 - a type form
+    """Resolve a name among the classes of the application's modules, or return None."""
+    return as_defined_now(_search_modules(name, len(sys.modules)))
+
+
+@lru_cache(1024)
+def _search_modules(name: str, _module_count: int) -> Any:  # noqa: ANN401 - a type form
+    """`_module_count` only repeats the search after an import."""
+    by_name: defaultdict[str, set[type]] = defaultdict(set)
+    for module_name, module in list(sys.modules.items()):
+        if is_application_module(module_name, ""):
+            for member in list(getattr(module, "__dict__", {}).values()):
+                # `isinstance` would ask a proxy object for its class, which runs its code.
+                if issubclass(type(member), type):
+                    by_name[named(member)[0]].add(member)
+    unambiguous = [classes.pop() for classes in by_name.values() if len(classes) == 1]
+    try:
+        return type_named(name, unambiguous, ())
+    except (KeyError, TypeError):
+        return None

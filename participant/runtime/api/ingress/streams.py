@@ -17,11 +17,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from participant.agents.calls.answer_types import schema_of
 from participant.agents.steps.nested import top_of
 from participant.agents.streaming import (
     STEP_SOURCE,
-    STREAMED_TYPES,
     Buffer,
     Event,
     Record,
@@ -30,7 +28,7 @@ from participant.agents.streaming import (
     encode_item,
     without_buffer,
 )
-from participant.runtime.api.ingress.reply_json import model_json
+from participant.runtime.api.ingress.reply_json import item_of
 from participant.runtime.base.notifier import Notifier
 from participant.runtime.base.part import Part
 from participant.runtime.execution.replay.children import this_thread
@@ -38,7 +36,6 @@ from participant.state.warn_once import warn_once
 from protocol.calls import CALL, encode
 from protocol.control.messages import Consulted
 from protocol.envelope import OUTSIDE
-from protocol.epochs.contents import decode_value
 from protocol.limits import (
     CYCLE_AGENTS_MAX,
     STREAM_ITEM_BYTES_MAX,
@@ -47,7 +44,6 @@ from protocol.limits import (
     STREAMS_BYTES_MAX,
     STREAMS_MAX,
 )
-from protocol.offline.reader import shown
 from protocol.streams import ITEM
 
 if TYPE_CHECKING:
@@ -371,17 +367,10 @@ class Streams(Part):
 
 
 def _shown(event: Event, *, raw: bool) -> dict[str, Any]:
-    data = event.data
-    if event.name == ITEM:
-        name, value = data
-        data = {"type": name, "value": base64.b64encode(value).decode()} if raw else _json(name, value)
-    return {"id": event.id, "event": event.name, "data": data}
-
-
-def _json(name: str, value: bytes) -> object:
-    """An item in the form in which the API gives replies."""
-    try:
-        item = schema_of(STREAMED_TYPES[name]).decode(value)
-        return msgspec.Raw(msgspec.json.encode(item, enc_hook=model_json, order="deterministic"))
-    except Exception:  # noqa: BLE001 - its class is at another participant, or JSON has no form for the value
-        return shown(decode_value(value, "item"))
+    shown = {"id": event.id, "event": event.name, "data": event.data}
+    if event.name != ITEM:
+        return shown
+    name, value = event.data
+    if raw:
+        return shown | {"data": {"type": name, "value": base64.b64encode(value).decode()}}
+    return shown | item_of(name, value)

@@ -1,0 +1,133 @@
+"""Writes a value as JSON, in the form that `participant.state.encoding.json_types` describes.
+
+Rules:
+    * Dicts and sets are sorted, so that a reply is the same in each process.
+    * A dict is an object, whatever its keys. A key that is no string is written as its JSON: ``"2030"``, ``"[1,2]"``.
+    * msgspec writes all that it can, which is the whole of most values. Only a part that it refuses is rewritten.
+"""
+
+# ruff: noqa: ANN401 - values of the user's
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+from collections.abc import Iterable
+from pathlib import PurePath
+from typing import Any, Final
+
+import msgspec
+import msgspec.inspect as shape
+
+from participant.state.encoding.models import is_pydantic
+from participant.state.encoding.protobuf import is_protobuf, protobuf_to_json
+from participant.state.encoding.records import all_inside
+from protocol.values.arrays import library_of
+
+_SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
+
+
+def to_json(value: Any) -> bytes:
+    """Encode a value. Propagates the errors of a model's serializers.
+
+    Raises:
+        TypeError: A part has no JSON form.
+        ValueError: Two keys of a dict have the same text, such as ``1`` and ``"1"``.
+    """
+    try:
+        return _encode(value)
+    except TypeError:
+        return _encode(_rewritten(value))
+
+
+def has_class_defaults(info: shape.Type) -> bool:
+    """Whether values of this type need `set_class_defaults`."""
+    records = (inner for inner in all_inside(info) if isinstance(inner, shape.DataclassType))
+    return any(field.default is not msgspec.NODEFAULT for record in records for field in record.fields)
+
+
+def set_class_defaults(value: Any) -> None:
+    """Copy defaults from the classes to the dataclass instances in a value that was just decoded.
+
+    msgspec writes only an instance's own attributes. A field with ``init=False`` is not among them, and neither is one
+    that the class has gained since the value was stored.
+    """
+    parts: Iterable[Any]
+    if isinstance(value, dict):
+        parts = value.values()
+    elif isinstance(value, list | tuple | set | frozenset):
+        parts = value
+    else:
+        fields = {name: getattr(value, name) for name in _field_names(value)}
+        if fields and hasattr(value, "__dict__"):
+            vars(value).update(fields)
+        parts = fields.values()
+    for part in parts:
+        if type(part) not in _SCALARS:
+            set_class_defaults(part)
+
+
+def plain_form(value: Any) -> object:
+    """The JSON encoder's hook for the types that msgspec does not know."""
+    if is_pydantic(type(value)):
+        return _plain_model(value)
+    if is_protobuf(type(value)):
+        return protobuf_to_json(value)
+    if library_of(type(value)):
+        return value.tolist()
+    if isinstance(value, PurePath):
+        return str(value)
+    raise TypeError(f"{type(value).__name__} has no JSON form")
+
+
+def _plain_model(model: Any) -> object:
+    try:
+        return model.model_dump(mode="json", by_alias=True)
+    except ValueError:
+        # It may hold an array or a protobuf message. Only this path needs pydantic 2.11, which has `fallback`.
+        return model.model_dump(mode="json", by_alias=True, fallback=plain_form)
+
+
+_encode: Final = msgspec.json.Encoder(enc_hook=plain_form, order="deterministic").encode
+
+
+def _writable(value: Any) -> Any:
+    """Return the value itself if msgspec can write it, so that a Struct still recognizes and omits its defaults."""
+    try:
+        _encode(value)
+    except TypeError:
+        return _rewritten(value)
+    return value
+
+
+def _rewritten(value: Any) -> Any:
+    """Replace the dicts and sets that msgspec cannot sort, at any depth."""
+    if isinstance(value, dict):
+        by_text = {_key_text(key): _writable(item) for key, item in value.items()}
+        if len(by_text) < len(value):
+            raise ValueError("two keys of a dict are the same in JSON")
+        return by_text
+    if isinstance(value, set | frozenset):
+        return [msgspec.Raw(member) for member in sorted(map(to_json, value))]
+    if isinstance(value, list | tuple):
+        return list(map(_writable, value))
+    record = copy.copy(value)
+    set_field: Any = msgspec.structs.force_setattr if isinstance(value, msgspec.Struct) else object.__setattr__
+    for name in _field_names(value):
+        set_field(record, name, _writable(getattr(value, name)))
+    return record
+
+
+def _key_text(key: Any) -> str:
+    text = to_json(key)
+    return msgspec.json.decode(text, type=str) if text.startswith(b'"') else text.decode()
+
+
+def _field_names(value: Any) -> list[str]:
+    """Return the fields that are set. Any other value has none, and stays as msgspec has refused it."""
+    if isinstance(value, msgspec.Struct):
+        names = list(value.__struct_fields__)
+    else:
+        fields = dataclasses.fields(value) if dataclasses.is_dataclass(value) else getattr(value, "__attrs_attrs__", ())
+        names = [field.name for field in fields]
+    return [name for name in names if getattr(value, name, msgspec.UNSET) is not msgspec.UNSET]

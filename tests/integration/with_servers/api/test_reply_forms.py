@@ -1,0 +1,219 @@
+"""Replies, rejections and streamed items have one JSON form over HTTP, and any other comes with a warning."""
+
+import json
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field, make_dataclass
+from datetime import datetime
+from zoneinfo import ZoneInfo
+
+import aiohttp
+import pytest
+from pydantic import BaseModel, Field
+from typing_extensions import TypeAliasType
+
+from cleancut import Agent, Context, Participant, Rejected, WorkflowContext, handler, workflow
+from participant.agents.streaming import Words
+from participant.runtime.api.ingress import reply_json
+from participant.state.warn_once import warn_once
+from protocol.keys import ClusterKeys, read_secret
+from simulations.processes.demo.ports import free_ports
+from tests.support.programs import statements
+
+
+class Holder(BaseModel):
+    first_name: str = Field(alias="firstName")
+
+
+@dataclass
+class Ledger:
+    id: int
+    holder: Holder
+    closed_at: datetime
+    totals: dict[int, int]
+    kind: str = field(default="ledger", init=False)
+
+
+@dataclass
+class Memo:
+    text: str
+
+
+Entries = TypeAliasType("Entries", list[Ledger | Memo])
+LEDGER = Ledger(2**62, Holder(firstName="Ann"), datetime(2030, 1, 31, 9, tzinfo=ZoneInfo("Europe/Oslo")), {2030: 5})
+AS_JSON = {
+    "id": 2**62,
+    "holder": {"firstName": "Ann"},
+    "closed_at": "2030-01-31T09:00:00+01:00",
+    "totals": {"2030": 5},
+    "kind": "ledger",
+}
+Ask, Peek, AskEntries, AskUntyped, AskClashing, Refuse, RefuseOddly, Narrate = (
+    make_dataclass(name, [])
+    for name in ("Ask", "Peek", "AskEntries", "AskUntyped", "AskClashing", "Refuse", "RefuseOddly", "Narrate")
+)
+
+
+class Overdrawn(Rejected):
+    def __init__(self, detail):
+        super().__init__("overdrawn")
+        self.detail = detail
+
+
+class Books(Agent, kind="books"):
+    @handler
+    def on_ask(self, ctx: Context, _: Ask) -> Ledger:
+        return LEDGER
+
+    @handler(read_only=True)
+    def on_peek(self, ctx: Context, _: Peek) -> Ledger:
+        return LEDGER
+
+    @handler
+    def on_ask_entries(self, ctx: Context, _: AskEntries) -> Entries:
+        return [LEDGER]
+
+    @handler
+    def on_ask_untyped(self, ctx: Context, _: AskUntyped):
+        return statements.YearlyStatement(byYear={2030: 5})
+
+    @handler
+    def on_ask_clashing(self, ctx: Context, _: AskClashing) -> dict:
+        return {1: "number", "1": "text"}
+
+    @handler
+    def on_refuse(self, ctx: Context, _: Refuse) -> None:
+        raise Overdrawn({7: LEDGER})
+
+    @handler
+    def on_refuse_oddly(self, ctx: Context, _: RefuseOddly) -> None:
+        raise Overdrawn(KeyError("a"))
+
+    @handler
+    def on_narrate(self, ctx: Context, _: Narrate) -> Ledger:
+        for item in (LEDGER, {2030: 2**62}, Words("hello", "Ann"), statements.YearlyStatement(byYear={2030: 5})):
+            ctx.stream(item)
+        return LEDGER
+
+
+@workflow
+async def closing(ctx: WorkflowContext) -> dict[int, Ledger]:
+    return {1: LEDGER}
+
+
+class Api:
+    def __init__(self, session):
+        self._session = session
+
+    async def call(self, message, agent="books/a"):
+        body = {"type": message, "body": {}, "token": message}
+        async with self._session.post(f"/v1/agents/{agent}/messages?wait=30s", json=body) as response:
+            return response.status, await response.json()
+
+    async def events(self, message):
+        """The fields of each server-sent event."""
+        body = {"type": message, "body": {}}
+        headers = {"Accept": "text/event-stream"}
+        async with self._session.post("/v1/agents/books/a/messages", json=body, headers=headers) as response:
+            frames = (await response.text()).strip().split("\n\n")
+        return [dict(line.split(": ", 1) for line in frame.split("\n")) for frame in frames if frame[0] != ":"]
+
+
+@asynccontextmanager
+async def serving(folder, *hosts, strict=3):
+    warn_once.cache_clear()
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    async with Participant(hosts=hosts or [Books, closing], folder=folder, http=address, strict=strict):
+        keys = ClusterKeys.from_secret(read_secret(folder / "cluster.secret"))
+        headers = {"Authorization": f"Bearer {keys.token('operator')}"}
+        async with aiohttp.ClientSession(f"http://{address}", headers=headers) as session:
+            yield Api(session)
+
+
+async def test_replies_and_rejections_keep_their_form_beside_int_keys(tmp_path):
+    expected = {"Ask": AS_JSON, "Peek": AS_JSON, "AskEntries": [AS_JSON], "AskUntyped": {"byYear": {"2030": 5}}}
+    async with serving(tmp_path) as api:
+        for message, reply in expected.items():
+            _, document = await api.call(message)
+            assert (document["reply"], document["warning"]) == (reply, None), message
+        assert (await api.call("closing", "closing/a"))[1]["reply"] == {"1": AS_JSON}
+        _, document = await api.call("Refuse")
+        assert document["error"]["data"] == {"detail": {"7": AS_JSON}}
+        assert "warning" not in document["error"]
+
+
+async def test_an_attribute_without_json_is_named(tmp_path, caplog):
+    async with serving(tmp_path) as api:
+        _, document = await api.call("RefuseOddly")
+    assert document["error"]["data"] == {"detail": None}
+    assert document["error"]["warning"].endswith("given as null: detail")
+    assert document["error"]["warning"] in caplog.text
+
+
+@pytest.mark.parametrize("streamed_by", ["this process", "another process"])
+async def test_streamed_items_keep_their_form(tmp_path, monkeypatch, streamed_by):
+    if streamed_by == "another process":
+        monkeypatch.setattr(reply_json, "STREAMED_TYPES", {})
+        # Other test modules may have a `Ledger` too.
+        monkeypatch.setattr(
+            reply_json, "is_application_module", lambda name, _: name in {__name__, statements.__name__}
+        )
+        reply_json._search_modules.cache_clear()
+    async with serving(tmp_path) as api:
+        events = await api.events("Narrate")
+    items = [AS_JSON, {"2030": 2**62}, "hello", {"byYear": {"2030": 5}}]
+    assert [json.loads(event["data"]) for event in events] == [*items, AS_JSON]
+    assert not [event for event in events if "warning" in event]
+
+
+async def test_an_item_whose_class_is_not_loaded_comes_as_stored_with_a_warning(tmp_path, monkeypatch):
+    @dataclass
+    class NowhereElse:
+        totals: dict[int, int]
+
+    class Narrator(Agent, kind="books"):
+        @handler
+        def on_narrate(self, ctx: Context, _: Narrate) -> None:
+            ctx.stream(NowhereElse({2030: 2**62}))
+
+    monkeypatch.setattr(reply_json, "STREAMED_TYPES", {})
+    async with serving(tmp_path, Narrator) as api:
+        item, _ = await api.events("Narrate")
+    assert json.loads(item["data"]) == {"totals": {"2030": 2**62}}
+    assert "NowhereElse" in item["warning"]
+
+
+def books_with(fields):
+    receipt = make_dataclass("Receipt", fields)
+
+    class Books(Agent, kind="books"):
+        @handler
+        def on_ask(self, ctx: Context, _: Ask) -> receipt:
+            return receipt(2**62)
+
+    return Books
+
+
+async def test_a_reply_whose_class_has_changed_warns_and_is_refused_at_level_3(tmp_path, caplog):
+    async with serving(tmp_path, books_with([("id", int)])) as api:
+        await api.call("Ask")
+
+    changed = books_with([("id", int), ("currency", str)])
+    async with serving(tmp_path, changed, strict=2) as api:
+        _, document = await api.call("Ask")
+    assert document["reply"] == {"id": 2**62}
+    assert "currency" in document["warning"]
+    assert document["warning"] in caplog.text
+
+    async with serving(tmp_path, changed) as api:
+        status, document = await api.call("Ask")
+    assert (status, document["error"]["code"]) == (409, "untyped-reply")
+
+    async with serving(tmp_path, books_with([("id", int), ("currency", str, "EUR")])) as api:
+        assert (await api.call("Ask"))[1]["reply"] == {"id": 2**62, "currency": "EUR"}
+
+
+async def test_a_reply_without_json_warns_in_a_stream_too(tmp_path):
+    async with serving(tmp_path, strict=2) as api:
+        (reply,) = await api.events("AskClashing")
+    assert json.loads(reply["data"]) == {"pairs": [[1, "number"], ["1", "text"]]}
+    assert "the same in JSON" in reply["warning"]
