@@ -88,7 +88,8 @@ if TYPE_CHECKING:
         TurnInfo as TurnInfo,
         WaitInfo as WaitInfo,
     )
-    from participant.rules.cut import EpochView as EpochView
+    from participant.rules.cut import AddressedMessage as AddressedMessage, EpochView as EpochView
+    from participant.rules.quantity import Quantity as Quantity, Total as Total
     from participant.rules.rule import Rule as Rule, Verdict as Verdict, rule as rule
     from participant.clients.blocking_client import (
         BlockingClient as BlockingClient,
@@ -187,7 +188,8 @@ else:
             "participant.agents.steps.limit": ("Limit", "limited"),
             "participant.agents.steps.usage": ("report_usage",),
             "participant.hooks": ("Hook", "StepInfo", "ThreadInfo", "TurnInfo", "WaitInfo"),
-            "participant.rules.cut": ("EpochView",),
+            "participant.rules.cut": ("AddressedMessage", "EpochView"),
+            "participant.rules.quantity": ("Quantity", "Total"),
             "participant.rules.rule": ("Rule", "Verdict", "rule"),
             "participant.clients.blocking_client": (
                 "BlockingClient",

@@ -120,6 +120,8 @@ GIVEN_TO_USERS: Final = {
     "Cut",
     "EpochReader",
     "EpochView",
+    "AddressedMessage",
+    "Total",
     "FoundAgent",
     "FoundAgents",
     "BlockingFoundAgents",

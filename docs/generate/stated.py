@@ -77,6 +77,7 @@ class Parked(TypedDict):
 STATED: Final[dict[str, dict[str, Any]]] = {
     "/v1/agents": {"more": bool, "after": str | None, "unanswered": list[Silent]},
     "/v1/agents/find": {"where": dict[str, object], "fields": list[str], "declared": dict[str, object]},
+    "/v1/agents/shares": {"wanted": dict[str, object]},
     "/v1/agents/{agent}/messages": {"body": object, "headers": dict[str, str], "labels": dict[str, str]},
     "/v1/agents/{agent}/state": {"participant": str},
     "/v1/coordinators": {
@@ -125,6 +126,7 @@ STATED: Final[dict[str, dict[str, Any]]] = {
     },
     "Alerts": {"totals": dict[str, int]},
     "Channel": {"messages": GenericAlias(list, shown_message)},
+    "SharesPage": {"details": str},
     "EncodedField": {"segments": list[str], "removed": str},
     "EpochsInNumbers": {"stuck": list[Stuck]},
     "HeldOutput": {"payload": object},

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from protocol.control.operator_requests import DecideTurns, ListTurns
     from protocol.control.tasks import BulkResult, TaskAction
     from protocol.offline.agent_search import AgentQuery, FoundPage
+    from protocol.offline.totals.pages import SharesPage, SharesQuery
     from protocol.task_selection import TaskSelection
 
 
@@ -68,6 +69,9 @@ class Backend(Protocol):
 
     async def find_agents(self, query: AgentQuery) -> FoundPage:
         """Make one attempt to get a page, as ``POST /v1/agents/find`` does. The caller limits the time."""
+
+    async def read_shares(self, query: SharesQuery) -> SharesPage:
+        """As `find_agents`, for ``POST /v1/agents/shares``."""
 
     async def forget_agents(self, pattern: str, seconds: float | None, *, dry_run: bool) -> list[str]: ...
 

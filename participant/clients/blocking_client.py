@@ -24,6 +24,7 @@ from participant.clients.backend import InputOptions
 from participant.clients.client import Client
 from participant.clients.found_agents import BlockingFoundAgents
 from participant.clients.workflow_handle import WorkflowHandle
+from participant.rules.quantity import Quantity, Total
 from participant.runtime.api.calling.stream import Reply_co, Stream
 from participant.runtime.api.calling.task_handle import TaskHandle
 from participant.runtime.api.ingress.input_log import Taken
@@ -561,6 +562,18 @@ class BlockingClient:
         found = self._client.agents(kind, where=where, fields=fields, epoch=epoch, partial=partial, timeout=timeout)
         # The result must keep this client alive, because a client that is collected closes its thread.
         return BlockingFoundAgents(found, lambda fetching: self._thread().run(fetching))
+
+    def total(
+        self,
+        quantity: Quantity,
+        /,
+        *,
+        epoch: int | str | None = None,
+        partial: bool = False,
+        timeout: float | None = 60,
+    ) -> Total:
+        """See `Client.total`."""
+        return self._thread().run(self._client.total(quantity, epoch=epoch, partial=partial, timeout=timeout))
 
     def forget_agents(self, pattern: str, *, dry_run: bool = False, timeout: float | None = 600) -> list[str]:
         """See `Client.forget_agents`."""

@@ -25,6 +25,7 @@ from participant.clients.found_agents import FoundAgents
 from participant.clients.workflow_handle import WorkflowHandle
 from participant.clients.workflow_start import has_same_arguments, start_run
 from participant.logs.inputs import check_token
+from participant.rules.quantity import Quantity, Total
 from participant.runtime.api.calling.api_link import NOT_REACHED, ApiLink
 from participant.runtime.api.calling.stream import Stream
 from participant.runtime.api.calling.task_handle import TaskHandle
@@ -696,6 +697,33 @@ class Client(UndoMethods):
 
         pages = SearchPages(self._backend, kind, where=where or {}, fields=fields, epoch=epoch, timeout=timeout)
         return FoundAgents(pages.begin, partial=partial)
+
+    async def total(
+        self,
+        quantity: Quantity,
+        /,
+        *,
+        epoch: int | str | None = None,
+        partial: bool = False,
+        timeout: float | None = 60,
+    ) -> Total:
+        """Add up a quantity in one epoch, however it moves between agents. None of them is woken.
+
+        It needs a viewer's or an operator's access token.
+
+        Args:
+            quantity: What to add up.
+            epoch: A number, ``"latest"`` or a savepoint. By default, a new epoch is taken.
+            partial: Accept a total that has `Total.doubts`.
+            timeout: Seconds for each page of 25,000 agents; None: no limit.
+
+        Raises:
+            Refused: ``uncertain``: it has doubts. ``epoch-gone``: retention has removed the epoch. ``not-reached``: the
+                time is up.
+        """
+        from participant.clients.totals import read_total
+
+        return await read_total(self._backend, quantity, epoch=epoch, partial=partial, timeout=timeout)
 
     async def forget_agents(self, pattern: str, *, dry_run: bool = False, timeout: float | None = 600) -> list[str]:
         """Delete the on-demand agents that match, and return their ids. It needs an operator's access token.

@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from participant.clients.backend import InputOptions
     from protocol.control.operator_requests import DecideTurns, ListTurns
     from protocol.offline.agent_search import AgentQuery, FoundPage
+    from protocol.offline.totals.pages import SharesPage, SharesQuery
 
 _FIRST_WAIT_SECONDS: Final = 1.0
 """How long a call's first request waits for the reply. It is short, so the client soon knows the call was accepted."""
@@ -202,14 +203,21 @@ class HttpBackend:
     async def find_agents(self, query: AgentQuery) -> FoundPage:
         from protocol.offline.agent_search import FoundPage
 
+        return msgspec.convert(await self._read_epoch("agents/find", query), FoundPage)
+
+    async def read_shares(self, query: SharesQuery) -> SharesPage:
+        from protocol.offline.totals.pages import SharesPage
+
+        return msgspec.convert(await self._read_epoch("agents/shares", query), SharesPage)
+
+    async def _read_epoch(self, path: str, query: AgentQuery | SharesQuery) -> dict[str, Any]:
         try:
-            response = await self.link.ask("POST", "agents/find", body=msgspec.to_builtins(query), brief=True)
+            return await self.link.ask("POST", path, body=msgspec.to_builtins(query), brief=True)
         except Refused as error:
             if error.code == "bad-value":
                 setting, _, problem = str(error).partition(": ")
                 raise ConfigError(setting, problem) from None
             raise
-        return msgspec.convert(response, FoundPage)
 
     async def forget_agents(self, pattern: str, seconds: float | None, *, dry_run: bool) -> list[str]:
         body = {"pattern": pattern, "dry_run": dry_run}

@@ -50,6 +50,7 @@ if TYPE_CHECKING:
     from protocol.control.operator_requests import ConsultRequest, DecideTurns, ListTurns
     from protocol.control.tasks import BulkResult, TaskAction
     from protocol.offline.agent_search import AgentQuery, FoundPage
+    from protocol.offline.totals.pages import SharesPage, SharesQuery
     from protocol.ports import ObjectStore
     from protocol.task_selection import TaskSelection
 
@@ -165,15 +166,23 @@ class InProcessBackend(ABC):
     async def find_agents(self, query: AgentQuery) -> FoundPage:
         from protocol.offline.agent_search import EPOCH_REASON, find_agents
 
-        drivers = [member._running() for member in self._members()]
-        if not drivers:
-            raise Refused("not-running", "all participants have crashed; call restore() or resume() first")
-        store = drivers[0].store
-        catalogs = (declared_states(driver.program.versions.catalog) for driver in drivers)
+        catalogs = (declared_states(member._running().program.versions.catalog) for member in self._members())
         kinds = {kind: declared for catalog in catalogs for kind, declared in catalog.items()}
-        epoch = await self._take_epoch(EPOCH_REASON) if query.epoch is None else query.epoch
+        return await self._read_epoch(query.epoch, EPOCH_REASON, partial(find_agents, query=query, kinds=kinds))
+
+    async def read_shares(self, query: SharesQuery) -> SharesPage:
+        from protocol.offline.totals.pages import EPOCH_REASON, read_shares
+
+        return await self._read_epoch(query.epoch, EPOCH_REASON, partial(read_shares, query=query))
+
+    async def _read_epoch(self, epoch: int | str | None, reason: str, read: Callable[[ObjectStore, int], T]) -> T:
+        """Read a page of an epoch on a thread. Without `epoch`, take one for this reason."""
+        if not (members := self._members()):
+            raise Refused("not-running", "all participants have crashed; call restore() or resume() first")
+        store = members[0]._running().store
+        named = await self._take_epoch(reason) if epoch is None else epoch
         return await asyncio.get_running_loop().run_in_executor(
-            self._search_thread, lambda: find_agents(store, _number_of(store, epoch), query, kinds)
+            self._search_thread, lambda: read(store, _number_of(store, named))
         )
 
     @cached_property
@@ -322,6 +331,15 @@ class ParticipantBackend(InProcessBackend):
         # Only the coordinator knows the names of savepoints.
         async with _api_of(folder) as backend:
             return await backend.find_agents(query)
+
+    async def read_shares(self, query: SharesQuery) -> SharesPage:
+        if (coordinators := self._coordinators()) is not None:
+            return await coordinators.read_shares(query)
+        folder = self._participant._open_folder
+        if folder is None or not isinstance(query.epoch, str):
+            return await super().read_shares(query)
+        async with _api_of(folder) as backend:
+            return await backend.read_shares(query)
 
     async def erase_agents(self, body: Mapping[str, object], seconds: float | None) -> dict[str, Any]:
         if (coordinators := self._coordinators()) is not None:

@@ -3,27 +3,33 @@
 `SumCache` caches each agent's contribution to a rule's sums across epochs, so only changed agents are read again.
 """
 
+# ruff: noqa: SLF001 - the classes of this module share the members of a view
+
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Callable, Collection, Iterable, Iterator
 from copy import copy
 from dataclasses import dataclass
 from datetime import date, timedelta
 from enum import Enum
+from functools import cache, partial
 from numbers import Number
 from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from participant.agents.messaging.message_types import RESERVED_PREFIX, named
 from participant.agents.messaging.messages import MessageRegistry
-from protocol.calls import UNDO_FIELD, UNDO_PREFIX
+from participant.rules.quantity import Quantity, Tally, Total, checked_quantity, uncertain
+from protocol.calls import CALL, UNDO_FIELD, UNDO_PREFIX, decode_note
 from protocol.epochs.contents import decode_value
-from protocol.epochs.journal import FinishedStep
+from protocol.epochs.journal import SEND, FinishedStep
 from protocol.epochs.manifest import Manifest
 from protocol.errors import ConfigError
 from protocol.offline.follower import Follower
 from protocol.offline.reader import EpochReader
+from protocol.offline.totals import shares
 from protocol.ports import ObjectStore
 from protocol.values.arrays import with_arrays
 
@@ -38,6 +44,9 @@ if TYPE_CHECKING:
 _NS_PER_SECOND: Final = 1_000_000_000
 _AGENTS_AT_ONCE: Final = 256
 """Number of agents whose chunks are prefetched concurrently from a remote store."""
+
+_CALLS_NAMED_MAX: Final = 3
+_View = TypeVar("_View", bound="EpochView")
 
 _IMMUTABLE_TYPES: Final = (type(None), str, bytes, Number, date, timedelta, Enum, type, ModuleType)
 
@@ -65,8 +74,48 @@ class Reads:
     def of(self, cut: EpochView) -> EpochView:
         """Return a view of `cut` that is restricted to this part."""
         part = copy(cut)
-        part._reads = self  # noqa: SLF001 - of this module
+        part._reads = self
         return part
+
+
+class AddressedMessage(NamedTuple):
+    """A message of a cut, with its two ends.
+
+    Attributes:
+        source: The sending agent, or ``outside/ingest``.
+        target: The receiving agent.
+        message: The message itself.
+    """
+
+    source: str
+    target: str
+    message: Any
+
+
+class Caveats:
+    """What the totals of one check do not know. A rule's verdict says so."""
+
+    def __init__(self) -> None:
+        self.doubts: list[str] = []
+        self.summed_cut: EpochView | None = None
+        """Set by a sum over messages that has no `Quantity`, and so ignores what open turns have done."""
+
+    def watch(self, cut: _View) -> _View:
+        """Return a view of `cut` whose totals report here."""
+        view = copy(cut)
+        view._caveats = self
+        return view
+
+    def with_open_calls(self, breach: str) -> str:
+        """Add to the description of a breach the open calls that may be its only cause."""
+        calls = [] if self.summed_cut is None else self.summed_cut._open_calls()
+        if not calls:
+            return breach
+        more = f" and {len(calls) - _CALLS_NAMED_MAX} more" if len(calls) > _CALLS_NAMED_MAX else ""
+        return (
+            f"{breach or 'the rule is broken'}. Open turns have made calls or sends, which only the total of a "
+            f"Quantity takes back: {', '.join(calls[:_CALLS_NAMED_MAX])}{more}"
+        )
 
 
 class EpochView:
@@ -84,12 +133,16 @@ class EpochView:
         *,
         reader: EpochReader | None = None,
         sums: SumCache | None = None,
+        whole: Callable[[], EpochView] | None = None,
     ) -> None:
         self.number = manifest.epoch
         self._reader = reader or EpochReader(store, manifest)
         self._registry = registry
         self._sums = sums
         self._reads = Reads(None, registry)
+        self._whole = whole
+        """Returns a view with all agents, if `reader` has only some."""
+        self._caveats: Caveats | None = None
 
     @property
     def manifest(self) -> Manifest:
@@ -138,6 +191,9 @@ class EpochView:
 
     def in_flight(self) -> list[Any]:
         """Messages on all channels, in a backlog, or addressed to agents that no participant hosts."""
+        return self._decoded(self._in_flight())
+
+    def _in_flight(self) -> list[Envelope]:
         reader = self._reader
         channels = [
             (incoming.source, name)
@@ -146,22 +202,41 @@ class EpochView:
             if incoming.messages
         ]
         envelopes = [envelope for channel in sorted(channels) for envelope in reader.channel(*channel)]
-        return self._decoded(envelopes + [envelope for name in reader.members for envelope in reader.unrouted(name)])
+        return envelopes + [envelope for name in reader.members for envelope in reader.unrouted(name)]
 
     def messages(self) -> list[Any]:
         """All messages of the epoch: in flight, in mailboxes, in timers."""
-        return self.in_flight() + [message for agent in self.agents() for message in self._waiting(agent)]
+        return [addressed.message for addressed in self.addressed_messages()]
+
+    def addressed_messages(self) -> list[AddressedMessage]:
+        """As `messages`, each with its source and its target."""
+        envelopes = self._in_flight() + [envelope for agent in self.agents() for envelope in self._waiting(agent)]
+        return [
+            AddressedMessage(envelope.source, envelope.target, message)
+            for envelope in envelopes
+            for message in self._decoded([envelope])
+        ]
 
     def total(
-        self, state: str | Callable[[str, dict[str, Any]], Any], message: Callable[[Any], Any] | None = None
+        self,
+        state: Quantity | str | Callable[[str, dict[str, Any]], Any],
+        message: Callable[[Any], Any] | None = None,
     ) -> Any:  # noqa: ANN401 - what is summed
-        """A sum over the whole cut. If your agents only move something, such as money, each epoch has the same sum.
+        """A sum over the whole cut. That of a `Quantity` is the same in each epoch, if your agents only move it.
+
+        If that total has doubts, a rule's verdict is ``unknown``, `simulate` skips the cut, and other callers get a
+        warning. The other forms only add up what they see: during a call, its effect may count twice.
 
         Args:
-            state: A function of (agent id, fields) that returns the agent's amount, or the name of a field to sum.
-                For a keyed field, all values are summed.
-            message: A function that returns a message's amount. If omitted, messages are not counted.
+            state: A `Quantity`. Or a function of (agent id, fields) that returns the agent's amount, or the name of a
+                field to sum. For a keyed field, all values are summed.
+            message: Without a `Quantity`: a function that returns a message's amount. If omitted, messages are not
+                counted.
         """
+        if isinstance(state, Quantity):
+            if message is not None:
+                raise ConfigError("total", "a Quantity declares its messages itself, so give no function for them")
+            return self._certain(self.breakdown(state))
         if isinstance(state, str):
             return self._field_total(state, message)
 
@@ -169,6 +244,51 @@ class EpochView:
             return state(agent, self.state(agent))
 
         return stable_sum(self._parts((state,), part)) + self._carried(message)
+
+    def breakdown(self, quantity: Quantity) -> Total:
+        """A quantity's total with its parts and doubts. Any agent may move it, so a rule's `reads` do not apply."""
+        tally = Tally(checked_quantity(quantity))
+        view = copy(self if self._whole is None else self._whole())
+        view._reads = Reads(None, self._registry)
+        reader = view._reader
+        wanted = tally.wanted
+
+        def share(agent: str) -> shares.Share:
+            return shares.share_of(reader.agent_snapshot(agent), wanted, reader.read)
+
+        def chunks(agent: str) -> list[ChunkRef]:
+            return shares.chunks_of(reader.agent_snapshot(agent), wanted)
+
+        tally.add(0, shares.work_in_flight(reader, wanted))
+        for held, work in view._parts(shares.cache_key(wanted), share, chunks):
+            tally.add(held, work)
+        return tally.total(self.number)
+
+    def _certain(self, total: Total) -> Any:  # noqa: ANN401 - what is summed
+        """Return a total's value, and report its doubts."""
+        if self._caveats is not None:
+            self._caveats.doubts += total.doubts
+        elif total.doubts:
+            warnings.warn(str(uncertain(total, "cut.breakdown(...) accepts that, and lists the doubts")), stacklevel=3)
+        return total.value
+
+    def _open_calls(self) -> list[str]:
+        """Describe what open turns have sent. They have changed other agents, but not yet their own."""
+        view = self if self._whole is None else self._whole()
+        reader = view._reader
+        calls = []
+        for agent in reader.agents():
+            record = reader.agent_snapshot(agent)
+            entries = reader.journal(agent) if record.journal else []
+            entries += (
+                entry for letter in (reader.dead_letters(agent) if record.letters else ()) for entry in letter.steps
+            )
+            for entry in entries:
+                if entry.kind == SEND:
+                    calls.append(f"{entry.name} from {agent} {entry.shown}")
+                elif entry.kind == CALL and not (note := decode_note(entry.result)).read:
+                    calls.append(f"{entry.name} from {agent} to {note.target}")
+        return list(dict.fromkeys(calls))
 
     def _field_total(self, field: str, message: Callable[[Any], Any] | None) -> Any:  # noqa: ANN401 - what is summed
         def part(agent: str) -> Any:  # noqa: ANN401 - what is summed
@@ -188,16 +308,20 @@ class EpochView:
     def _carried(self, message: Callable[[Any], Any] | None) -> Any:  # noqa: ANN401 - what is summed
         if message is None:
             return 0
-        waiting = self._parts([message], lambda agent: sum(map(message, self._waiting(agent))))
+        if self._caveats is not None:
+            self._caveats.summed_cut = self
+        waiting = self._parts([message], lambda agent: sum(map(message, self._decoded(self._waiting(agent)))))
         return stable_sum(waiting) + stable_sum([message(pending) for pending in self.in_flight()])
 
-    def _parts(self, summand: object, part: Callable[[str], Any]) -> Collection[Any]:
-        """Each agent's part of a sum."""
+    def _parts(
+        self, summand: object, part: Callable[[str], Any], chunks: Callable[[str], list[ChunkRef]] | None = None
+    ) -> Collection[Any]:
+        """Each agent's part of a sum. `chunks` returns what `part` will read of an agent."""
 
         def read(agents: list[str]) -> Iterator[Any]:
             for start in range(0, len(agents), _AGENTS_AT_ONCE):
                 batch = agents[start : start + _AGENTS_AT_ONCE]
-                self._reader.expect(ref for agent in batch for ref in self._chunks(agent))
+                self._reader.expect(ref for agent in batch for ref in (chunks or self._chunks)(agent))
                 yield from map(part, batch)
 
         return [part(agent) for agent in self.agents()] if self._sums is None else self._sums.parts(summand, read)
@@ -214,10 +338,10 @@ class EpochView:
         ]
         return [field for field in read if unset or field.segments or field.shape == "keyed"]
 
-    def _waiting(self, agent: str) -> list[Any]:
+    def _waiting(self, agent: str) -> list[Envelope]:
         record = self._reader.agent_snapshot(agent)
-        timers = [message for _, message in self.timers(agent)] if record.timers else []
-        return (self.mailbox(agent) if record.mailbox else []) + timers
+        timers = [envelope for _, envelope in self._reader.timers(agent)] if record.timers else []
+        return (self._reader.mailbox(agent) if record.mailbox else []) + timers
 
     def _named(self, agent: str) -> str:
         if not self._reads.has(agent):
@@ -248,6 +372,8 @@ class CutSeries:
         self._registry = registry
         self._reads = reads
         self._kept: tuple[Follower, SumCache] | None = None
+        self._whole = None if reads.fields is None else CutSeries(store, registry, Reads(None, registry))
+        """Follows all agents, but only once the rule asks for the total of a `Quantity`."""
 
     @property
     def slow(self) -> str:
@@ -261,7 +387,8 @@ class CutSeries:
         reader = follower.read(outline)
         sums.move_to(reader)
         self._kept = follower, sums
-        return EpochView(self._store, outline, self._registry, reader=reader, sums=sums)
+        whole = None if self._whole is None else cache(partial(self._whole.cut, outline))
+        return EpochView(self._store, outline, self._registry, reader=reader, sums=sums, whole=whole)
 
 
 class SumCache:

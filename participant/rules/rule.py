@@ -12,7 +12,7 @@ from typing import Any, Literal, TypeAlias, overload
 from participant.agents.agent import Agent
 from participant.agents.messaging.messages import MessageRegistry
 from participant.agents.scheduling.schedules import duration_ns
-from participant.rules.cut import CutSeries, EpochView, Reads
+from participant.rules.cut import Caveats, CutSeries, EpochView, Reads
 from protocol.control.rules import RULE_PATTERN, VerdictState
 from protocol.epochs.stored import read_outline
 from protocol.errors import ConfigError
@@ -58,14 +58,18 @@ class Rule:
 
     def __call__(self, cut: EpochView) -> Verdict:
         """Evaluate the rule. Its exceptions propagate."""
-        answer: object = self.check(self.reads.of(cut))
-        if isinstance(answer, str):
-            return Verdict(self.name, cut.number, "broken", answer)
-        if type(answer).__name__ not in {"bool", "bool_"}:  # NumPy has its own
+        caveats = Caveats()
+        answer: object = self.check(caveats.watch(self.reads.of(cut)))
+        if not isinstance(answer, str) and type(answer).__name__ not in {"bool", "bool_"}:  # NumPy has its own
             raise TypeError(
                 f"rule {self.name} returned {answer!r:.80}; return True, False, or a string describing the violation"
             )
-        return Verdict(self.name, cut.number, "held" if answer else "broken")
+        if caveats.doubts:
+            return Verdict(self.name, cut.number, "unknown", f"its total is uncertain: {caveats.doubts[0]}")
+        if isinstance(answer, str) or not answer:
+            breach = answer if isinstance(answer, str) else ""
+            return Verdict(self.name, cut.number, "broken", caveats.with_open_calls(breach))
+        return Verdict(self.name, cut.number, "held")
 
 
 class RuleEvaluator:

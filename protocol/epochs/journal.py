@@ -18,6 +18,8 @@ from protocol.limits import EFFECT_RESULT_BYTES_MAX
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from protocol.envelope import Envelope
+
 Position: TypeAlias = tuple[str, str, int, bytes]
 """Identifies a step or question within its turn: kind, name, ordinal, key."""
 REPLAY_HISTORY: Final = "trail"
@@ -47,6 +49,9 @@ ANSWERED_BY: Final = "answered by "
 """Prefixes of the notes that a successful step or question stores in `reason`, one per line."""
 NO_EFFECT: Final = " (a regenerated reply calls it again)"
 """Ends the `reason` of a step whose error says that nothing was done."""
+SENT_BYTES_MAX: Final = 4_096
+"""The largest body that a journal keeps of a request. It stays in memory and in epochs until its sender's turn ends."""
+_decode_sent: Final = msgspec.msgpack.Decoder(tuple[int, bytes]).decode
 
 
 class FinishedStep(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):
@@ -78,6 +83,8 @@ class FinishedStep(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_
     """How the outcome was reached, for the history."""
     identity: bytes = b""
     """The encoded identity of the call (`participant.agents.steps.identity`). Empty below data format 6."""
+    sent: bytes = b""
+    """What a call or send has sent, so that a total can take it back (`encode_sent`). Release 0.7.0 drops it."""
 
     @property
     def position(self) -> Position:
@@ -99,6 +106,16 @@ class OpenQuestion(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Nanoseconds until it expires; -1: it does not."""
 
 
+def encode_sent(request: Envelope) -> bytes:
+    """Return the `FinishedStep.sent` of a request: its version and body, or nothing if it is too large."""
+    return encode((abs(request.version), request.body)) if len(request.body) <= SENT_BYTES_MAX else b""
+
+
+def decode_sent(sent: bytes) -> tuple[int, bytes]:
+    """Return a request's version and body. The version is 0 if they were not kept."""
+    return _decode_sent(sent) if sent else (0, b"")
+
+
 def note_in(notes: str, beginning: str) -> str:
     """Return the rest of the note with this prefix, or "" if there is none."""
     return next((line.removeprefix(beginning) for line in notes.split("\n") if line.startswith(beginning)), "")
@@ -110,9 +127,11 @@ def result_for_display(result: bytes) -> bytes:
 
 
 def for_history(steps: Iterable[FinishedStep]) -> tuple[FinishedStep, ...]:
-    """Omit large results from a committed turn's steps. The log only displays them; the effect ledger keeps them."""
+    """Omit large results and sent bodies from a committed turn's steps, which the log only displays."""
     return tuple(
-        step if step.kind == CALL else msgspec.structs.replace(step, result=result_for_display(step.result))
+        msgspec.structs.replace(
+            step, result=step.result if step.kind == CALL else result_for_display(step.result), sent=b""
+        )
         for step in steps
     )
 

@@ -425,24 +425,29 @@ class EpochReader:
 
     def field(self, agent: str, field: FieldRef) -> Any:  # noqa: ANN401 - any value
         """One field of `state`."""
-        if field.serializer not in {"msgpack", "json"}:
-            return Opaque(field.serializer, sum(ref.bytes for segment in field.segments for ref in segment))
-        name = f"field {field.name} of {agent}"
-        if field.shape == "keyed":
-            # A later segment with the same key wins (overlays over a base); then the removed keys go.
-            values = {
-                hashable(key): value
-                for segment in field.segments
-                for key, value in decode_segment(msgpack_of(field, self._join(segment), name), name)
-            }
-            for key in decode_keys(msgpack_of(field, self._join(field.removed), name), name):
-                values.pop(hashable(key), None)
-            return values
-        data = self._join(ref for segment in field.segments for ref in segment)
-        return decode_value(msgpack_of(field, data, name), name)
+        return field_value(agent, field, self._join)
 
     def _join(self, refs: Iterable[ChunkRef]) -> bytes:
         return self._chunks.join(refs, size_max=CONTENT_BYTES_MAX)
+
+
+def field_value(agent: str, field: FieldRef, read: Callable[[Iterable[ChunkRef]], bytes]) -> Any:  # noqa: ANN401 - any value
+    """Decode a saved field as plain data. `read` returns the bytes of chunks, joined."""
+    if field.serializer not in {"msgpack", "json"}:
+        return Opaque(field.serializer, sum(ref.bytes for segment in field.segments for ref in segment))
+    name = f"field {field.name} of {agent}"
+    if field.shape == "keyed":
+        # A later segment with the same key wins (overlays over a base); then the removed keys go.
+        values = {
+            hashable(key): value
+            for segment in field.segments
+            for key, value in decode_segment(msgpack_of(field, read(segment), name), name)
+        }
+        for key in decode_keys(msgpack_of(field, read(field.removed), name), name):
+            values.pop(hashable(key), None)
+        return values
+    data = read(ref for segment in field.segments for ref in segment)
+    return decode_value(msgpack_of(field, data, name), name)
 
 
 def shown_message(envelope: Envelope) -> dict[str, Any]:

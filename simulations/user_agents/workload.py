@@ -14,7 +14,8 @@ from participant.agents.agent import Agent
 from participant.agents.failures.policies import DeadLettered, Stopped
 from participant.agents.hosting.host import decode_envelope
 from participant.agents.messaging.messages import MessageRegistry
-from participant.rules.cut import EpochView
+from participant.rules.cut import Caveats, EpochView
+from participant.rules.quantity import Quantity
 from participant.rules.rule import Verdict
 from protocol.envelope import Envelope
 from protocol.epochs.manifest import Manifest
@@ -90,9 +91,9 @@ class Cut(EpochView):
         return sinks[sink].values
 
     def total(
-        self, state: str | Callable[[str, dict[str, Any]], Any], message: Callable[[Any], Any] | None = None
+        self, state: Quantity | str | Callable[[str, dict[str, Any]], Any], message: Callable[[Any], Any] | None = None
     ) -> Any:  # noqa: ANN401 - what is summed
-        """Like `EpochView.total`, but also accounts for messages to and from terminated processes."""
+        """Like `EpochView.total`. With `message`, it also accounts for messages to and from terminated processes."""
         total = super().total(state, message)
         if message is not None and self.losses:
             for sent, data in self._non_member_messages():
@@ -358,7 +359,8 @@ class UserWorkload(Workload):
             if broken := first_broken(plan.invariants, cut, unnamed="the invariant"):
                 raise broken
         if self._awaited is not None:
-            self._awaited = first_broken(plan.eventually, cut, unnamed="eventually") if checkable else None
+            conditions = plan.eventually if checkable else ()
+            self._awaited = first_broken(conditions, cut, unnamed="eventually", needs_proof=True)
 
     def check_liveness(self, cluster: SimulatedCluster) -> None:
         """Check liveness: no handler hangs, and the test's `eventually` conditions become true.
@@ -424,20 +426,34 @@ class UserWorkload(Workload):
         return 0
 
 
-def first_broken(conditions: Sequence[Callable[[Any], Any]], cut: EpochView, *, unnamed: str) -> Violation | None:
-    """Return the first violation of the conditions on a cut. False or an exception is a violation; None is not."""
+def first_broken(
+    conditions: Sequence[Callable[[Any], Any]], cut: EpochView, *, unnamed: str, needs_proof: bool = False
+) -> Violation | None:
+    """Return the first violation of the conditions on a cut. False or an exception is a violation; None is not.
+
+    A condition whose total has doubts is undecided. That is a violation only with `needs_proof`.
+    """
     for condition in conditions:
         name = getattr(condition, "__name__", repr(condition))
         name = unnamed if name == "<lambda>" else name
         where = f"epoch {cut.number}" + (f" at {cut.seconds:.3f} s" if isinstance(cut, Cut) else "")
+        caveats = Caveats()
+        is_unknown = False
         try:
-            answer = condition(cut)
+            answer = condition(caveats.watch(cut))
         except Exception as error:  # noqa: BLE001 - the user's code
-            return Violation(name, f"{where}: {str(error) or type(error).__name__}{_format_cut(cut)}")
-        if isinstance(answer, Verdict) and not answer:
-            return Violation(name, f"{where}: {answer.says or 'the rule is broken'}{_format_cut(cut)}")
-        if answer is not None and not answer:
-            return Violation(name, f"{answer!r} of {where}{_format_cut(cut)}")
+            problem = f"{where}: {str(error) or type(error).__name__}"
+        else:
+            if isinstance(answer, Verdict):
+                is_unknown = answer.state == "unknown"
+                problem = "" if answer else f"{where}: {answer.says or 'the rule is broken'}"
+            else:
+                problem = "" if answer is None or answer else f"{answer!r} of {where}"
+        if caveats.doubts:
+            is_unknown = True
+            problem = f"{where}: its total is uncertain: {caveats.doubts[0]}"
+        if problem and (needs_proof or not is_unknown):
+            return Violation(name, caveats.with_open_calls(problem) + _format_cut(cut))
     return None
 
 

@@ -25,6 +25,7 @@ LOADED_BY_NAME = {
     "coordinator/cli/commands/agents/search.py": {"participant.clients.app_search"},
     "coordinator/cli/commands/development/check.py": {"participant.testing.check.run"},
     "coordinator/cli/commands/development/openapi.py": {"participant.clients.openapi"},
+    "coordinator/cli/commands/epochs/total.py": {"participant.clients.totals"},
     "coordinator/cli/commands/epochs/rules.py": {"participant.rules.rule"},
     "coordinator/cli/sources/local.py": {"participant.runtime.offline"},
     "coordinator/runtime/api/history.py": {

@@ -1,10 +1,10 @@
-"""The route that finds agents by their state. It chooses the epoch, and `protocol.offline.agent_search` reads it."""
+"""The routes that search agents, and read them for a total. They choose the epoch, and `protocol.offline` reads it."""
 
 from __future__ import annotations
 
 import asyncio
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
@@ -14,12 +14,16 @@ from coordinator.runtime.http.errors import ApiError, json_answer, read_object
 from coordinator.runtime.http.leader_client import NoLeader
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
     from aiohttp import web
 
     from coordinator.ledger import EpochRecord
     from coordinator.runtime.api.ledger_reader import LedgerReader
     from coordinator.runtime.api.running import RunningCoordinator
     from protocol.offline.agent_search import AgentQuery, FoundPage
+
+T = TypeVar("T")
 
 _SECONDS_MAX: Final = 120.0
 """For an epoch to commit, and again for reading a page."""
@@ -31,7 +35,7 @@ _OLDER_EPOCH: Final = "see `cleancut status`, or search the epoch `latest`"
 
 
 class AgentSearch:
-    """Handler for ``POST /v1/agents/find``."""
+    """Handlers for ``POST /v1/agents/find`` and ``shares``."""
 
     def __init__(self, service: RunningCoordinator, reader: LedgerReader) -> None:
         self._service = service
@@ -66,9 +70,8 @@ class AgentSearch:
             not-ready: No epoch can be taken, as while a participant is lost.
             busy: Too many searches are open.
         """
-        from protocol.offline.agent_search import read_query
+        from protocol.offline.agent_search import EPOCH_REASON, read_query
 
-        service = self._service
         body = await read_object(
             request,
             {
@@ -85,27 +88,70 @@ class AgentSearch:
             },
         )
         query = read_query(body)
+        read = partial(self._count if query.count else self._page, query=query)
+        return await self._answer(request, body, query.epoch, EPOCH_REASON, read)
+
+    async def shares(self, request: web.Request) -> web.Response:
+        """Read what agents hold of a [quantity](docs/reference/totals.md), for `Client.total`. No agent is woken.
+
+        Body:
+            wanted: The quantity's fields and message types, as the Python client describes them. Required.
+            epoch: A number, ``latest`` or a savepoint. Default: a new epoch, or the last one of a stopped cluster.
+            after: The cursor from the page before. It needs that page's ``epoch``.
+
+        Returns:
+            `protocol.offline.totals.pages.SharesPage`.
+
+        Refusals:
+            epoch-gone: Retention has removed the epoch.
+            not-ready: No epoch can be taken, as while a participant is lost.
+            busy: Too many searches are open.
+        """
+        from protocol.offline.totals.pages import EPOCH_REASON, read_shares, read_shares_query
+
+        body = await read_object(request, {"wanted": dict, "epoch": object, "after": str})
+        query = read_shares_query(body)
+
+        async def read(record: EpochRecord) -> object:
+            store = self._service.store
+            return await self._in_thread(partial(read_shares, store, record.epoch, query, sealed=record.manifest))
+
+        return await self._answer(request, body, query.epoch, EPOCH_REASON, read)
+
+    async def _answer(
+        self,
+        request: web.Request,
+        body: dict[str, Any],
+        epoch: int | str | None,
+        reason: str,
+        read: Callable[[EpochRecord], Awaitable[object]],
+    ) -> web.Response:
+        """Answer with what `read` finds in `epoch`, or in a new one that is taken for `reason`."""
         self._reader.require_ready()
-        if self._needs_leader(query.epoch):
-            return await service.forward.pass_on(request, body=body, seconds_max=_SECONDS_MAX)
+        if self._needs_leader(epoch):
+            return await self._service.forward.pass_on(request, body=body, seconds_max=_SECONDS_MAX)
         if self._open >= _OPEN_MAX:
             raise ApiError(429, "busy", f"{_OPEN_MAX} searches are open", "try again", headers={"Retry-After": "1"})
         self._open += 1
         try:
-            record = await self._current_epoch() if query.epoch is None else self._named_epoch(str(query.epoch))
-            page = await (self._count if query.count else self._page)(record, query)
+            page = await read(await self._current_epoch(reason) if epoch is None else self._named_epoch(str(epoch)))
         finally:
             self._open -= 1
         return json_answer(msgspec.to_builtins(page))
+
+    async def _in_thread(self, read: Callable[[], T]) -> T:
+        driver = self._service.driver
+        async with self._reading:
+            return await driver.in_thread(read, _SECONDS_MAX, threads=driver.search_thread)
 
     async def _page(self, record: EpochRecord, query: AgentQuery) -> FoundPage:
         from protocol.offline.agent_search import find_agents
 
         service = self._service
         kinds = declared_kinds(service.ledger.state)
-        read = partial(find_agents, service.store, record.epoch, query, kinds, sealed=record.manifest)
-        async with self._reading:
-            return await service.driver.in_thread(read, _SECONDS_MAX, threads=service.driver.search_thread)
+        return await self._in_thread(
+            partial(find_agents, service.store, record.epoch, query, kinds, sealed=record.manifest)
+        )
 
     async def _count(self, record: EpochRecord, query: AgentQuery) -> FoundPage:
         """Read all pages, since the count of one would look like the answer. Other searches run between them."""
@@ -144,24 +190,22 @@ class AgentSearch:
             raise epoch_gone(record.epoch)
         return record
 
-    async def _current_epoch(self) -> EpochRecord:
+    async def _current_epoch(self, reason: str) -> EpochRecord:
         """Return an epoch that starts after this call. If no agent runs, that is the one they will continue from."""
         ledger = self._service.ledger
         started_before = ledger.state.epoch
         async with self._taking:
             agents_run = self._service.leads and bool(ledger.state.topology.members)
             if agents_run and ledger.lineage.recovery_epoch <= started_before:
-                return await self._take_epoch()
+                return await self._take_epoch(reason)
         if not ledger.lineage.recovery_epoch:
             raise ApiError(409, "not-ready", "there is no epoch to search, and no participant runs", "start one")
         return self._named_epoch(str(ledger.lineage.recovery_epoch))
 
-    async def _take_epoch(self) -> EpochRecord:
-        from protocol.offline.agent_search import EPOCH_REASON
-
+    async def _take_epoch(self, reason: str) -> EpochRecord:
         service = self._service
         try:
-            number = int(require_accepted(await service.driver.trigger_epoch(EPOCH_REASON, TURN_NS_MAX))["epoch"])
+            number = int(require_accepted(await service.driver.trigger_epoch(reason, TURN_NS_MAX))["epoch"])
         except ApiError as error:
             if error.status != 409:
                 raise

@@ -44,6 +44,8 @@ NO_AUTH: Final[frozenset[str]] = frozenset()
 ROLE_KEY: Final = web.RequestKey("role", str)
 PARTICIPANT_KEY: Final = web.RequestKey("participant", str)
 """The participant to which the token is bound; "": any."""
+READ_BY_POST: Final = frozenset({"/v1/agents/find", "/v1/agents/shares"})
+"""Searches and totals."""
 _REPLY_PATH: Final = re.compile(
     r"/v1/(hosts|tasks)|/v1/(inputs|streams|task-status)/.+|/v1/agents/.+/(replies|streams)/([0-9a-f]+|\{message\})"
 )
@@ -85,7 +87,7 @@ def allowed_roles(request: web.Request) -> frozenset[str]:
         return READ | {"metrics" if path == "/metrics" else "client"}
     # Verifications, checks and searches are asked for with POST because they are work, but they change no state.
     is_check = path.startswith("/v1/epochs/") and path.endswith(("/verify", "/check"))
-    if request.method in {"GET", "HEAD"} or is_check or path == "/v1/agents/find":
+    if request.method in {"GET", "HEAD"} or is_check or path in READ_BY_POST:
         return READ
     return WRITE
 

@@ -13,7 +13,16 @@ from typing import TYPE_CHECKING, Any, Final
 from aiohttp import web
 from msgspec.structs import replace
 
-from coordinator.runtime.http.access import ANSWER, INPUT, ROLE_KEY, WRITE, allowed_roles, caller_of, name_of
+from coordinator.runtime.http.access import (
+    ANSWER,
+    INPUT,
+    READ_BY_POST,
+    ROLE_KEY,
+    WRITE,
+    allowed_roles,
+    caller_of,
+    name_of,
+)
 from coordinator.runtime.http.audit import now_ms
 from coordinator.runtime.http.leader_client import AUDITED, FORWARDED
 from coordinator.runtime.http.named_tokens import AUDITED_KEY
@@ -93,7 +102,7 @@ class CommandLog:
         roles = allowed_roles(request)
         denied = status in {401, 403} or (bool(roles) and ROLE_KEY not in request) or REFUSAL_KEY in request
         # A search is a read too, and its body may have personal data.
-        is_read = request.method in {"GET", "HEAD"} or request.path == "/v1/agents/find"
+        is_read = request.method in {"GET", "HEAD"} or request.path in READ_BY_POST
         if is_read and not denied:
             return
         is_command = not denied and bool(roles) and roles != INPUT and request.get(ROLE_KEY) != "participant"

@@ -65,7 +65,7 @@ def _split(condition: str) -> tuple[str, str, str]:
 
 def print_search(session: Session, query: dict[str, Any], limit: int | None, app: str | None, *, count: bool) -> None:
     """Print the matches of a body of ``POST /v1/agents/find``. Raises `Failure` afterwards if some may be missing."""
-    request = partial(_request, session)
+    request = partial(request_page, session, "find")
     if app is None:
         result = _fetch(request, query, limit, count=count)
     else:
@@ -77,8 +77,7 @@ def print_search(session: Session, query: dict[str, Any], limit: int | None, app
         print_json(result)
     else:
         _print_result(result, query)
-    if _is_stopped(session) and query["epoch"] is None:
-        note("no new epoch can be taken, so this is the last one. After a crash it lacks the latest turns")
+    note_if_last_epoch(session, query["epoch"])
     if unreadable := result["unreadable_count"]:
         raise Failure(
             Exit.FAILED,
@@ -89,18 +88,24 @@ def print_search(session: Session, query: dict[str, Any], limit: int | None, app
         )
 
 
+def note_if_last_epoch(session: Session, epoch: int | str | None) -> None:
+    """Say so if a command that names no epoch could not take a new one."""
+    if _is_stopped(session) and epoch is None:
+        note("no new epoch can be taken, so this is the last one. After a crash it lacks the latest turns")
+
+
 def _is_stopped(session: Session) -> bool:
     return session.offline_logs is not None or session.epochs.uses_store
 
 
-def _request(session: Session, body: dict[str, Any]) -> dict[str, Any]:
+def request_page(session: Session, route: str, body: dict[str, Any]) -> dict[str, Any]:
     """Ask for a page, and wait out a restart or a deploy, during which no epoch can be taken."""
     deadline = time.monotonic() + (session.given.timeout or _RECOVERY_SECONDS)
     is_announced = False
     while True:
         try:
             page: dict[str, Any] = session.epochs.call(
-                "POST", "agents", "find", body=body, repeatable=True, timeout=session.given.timeout or _SECONDS
+                "POST", "agents", route, body=body, repeatable=True, timeout=session.given.timeout or _SECONDS
             )
         except Failure as failure:
             if failure.code != "not-ready" or _is_stopped(session) or time.monotonic() >= deadline:

@@ -21,6 +21,7 @@ from coordinator.cli.commands.epochs.export import export
 from coordinator.cli.commands.epochs.import_epoch import import_epoch
 from coordinator.cli.commands.epochs.messages import messages
 from coordinator.cli.commands.epochs.savepoints import give_name, number_of, pin, require_unused_name, unpin
+from coordinator.cli.commands.epochs.total import total
 from coordinator.cli.display.agent_state import ENTRIES_SHOWN, print_agents, print_state
 from coordinator.cli.display.output import (
     field,
@@ -70,6 +71,7 @@ epoch.add_command(export)
 epoch.add_command(import_epoch)
 epoch.add_command(messages)
 epoch.add_command(pin)
+epoch.add_command(total)
 epoch.add_command(unpin)
 
 

@@ -55,7 +55,7 @@ from protocol.calls import (
     encode,
 )
 from protocol.envelope import Envelope
-from protocol.epochs.journal import FinishedStep
+from protocol.epochs.journal import FinishedStep, encode_sent
 from protocol.limits import (
     CALL_SECONDS,
     MESSAGE_BYTES_MAX,
@@ -227,6 +227,7 @@ class CallRequests:
             within,
             request.id,
             identity=encode_identity(call.identity),
+            sent=b"" if read else encode_sent(request),
         )
         self._writer.write(host, entry, [] if read else [(request, data)])
 

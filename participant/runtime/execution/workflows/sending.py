@@ -32,7 +32,7 @@ from participant.state.strict import StrictError
 from protocol import checks
 from protocol.calls import CALL, CHILD, CallNote, encode
 from protocol.envelope import Envelope
-from protocol.epochs.journal import OUTPUT, SEND, FinishedStep
+from protocol.epochs.journal import OUTPUT, SEND, FinishedStep, encode_sent
 from protocol.errors import SnapshotError
 
 if TYPE_CHECKING:
@@ -243,6 +243,7 @@ class Sender:
             now,
             now,
             identity=encode(send.request),
+            sent=encode_sent(content) if isinstance(content, Envelope) else b"",
         )
         if not isinstance(content, Envelope):
             identity = doubtful_outputs.id_under(self._context.carried, send.id, content)

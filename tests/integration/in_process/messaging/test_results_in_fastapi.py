@@ -5,6 +5,7 @@ import inspect
 import pickle
 from dataclasses import dataclass
 from datetime import datetime
+from decimal import Decimal
 from typing import Any
 from zoneinfo import ZoneInfo
 
@@ -14,7 +15,20 @@ from fastapi import FastAPI
 from fastapi.testclient import TestClient
 from pydantic import BaseModel
 
-from cleancut import Agent, BlockingClient, Client, Context, Participant, Restarted, Say, Stop, handler, value, workflow
+from cleancut import (
+    Agent,
+    BlockingClient,
+    Client,
+    Context,
+    Participant,
+    Quantity,
+    Restarted,
+    Say,
+    Stop,
+    handler,
+    value,
+    workflow,
+)
 from participant.runtime.api.ingress.input_log import Taken
 from participant.state.encoding.schema import Schema
 from tests.support.waiting import until
@@ -35,6 +49,7 @@ class Review:
 
 class Account(Agent, kind="account", undo=3):
     card = value(Card | None, default=None)
+    owed = value(Decimal, default=Decimal("0.10"))
     address = value(Address | None, default=None)
 
     @handler
@@ -108,6 +123,7 @@ async def test_fastapi_returns_the_result_of_every_method(client_class, tmp_path
         await use(team.redo, "account/ann")
         await use(team.copy, "account/ann", "account/copy")
         await use(team.agents, Account, fields=["card", "address"])
+        await use(team.total, Quantity({Account: "owed"}))
         await use(team.stream, "account/bob", Say("Rome"))
         taken = await use(team.ingest, "account/ann", review, token="review")
         await until(participant.questions)
@@ -137,6 +153,7 @@ async def test_fastapi_returns_the_result_of_every_method(client_class, tmp_path
     assert responses["start"] == {"id": "trial/ann", "name": "ann", "token": "trial/ann"}
     assert responses["task"] == {"token": "review"}
     assert responses["agents"]["fields"] == {"card": {"fingerprint": "/w=="}, "address": {"city": "Oslo"}}
+    assert responses["total"]["value"] == "0.20"
     assert responses["late_messages"][0]["body"]["at"].startswith("2030-01-31T00:00:00+01:00")
     assert {name for name in dir(client_class) if not name.startswith("_")} - set(responses) == {"close"}
 

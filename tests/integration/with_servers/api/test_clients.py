@@ -288,7 +288,7 @@ def test_participants_and_clients_take_the_same_arguments():
     # A participant offers these methods, and the typed form of the others, through `Participant.client`.
     bulk = {"cancel_tasks", "retry_tasks", "forget_agents", "erase_agents"}
     exits = {"blocked_turns", "accept_code", "end_turns"}
-    client_only = {"agents", "follow", "tasks", "start", "workflow", "workflows", *bulk, *exits}
+    client_only = {"agents", "total", "follow", "tasks", "start", "workflow", "workflows", *bulk, *exits}
     for method in methods:
         if method not in client_only:
             assert arguments(Participant, method) == arguments(Client, method), method

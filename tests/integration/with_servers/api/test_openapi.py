@@ -52,6 +52,7 @@ async def test_each_route_answers_as_the_document_says(tmp_path):
             "POST /v1/agents/{agent}/copy": {"agent": "buyer/main", "body": {"to": "buyer/main"}},
             "PUT /v1/limits/{limit}": {"body": {"concurrency": 1}},
             "POST /v1/agents/find": {"body": {"kind": "buyer"}},
+            "POST /v1/agents/shares": {"body": {"wanted": {"holders": {}, "types": []}}},
             "POST /v1/agents/forget": {"body": {"pattern": "buyer/none-*"}},
             "POST /v1/tasks/cancel": {"body": {"tokens": ["none"]}},
             "POST /v1/tasks/retry": {"body": {"tokens": ["none"]}},

@@ -1,0 +1,413 @@
+"""Reads one agent's share of a quantity: the amount in its fields, and its unfinished work. No user code runs.
+
+A share depends only on the agent's record, so a rule reads it again only when that has changed.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+
+import msgspec
+from msgspec.structs import replace
+
+from protocol.calls import (
+    ANSWER_TYPE,
+    CALL,
+    CANCEL_TYPE,
+    CHILD,
+    LOOK_TYPE,
+    SIGNAL,
+    UNDO_FIELD,
+    UNDO_PREFIX,
+    decode_answer,
+    decode_note,
+)
+from protocol.envelope import MIGRATION_TYPE, OUTSIDE, Envelope
+from protocol.epochs.contents import (
+    decode_envelope,
+    decode_journal,
+    decode_letters,
+    decode_mailbox,
+    decode_timers,
+    msgpack_of,
+)
+from protocol.epochs.journal import CANCEL, RECEIVE, SEND, FinishedStep, decode_sent
+from protocol.limits import MIB
+from protocol.offline.reader import field_value
+from protocol.offline.totals.amounts import Amount, amount_of, plus
+from protocol.offline.totals.movements import Pending, Request, Work
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+    from protocol.epochs.manifest import AgentSnapshot, ChunkRef, FieldRef
+    from protocol.offline.reader import EpochReader
+
+Read: TypeAlias = "Callable[[Iterable[ChunkRef]], bytes]"
+"""Returns the bytes of chunks, joined."""
+
+WORKFLOW_FIELDS: Final = frozenset({"outcome", "input_digest", "early"})
+"""Those that the agent of a workflow has in every release (`participant.workflows.agent`)."""
+_WORKFLOW_FIELDS_READ: Final = frozenset({"outcome", "early", "late"})
+_UNRECEIVED: Final = "workflow.Unreceived"
+_OWN_PREFIXES: Final = ("cleancut.", UNDO_PREFIX, "workflow.")
+_READABLE: Final = ("msgpack", "json")
+STATE_BYTES_MAX: Final = 64 * MIB
+"""The largest state that is handed to a class for its migration."""
+
+
+class Holder(msgspec.Struct, frozen=True):
+    """A kind whose agents hold a quantity."""
+
+    version: int
+    """Its class's state version."""
+    defaults: dict[str, str]
+    """Each field that holds the quantity, with its default as a decimal number."""
+    other_fields: frozenset[str]
+    """The class's other fields."""
+
+
+class Wanted(msgspec.Struct, frozen=True):
+    """What a reader without the user's classes must know of a quantity."""
+
+    holders: dict[str, Holder]
+    """By kind."""
+    types: frozenset[str]
+    """The registered names of the messages that move it."""
+
+
+class SavedPart(msgspec.Struct, gc=False):
+    """A saved field."""
+
+    shape: str
+    """``value``, ``keyed`` or ``whole``."""
+    segments: list[bytes]
+    removed: bytes
+    """msgpack of the removed keys."""
+    preserved: bool
+    """Whether the code that saved it lacked the field."""
+
+
+class SavedState(msgspec.Struct, gc=False):
+    """A state that only the agent's class can read, as that of a sleeper that has missed a migration."""
+
+    agent: str
+    version: int
+    fields: dict[str, SavedPart]
+
+
+class Share(NamedTuple):
+    """One agent's part of a total."""
+
+    held: Amount | SavedState
+    work: Work | None
+
+
+class _Receipt(msgspec.Struct, array_like=True):
+    """The `FinishedStep.identity` of a received message (`participant.agents.exchanges.receipts`)."""
+
+    slot: str
+    message: Envelope
+
+
+class _Continuation(msgspec.Struct, array_like=True):
+    """What a cancelled child has saved (`participant.agents.exchanges.continuation`)."""
+
+    parent: str
+    task: str
+    request: msgspec.Raw
+    first_turn_id: bytes
+    history_digest: int
+    journal: list[FinishedStep]
+
+
+_decode_receipt: Final = msgspec.msgpack.Decoder(_Receipt).decode
+_decode_continuation: Final = msgspec.msgpack.Decoder(_Continuation).decode
+_decode_cancelled: Final = msgspec.msgpack.Decoder(list[tuple[bytes, int]]).decode
+_decode_unreceived: Final = msgspec.msgpack.Decoder(dict[str, bytes]).decode
+
+
+def cache_key(wanted: Wanted) -> tuple[str, bytes]:
+    """Return a key that is equal for two quantities if every agent has the same share of both."""
+    return "shares", msgspec.msgpack.encode(wanted, order="deterministic")
+
+
+def chunks_of(record: AgentSnapshot, wanted: Wanted) -> list[ChunkRef]:
+    """Return all chunks that `share_of` may read."""
+    holder = wanted.holders.get(_kind_of(record.id))
+    if holder is None:
+        fields = [field for field in record.fields if field.name in _WORKFLOW_FIELDS_READ and _is_workflow(record)]
+    elif _needs_class(record, holder):
+        fields = [] if _obstacle_for_class(record) else _user_fields(record)
+    else:
+        fields = [field for field in record.fields if field.name in holder.defaults]
+    return [*_chunks_in(fields), *record.mailbox, *record.timers, *record.journal, *record.letters]
+
+
+def share_of(record: AgentSnapshot, wanted: Wanted, read: Read) -> Share:
+    """Read an agent's share. Raises `StoreError`."""
+    has_work = record.mailbox or record.timers or record.journal or record.letters or _is_workflow(record)
+    work = _AgentWork(record, wanted, read).work() if has_work else None
+    holder = wanted.holders.get(_kind_of(record.id))
+    # Version 0 is an agent that is forgotten, or not created yet.
+    if holder is None or not record.state_version:
+        return Share(0, work)
+    try:
+        return Share(_held(record, holder, read), work)
+    except ValueError as error:
+        work = work or Work()
+        work.doubts.append(f"{record.id} cannot be read: {error}")
+        return Share(0, work)
+
+
+def work_in_flight(reader: EpochReader, wanted: Wanted, is_erased: Callable[[str], bool] = lambda _: False) -> Work:
+    """Read the messages that no agent holds."""
+    work = Work()
+    for message in _in_flight(reader):
+        if not (is_erased(message.source) or is_erased(message.target)):
+            _add_message(work, message, wanted)
+        elif message.type in wanted.types or message.type == ANSWER_TYPE:
+            work.doubts.append("a message of an erased agent is left out")
+    return work
+
+
+def _in_flight(reader: EpochReader) -> Iterator[Envelope]:
+    for member in reader.members:
+        for incoming in reader.incoming(member):
+            if incoming.messages:
+                yield from reader.channel(incoming.source, member)
+        yield from reader.unrouted(member)
+
+
+def _kind_of(agent: str) -> str:
+    return agent.partition("/")[0]
+
+
+# --- state ------------------------------------------------------------------------------------------------------------
+
+
+def _held(record: AgentSnapshot, holder: Holder, read: Read) -> Amount | SavedState:
+    """Raises `ValueError` if the state cannot be read without running pickles, or holds no number."""
+    if _needs_class(record, holder):
+        if obstacle := _obstacle_for_class(record):
+            raise ValueError(f"only its class can read its state, and {obstacle}")
+        parts = {field.name: _saved_part(field, read) for field in _user_fields(record)}
+        return SavedState(record.id, record.state_version, parts)
+    saved = {field.name: field for field in record.fields if field.segments}
+    held: Amount = 0
+    for name, default in holder.defaults.items():
+        field = saved.get(name)
+        if field is not None and field.serializer not in _READABLE:
+            raise ValueError(f"its {name} is saved with {field.serializer}, which a total never loads")
+        try:
+            held = plus(held, amount_of(default if field is None else field_value(record.id, field, read)))
+        except ValueError as error:
+            raise ValueError(f"{name}: {error}") from None
+    return held
+
+
+def _needs_class(record: AgentSnapshot, holder: Holder) -> bool:
+    if record.state_version != holder.version:
+        return True
+    names = {field.name for field in record.fields}
+    if names.issuperset(holder.defaults):
+        return False
+    # A field that a deploy has added has its default. One that it has renamed has not.
+    return any(
+        field.name not in holder.defaults and field.name not in holder.other_fields and not field.preserved
+        for field in _user_fields(record)
+    )
+
+
+def _obstacle_for_class(record: AgentSnapshot) -> str:
+    fields = _user_fields(record)
+    if any(field.serializer not in _READABLE for field in fields):
+        return "that is pickled"
+    if sum(ref.bytes for ref in _chunks_in(fields)) > STATE_BYTES_MAX:
+        return f"that has over {STATE_BYTES_MAX // MIB} MiB. It is migrated when it gets a message"
+    return ""
+
+
+def _user_fields(record: AgentSnapshot) -> list[FieldRef]:
+    return [field for field in record.fields if field.name != UNDO_FIELD]
+
+
+def _chunks_in(fields: Iterable[FieldRef]) -> list[ChunkRef]:
+    return [ref for field in fields for part in (*field.segments, field.removed) for ref in part]
+
+
+def _saved_part(field: FieldRef, read: Read) -> SavedPart:
+    segments = [msgpack_of(field, read(segment), field.name) for segment in field.segments]
+    return SavedPart(field.shape, segments, msgpack_of(field, read(field.removed), field.name), field.preserved)
+
+
+# --- work -------------------------------------------------------------------------------------------------------------
+
+
+def _is_workflow(record: AgentSnapshot) -> bool:
+    return len(record.fields) >= len(WORKFLOW_FIELDS) and {field.name for field in record.fields} >= WORKFLOW_FIELDS
+
+
+def _add_message(work: Work, message: Envelope, wanted: Wanted, *, is_dead_letter: bool = False) -> None:
+    """Add a message that no finished turn has handled."""
+    if message.version == SIGNAL:
+        _add_signal(work, message, wanted)
+    elif message.type == _UNRECEIVED:
+        inner = decode_envelope(_decode_unreceived(message.body)["envelope"], message.target)
+        _add_message(work, inner, wanted, is_dead_letter=True)
+    elif message.type in wanted.types and not _is_new_input(message):
+        work.pending.append(
+            Pending(
+                message.id,
+                message.source,
+                message.target,
+                message.type,
+                abs(message.version),
+                bytes(message.body),
+                is_call=message.is_request,
+                is_dead_letter=is_dead_letter,
+            )
+        )
+    elif message.type in wanted.types or _may_lack_declaration(message, wanted):
+        work.not_counted[message.type] = work.not_counted.get(message.type, 0) + 1
+
+
+def _is_new_input(message: Envelope) -> bool:
+    """Whether no turn has paid for a message: it comes from outside, or a schedule repeats it."""
+    timer = message.timer
+    return message.source == OUTSIDE or (timer is not None and (timer.of_tick or timer.schedule is not None))
+
+
+def _may_lack_declaration(message: Envelope, wanted: Wanted) -> bool:
+    return _kind_of(message.target) in wanted.holders and not message.type.startswith(_OWN_PREFIXES)
+
+
+def _add_signal(work: Work, signal: Envelope, wanted: Wanted) -> None:
+    if signal.type == CANCEL_TYPE:
+        work.cancelled += (message_id for message_id, _ in _decode_cancelled(signal.body))
+    elif signal.type == ANSWER_TYPE:
+        answer = decode_answer(signal.body)
+        if answer.to not in wanted.types or answer.read:
+            return
+        if answer.value:
+            work.answers.append((answer.request, answer.value))
+        elif answer.error:
+            work.rejected.append(answer.request)
+
+
+class _AgentWork:
+    """Collects the unfinished work of one agent."""
+
+    def __init__(self, record: AgentSnapshot, wanted: Wanted, read: Read) -> None:
+        self._record = record
+        self._agent = agent = record.id
+        self._wanted = wanted
+        self._read = read
+        self._work = Work()
+        letters = decode_letters(read(record.letters), f"dead letters of {agent}")
+        timers = decode_timers(read(record.timers), f"timers of {agent}")
+        self._messages = [*decode_mailbox(read(record.mailbox), f"mailbox of {agent}"), *(due for _, due in timers)]
+        self._messages += (letter.message for letter in letters)
+        self._dead = {letter.message.id for letter in letters}
+        self._entries = decode_journal(read(record.journal), f"finished steps of {agent}")
+        self._entries += (entry for letter in letters for entry in letter.steps)
+
+    def work(self) -> Work | None:
+        """Return the work, or None if nothing concerns the quantity."""
+        if _is_workflow(self._record):
+            self._add_workflow()
+        else:
+            for message in self._messages:
+                self._add_handler_message(message)
+        self._add_requests(self._work, self._entries)
+        self._work.cancelled += (entry.message_id for entry in self._entries if entry.kind == CANCEL)
+        return None if self._work == _NO_WORK else self._work
+
+    def _add(self, message: Envelope) -> None:
+        _add_message(self._work, message, self._wanted, is_dead_letter=message.id in self._dead)
+
+    def _add_handler_message(self, message: Envelope) -> None:
+        holds = _kind_of(self._agent) in self._wanted.holders
+        if message.type == MIGRATION_TYPE:
+            if holds:
+                self._work.doubts.append(f"{self._agent} cannot be read: its migration has not finished")
+        elif message.commits:
+            self._work.doubts.append(f"{self._agent} has used ctx.commit() for {message.type}, and has not finished it")
+            self._work.answers.append((message.id, b""))  # the best guess is that it has had its effect
+        else:
+            self._add(message)
+
+    def _add_workflow(self) -> None:
+        """A workflow's function is one turn. Its agent commits only before that starts, and after it has ended."""
+        outcome = self._field("outcome")
+        for message in self._messages:
+            if outcome is not None and message.commits:
+                self._work.rejected.append(message.id)  # it has saved its error, and is about to answer with it
+            else:
+                self._add(message)
+
+        # A message that came before the start stays in `early` when it is received.
+        kept = [decode_envelope(data, self._agent) for data in self._field("early") or ()]
+        received = {message.id: message for message in (*kept, *_received(self._entries))}
+        for message in received.values():
+            if message.id not in self._dead:
+                self._add(message)
+        for data in self._field("late") or ():
+            message = decode_envelope(data, self._agent)
+            is_repeated_start = message.token == self._agent
+            if not (message.is_call or is_repeated_start):  # a caller has got an error, or the saved outcome
+                _add_message(self._work, message, self._wanted, is_dead_letter=True)
+
+        if outcome is not None and outcome["state"] == "cancelled" and outcome.get("result"):
+            self._add_continuation(_decode_continuation(outcome["result"]))
+
+    def _add_continuation(self, continuation: _Continuation) -> None:
+        copied = {entry.position for entry in self._entries}  # a turn that continues it starts with a copy
+        entries = [entry for entry in continuation.journal if entry.position not in copied]
+        work = Work()
+        self._add_requests(work, entries)
+        for message in _received(entries):
+            _add_message(work, message, self._wanted)
+        if work != _NO_WORK:
+            self._work.continuations.append((continuation.parent, self._agent, work))
+
+    def _field(self, name: str) -> Any:  # noqa: ANN401 - plain data
+        field = next((field for field in self._record.fields if field.name == name and field.segments), None)
+        return None if field is None else field_value(self._agent, field, self._read)
+
+    def _add_requests(self, work: Work, entries: list[FinishedStep]) -> None:
+        # The start of a child has two entries: a send with the message, and a call that gets the child's result.
+        results = {entry.key: entry for entry in entries if entry.kind == CALL and entry.shown == CHILD}
+        for entry in entries:
+            if entry.kind == CALL and entry.shown != CHILD:
+                self._add_call(work, entry)
+            elif entry.kind == SEND and entry.name in self._wanted.types:
+                answer = decode_note(results[entry.key].result).answer if entry.key in results else None
+                if answer is None or not answer.error:
+                    request = self._request(entry, entry.shown.removeprefix("to "))
+                    work.requests.append(replace(request, answer=answer.value if answer else b""))
+
+    def _add_call(self, work: Work, entry: FinishedStep) -> None:
+        note = decode_note(entry.result)
+        answer = note.answer
+        if note.ends_with_wait and not (answer and answer.value):
+            work.children.append((self._agent, note.target))
+        is_undo = entry.name.startswith(UNDO_PREFIX) and entry.name != LOOK_TYPE
+        if is_undo and self._wanted.holders.keys() & {_kind_of(self._agent), _kind_of(note.target)}:
+            work.doubts.append(f"an undo at {self._agent} has reached {note.target}, and has not finished")
+        changes_nothing = note.read or (answer is not None and bool(answer.read or answer.error))
+        if entry.name in self._wanted.types and not changes_nothing:
+            request = self._request(entry, note.target)
+            work.requests.append(replace(request, is_call=True, answer=answer.value if answer else b""))
+
+    def _request(self, entry: FinishedStep, target: str) -> Request:
+        return Request(entry.key, self._agent, target, entry.name, *decode_sent(entry.sent))
+
+
+def _received(entries: list[FinishedStep]) -> Iterator[Envelope]:
+    for entry in entries:
+        if entry.kind == RECEIVE and entry.state == "done":
+            yield replace(_decode_receipt(entry.identity).message, body=entry.result)
+
+
+_NO_WORK: Final = Work()
