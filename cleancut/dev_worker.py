@@ -26,6 +26,8 @@ from coordinator.cli.display.output import note
 from coordinator.cli.exits import Failure
 from participant.agents.agent import Agent
 from participant.agents.failures.policies import DeadLetter
+from participant.rules.declared_quantities import quantity_rules
+from participant.rules.quantity import Quantity
 from participant.rules.rule import Rule
 from participant.runtime.participant import Participant
 from participant.runtime.shared.user_code.tracebacks import traceback_of
@@ -68,7 +70,10 @@ def _flatten(app: object) -> Iterator[tuple[Any, Any]]:
     """Yield each item of nested lists and dicts, with its factory if it is a key as in ``hosts={cls: factory}``."""
     if isinstance(app, Mapping):
         for key, value in app.items():
-            yield from [(key, value)] if isinstance(key, type) else _flatten(value)
+            if isinstance(value, Quantity):
+                yield from _flatten(quantity_rules({key: value}))
+            else:
+                yield from [(key, value)] if isinstance(key, type) else _flatten(value)
     elif isinstance(app, list | tuple | set | frozenset):
         for item in app:
             yield from _flatten(item)
@@ -90,6 +95,8 @@ def participant_for(app: object, folder: str, http: str, strict: int = 0) -> Par
             hosts[item] = factory
         elif isinstance(item, Rule):
             rules.append(item)
+        elif isinstance(item, Quantity):
+            raise ConfigError("MODULE:AGENTS", f'{item!r:.100} needs a name: list it as {{"money": money}}')
         elif isinstance(item, Sink):
             sinks.append(item)
         elif isinstance(item, Source):

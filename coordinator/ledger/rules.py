@@ -14,12 +14,14 @@ The *clearance* is the epoch up to which user-defined rules allow outputs to be 
 
 from __future__ import annotations
 
+from collections import deque
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from coordinator.ledger.records import RuleRecord, SavepointRecord, VerdictSpan
 from coordinator.ledger.results import Result, no, yes
+from protocol.control.quantities import TOTALS_KEPT_MAX, quantity_of
 from protocol.control.rules import BROKEN, HELD, UNKNOWN, Clearance, VerdictState, savepoint_of
 from protocol.limits import RULE_BACKLOG_MAX, RULE_SPANS_MAX, RULES_MAX
 
@@ -54,6 +56,8 @@ class Rules:
     def __init__(self, state: LedgerState, savepoints: Savepoints) -> None:
         self._state = state
         self._savepoints = savepoints
+        self._recent: dict[str, deque[VerdictSpan]] = {}
+        """By the rule of a quantity. Only views read it: it is not stored, so replicas may have more or less of it."""
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
@@ -69,6 +73,10 @@ class Rules:
             last = "".join(f"; last verdict: {span.state}, {span.says}".rstrip(", ") for span in rule.spans[-1:])
             return UNKNOWN, epoch, f"it has no host, since {', '.join(rule.hosts[:3])} has gone{last}"
         return (rule.spans[-1].state, epoch, rule.spans[-1].says) if epoch else (UNKNOWN, 0, "it has no verdict yet")
+
+    def recent_verdicts(self, name: str) -> list[VerdictSpan]:
+        """Return the newest verdicts of a quantity's rule, one for each epoch, oldest first."""
+        return list(self._recent.get(name) or self._state.rules[name].spans[-1:])
 
     def clearance(self) -> Clearance | None:
         """Return the epoch up to which outputs may be released, or None if no rule blocks outputs."""
@@ -104,6 +112,7 @@ class Rules:
                 rule.hosts = tuple(other for other in rule.hosts if other != host)
                 if not rule.hosts:
                     del state.rules[name]
+                    self._recent.pop(name, None)
 
     def verdict(self, command: VerdictCommand) -> Result:
         """Record a verdict. The last evaluated epoch may get another one, unless it satisfied the rule."""
@@ -116,6 +125,9 @@ class Rules:
         span = VerdictSpan(
             state=command.state, first=epoch, last=epoch, since=command.at, until=command.at, says=command.says
         )
+        if quantity_of(command.rule):
+            earlier = (verdict for verdict in self.recent_verdicts(command.rule) if verdict.last < epoch)
+            self._recent[command.rule] = deque((*earlier, span), TOTALS_KEPT_MAX)
         spans = list(rule.spans)
         waiting = awaiting_verdict(self._state, rule)
         changed = not spans or spans[-1].state != command.state
@@ -156,6 +168,7 @@ class Rules:
         if hosts := self.live_hosts(rule):
             return no("still-hosted", f"{hosts[0]} has rule {command.rule}: start it without the rule")
         del self._state.rules[command.rule]
+        self._recent.pop(command.rule, None)
         return yes(rule=command.rule)
 
 

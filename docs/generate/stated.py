@@ -8,6 +8,7 @@ schemathesis checks all types against real responses.
 from types import GenericAlias
 from typing import Any, Final, Literal, NotRequired, TypedDict
 
+from protocol.control.quantities import AMOUNTS
 from protocol.offline.reader import shown_message
 from protocol.tokens import Grant
 
@@ -139,6 +140,8 @@ STATED: Final[dict[str, dict[str, Any]]] = {
     "Reply": {"reply": object, "last_error": str | None, "warning": str | None},
     "RetentionStatus": {"oldest": int | None},
     "RetryOrDrop": {"count": int, "unknown": list[str]},
+    "Quantity": {"hosts": list[str]},
+    "EpochTotal": dict.fromkeys(AMOUNTS, str | None),
     "Rule": {"state": str, "epoch": int | None, "says": str, "hosts": list[str]},
     "Shards": {"masks": list[list[str]]},
     "Status": {"struggling": bool, "coordinators": list[Seat]},

@@ -25,7 +25,9 @@ from participant.effects.entries import Entry, State
 from participant.effects.parked import Parked
 from participant.events import ParticipantEvent
 from participant.hooks import Hook
-from participant.rules.rule import Rule
+from participant.rules.declared_quantities import quantity_rules
+from participant.rules.quantity import Quantity
+from participant.rules.rule import Rule, listed_rules
 from participant.runtime.api.calling.api_link import UNKNOWN_OUTCOME
 from participant.runtime.api.calling.quiet import check_for_work, take_epoch, until_quiet
 from participant.runtime.api.calling.stream import Stream
@@ -117,6 +119,7 @@ class Participant(Lifecycle, UndoMethods):
         sources: Streams that feed agents: see `cleancut.streams`. Participants with the same source share its splits.
         hooks: Context managers that wrap each turn and step, for traces and metrics: see `Hook`.
         rules: Invariants over all agents of the cluster, evaluated here on each committed epoch: see `rule`.
+        quantities: A name -> a `Quantity`, whose total is computed here in each epoch, for the web UI and `/metrics`.
         control: In place of a connection to `coordinators`; for tests.
         wire: In place of the transport that `transport` names; for tests.
         clock: In place of the loop's time; for tests.
@@ -175,6 +178,7 @@ class Participant(Lifecycle, UndoMethods):
         takes: Iterable[type[Agent]] | Mapping[str, Callable[[str], Agent]] = (),
         hooks: Iterable[Hook] = (),
         rules: Iterable[Rule] = (),
+        quantities: Mapping[str, Quantity] | None = None,
         control: Control | None = None,
         wire: Transport | None = None,
         clock: Clock | None = None,
@@ -226,7 +230,7 @@ class Participant(Lifecycle, UndoMethods):
             sinks=sinks,
             sources=sources,
             hooks=hooks,
-            rules=rules,
+            rules=rules if quantities is None else [*listed_rules(rules), *quantity_rules(quantities)],
             allow_cloudpickle=config.allow_cloudpickle,
             enabled_checks=checks.enabled(strict=config.strict, strict_await=config.strict_await),
         )

@@ -44,6 +44,8 @@ from participant.effects.backend import MemoryEffects
 from participant.events import ParticipantEvent
 from participant.hooks import Hook
 from participant.rules.cut import EpochView as EpochView  # noqa: PLC0414 - programs import it from here
+from participant.rules.declared_quantities import quantity_rules
+from participant.rules.quantity import Quantity
 from participant.rules.rule import Rule, Verdict, listed_rules
 from participant.runtime.api.calling.quiet import QUIET_WANTED
 from participant.runtime.api.calling.stream import Stream
@@ -132,6 +134,7 @@ class Cluster(UndoMethods):
         sources: As for `Participant`; `cleancut.streams.MemorySource` is one for tests. Shared by all participants.
         hooks: As for `Participant`. Shared by all participants.
         rules: As for `Participant`. All participants have them, and `epoch` waits for their `verdicts`.
+        quantities: As for `Participant`.
         faults: What happens to frames on the network: see `participant.runtime.network.transports.memory`.
         store: Default: one in memory, gone with the cluster.
         local: Folder for what participants keep on their own disks, such as outside input. Without one, a rollback that
@@ -158,6 +161,7 @@ class Cluster(UndoMethods):
         sources: Iterable[Source] = (),
         hooks: Iterable[Hook] = (),
         rules: Iterable[Rule] = (),
+        quantities: Mapping[str, Quantity] | None = None,
         faults: Faults | None = None,
         store: ObjectStore | None = None,
         local: str | None = None,
@@ -176,7 +180,7 @@ class Cluster(UndoMethods):
         self._sources = listed_sources(sources)
         self._on_demand = [*self._hosted, *(source.reader_class for source in self._sources)]
         self._hooks: Sequence[Hook] = listed_hooks(hooks)
-        self._rules = listed_rules(rules)
+        self._rules = listed_rules([*listed_rules(rules), *quantity_rules({} if quantities is None else quantities)])
         self._stand_ins: StandIns | None = None
         self._raise_errors = raise_errors
         self._strict = strict = read_strict("strict", strict)

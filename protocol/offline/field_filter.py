@@ -186,9 +186,6 @@ class _Values:
         if not declared.members or reading is None:
             return [reading]
         fitting = members_for(reading, declared)
-        if self._text and isinstance(reading, str):
-            # Typed digits are a number too, and as text they are not rounded.
-            fitting += [(name, member, reading) for name, member in declared.members.items() if member.name == "number"]
         classes = [name for name, member, bare in fitting if member.is_class and _has_only_own_keys(bare, member)]
         if len(classes) > 1:
             remedy = f'add "{CLASS_KEY}": "{classes[0]}", or in Python search by the agents\' class'
@@ -326,5 +323,6 @@ def _readings(text: str, declared: FieldType) -> list[object]:
         return [text]
     if isinstance(parsed, list) and declared.name not in {"list", "set"}:
         return [text, parsed, *parsed]
-    is_rounded = declared.name == "number" and isinstance(parsed, float)
-    return [text] if is_rounded else [text, parsed]
+    if isinstance(parsed, float) and any(member.name == "number" for member in members_of([declared])):
+        return [text, Decimal(text)]  # the float may be rounded
+    return [text, parsed]

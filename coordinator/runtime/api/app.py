@@ -48,6 +48,7 @@ from coordinator.runtime.api.operator_requests import add_consult_routes
 from coordinator.runtime.api.own_checks import OwnChecks
 from coordinator.runtime.api.page import add_page
 from coordinator.runtime.api.participant_metrics import participant_metrics
+from coordinator.runtime.api.quantities import QuantityRequests, add_quantity_metrics
 from coordinator.runtime.api.restore_check import add_check_routes
 from coordinator.runtime.api.retention import StoreCollection, retention_status
 from coordinator.runtime.api.rules import add_rule_routes
@@ -299,6 +300,7 @@ class Api:
         out = self._exposition(self._status(await self._alerts.status_of_leader(request)))
         add_limit_metrics(out, self._service)
         add_source_metrics(out, self._service)
+        add_quantity_metrics(out, self._service.ledger)
         measure = getattr(self._service, "measure", None)  # only an embedded coordinator has one
         more = b"" if measure is None else participant_metrics(await measure())
         return web.Response(body=out.text().encode() + more, headers={"Content-Type": Exposition.CONTENT_TYPE})
@@ -443,6 +445,7 @@ def build_app(service: RunningCoordinator) -> web.Application:
     add_key_routes(app, keys)
     app.router.add_post("/v1/gaps/close", GapRequests(service).close)
     add_rule_routes(app, service, reader)
+    app.router.add_get("/v1/quantities", QuantityRequests(service, reader).quantities)
     add_limit_routes(app, service, reader)
     add_balancing_routes(app, service)
     add_source_routes(app, service, reader)

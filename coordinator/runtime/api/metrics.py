@@ -5,6 +5,7 @@ Labels are states and causes, never ids of participants, so that the number of s
 
 from __future__ import annotations
 
+from decimal import Decimal
 from itertools import accumulate
 from typing import TYPE_CHECKING
 
@@ -13,7 +14,7 @@ if TYPE_CHECKING:
 
     from protocol.measures import DurationHistogram
 
-Number = int | float
+Number = int | float | Decimal
 
 _BUCKET_BITS = range(14, 43, 2)
 """From 16 microseconds to 73 minutes."""

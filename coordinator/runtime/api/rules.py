@@ -14,6 +14,7 @@ from coordinator.runtime.api.operations import require_accepted
 from coordinator.runtime.driver import REQUEST_SECONDS_MAX
 from coordinator.runtime.http.errors import ApiError, json_answer
 from protocol.control.alerts import RULE_BROKEN, RULE_UNKNOWN, Alert
+from protocol.control.quantities import quantity_of
 from protocol.control.rules import BROKEN, HELD, RULE_PATTERN, UNKNOWN, savepoint_of
 
 if TYPE_CHECKING:
@@ -42,7 +43,9 @@ class RuleRequests:
         """
         await self._reader.fresh(request)
         ledger = self._service.ledger
-        return json_answer({"rules": [rule(ledger, name) for name in sorted(ledger.state.rules)]})
+        # The rule of a declared quantity is listed only while it has an alert, whose remedy starts from this list.
+        names = [name for name in sorted(ledger.state.rules) if not quantity_of(name) or _has_alert(ledger, name)]
+        return json_answer({"rules": [rule(ledger, name) for name in names]})
 
     async def release(self, request: web.Request) -> web.Response:
         """Release the outputs that a rule withholds, up to the newest epoch. Later outputs are still withheld.
@@ -136,13 +139,20 @@ def span(record: VerdictSpan) -> dict[str, Any]:
     }
 
 
+def _has_alert(ledger: Ledger, name: str) -> bool:
+    record = ledger.state.rules[name]
+    state, epoch, _ = ledger.rules.status_of(record)
+    awaits_first_verdict = not epoch and bool(ledger.rules.live_hosts(record))
+    return state != HELD and not awaits_first_verdict
+
+
 def rule_alerts(ledger: Ledger) -> Iterator[tuple[str, Alert]]:
     """Yield (host, alert) for each rule that is broken or unknown."""
     for name, record in sorted(ledger.state.rules.items()):
+        if not _has_alert(ledger, name):
+            continue
         (state, epoch, says) = ledger.rules.status_of(record)
         hosts = ledger.rules.live_hosts(record)
-        if state == HELD or (hosts and not epoch):
-            continue
         how = {BROKEN: "is broken", UNKNOWN: "is not known"}[state]
         detail = f"{name} {how}"
         if hosts:

@@ -24,6 +24,7 @@ from coordinator.ledger.records import COMMITTED, DONE
 from coordinator.policy import HISTORY_NS, PolicySettings
 from coordinator.runtime.embedded.coordinator import EmbeddedCoordinator
 from protocol.control.messages import Register
+from protocol.control.quantities import quantity_of
 from protocol.epochs.stored import read_outline
 from protocol.errors import Refused
 from protocol.ids import ClusterIdentity
@@ -212,7 +213,8 @@ class InMemoryCoordinator(EmbeddedCoordinator):
 
     def verdicts(self) -> dict[str, tuple[VerdictState, int, str]]:
         """Return (verdict, epoch, explanation) for each rule, by name."""
-        return {name: self.ledger.rules.status_of(rule) for name, rule in self.ledger.state.rules.items()}
+        rules = self.ledger.state.rules.items()
+        return {name: self.ledger.rules.status_of(rule) for name, rule in rules if not quantity_of(name)}
 
     async def wait_verdicts(self, number: int) -> None:
         """Wait until all rules that have a host have their verdict on this epoch."""

@@ -182,7 +182,7 @@ def _print_result(result: dict[str, Any], query: dict[str, Any]) -> None:
     note(f"{found} in epoch {result['epoch']}, taken at {format_time(result['taken_at_ms'])}")
     if result["unhandled"]:
         waiting = plural(result["unhandled"], "unhandled message")
-        note(f"not in their fields yet: {waiting}")
+        note(f"not in their fields yet: {waiting}. To add up what moves between agents, use `cleancut epoch total`")
     for path, values in result["samples"].items():
         note(f"some values of {path}: {', '.join(values)}")
     for hint in result["hints"]:

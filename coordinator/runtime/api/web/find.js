@@ -232,7 +232,10 @@ function Count({ counted: { data, error } }) {
       <strong>${plural(data.count, "agent")}</strong>
       ${data.unreadable_count > 0 && `, and ${formatNumber(data.unreadable_count)} that could not be read`}
       ${data.unhandled > 0 && html`
-        <span class="dim"> · not in their fields yet: ${plural(data.unhandled, "unhandled message")}</span>
+        <span class="dim">
+          ${" "}· not in their fields yet: ${plural(data.unhandled, "unhandled message")}. For a sum,
+          use a <a href=${routeTo("totals")}>total</a>.
+        </span>
       `}
     </span>
   `;

@@ -38,6 +38,7 @@ const VIEWS = await Promise.all(
     "sources",
     "limits",
     "rules",
+    "totals",
     "processes",
     "search",
   ].map((name) => import(`./views/${name}.js`)),

@@ -249,6 +249,8 @@ async def test_typed_conditions_select_the_same(cluster):
         ({"plan": {">=": '"pro"'}}, ["ann"]),
         ({"meta.n": {"<": "10"}}, ["bob"]),
         ({"code": "7"}, ["ann", "bob"]),
+        ({"code": '"7"'}, ["bob"]),
+        ({"code": "7.0"}, ["ann"]),
         ({"code": {">": "6"}}, ["ann"]),
         ({"method.limit": "9.9"}, ["ann", "bob"]),
         ({"method": '{"iban": "NO1", "limit": 50}'}, ["cy"]),

@@ -19,6 +19,7 @@ import {
 } from "../parts.js";
 import { Resume, Running, Waiting } from "../waiting.js";
 import { Work } from "../work.js";
+import { BriefTotals } from "./totals.js";
 
 export const path = "";
 export const title = "Overview";
@@ -179,6 +180,7 @@ export function View() {
         />
       </div>
       <div class="stack">
+        <${BriefTotals} />
         <${Card}
           title="Open turns"
           tools=${busy.data?.more && html`<a href=${routeTo("agents", { show: "busy" })}>All</a>`}
