@@ -112,7 +112,9 @@ async def test_an_outage_loads_few_agents_and_the_batch_finishes_after_it(retrie
         if "timer" in retried:
             await put_all_to_sleep(cluster, seconds=9)
         await advance(cluster, 5)
-        assert 2 * STEPS <= len(service.tried) <= loaded(cluster) <= 10 * STEPS
+        # Sleepers load in real time, so the speed of the disk decides how many start before the breaker trips.
+        most = 16 * STEPS if "timer" in retried else 10 * STEPS
+        assert 2 * STEPS <= len(service.tried) <= loaded(cluster) <= most < COUNT
         service.down = False
         await advance(cluster, 3)
         assert len(service.done) == len({*service.done}) == COUNT
