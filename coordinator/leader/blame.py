@@ -10,7 +10,7 @@ by the leader: ``assemble``, ``seal``, ``manifest``, ``commit``.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -19,12 +19,13 @@ from coordinator.ledger.commands import OPEN_CHANNELS_MAX, WAITING_NOTES_MAX, Wa
 from coordinator.ledger.records import ABORTED, COMMITTED, SEALED, STARTED
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from coordinator.leader.progress import EpochNotes
     from coordinator.ledger import EpochRecord
     from protocol.ids import Instant
 
+_TROUBLES_SHOWN: Final = 3
 _WAITS_FOR = {
     "record": "to record its state",
     "channels": "for markers on its channels",
@@ -55,7 +56,12 @@ def missing(record: EpochRecord) -> list[str]:
 
 
 def explain_deadline(
-    record: EpochRecord, notes: EpochNotes, *, heard_at: Callable[[int], Instant | None], now: Instant
+    record: EpochRecord,
+    notes: EpochNotes,
+    *,
+    heard_at: Callable[[int], Instant | None],
+    now: Instant,
+    troubles: Sequence[str] = (),
 ) -> Verdict:
     """Why an epoch missed its deadline.
 
@@ -64,6 +70,7 @@ def explain_deadline(
         notes: This leader's in-memory progress of the epoch.
         heard_at: Returns when a session's last message arrived.
         now: The deadline, or a little later.
+        troubles: The problems that members have had meanwhile. The record keeps the first after it has passed.
     """
     names = missing(record)
     if not names:
@@ -80,7 +87,8 @@ def explain_deadline(
     progress = notes.progress.get(culprit)
     phase = progress.phase if progress is not None else FIRST_PHASE
     heard = heard_at(record.members[culprit].session)
-    parts = [_what_is_missing(culprit, progress, notes.awaited(culprit))]
+    # The problem comes first, because the ledger truncates a cause and the rest is in `waiting` too.
+    parts = [*troubles[:1], _what_is_missing(culprit, progress, notes.awaited(culprit))]
     if heard is not None:
         parts.append(f"last heard {_seconds(now - heard)} ago")
     parts.append(f"{len(names)} of {record.members_count} members had not reported")
@@ -111,13 +119,16 @@ def waiting_notes(names: list[str], notes: EpochNotes, now: Instant) -> tuple[Wa
     return tuple(waiting)
 
 
-def why(record: EpochRecord, notes: EpochNotes | None = None, now: Instant | None = None) -> dict[str, Any]:
+def why(
+    record: EpochRecord, notes: EpochNotes | None = None, now: Instant | None = None, troubles: Sequence[str] = ()
+) -> dict[str, Any]:
     """Build the output of ``cleancut epoch why``.
 
     Args:
         record: The epoch's ledger record.
         notes: In-memory progress, which only the leader has, and only for an open epoch.
         now: The current instant. Required with `notes`.
+        troubles: The problems that the members of an open epoch have had.
 
     Returns:
         ``{epoch, state, sentences, phases}``: phases are ``{participant, phase, ms}`` in order of time taken, longest
@@ -128,6 +139,7 @@ def why(record: EpochRecord, notes: EpochNotes | None = None, now: Instant | Non
         sentences += _aborted(record)
     elif record.state == STARTED:
         sentences += _in_progress(record, notes, now)
+        sentences += [f"Since it began: {trouble}." for trouble in troubles[:_TROUBLES_SHOWN]]
     elif record.state == SEALED:
         sentences.append("It is sealed: its manifest is being stored, then it is committed.")
         if notes is not None and notes.last_error:

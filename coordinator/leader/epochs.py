@@ -351,6 +351,15 @@ class Epochs:
         notes = self.notes.get(record.epoch)
         return record if notes is None else notes.reports.added_to(record)
 
+    def troubles(self, record: EpochRecord) -> list[str]:
+        """Return the problems that an open epoch's members have had since it began. Those that it awaits come first."""
+        notes = self.notes.get(record.epoch)
+        if notes is None:
+            return []
+        members = sorted(self.with_reports(record).members.items(), key=lambda item: (bool(item[1].snapshot), item[0]))
+        leases = filter(None, (self._context.leases.lease(member.session) for _, member in members))
+        return [trouble for lease in leases if (trouble := lease.trouble_since(notes.since))]
+
     def where(self, participant: str, now: Instant) -> tuple[int, tuple[WaitingNote, ...], int]:
         """Return a participant's newest started epoch (or 0), and the progress and count of its unreported members."""
         for record in reversed(self._context.ledger.epochs.open()):
@@ -404,7 +413,9 @@ class Epochs:
                 self._assemble_or_seal(record, notes, now)
         self._propose_due_reports(notes, now)
         if now >= notes.deadline and not self._context.proposals.busy("abort", str(record.epoch)):
-            verdict = explain_deadline(self.with_reports(record), notes, heard_at=self._heard_at, now=now)
+            verdict = explain_deadline(
+                self.with_reports(record), notes, heard_at=self._heard_at, now=now, troubles=self.troubles(record)
+            )
             self._context.propose(
                 ("abort", str(record.epoch)),
                 AbortCommand(

@@ -287,7 +287,9 @@ class Leader:
         record = self._ledger.epochs.get(epoch)
         if record is None:
             return None
-        return blame.why(self._epochs.with_reports(record), self._epochs.notes.get(epoch), now)
+        return blame.why(
+            self._epochs.with_reports(record), self._epochs.notes.get(epoch), now, self._epochs.troubles(record)
+        )
 
     def live(self, now: Instant) -> LiveNotes:
         """Return a view of this leader's unreplicated state, for the API."""
@@ -353,6 +355,7 @@ class Leader:
             self.collector.bases[lease.session] = message.base
             lease.backlogs = message.backlogs or ()
             self._members.wrote(lease.participant, message.written)
+            lease.reported(message.alerts, now)
             self.fitness.reported(lease.session, message.alerts, now)
             self.reachability.reported(lease.session, message.alerts, now)
             self._epochs.heartbeat(lease.session, message.open_epochs)
@@ -701,6 +704,7 @@ class Leader:
         self.collector.bases[lease.session] = message.base
         lease.backlogs = message.backlogs or ()
         self._members.wrote(lease.participant, message.written)
+        lease.reported(message.alerts, now)
         self.fitness.reported(lease.session, message.alerts, now)
         self.reachability.reported(lease.session, message.alerts, now)
         if message.load:

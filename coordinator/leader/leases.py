@@ -12,10 +12,11 @@ The ledger decides who is a member. This table only knows how to reach them.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from protocol.control.alerts import DATABASE_UNAVAILABLE, DISK_FULL, UNREACHABLE_PEER
 from protocol.control.lease import LeaseRule
 from protocol.control.load import LoadReport
 from protocol.control.permits import LimitBacklog
@@ -26,6 +27,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from coordinator.ledger import Ledger, TopologyRecord
+    from protocol.control.alerts import Alerts
+
+_DELAYING_ALERTS: Final = frozenset({UNREACHABLE_PEER, DATABASE_UNAVAILABLE, DISK_FULL})
 
 
 class Lease(msgspec.Struct, kw_only=True):
@@ -56,11 +60,29 @@ class Lease(msgspec.Struct, kw_only=True):
     """From its last heartbeat."""
     rule: LeaseRule = "none"
     """The effect lease rule that it was last sent."""
+    trouble: str = ""
+    """The latest problem that can delay its part of an epoch. It is kept after it has passed, to explain an abort."""
+    trouble_at: Instant | None = None
+    """When that was last seen."""
 
     def heard(self, now: Instant) -> None:
         """Renew the lease, because a message has arrived."""
         self.heard_at = now
         self.grace_ns = 0
+
+    def reported(self, alerts: Alerts, now: Instant) -> None:
+        """Keep the first alert of a heartbeat that can delay an epoch."""
+        for alert in alerts.listed:
+            if alert.kind in _DELAYING_ALERTS:
+                is_named = alert.kind == UNREACHABLE_PEER
+                self.trouble = alert.detail if is_named else f"{self.participant}: {alert.kind}, {alert.detail}"
+                self.trouble_at = now
+                return
+
+    def trouble_since(self, since: Instant) -> str:
+        """Return the latest problem, if it has lasted until this instant."""
+        is_recent = self.trouble_at is not None and self.trouble_at >= since
+        return self.trouble if is_recent or self.disconnected_at is not None else ""
 
 
 class Leases:
@@ -123,7 +145,8 @@ class Leases:
         if lease is not None and lease.connection == connection:
             lease.connection = None
             lease.disconnect_reason = reason
-            lease.disconnected_at = now
+            lease.disconnected_at = lease.trouble_at = now
+            lease.trouble = f"{lease.participant} was disconnected from the leader ({reason or 'no reason given'})"
             self._mark_not_ready(lease.session)
             return lease.session
         return None
@@ -143,6 +166,8 @@ class Leases:
             self._session_of[replaced] = None
         lease.connection = connection
         lease.has_registered = True
+        if lease.disconnected_at is not None:
+            lease.trouble_at = now
         lease.disconnected_at = None
         lease.heard(now)
         self._session_of[connection] = session

@@ -6,6 +6,8 @@ from coordinator.leader.blame import explain_deadline, why
 from coordinator.leader.progress import begin_notes
 from coordinator.ledger import EpochRecord, MemberRecord
 from coordinator.ledger.records import AbortRecord
+from protocol.control.alerts import DATABASE_UNAVAILABLE, DEAD_LETTERS, DISK_FULL, UNREACHABLE_PEER, Alert, Alerts
+from protocol.control.messages import Heartbeat
 from protocol.ids import Instant
 from tests.support.fakes.coordinator_world import MANUAL, MS, SECOND, cluster, replace_struct
 
@@ -185,3 +187,58 @@ def test_participants_beyond_those_listed_are_counted():
         "a", state="aborted", abort=AbortRecord(participant="", phase="operator", cause="x", waiting_count=3)
     )
     assert "3 more had not reported either." in why(epoch)["sentences"]
+
+
+BROKER_DOWN = Alert(kind=UNREACHABLE_PEER, peer="b", detail="a hears nothing from b: no connection to the MQTT broker")
+
+
+def stalled_world():
+    world = cluster("a", "b", policy=MANUAL)
+    world.participants["b"]._take_part = lambda order: None
+    return world
+
+
+def report_alert(world, alert):
+    reporter = world.participants["a"]
+    reporter.send(Heartbeat(session=reporter.session, alerts=Alerts(listed=(alert,), totals={alert.kind: 1})))
+
+
+def explanation_of_abort(world):
+    world.run(until=lambda: world.state_of(1) == "aborted")
+    return " ".join(why(world.epoch(1))["sentences"])
+
+
+@pytest.mark.parametrize(
+    ("alert", "words"),
+    [
+        (BROKER_DOWN, "no connection to the MQTT broker"),
+        (Alert(kind=DISK_FULL, detail="no space left"), "a: disk-full, no space left"),
+        (Alert(kind=DATABASE_UNAVAILABLE, detail="refused"), "a: database-away, refused"),
+    ],
+)
+def test_an_abort_names_a_problem_that_has_passed_before_the_deadline(alert, words):
+    world = stalled_world()
+    world.trigger()
+    world.run(0.1)
+    report_alert(world, alert)
+    assert words in explanation_of_abort(world)
+
+
+def test_an_abort_names_a_member_that_was_disconnected_and_has_returned():
+    world = stalled_world()
+    world.trigger()
+    world.run(0.1)
+    world.participants["b"].disconnect("connection reset")
+    world.run(0.1)
+    world.participants["b"].connect()
+    assert "b was disconnected from the leader (connection reset)" in explanation_of_abort(world)
+
+
+def test_an_abort_blames_neither_an_earlier_problem_nor_an_unrelated_alert():
+    world = stalled_world()
+    report_alert(world, BROKER_DOWN)
+    world.run(0.1)
+    world.trigger()
+    world.run(0.1)
+    report_alert(world, Alert(kind=DEAD_LETTERS, detail="the broker agent has failed"))
+    assert "broker" not in explanation_of_abort(world)
