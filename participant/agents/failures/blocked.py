@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from blake3 import blake3
 
-from participant.agents.failures.side_effects import Effect, side_effects
+from participant.agents.failures.side_effects import Effect, has_acted, side_effects
 from participant.agents.replay.history import calls_in, failed_calls_in
-from participant.effects.entries import Kind, State, plain_name
+from participant.effects.entries import Kind, State, plain_name, step_around
 from protocol import checks
 from protocol.calls import CALL, UNDO_PREFIX, decode_note
 from protocol.control.alerts import one_line
@@ -24,8 +24,11 @@ from protocol.epochs.journal import OUTPUT, RECEIVE, SEND
 from protocol.limits import REASON_CHARS_MAX
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
     from participant.agents.failures.side_effects import Effects
     from participant.agents.hosting.host import AgentHost
+    from participant.effects.entries import Entry
     from protocol.control.blocked_turns import Cause
 
 _SHOWN_ANSWERS: Final = {msgspec.msgpack.encode(answer): f"the answer {answer}" for answer in (True, False)}
@@ -73,12 +76,18 @@ def why_unendable(host: AgentHost) -> str:
     return ""
 
 
-def effects_of(host: AgentHost) -> Effects:
-    """Return all that the first message's turn may have done outside. The effect ledger must be loaded."""
+def effects_of(host: AgentHost, entries: Iterable[Entry]) -> Effects:
+    """Return all that the first message's turn may have done outside. `entries` are its own in the effect ledger."""
     turn_id = host.mailbox[0][0].turn_id
     journal = host.journals.get(turn_id, {})
     # Listing a read does no harm here, so idempotent steps count at every level.
-    effects = side_effects(host, turn_id, frozenset({checks.IDEMPOTENT_EFFECT}))
+    enabled = frozenset({checks.IDEMPOTENT_EFFECT})
+    effects = side_effects(host, turn_id, enabled)
+    # Only the ledger has a step that one task was replaying when another one stopped the turn.
+    for claim in entries:
+        position = claim.kind.value, claim.name, claim.ordinal, claim.key
+        if has_acted(claim, enabled) and position not in journal and not step_around(claim.name):
+            effects.setdefault(position, Effect(plain_name(claim.name), claim.ended))
     repeatable = {call.position for call in calls_in(journal.values()) if call.traits.repeatable}
     for position, failure in failed_calls_in(journal.values()).items():
         if position[0] == Kind.STEP and failure.in_doubt and position not in repeatable:
@@ -94,12 +103,12 @@ def effects_of(host: AgentHost) -> Effects:
     return effects
 
 
-def _describe_input(host: AgentHost) -> str:
+def _describe_input(host: AgentHost, entries: Iterable[Entry]) -> str:
     """Name the answers and messages that a turn has got. One of them may be a refusal that accepted code ignores."""
     turn_id = host.mailbox[0][0].turn_id
     answers = {
         (entry.ordinal, entry.key): (entry.shown, bytes(entry.result))
-        for entry in (host.steps and host.steps.histories.earlier(host, turn_id)) or ()
+        for entry in entries
         if entry.kind is Kind.QUESTION and entry.state is State.DONE
     }
     journal = host.journals.get(turn_id, {}).values()
@@ -118,12 +127,12 @@ def _describe_input(host: AgentHost) -> str:
     return f". Accepted code may ignore what the turn has got: {one_line('; '.join(names), _INPUT_CHARS_MAX)}"
 
 
-def describe_turn(host: AgentHost, cause: Cause, reason: str) -> BlockedTurn:
-    """Describe the turn of the first message. The effect ledger must be loaded."""
+def describe_turn(host: AgentHost, cause: Cause, reason: str, entries: Sequence[Entry]) -> BlockedTurn:
+    """Describe the turn of the first message. `entries` are its own in the effect ledger."""
     message = host.mailbox[0][0]
-    effects = sorted(effects_of(host).values(), key=lambda effect: effect.is_finished)
+    effects = sorted(effects_of(host, entries).values(), key=lambda effect: effect.is_finished)
     version = edited_version(host)
-    unread = _describe_input(host) if version else ""
+    unread = _describe_input(host, entries) if version else ""
     seen = host.id, message.turn_id, cause, reason, unread, version, sorted(effects)
     return BlockedTurn(
         id=blake3(msgspec.msgpack.encode(seen)).hexdigest(length=16),

@@ -350,6 +350,7 @@ class Rehearsal:
             self._add("untried", host.id, f"{what}: its effect ledger is not available; see --effects")
         if not unseen:
             return
+        level: Literal["problem", "untried"] = "untried"
         if reached:
             why = f"needs the function of the step {plain_name(reached[-1].name)}, which is not called"
             if spec_of(reached[-1].function).is_node:
@@ -359,7 +360,10 @@ class Rehearsal:
         elif seconds:
             why = f"did not reach that point within {seconds:g} s"
         elif host.turn is not None and _has_skipped_saved_step(host):
-            why = "waits without a side effect that it had made before the epoch, and can be parked after that wait"
+            fate = "parked"
+            if (exact := run_of(host.turn.context).exact) is not None and exact.is_behind:
+                level, fate = "problem", "held"
+            why = f"waits without a side effect that it had made before the epoch, and can be {fate} after that wait"
             if patches := missing_patches(run_of(host.turn.context).records):
                 why += f". It has taken the new branch of ctx.patched({patches[0]!r}), so keep that branch"
         else:
@@ -368,7 +372,7 @@ class Rehearsal:
                 "waits for another agent, a person or a timer. If it has continued since the epoch, "
                 "run `cleancut epoch trigger`, and check again"
             )
-        self._add("untried", host.id, f"{unseen}: {host.turn.handler_name if host.turn else 'it'} {why}")
+        self._add(level, host.id, f"{unseen}: {host.turn.handler_name if host.turn else 'it'} {why}")
 
     def _ended(self, agent: str, message: Envelope) -> bool:
         """Stop an agent whose turn did not commit, and return whether to report that."""

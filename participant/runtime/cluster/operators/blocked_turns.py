@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 import logging
+from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from participant.agents.hosting.host import AgentHost
+    from participant.effects.entries import Entry
     from participant.runtime.cluster.operators.failures import Failures
     from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from participant.runtime.execution.steps.runner import StepRunner
@@ -48,6 +50,8 @@ class BlockedTurns:
         self._scheduler = scheduler
         self._steps = steps
         self._cycles: dict[str, str] = {}
+        self._entries: defaultdict[bytes, list[Entry]] = defaultdict(list)
+        """The effect ledger's entries of open turns, by turn."""
 
     async def answer(self, request: ListTurns | DecideTurns) -> dict[str, Any]:
         """Carry out a request. Raises `Refused` if the agents are not running."""
@@ -88,12 +92,17 @@ class BlockedTurns:
 
     def _describe(self, host: AgentHost) -> BlockedTurn | None:
         found = self._cause_of(host)
-        return None if found is None else blocked.describe_turn(host, *found)
+        return None if found is None else blocked.describe_turn(host, *found, self._entries_of(host))
+
+    def _entries_of(self, host: AgentHost) -> list[Entry]:
+        return self._entries[host.mailbox[0][0].turn_id]
 
     async def _load_ledger(self, hosts: list[AgentHost]) -> None:
         """After a crash, only the effect ledger has a turn's steps."""
-        if self._steps is None:
+        if self._steps is None or not hosts:
             return
+        for entry in await self._steps.search(lambda view: list(view.not_closed_before(None))):
+            self._entries[entry.assignments[-1].message_id].append(entry)
         histories = self._steps.histories
         for host in hosts:
             while host.mailbox and histories.earlier(host, host.mailbox[0][0].turn_id) is None:
@@ -158,7 +167,7 @@ class BlockedTurns:
     def _end(self, host: AgentHost, by: str, why: str) -> None:
         if problem := blocked.why_unendable(host):
             raise Refused("not-decided", problem)
-        effects = blocked.effects_of(host)
+        effects = blocked.effects_of(host, self._entries_of(host))
         reason = with_note(
             f"an operator has ended the turn of {host.id} without its cleanup{why and f' ({why})'}",
             f"It had {describe_effects(effects)}" if effects else "It had no side effects",
