@@ -96,6 +96,8 @@ class Limits:
         )
         self.waiting_bytes = max(capacity, member_bytes * (options.nodes + options.spares))
         """Command buffer size for a slow participant. A topology must always fit, or no participant could join."""
+        if options.workload == "user":  # the size of its topology is unknown
+            self.waiting_bytes = connections.WAITING_BYTES_MAX
         self.idle_seconds = random.pick((3.0, 30.0))
         self.write_seconds = random.pick((2.0, 20.0))
         self._rules = Retention(keep_last=stream(seed, "retention").pick((2, 3)), keep_hourly=0, keep_daily=0)

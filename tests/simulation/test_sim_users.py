@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from participant import Agent, Context, DeadLetter, handler, value
+from participant import Agent, Context, DeadLetter, WorkflowContext, handler, value, workflow
 from protocol.errors import ConfigError
 from simulations import simulate
 from simulations.cluster.event_loop import SimulatedLoop
@@ -522,3 +522,16 @@ except AssertionError:
         [sys.executable, "-c", code], cwd=tmp_path, env=environment, capture_output=True, text=True, check=False
     )
     assert result.stdout.splitlines()[-1:] == ["[]"], result.stderr
+
+
+def test_a_program_with_workflows_can_join_where_a_seed_shrinks_the_queue_of_commands():
+    @workflow
+    async def pay(ctx: WorkflowContext, cents: int) -> None:
+        pass
+
+    @workflow
+    async def refund(ctx: WorkflowContext, cents: int) -> None:
+        pass
+
+    result = simulate(lambda: [Starter(name, None) for name in "abc"], hosts=[pay, refund], seeds=[4, 70], faults=[])
+    assert all(outcome.commits for outcome in result.outcomes)

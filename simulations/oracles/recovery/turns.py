@@ -104,6 +104,8 @@ class CapturedAgent(NamedTuple):
     timers: dict[bytes, int]
     """Timers that have not fired (`timers_of`)."""
     failed: FailureState = FailureState()
+    has_reordered: bool = False
+    """Whether a message has waited while others went ahead, since the mailbox was last drained."""
 
 
 def _ordering_key(message: Envelope) -> tuple[str, bytes]:
@@ -113,12 +115,22 @@ def _ordering_key(message: Envelope) -> tuple[str, bytes]:
     return message.source, message.id if is_unordered else b""
 
 
+def _without_order_of_calls(mailbox: list[bytes]) -> list[bytes]:
+    """An outside call that was set aside has no order either, although it has not failed."""
+
+    def key(data: bytes) -> bytes:
+        message = _decode(data)
+        return data if message.source == OUTSIDE and message.is_call else b""
+
+    return sorted(mailbox, key=key)
+
+
 def agent_now(host: AgentHost, state: bytes) -> CapturedAgent:
     """Capture an agent, omitting the restore notifications in its mailbox."""
     waiting = [message for message in host.unhandled() if message[0].type != RESTORED_TYPE]
     # While a message awaits a retry, only per-sender order is guaranteed. A failed timer or outside call has none.
     mailbox = [data for _, data in sorted(waiting, key=lambda message: _ordering_key(message[0]))]
-    return CapturedAgent(state, mailbox, timers_of(host), FailureState.of(host))
+    return CapturedAgent(state, mailbox, timers_of(host), FailureState.of(host), host.retries.has_reordered)
 
 
 class _Lineage:
@@ -357,7 +369,8 @@ class Turns:
                 )
             # A timer that has fired is a message. From a log it comes back as a timer that is overdue.
             wanted = [data for data in expected.mailbox if data not in actual.timers]
-            if actual.mailbox != wanted:
+            normalized = _without_order_of_calls if expected.has_reordered else list
+            if normalized(actual.mailbox) != normalized(wanted):
                 raise Violation(
                     "I17", f"{where}: {agent} has the mailbox {_types(actual.mailbox)}, expected {_types(wanted)}"
                 )

@@ -80,7 +80,7 @@ class Order:
     payments: list[int] = field(default_factory=lambda: [0, 0])
     """How many its own steps have made, before and after the commit."""
     lanes: dict[str, str] = field(default_factory=dict)
-    """For each payee, the lane of its latest request."""
+    """For each payee, the lane in which the latest run has asked to pay it."""
 
     @property
     def requests(self) -> Requests:
@@ -95,6 +95,8 @@ class Order:
     def held(self, bank: Bank, reason: str) -> None:
         """Check a turn that its script has held, and switch to the other release."""
         self.requests.held(reason)
+        # The faulty release may have run a lookup before it failed. The records then fit neither release.
+        self.needs_decision |= self.plan.edit == "unguarded-commit" and self.release == 0
         # An ``idempotent`` step has a line, so to add or move one is no longer routine.
         self.stopped(bank, reason, is_expected=self.plan.edit.endswith("lookup"))
 
@@ -166,6 +168,7 @@ class Buyer(Agent, kind="buyer"):
         self._deployment.begin_run(order)
         order.is_past_commit = self.status == "committed"
         order.requests.run_begins(ctx)
+        order.lanes.clear()  # a step that outlives its run says nothing about this one
         if order.plan.edit in DATA_EDITS and (order.is_past_commit or ctx.attempt > 1):
             order.requests.release_past()  # a retry or a restart of the same code may read other data
         actions = order.plan.versions[order.release]

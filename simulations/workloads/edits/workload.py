@@ -23,7 +23,7 @@ from simulations.workloads.edits.bank import INVARIANT, Bank
 from simulations.workloads.edits.exits import take_exits
 from simulations.workloads.edits.invoices import Invoice, payee_of
 from simulations.workloads.edits.plans import generate_plan
-from simulations.workloads.edits.requests import redeploy
+from simulations.workloads.edits.requests import is_exact_hold, redeploy
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import stream
 from simulations.world.violations import LivenessViolation
@@ -133,7 +133,8 @@ class Edits(WorkloadWithoutTotal):
             verdict, text = findings.get(f"buyer/{name}", ("passed", ""))
             process.cluster.trace.note(process.cluster.world.now, "check", verdict, f"{name} {text}")
             process.cluster.probes.hit(f"exact.edits.check_{verdict}")
-            order.predicted(verdict)
+            # After a new step, the command can announce a hold only for the result that it has assumed.
+            order.predicted("problem" if verdict == "untried" and is_exact_hold(text) else verdict)
 
     def check_fenced(self, incarnation: int) -> None:
         if incarnation > self._incarnation:

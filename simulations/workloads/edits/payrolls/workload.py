@@ -145,7 +145,10 @@ class Payrolls(WorkloadWithoutTotal):
                     if self._is_due(process) and process.machine.router.is_here(payroll.agent):
                         await self._send(process, payroll, number)
             for question in process.participant.questions() if process.member else ():
-                if self._is_due(process) and not self._payroll_of(question.agent).has_stopped:
+                payroll = self._payroll_of(question.agent)
+                # A rollback can put a held turn to sleep again, and only an answer wakes it then.
+                may_continue = not payroll.has_stopped or (self._is_rolling_back and payroll.requests.is_held)
+                if self._is_due(process) and may_continue:
                     process.run(self._answer(process, question.token), name="user")
             await asyncio.sleep(_POLL_SECONDS)
 
@@ -203,7 +206,7 @@ class Payrolls(WorkloadWithoutTotal):
         self._is_rolling_back = True
         held = [payroll for payroll in self._payrolls.values() if payroll.requests.is_held]
         # Two hosts may have different releases, so each release gets its turn on both.
-        for _ in range(self.options.nodes):
+        for _ in range(2 * self.options.nodes):
             if held:
                 self._release = 1 - self._release
                 redeploy(cluster)
