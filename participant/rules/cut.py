@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 from participant.agents.messaging.message_types import RESERVED_PREFIX, named
 from participant.agents.messaging.messages import MessageRegistry
 from participant.rules.quantity import Quantity, Tally, Total, checked_quantity, uncertain
+from participant.state.encoding.serializers import PickleAllowed, unpickle
 from protocol.calls import CALL, UNDO_FIELD, UNDO_PREFIX, decode_note
 from protocol.epochs.contents import decode_value
 from protocol.epochs.journal import SEND, FinishedStep
@@ -134,7 +135,10 @@ class EpochView:
         reader: EpochReader | None = None,
         sums: SumCache | None = None,
         whole: Callable[[], EpochView] | None = None,
+        pickles: PickleAllowed | None = None,
     ) -> None:
+        self._pickles = pickles
+        """Only tests have it, for the epochs that their own process has written."""
         self.number = manifest.epoch
         self._reader = reader or EpochReader(store, manifest)
         self._registry = registry
@@ -156,7 +160,13 @@ class EpochView:
     def state(self, agent: str) -> dict[str, Any]:
         """Fields of an agent at the cut, as plain Python."""
         fields = self._fields(self._reader.agent_snapshot(self._named(agent)))
-        return {field.name: with_arrays(self._reader.field(agent, field)) for field in fields}
+        return {field.name: self._value(agent, field) for field in fields}
+
+    def _value(self, agent: str, field: FieldRef) -> Any:  # noqa: ANN401 - any value
+        if self._pickles is None or field.serializer != "cloudpickle":
+            return with_arrays(self._reader.field(agent, field))
+        load = partial(unpickle, allowed=self._pickles, what=f"agent {agent}: {field.name}")
+        return self._reader.pickled_field(agent, field, load)
 
     def mailbox(self, agent: str) -> list[Any]:
         """Messages that the agent had not handled, the next one first."""
@@ -296,7 +306,7 @@ class EpochView:
             field_ref = next((ref for ref in fields if ref.name == field), None)
             if field_ref is None:
                 return None
-            value = self._reader.field(agent, field_ref) if field_ref.segments else 0
+            value = self._value(agent, field_ref) if field_ref.segments else 0
             return stable_sum(value.values()) if isinstance(value, dict) else value or 0
 
         parts = self._parts(field, part)

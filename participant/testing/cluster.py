@@ -61,6 +61,7 @@ from participant.runtime.shared.user_code.hooks import listed_hooks
 from participant.sinks.base import Sink
 from participant.sinks.memory import MemorySink
 from participant.sources import Source, idle_readers, listed_sources
+from participant.state.encoding.serializers import allow_own_pickle
 from participant.testing.backend import ClusterBackend
 from participant.testing.clock import ManualClock
 from participant.testing.coordinator import coordinator_in_memory
@@ -650,7 +651,7 @@ class Cluster(UndoMethods):
         manifest = await self._while_time_passes(self.coordinator.wait_epoch(number))
         if self._rules:
             await self.coordinator.wait_verdicts(number)
-        return EpochView(self.store, manifest, self._registry)
+        return EpochView(self.store, manifest, self._registry, pickles=allow_own_pickle())
 
     @property
     def verdicts(self) -> dict[str, Verdict]:

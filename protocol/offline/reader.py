@@ -427,6 +427,13 @@ class EpochReader:
         """One field of `state`."""
         return field_value(agent, field, self._join)
 
+    def pickled_field(self, agent: str, field: FieldRef, load: Callable[[bytes], object]) -> object:
+        """A field that `field` returns as `Opaque`. `load` unpickles its value, or each value of a keyed field."""
+        if field.shape != "keyed":
+            return load(self._join(ref for segment in field.segments for ref in segment))
+        pickles = self.field(agent, msgspec.structs.replace(field, serializer="msgpack"))
+        return {key: load(data) for key, data in pickles.items()}
+
     def _join(self, refs: Iterable[ChunkRef]) -> bytes:
         return self._chunks.join(refs, size_max=CONTENT_BYTES_MAX)
 

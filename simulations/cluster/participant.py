@@ -186,6 +186,7 @@ class ParticipantProcess(Process):
             targets=cluster.targets[name],
             messages=cluster.workload.messages,
             strict=self.strict,
+            allow_cloudpickle=cluster.workload.allows_cloudpickle,
             new_kinds=sorted(new_kinds) if self.strict else (),
             takes={kind.kind: self._agent_factory(kind.kind) for kind in self.takes},
             hosts=hosted,

@@ -7,7 +7,7 @@ instead of calling their real functions. A run may also leap, that is, advance v
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from participant.agents.context import Context
 from participant.agents.hosting.host import AgentHost
@@ -170,6 +170,8 @@ class MomentWorkload(HostingWorkload):
     """One simulated continuation of a recorded epoch."""
 
     _plan: MomentPlan  # type: ignore[mutable-override]  # only that plan makes this
+    allows_cloudpickle: ClassVar[bool] = False
+    """Another process has written its pickles."""
 
     def connect(self, process: ParticipantProcess, sinks: list[Sink]) -> None:
         self._plan.story.cluster = process.cluster

@@ -17,6 +17,7 @@ from participant.agents.messaging.messages import MessageRegistry
 from participant.rules.cut import Caveats, EpochView
 from participant.rules.quantity import Quantity
 from participant.rules.rule import Verdict
+from participant.state.encoding.serializers import allow_own_pickle
 from protocol.envelope import Envelope
 from protocol.epochs.manifest import Manifest
 from protocol.errors import ConfigError, SnapshotError
@@ -71,8 +72,9 @@ class Cut(EpochView):
         put_aside: Sequence[str],
         seconds: float,
         outside: Outside | None = None,
+        has_own_pickles: bool = False,
     ) -> None:
-        super().__init__(store, manifest, registry)
+        super().__init__(store, manifest, registry, pickles=allow_own_pickle() if has_own_pickles else None)
         self.losses = losses
         self.put_aside = tuple(put_aside)
         self.seconds = seconds
@@ -260,6 +262,7 @@ class UserWorkload(Workload):
 
     becomes_idle: ClassVar[bool] = False
     has_external_effects: ClassVar[bool] = True
+    allows_cloudpickle: ClassVar[bool] = True
     cut: ClassVar[type[Cut]] = Cut
 
     def __init__(self, plan: UserPlan, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
@@ -352,6 +355,7 @@ class UserWorkload(Workload):
             put_aside=plan.put_aside,
             seconds=cluster.world.now / SECOND,
             outside=plan.outside,
+            has_own_pickles=self.allows_cloudpickle,
         )
         checkable = plan.after_loss or not losses
         if checkable and plan.invariants:

@@ -71,6 +71,8 @@ class Workload(ABC):
     """Idle time in seconds after which on-demand agents go to sleep."""
     becomes_idle: ClassVar[bool] = True
     """Whether agents begin no new work once the switch is off."""
+    allows_cloudpickle: ClassVar[bool] = False
+    """The participants' ``allow_cloudpickle``."""
     strict: bool | int = False
     """The participants' setting of this name."""
     transport: type[SimulatedTransport] | None = None
