@@ -82,6 +82,10 @@ class RunningWorker(_Running, Protocol):
     durability: str
     """The cluster's durability mode; empty if it was not set yet."""
 
+    def lacks_database(self) -> bool:
+        """Whether its statements fail or hang. Thread-safe."""
+        ...
+
 
 class CoordinatorStatus(NamedTuple):
     """The leader's location and the local coordinator's health, as reported to its worker."""

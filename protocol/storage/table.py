@@ -5,6 +5,7 @@ Rules:
     * A put of bytes that are there already commits, too. They may come from an attempt that no standby has confirmed.
     * A write or a delete that failed may still take effect later. Its error says ``definite=False``.
     * Writes share one connection. A fence check thus never waits behind the packs of an epoch.
+    * Reads of the history queue apart. Clients that poll tasks start dozens at once, which must not delay a failover.
 """
 
 from __future__ import annotations
@@ -12,11 +13,11 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
-from protocol.epochs.digests import FORMAT_KEY
+from protocol.epochs.digests import FORMAT_KEY, HISTORY_PREFIX
 from protocol.errors import ConfigError, ObjectConflict, ObjectCorrupt, ObjectMissing, ObjectTooLarge, StoreError
 from protocol.ids import ClusterName
 from protocol.limits import MIB, TABLE_OBJECT_BYTES_MAX
@@ -55,6 +56,7 @@ SELECT pg_is_in_recovery(), length(data),
   CASE WHEN length(data) BETWEEN %(least)s AND %(most)s \
 THEN substr(data, %(offset)s::integer + 1, %(length)s::integer) END
 FROM (SELECT) AS one LEFT JOIN {TABLE} ON {_ROW}"""
+_CONNECTIONS: Final = 2
 _PAGE_KEYS: Final = 5000
 _LIST: Final = f"""
 SELECT pg_is_in_recovery(), array_agg(key ORDER BY key), array_agg(size ORDER BY key) FROM (
@@ -75,8 +77,9 @@ class _Connections(Pool):
     """The connection pool shared by a process's stores with the same URL."""
 
     def __init__(self, url: str, *, writable: bool) -> None:
-        super().__init__(url, setting="store", tables=[TABLE], size=2, reads_only=not writable)
+        super().__init__(url, setting="store", tables=[TABLE], size=_CONNECTIONS, reads_only=not writable)
         self.writing = threading.Lock()
+        self.reading_history = threading.Semaphore(_CONNECTIONS)
 
 
 _shared: WeakValueDictionary[tuple[str, bool, int], _Connections] = WeakValueDictionary()
@@ -198,7 +201,8 @@ class TableStore:
         return size, data
 
     def _query(self, operation: str, key: str, statement: str, /, **values: object) -> tuple[Any, ...]:
-        with self._wrap_errors(operation, key):
+        queue = self._pool.reading_history if key.startswith(HISTORY_PREFIX) else nullcontext()
+        with queue, self._wrap_errors(operation, key):
             (row,) = self._pool.run(statement, cluster=self.cluster, **values)
             if row[0] and self._writable:  # a pooler has changed the server behind the connection
                 raise StoreError(operation, key, STANDBY, errno_name=SERVER_UNAVAILABLE)

@@ -11,7 +11,7 @@ import asyncio
 import logging
 from contextlib import suppress
 from itertools import islice
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from coordinator.election import Election
 from coordinator.ledger import Ledger
@@ -34,6 +34,11 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.service")
 T = TypeVar("T")
 
+_DOUBTFUL_BEATS: Final = 3
+"""After this many heartbeat intervals without an answer, the database may be lost."""
+_FAILED_BEATS: Final = 8
+"""After this many, the statement counts as failed until it returns."""
+
 
 class RowGroup:
     """One coordinator's part in the election, and its replica of the ledger.
@@ -52,7 +57,7 @@ class RowGroup:
         was_contacted: Whether another worker recently asked this leader for a session.
 
     Attributes:
-        last_error: The error of the last round; empty if it succeeded.
+        last_error: The error of the last round, or that the current one hangs; empty if it succeeded.
     """
 
     def __init__(
@@ -73,6 +78,8 @@ class RowGroup:
         self.rows = rows
         self.election = Election(holder)
         self.last_error = ""
+        self._silent_beats = 0
+        """For how many heartbeat intervals the running statement has had no answer."""
         self._ledger = ledger
         self._now = now
         self._thread = thread
@@ -108,6 +115,11 @@ class RowGroup:
         return {
             record.id for record in self._ledger.state.participants.values() if record.live and not record.stands_in
         }
+
+    @property
+    def lacks_database(self) -> bool:
+        """Whether statements fail or hang. Thread-safe."""
+        return bool(self.last_error) or self._silent_beats >= _DOUBTFUL_BEATS
 
     @property
     def unready(self) -> tuple[str, ...]:
@@ -199,9 +211,7 @@ class RowGroup:
                 self._seat_renewal_due = self._now() + SEAT_NS
                 await self._in_thread(self.rows.renew_seat, election.holder, election.url)
         except StoreError as error:
-            if not self.last_error:
-                log.warning("this worker's coordinator cannot use the database and will retry: %s", error)
-            self.last_error = str(error)
+            self._report_error(str(error))
             self._resign()
             return 0
         if self.last_error:
@@ -212,6 +222,11 @@ class RowGroup:
             return 0
         _answer(barriers, done=True)
         return election.pause_ns(self._now())
+
+    def _report_error(self, reason: str) -> None:
+        if not self.last_error:
+            log.warning("this worker's coordinator cannot use the database and will retry: %s", reason)
+        self.last_error = reason
 
     async def catch_up(self) -> None:
         """Read and apply missing entries. Must not overlap with `run`. Raises as `LedgerRows.read`."""
@@ -323,8 +338,27 @@ class RowGroup:
     def _notify_leadership(self) -> None:
         self._leadership(self.leads, self.election.head.term)
 
-    def _in_thread(self, work: Callable[..., T], *arguments: object) -> Awaitable[T]:
-        return asyncio.wrap_future(self._thread.submit(work, *arguments))
+    async def _in_thread(self, work: Callable[..., T], *arguments: object) -> T:
+        """Run a statement. A link that drops its packets raises no error for a long time, so silence is reported."""
+        loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle
+
+        def beat(due: int) -> None:
+            nonlocal timer
+            # A late timer shows that this process could not run, for example because its program held the GIL.
+            self._silent_beats += self._now() - due < LEAD_BEAT_NS // 2
+            if self._silent_beats == _FAILED_BEATS:
+                self._report_error(f"{self.rows.where} does not answer")
+                self._notify_leadership()
+            else:
+                timer = loop.call_later(LEAD_BEAT_NS / 1e9, beat, self._now() + LEAD_BEAT_NS)
+
+        timer = loop.call_later(LEAD_BEAT_NS / 1e9, beat, self._now() + LEAD_BEAT_NS)
+        try:
+            return await asyncio.wrap_future(self._thread.submit(work, *arguments))
+        finally:
+            timer.cancel()
+            self._silent_beats = 0
 
 
 def _answer(waiting: Sequence[asyncio.Future[bool]], *, done: bool) -> None:

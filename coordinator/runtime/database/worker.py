@@ -89,6 +89,9 @@ class WorkerCoordinator:
             asyncio.run_coroutine_threadsafe(measure_on_loop(), self._loop)
         )
 
+    def lacks_database(self) -> bool:
+        return self.service.group.lacks_database
+
     async def close(self) -> None:
         """Shut down."""
         await asyncio.to_thread(self._close)

@@ -50,6 +50,8 @@ _PROBE_SECONDS: Final = 10.0
 """A host loads its routes with the first request."""
 _AVOID_SECONDS: Final = 30.0
 """How long an unresponsive worker is skipped, if there are others. The database keeps listing it for a while."""
+_SILENT_SECONDS: Final = 1.0
+"""A server that has answered no request for this long counts as failed once a caller stops waiting for it."""
 _SMALL_BYTES: Final = 64 << 10
 """A larger body is written in pieces, so that it does not hold the event loop."""
 _OPEN: Final[set[aiohttp.ClientSession]] = set()
@@ -105,6 +107,8 @@ class ApiLink:
         """Whether a response showed that the servers are database-mode workers."""
         self._silent: dict[aiohttp.ClientSession, SilentServers] = {}
         self._avoid_until: dict[str, float] = {}
+        self._unanswered_since: dict[str, float] = {}
+        """Server -> when the first request since its last answer or failure was sent."""
         self.last_failure = ""
         """Why the last request failed, or "" if it succeeded."""
         self._warn_at: float | None = None
@@ -222,6 +226,7 @@ class ApiLink:
         finder = self._finder
         may_give_up = (brief or method == "GET") and len(data or b"") <= _SMALL_BYTES
         if agent and finder is not None and entrance.connect is None and (url := await finder.url(agent)):
+            self._unanswered_since.setdefault(url, time.monotonic())
             try:
                 # Pings tell a frozen worker from a slow one, which a short timeout would only make slower.
                 is_pinged = may_give_up and (entrance.workers or self._workers)
@@ -232,12 +237,18 @@ class ApiLink:
                         entrance, method, f"{url}/v1/{path}", query, data, finder, read_timeout
                     ) as response,
                 ):
+                    self._unanswered_since.pop(url, None)
                     if response.status < 300 and HOST_HEADER in response.headers:
                         self.last_failure = ""
                         yield response
                         return
                     await self._refused_by_host(finder, url, response)
+            except asyncio.CancelledError:
+                if self._has_fallen_silent(url):
+                    finder.directory.failed(url, time.monotonic(), probe=False)
+                raise
             except (TimeoutError, aiohttp.ClientError, ValueError) as error:
+                self._unanswered_since.pop(url, None)
                 finder.directory.failed(url, time.monotonic(), probe=False)
                 if not connectors.was_not_sent(error):
                     self._set_failure(f"the host of {agent} at {url}: {describe(error)}")
@@ -245,24 +256,40 @@ class ApiLink:
         rotation = self._rotation
         url = self._rotated_urls(entrance)[0]
         name = entrance.name or f"coordinator {url.partition('//')[2]}"
+        self._unanswered_since.setdefault(url, time.monotonic())
         try:
             async with (
                 await self._watching(entrance, url) if may_give_up else nullcontext(),
                 await self._send(entrance, method, f"{url}/v1/{path}", query, data, None, slow_seconds) as response,
             ):
+                self._unanswered_since.pop(url, None)
                 if response.status >= 300:
                     raise self._refusal(rotation, name, response.status, await response.read())
                 self._answered(rotation, len(entrance.urls), response.headers.get("Cleancut-Leader"))
                 yield response
+        except asyncio.CancelledError:
+            if self._has_fallen_silent(url):
+                self._avoid(entrance, url)
+                self._rotate(rotation)
+            raise
         except aiohttp.ClientConnectorCertificateError as error:
             why = f"{name} has a certificate that is not trusted ({error.certificate_error}): is ca_file the cluster's?"
             raise self._failed(rotation, Refused(NOT_REACHED, why)) from None
         except (TimeoutError, aiohttp.ClientError, ValueError) as error:
+            self._unanswered_since.pop(url, None)
             self._avoid(entrance, url)
             why = f"{name} {error}" if isinstance(error, connectors.NoProgram) else f"{name}: {describe(error)}"
             raise self._failed(
                 rotation, Refused(NOT_REACHED if connectors.was_not_sent(error) else UNKNOWN_OUTCOME, why)
             ) from None
+
+    def _has_fallen_silent(self, url: str) -> bool:
+        """Judge a server whose request was cancelled. Each caller's timeout may be shorter than that of the request."""
+        now = time.monotonic()
+        if now - self._unanswered_since.get(url, now) < _SILENT_SECONDS:
+            return False
+        self._unanswered_since.pop(url, None)
+        return True
 
     def _rotated_urls(self, entrance: Endpoints) -> tuple[str, ...]:
         """Return the coordinator URLs in the order in which to try them."""
@@ -415,11 +442,15 @@ class ApiLink:
             self._warn_at = None
             log.warning("a client has waited for %g s and is still retrying: %s", _WARN_AFTER_SECONDS, error)
         self._set_failure(str(error))
+        self._rotate(rotation)
+        return error
+
+    def _rotate(self, rotation: int) -> None:
+        """Look up the coordinators again, and try the next one."""
         self._endpoints = None
         # Concurrent failures at one coordinator advance the rotation only once.
         if self._rotation == rotation:
             self._rotation += 1
-        return error
 
     def _answered(self, rotation: int, count: int, leads: str | None) -> None:
         """Record a success. Try each coordinator once to find the leader, which saves a hop; a proxy may hide it."""

@@ -110,6 +110,7 @@ class OpenDatabase:
             port=self._port,
             tell=self._leader_updates.tell,
         )
+        self._leader_updates.lacks_database = coordinator.lacks_database
         DATA_LOCATIONS.append(("--database", config.database))
         if "durability" in self._named and coordinator.durability not in {"", config.durability}:
             raise ConfigError(

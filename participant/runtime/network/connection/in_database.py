@@ -17,6 +17,7 @@ from protocol.limits import LEAD_NS
 
 if TYPE_CHECKING:
     import ssl
+    from collections.abc import Callable
 
     from participant.runtime.network.connection.client import ControlSocket, Dialer
 
@@ -35,6 +36,8 @@ class LeaderUpdates:
         self.last = CoordinatorStatus()
         self.urls: list[str] = []
         """The URLs in `last`. Updated in place, because the monitor thread shares the list."""
+        self.lacks_database: Callable[[], bool] = bool
+        """See `RunningWorker.lacks_database`. An update would not arrive while the event loop is blocked."""
         self._changed = asyncio.Event()
 
     def tell(self, updates: CoordinatorStatus) -> None:
@@ -66,6 +69,10 @@ class WorkerControl(ControlClient):
     def unready(self) -> tuple[str, ...]:
         """See `CoordinatorStatus.unready`."""
         return self._leader_updates.last.unready
+
+    def lacks_database(self) -> bool:
+        """See `RunningWorker.lacks_database`."""
+        return self._leader_updates.lacks_database()
 
     def beside(self, token: str) -> WorkerControl:
         """Create another connection, for a recovery worker that runs a failed participant in this process."""

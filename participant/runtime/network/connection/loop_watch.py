@@ -56,6 +56,7 @@ class LoopWatch:
             for other code. It is called in the monitor thread.
         cooldown: Whether to apply the cooldown. Disabled with a test clock, where a process pause would otherwise make
             the test nondeterministic.
+        lacks_database: Whether this is a worker that has lost its database. It is called in the monitor thread.
     """
 
     def __init__(
@@ -70,7 +71,9 @@ class LoopWatch:
         wake: Callable[[], None],
         running: Callable[[asyncio.Task[object] | None], tuple[str, str]],
         cooldown: bool,
+        lacks_database: Callable[[], bool] = bool,
     ) -> None:
+        self._lacks_database = lacks_database
         self._loop = asyncio.get_running_loop()
         self._running = running
         self._wake = wake
@@ -142,6 +145,9 @@ class LoopWatch:
             self._find_blocker(now, behind)
         else:
             self._sample = Sample(None, now, process_time(), 0.0)
+        if self._lacks_database():
+            # Each report restarts the leader's timeouts, so a worker that blocks now and then would keep its agents.
+            return self._idle_report | {"coordinators": ()}
         if behind > SILENT_SECONDS and blocked_for < BUSY_SECONDS_MAX and not self._loop.is_closed():
             self._busy_until = now + CATCH_UP_SECONDS
         if now >= self._busy_until:

@@ -18,6 +18,7 @@ from protocol.storage import clusters_in, connect, ensure_format, open_store, ta
 from protocol.storage.conformance import CHECKS
 from protocol.storage.urls import folder_of, shown
 from tests.support.servers import databases
+from tests.support.waiting import block_until
 
 
 @pytest.fixture
@@ -175,3 +176,27 @@ def test_a_url_is_shown_without_its_password(given, expected):
 
 def test_a_folder_may_have_a_name_like_a_keyword():
     assert [folder_of(name) for name in ("env=prod", "host=a/store")] == ["env=prod", "host=a/store"]
+
+
+def test_waiting_reads_of_the_history_do_not_queue_ahead_of_other_reads(store, monkeypatch):
+    store.put("history/turns/a", b"turns")
+    store.put("packs/a", b"state")
+    run = store._pool.run
+    at_the_pool = []
+    released = threading.Event()
+
+    def held(statement, **values):
+        if values["key"].startswith("history/"):
+            at_the_pool.append(None)
+            released.wait(60)
+        return run(statement, **values)
+
+    monkeypatch.setattr(store._pool, "run", held)
+    with ThreadPoolExecutor(10) as threads:
+        reads = [threads.submit(store.get, "history/turns/a", size_max=100) for _ in range(10)]
+        block_until(lambda: len(at_the_pool) >= 2 and all(read.running() for read in reads))
+        assert store.get("packs/a", size_max=100) == b"state"
+        ahead = len(at_the_pool)
+        released.set()
+    assert ahead == 2
+    assert {read.result() for read in reads} == {b"turns"}

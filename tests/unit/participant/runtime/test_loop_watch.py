@@ -47,3 +47,22 @@ def test_the_watchdog_does_not_blame_the_gil_for_a_starved_process(cpu, runnable
     dog = watchdog.Watchdog(0)
     assert not dog._holds_gil(0.5)
     assert dog._holds_gil(2) == holds
+
+
+async def test_the_watchdog_has_nobody_to_notify_while_its_worker_lacks_the_database():
+    lacks_database = [True]
+    watch = loop_watch.LoopWatch(
+        "p1",
+        "00",
+        coordinators=["https://leader"],
+        token="",
+        ca_file=None,
+        wake=bool,
+        running=lambda _: ("", ""),
+        cooldown=False,
+        lacks_database=lambda: lacks_database[0],
+    )
+    # The watchdog passes on even an idle report if the GIL is held.
+    assert not watch._check()["coordinators"]
+    lacks_database[0] = False
+    assert watch._check()["coordinators"] == ["https://leader"]
