@@ -26,6 +26,8 @@ CHILD: Final = "child"
 """The `FinishedStep.shown` of the call that ``ctx.start`` makes. Other calls have the id of their step there."""
 AWAIT_END: Final = "workflow.AwaitEnd"
 """The type of a request that only waits for the end of a workflow."""
+DESCRIBE: Final = "workflow.Describe"
+"""The type of the read that returns a workflow's status and outcome."""
 
 UNDO_PREFIX: Final = "cleancut:"
 """Prefix of the message types in `protocol.undo.orders`. Unlike hooks and signals, these are ordinary calls."""

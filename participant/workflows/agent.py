@@ -31,6 +31,7 @@ from participant.agents.exchanges.status import status_in, status_of
 from participant.agents.failures.policies import Unhandled
 from participant.agents.hosting.cancelling import CANCELLATION
 from participant.agents.hosting.host import decode_envelope
+from participant.agents.hosting.reading import committed_view
 from participant.agents.messaging.messages import encode_envelope
 from participant.agents.steps.errors import encode_error
 from participant.agents.versions.catalog import fields_digest
@@ -260,6 +261,11 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
         received = {entry.key for entry in journal if entry.kind == RECEIVE}
         unreceived = [message for message in map(decode_envelope, self.early) if message.id not in received]
         self.early = [*map(encode_envelope, self._keep_late(unreceived))]
+
+    def was_ended_by(self, message: Envelope) -> bool:
+        """Whether the turn that has just committed for this message has saved the outcome."""
+        outcome: Outcome | None = committed_view(self).outcome
+        return outcome is not None and outcome.start_id == message.turn_id.hex()
 
     def _is_keyed_by_name(self, ctx: Context) -> bool:
         return ctx.source == OUTSIDE and ctx.origin == self.id

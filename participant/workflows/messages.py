@@ -6,12 +6,12 @@ from typing import Any, Final
 
 import msgspec
 
-from participant.agents.calls.answer_types import schema_of
+from participant.agents.calls.answer_types import encode_answer, schema_of
 from participant.agents.calls.errors import CallCancelled, CallFailed
 from participant.agents.messaging.message_types import message
 from participant.agents.steps.errors import decode_error
 from participant.state.dropped_fields import read_outcome
-from protocol.calls import AWAIT_END
+from protocol.calls import AWAIT_END, DESCRIBE
 
 NOT_STARTED: Final = "not started"
 RUNNING: Final = "running"
@@ -66,7 +66,13 @@ class Outcome(msgspec.Struct, frozen=True):
         return f"workflow {agent} has not been started, or has ended and was forgotten"
 
 
-@message("workflow.Describe")
+def as_running(encoded: bytes, agent: str) -> bytes:
+    """Remove the end from an encoded `Outcome`. A client then waits for it with `AwaitEnd`."""
+    running = msgspec.structs.replace(schema_of(Outcome).decode(encoded), state=RUNNING, result_type="", result=b"")
+    return encode_answer(running, Outcome, agent)[1]
+
+
+@message(DESCRIBE)
 class Describe(msgspec.Struct):
     """Reads the `Outcome`."""
 

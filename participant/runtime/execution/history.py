@@ -75,6 +75,7 @@ if TYPE_CHECKING:
     from participant.machine.events import Delivery, EnterTopology
     from participant.runtime.base.clock import Cancellable
     from participant.runtime.execution.turn_log.log import TurnLog
+    from participant.runtime.execution.workflow_ends import WorkflowEnds
     from participant.runtime.shared.core import Core
     from protocol.control.operator_requests import ReadRecords
     from protocol.epochs.journal import FinishedStep, Position
@@ -192,6 +193,7 @@ class Recorder(Part):
         core: The shared runtime dependencies.
         store: The cluster's object store.
         turn_log: Set with durability ``turn``.
+        workflow_ends: The workflows that are still shown as running.
         active_hosts: Returns the agents whose turns run or wait.
         sleeping_hosts: Loads copies of a task's sleeping agents.
     """
@@ -201,6 +203,7 @@ class Recorder(Part):
         core: Core,
         store: ObjectStore,
         turn_log: TurnLog | None,
+        workflow_ends: WorkflowEnds,
         active_hosts: Callable[[], list[AgentHost]],
         sleeping_hosts: Callable[[str], Awaitable[list[AgentHost]]],
     ) -> None:
@@ -209,6 +212,7 @@ class Recorder(Part):
         self._now = core.clock.now
         self._store = store
         self._turn_log = turn_log
+        self._workflow_ends = workflow_ends
         self._active_hosts = active_hosts
         self.on = False
         """Whether the cluster keeps a history."""
@@ -668,6 +672,9 @@ class Recorder(Part):
 
         If the response is truncated, ``cut_at`` is the number of the last record included.
         """
+        shows_state = query.tasks or (query.origin and not query.finished_only)
+        if shows_state and (ends := self._workflow_ends.pending(query.origin)):
+            await self._workflow_ends.wait(ends[-1])
         if query.tasks:
             return await self._for_tasks()
         response = await self._matching(query)
@@ -698,7 +705,7 @@ class Recorder(Part):
         records = []
         open_budget = CONSULT_BYTES_MAX // 8
         if with_open:
-            for record in self._unfinished(origin, asleep):
+            for record in chain(map(encode_turn, self._ending(origin)), self._unfinished(origin, asleep)):
                 open_budget -= len(record)
                 if open_budget < 0:
                     break
@@ -751,13 +758,26 @@ class Recorder(Part):
         running, complete = await self._running_blocks()
         if not complete:
             missing.append(f"more than {RUNNING_LISTED_MAX:,} messages wait there; the others do not count as running")
-        blocks = [*self._tombstones.all(), *self._turns.all(), *running]
+        # Nothing is awaited from here on, so each pending end among the finished turns has its note.
+        ending = _Buffer(TURNS)
+        for note in self._ending():
+            if ending.open.add(note, encode_turn(note)):
+                ending.seal()
+        blocks = [*self._tombstones.all(), *ending.all(), *self._turns.all(), *running]
         included = [block.data.hex() for block in blocks if (budget := budget - len(block.data)) >= 0]
         if len(included) < len(blocks):
             missing.append(_NOT_UPLOADED)
         if not self._running:
             missing.append("its agents are not running at the moment, so tasks that are not done may be shown as done")
         return {"blocks": included, "missing": [(self._core.id, reason) for reason in missing]}
+
+    def _ending(self, task: str = "") -> Iterator[Turn]:
+        """Yield open records for the workflows whose end a crash can still undo, so that they count as running."""
+        for end in self._workflow_ends.pending(task)[:RUNNING_LISTED_MAX]:
+            host = self._core.roster.get(end.start.target)
+            if host is not None and host.history is not None:
+                note = self._note(end.start, "open", self._next_number(self._now()))
+                yield replace(note, first_name=end.first_name)
 
     async def _running_blocks(self) -> tuple[list[Block], bool]:
         """Return blocks of notes for the running messages, and whether the list is complete."""

@@ -172,6 +172,9 @@ class DriverCallEnvironment(_Listener, CallEnvironment):
     def ended(self, request: bytes) -> None:
         self._parts.replies.ended(request)
 
+    def workflow_committed(self, host: AgentHost, message: Envelope) -> None:
+        self._parts.workflow_ends.turn_committed(host, message)
+
     def failing(self, request: bytes, reason: str) -> None:
         self._parts.replies.failing(request, reason)
 

@@ -60,6 +60,7 @@ from participant.runtime.execution.sleep.unused_schedules import UnusedSchedules
 from participant.runtime.execution.sleep.waker import Waker
 from participant.runtime.execution.steps.gaps import GapWatch
 from participant.runtime.execution.steps.runner import StepRunner
+from participant.runtime.execution.workflow_ends import WorkflowEnds
 from participant.runtime.lifecycle.listeners import (
     DeliveryOutcomes,
     DriverAgentLoader,
@@ -100,6 +101,7 @@ if TYPE_CHECKING:
     from participant.runtime.cluster.tasks.local import LocalTasks
     from participant.runtime.execution.turn_log.log import TurnLog
     from participant.runtime.lifecycle.erasure import Erasure
+    from participant.runtime.network.connection.in_database import WorkerControl
     from participant.runtime.persistence.postgres.folder import DatabaseFolder
     from participant.runtime.shared.observer import Observer
     from participant.runtime.shared.program import Program
@@ -186,6 +188,7 @@ class Wiring(ABC):
             wake=self.wake,
             running=lambda task: self.scheduler.running_in(task),
             cooldown=isinstance(resources.clock, LoopClock),
+            lacks_database=partial(_lacks_database, resources),
         )
         if not program.alone:
             program.allow_carrying(named=resources.shared_log is not None)
@@ -237,6 +240,7 @@ class Wiring(ABC):
             self.scrubber,
             self.output_delivery,
             self.turn_log,
+            self.workflow_ends,
             self.history,
             self.input.log,
             self.failures,  # after the scheduler, which must have an added agent before this starts it again
@@ -456,6 +460,7 @@ class Wiring(ABC):
                 observer=self.observer,
             )
             self.turn_log = turn_log
+        self.workflow_ends = WorkflowEnds(core, self.turn_log)
         self.activity = ActivityReporter(
             core, control=self.control, turns=lambda: self.scheduler.executor.turns, logged=self.turn_log is not None
         )
@@ -494,6 +499,7 @@ class Wiring(ABC):
             core,
             resources.store,
             self.turn_log,
+            self.workflow_ends,
             self.scheduler.needing_attention,
             lambda task: self.sleeping.copies(task),
         )
@@ -705,6 +711,9 @@ class Wiring(ABC):
             store,
             sleeping=self.sleeping,
             replies=self.replies,
+            lease=self.lease,
+            turn_log=turn_log,
+            workflow_ends=self.workflow_ends,
             allow_cloudpickle=config.allow_cloudpickle,
         )
 
@@ -904,3 +913,11 @@ class Wiring(ABC):
 
     @abstractmethod
     async def _drained(self) -> None: ...
+
+
+def _lacks_database(resources: Resources) -> bool:
+    """Whether this is a worker whose coordinator or log cannot use the database. Thread-safe."""
+    if not getattr(resources.control, "of_workers", False):
+        return False
+    log_waits = resources.shared_log is not None and bool(resources.shared_log.space.wait_reason)
+    return log_waits or cast("WorkerControl", resources.control).lacks_database()

@@ -116,7 +116,7 @@ class LeaseManager(Part):
         if left_ns := self.lease.others_left_ns(self._now(), moved=moved):
             await asyncio.sleep(left_ns / 1e9)
 
-    # --- for requests that come straight from clients -----------------------------------------------------------------
+    # --- for reads, and requests straight from clients ----------------------------------------------------------------
 
     async def confirm(self) -> bool:
         """Return whether this participant still owns its agents. See `EffectLease.was_current`.
@@ -124,6 +124,8 @@ class LeaseManager(Part):
         Returns immediately while the leader is responsive. Otherwise all callers share the next read of the store.
         """
         lease = self.lease
+        if lease.rule == "none":
+            return True  # hot path: skip the clock read
         since = self._now()
         incarnation = self._core.machine.incarnation
         if not lease.is_session_confirmed(since + lease.confirmation_ns // 2):

@@ -222,9 +222,15 @@ class ExternalCaller(Part):
             return _MAYBE_READ
         reason = f"{agent} is moving between hosts"
         if self._is_here(agent):
-            if (answer := await reads.answer(reads.request(agent, name, version, body, headers))) is not None:
-                failed = Outcome(FAILED, reason=failure_message(agent, b"", answer.reason, read=True))
-                return Outcome(ANSWERED, answer) if answer.value or answer.error else failed
+            try:
+                answer = await reads.answer_client(reads.request(agent, name, version, body, headers))
+            except Overloaded as error:
+                answer = None
+                reason = str(error)
+            if answer is not None and (answer.value or answer.error):
+                return Outcome(ANSWERED, answer)
+            if answer is not None:
+                return Outcome(FAILED, reason=failure_message(agent, b"", answer.reason, read=True))
         else:
             try:
                 outcome = await self._remote(agent).post((name, version, body), seconds=0, read=True, headers=headers)

@@ -6,6 +6,8 @@ Rules:
     * A caller that does not know that a message is a read sends an ordinary request. That is also answered immediately,
       with the answer marked as a read. The request stays in the mailbox, so it cannot be lost.
     * During a restore or handover, the agent's class is taken from the program. If it is unknown, the call waits.
+    * A client is shown only what stays true (P24): see `Reads.answer_client`. An answer to an agent needs no such rule.
+      Its channel waits for the turn log, and a rollback undoes the reader too.
 """
 
 from __future__ import annotations
@@ -40,18 +42,20 @@ from participant.snapshots.loading import read_agent
 from participant.state.encoding.serializers import allow_own_pickle
 from participant.state.fields import CutClock
 from protocol import checks
-from protocol.calls import ANSWER_TYPE, FAILED, FOLLOW_TYPE, LOOK_TYPE, READ_TYPE, UNDO_PREFIX, Answer
+from protocol.calls import ANSWER_TYPE, DESCRIBE, FAILED, FOLLOW_TYPE, LOOK_TYPE, READ_TYPE, UNDO_PREFIX, Answer
 from protocol.control.alerts import one_line
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.epochs.documents import loaded_refs
 from protocol.epochs.packs import ChunkReader
 from protocol.errors import (
+    FencedError,
     LimitExceeded,
     LocalProtocolError,
     Overloaded,
     RecoveryError,
     Refused,
     SnapshotError,
+    StoreError,
     describe,
 )
 from protocol.ids import MESSAGE_ID_BYTES, agent_id
@@ -77,7 +81,10 @@ if TYPE_CHECKING:
     from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from participant.runtime.execution.sleep.sleepers import Sleepers
     from participant.runtime.execution.sleep.sleeping_turns import SleepingTurns
+    from participant.runtime.execution.turn_log.log import TurnLog
+    from participant.runtime.execution.workflow_ends import WorkflowEnds
     from participant.runtime.shared.core import Core
+    from participant.runtime.shared.lease import LeaseManager
     from participant.runtime.shared.program import Program
     from protocol.control.messages import Ingest
     from protocol.epochs.manifest import AgentSnapshot
@@ -123,8 +130,14 @@ class Reads(Part):
         *,
         sleeping: SleepingTurns,
         replies: Replies,
+        lease: LeaseManager,
+        turn_log: TurnLog | None,
+        workflow_ends: WorkflowEnds,
         allow_cloudpickle: bool,
     ) -> None:
+        self._lease = lease
+        self._turn_log = turn_log
+        self._workflow_ends = workflow_ends
         self._replies = replies
         self._core = core
         self._program = program
@@ -378,6 +391,41 @@ class Reads(Part):
         """Build the envelope for an external caller's read."""
         return Envelope(os.urandom(MESSAGE_ID_BYTES), OUTSIDE, agent_id(agent), name, -version, body, headers=headers)
 
+    async def answer_client(self, request: Envelope) -> Answer | None:
+        """Like `answer`, but never with a state that another host has replaced, or that the turn log lacks.
+
+        Raises:
+            Overloaded: This participant may have been replaced.
+        """
+        agent = request.target
+        # Once is enough: whatever is read later has all that was acknowledged before the request came.
+        if not await self._lease.confirm():
+            raise Overloaded(
+                f"{agent} cannot be read now: {self._core.id} may have been replaced, since neither the leader nor the "
+                "store confirms that it is still the host"
+            )
+        answer = await (self._describe(request) if request.type == DESCRIBE else self.answer(request))
+        if answer is not None and self._turn_log is not None and self._turn_log.lacks_commit_of(agent):
+            try:
+                await self._turn_log.wait_for_commit_of(agent)
+            except (StoreError, FencedError):
+                return None  # the participant ends with this error, and the next host is asked
+        return answer
+
+    async def _describe(self, request: Envelope) -> Answer | None:
+        """Read a workflow's outcome. While no epoch has its end, show it as running."""
+        if self._turn_log is not None:
+            return await self.answer(request)
+        ends = self._workflow_ends
+        if (end := ends.of(request.target)) is not None:
+            await ends.wait(end)
+        answer = await self.answer(request)
+        if answer is None or not answer.value or ends.of(request.target) is None:
+            return answer
+        from participant.workflows.messages import as_running
+
+        return msgspec.structs.replace(answer, value=as_running(answer.value, request.target))
+
     async def serve_request(self, request: Ingest, name: str, version: int, body: bytes) -> tuple[str, bytes] | None:
         """Serve an API request. Returns `Ingested.message` and `Ingested.reply`, or None if it is not a read.
 
@@ -401,9 +449,9 @@ class Reads(Part):
             return None
         try:
             async with asyncio.timeout(2 * READ_SECONDS):
-                answer = await self.answer(self.request(agent, name, version, body, request.headers))
+                answer = await self.answer_client(self.request(agent, name, version, body, request.headers))
         except TimeoutError:
-            raise Overloaded(f"{agent} cannot be read now: its state is being loaded or migrated") from None
+            raise Overloaded(f"{agent} cannot be read now: its state is being loaded, migrated or saved") from None
         if answer is None:
             raise self._has_left(agent)
         if answer.value or answer.error:

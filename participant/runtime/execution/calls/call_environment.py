@@ -21,6 +21,7 @@ from protocol.limits import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Sequence
 
+    from participant.agents.hosting.host import AgentHost
     from participant.logs.turns.records import EmittedOutput
     from participant.machine.events import Delivery
     from participant.runtime.base.clock import Clock
@@ -68,6 +69,9 @@ class CallEnvironment:
 
     def ended(self, request: bytes) -> None:
         """Report that an external call has ended without a reply."""
+
+    def workflow_committed(self, host: AgentHost, message: Envelope) -> None:
+        """Report a committed turn of a workflow's agent, before it is logged."""
 
     def failing(self, request: bytes, reason: str) -> None:
         """Report a failed attempt at handling an external call."""

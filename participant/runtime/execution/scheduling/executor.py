@@ -359,6 +359,8 @@ class TurnExecutor:
             streams.changed(scheduled.host.id, saved=True)
         if scheduled.host.history is not None:
             scheduled.host.history.turn_committed(scheduled.host, turn, result)
+        if scheduled.host.agent.__cleancut_fallback__:
+            self._calls.environment.workflow_committed(scheduled.host, turn.envelope)
         if self._batch.log is not None:
             self._batch.unlogged.append(Committed(turn.envelope, turn.context.attempt, result, handler_continues))
         if result.sends:

@@ -522,7 +522,10 @@ class TurnScheduler(Part):
 
     def end_turn(self, host: AgentHost, rejected: Rejected, by: str) -> None:
         """Reject an agent's next message for an operator, and continue with the one behind it."""
+        message = host.mailbox[0][0]
         self._cancelling.end_without_cleanup(host, rejected, by)
+        if host.agent.__cleancut_fallback__:
+            self.calls.environment.workflow_committed(host, message)
         self._batch.flush()
         if host.undone_effects is not None and host.retries:
             self._failures.review_set_aside(host)

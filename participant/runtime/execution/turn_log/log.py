@@ -64,7 +64,7 @@ from protocol.calls import READ_TYPE
 from protocol.channels.items import encode_message_item
 from protocol.channels.resumption import GIVE_UP_LOG, Resumption, UnfitLog
 from protocol.control.alerts import one_line
-from protocol.epochs.journal import for_history
+from protocol.epochs.journal import STATUS, for_history
 from protocol.errors import FencedError, ObjectCorrupt, ObjectMissing, RecoveryError, StoreError
 from protocol.ids import AgentId, ClusterIdentity
 from protocol.limits import MIB, REASON_CHARS_MAX
@@ -194,6 +194,8 @@ class TurnLog(Part):
         self._cuts: dict[int, _Cut] = {}
         self._outputs: list[tuple[int, int]] = []
         """Numbers of records, each with the newest output that the log covers up to there."""
+        self._changed: dict[str, int] = {}
+        """Agent -> a record that covers its last commit, while that record is not durable."""
         self._asked = -1, 0
         """The base position and the number of size doublings at the last epoch request."""
         self._newest = 0
@@ -540,6 +542,7 @@ class TurnLog(Part):
         self._active = False
         self._cuts.clear()
         self._outputs.clear()
+        self._changed.clear()
 
     async def wait_begun(self) -> None:
         """Wait until the start of the log is written. This process must still own the folder."""
@@ -570,7 +573,10 @@ class TurnLog(Part):
         clocks = read_clocks()
         routes = self.route([delivery for turn in turns for delivery in turn.result.sends], machine)
         start = 0
+        # A flush is atomic, so its first record covers all its turns.
+        covering = self._log.next
         for envelope, attempt, result, so_far in turns:
+            self._changed[envelope.target] = covering
             end = start + len(result.sends)
             self._logger.writer.turn(
                 envelope,
@@ -598,6 +604,8 @@ class TurnLog(Part):
     ) -> None:
         """Log a call's journal entry and messages. Call this just before the machine gets the messages."""
         self._logger.writer.called(agent, entry, routes, outputs)
+        if entry is not None and entry.kind == STATUS:  # clients read it like a commit
+            self._changed[agent] = self._log.next
 
     def signals(self, agent: str, signals: Sequence[Delivery]) -> None:
         """Log that an agent has consumed these replies and deadlock probes."""
@@ -678,6 +686,7 @@ class TurnLog(Part):
         for message, _ in dropped or ():
             self._logger.writer.forwarded(message.id)
         self._logger.writer.add(ForgottenRecord(agent, with_mailbox=dropped is not None))
+        self._changed[agent] = self._log.next
 
     def discarded(self, agent: str, messages: list[bytes]) -> None:
         """Log that the cancelled messages with these ids have left the backlog."""
@@ -782,6 +791,8 @@ class TurnLog(Part):
         return number
 
     def _durable(self, number: int) -> None:
+        if self._changed:
+            self._changed = {agent: covering for agent, covering in self._changed.items() if covering > number}
         if self._active:
             self._listener.turns_durable(number)
 
@@ -789,6 +800,11 @@ class TurnLog(Part):
     def position(self) -> int:
         """Number of the last record that was flushed."""
         return self._logger.position
+
+    @property
+    def durable(self) -> int:
+        """Number of the last record that is durable."""
+        return self._log.durable
 
     @property
     def writing(self) -> bool:
@@ -839,6 +855,16 @@ class TurnLog(Part):
             FencedError: Another process has taken over the log.
         """
         await self._log.wait_durable(self._flush())
+
+    def lacks_commit_of(self, agent: str) -> bool:
+        """Whether a crash could still undo this agent's last commit."""
+        return agent in self._changed
+
+    async def wait_for_commit_of(self, agent: str) -> None:
+        """Wait until this agent's last commit is durable. Raises as `covered`."""
+        covering = self._changed.get(agent, 0)
+        self._flush()
+        await self._log.wait_durable(covering)
 
     def persisted(self, epoch: int, snapshot: str, repeated: Positions | None = None) -> None:
         """The local snapshot of an epoch is in the store, with this digest."""
