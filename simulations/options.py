@@ -78,6 +78,7 @@ OPT_IN_WORKLOADS: Final = (
     "tasks",
     "batches",
     "keys",
+    "shown",
     "erasure",
     "skew",
     "strays",

@@ -69,6 +69,7 @@ def simulate() -> None:
             "tasks",
             "batches",
             "keys",
+            "shown",
             "erasure",
             "skew",
             "strays",

@@ -91,6 +91,7 @@ class SeedRange(click.ParamType[range]):
             "tasks",
             "batches",
             "keys",
+            "shown",
             "erasure",
             "skew",
             "strays",

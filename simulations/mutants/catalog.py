@@ -41,6 +41,7 @@ from simulations.mutants.execution import replay as at_replay
 from simulations.mutants.execution import replay_rule as at_replay_rule
 from simulations.mutants.execution import sagas as at_sagas
 from simulations.mutants.execution import schedules as at_schedules
+from simulations.mutants.execution import shown as at_shown
 from simulations.mutants.execution import sleep as at_sleep
 from simulations.mutants.execution import streams as at_streams
 from simulations.mutants.execution import tasks as at_tasks
@@ -1235,6 +1236,10 @@ MUTANTS: Final[dict[str, Mutant]] = {
     **{
         name: Mutant(what=what, patch=patch, blind=False, workload="books")
         for name, (what, patch) in at_half_done.BUGS.items()
+    },
+    **{
+        name: Mutant(what=what, patch=patch, blind=False, workload="shown")
+        for name, (what, patch) in at_shown.BUGS.items()
     },
     **{
         name: Mutant(what=what, patch=patch, blind=False, workload="waits")

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from simulations.mutants.catalog import MUTANTS
 from simulations.mutants.epochs.history import BUGS as HISTORY_BUGS
 from simulations.mutants.epochs.offline import BUGS as OFFLINE_BUGS
-from simulations.mutants.execution import exact_replay, half_done, replay_rule, sagas
+from simulations.mutants.execution import exact_replay, half_done, replay_rule, sagas, shown
 from simulations.mutants.execution.edited_waits import BUGS as WAIT_BUGS
 from simulations.mutants.execution.edits import BUGS as EDIT_BUGS
 from simulations.mutants.execution.mistakes import BUGS as MISTAKE_BUGS
@@ -451,6 +451,7 @@ EXPECTED_INVARIANTS: Final = {
     **dict.fromkeys(exact_replay.BUGS, "I100 I102 I103"),
     **dict.fromkeys(sagas.BUGS, "I141"),
     **dict.fromkeys(half_done.BUGS, "I170"),
+    **dict.fromkeys(shown.BUGS, "P24"),
     **dict.fromkeys(MISTAKE_BUGS, "I101"),
     "stand-in-not-awaited": "I31",
     "log-never-read": "I19",

@@ -35,6 +35,7 @@ from simulations.faults.replay import generate_replay
 from simulations.faults.rewrites import generate_rewrites
 from simulations.faults.routine import generate_routine, generate_routine_with_raft
 from simulations.faults.ruled import generate_rules
+from simulations.faults.shown import generate_shown
 from simulations.faults.skew import generate_skew
 from simulations.faults.strays import generate_misfits, generate_outages, generate_strays
 from simulations.faults.streams import generate_streams
@@ -70,6 +71,7 @@ _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
     "limits": generate_limited,
     "backlog": generate_backlog,
     "keys": generate_keys,
+    "shown": generate_shown,
     "erasure": generate_erasure,
     "skew": generate_skew,
     "strays": generate_strays,
@@ -163,6 +165,7 @@ def generate_run(seed: int, mutant: str = "", *, workload: str = "") -> Run:
             spec.options = replace(spec.options, **bug.world)
             _apply_faults(spec, bug)
         spec.options.history = bool(bug.world.get("history") if bug else stream(seed, "history").chance(1, 4))
+        spec.options.history |= workload == "shown"  # its clients list tasks
         if not mutant and workload in {"fleet", "rules"}:
             draw_api(spec.options)
         return spec

@@ -41,6 +41,7 @@ from simulations.workloads.rota import Rota
 from simulations.workloads.routine.workload import Routine
 from simulations.workloads.ruled import Ruled
 from simulations.workloads.sagas.workload import Sagas
+from simulations.workloads.shown import Shown
 from simulations.workloads.skew import Skew
 from simulations.workloads.strays import Strays
 from simulations.workloads.streams import Streams
@@ -101,6 +102,7 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "limits": Limited,
     "backlog": Bursts,
     "keys": Keys,
+    "shown": Shown,
     "erasure": Erasing,
     "skew": Skew,
     "strays": Strays,

@@ -1,0 +1,26 @@
+"""What clients are shown stays true while hosts are replaced (P24)."""
+
+from contextlib import nullcontext
+
+import pytest
+
+from simulations.oracles.delivery.shown import ShownOracle
+from simulations.world.violations import Violation
+from tests.simulation.reaching import run_until_reached
+
+pytestmark = [pytest.mark.simulation, pytest.mark.timeout(600)]
+
+
+def test_reads_and_results_stay_true_at_hosts_that_are_replaced():
+    run_until_reached("shown", {"crash", "cut-off", "database-down", "deploy"}, seeds=range(40))
+
+
+@pytest.mark.parametrize(("turns", "is_violation"), [(True, True), (False, False)])
+def test_only_with_epochs_may_a_read_show_what_is_undone(turns, is_violation):
+    oracle = ShownOracle(turns=turns)
+    oracle.list_shown("list/0", [1], [], is_read=False)
+    oracle.list_shown("list/0", [1, 2], [1], is_read=True)
+    with pytest.raises(Violation) if is_violation else nullcontext():
+        oracle.list_shown("list/0", [1, 3], oracle.known_items("list/0"), is_read=False)
+    with pytest.raises(Violation, match="had been shown"):
+        oracle.list_shown("list/0", [], oracle.known_items("list/0"), is_read=True)
