@@ -80,6 +80,8 @@ jobs:
             command: env -u CI REQUIRE_SERVERS=1 make test-streams
           - name: new-seeds
             command: make new-seeds NEW_SEEDS_SECONDS=1800
+          - name: histories
+            command: make debian chaos CHAOS_ARGS="--histories all"
           - name: compat
             command: make debian compat
     steps:
@@ -89,4 +91,10 @@ jobs:
       - name: Install micromamba, which provides the S3 server
         if: matrix.name == 'test-all'
         uses: mamba-org/setup-micromamba@v2
+      - name: Install Go, which builds the checker of histories
+        if: matrix.name == 'histories' || matrix.name == 'test-all'
+        uses: actions/setup-go@v6
+        with:
+          go-version: stable
+          cache: false
       - run: ${{ matrix.command }}

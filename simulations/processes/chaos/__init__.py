@@ -8,6 +8,7 @@ trusting the cluster's own health report.
 With ``--hosts``, each process gets its own network namespace (`network.py`), and the network fails (`hosts.py`).
 With ``--log postgres`` as well, hosts are lost permanently while clients call their agents (`fleet.py`).
 With ``--routine`` there are only routine operations, and none may need an operator (`routine/`).
+With ``--histories``, Porcupine checks what clients observe under one fault at a time (`histories/`).
 """
 
 SECONDS = 120.0

@@ -15,6 +15,8 @@ import msgspec
 from protocol.errors import ConfigError, StoreError
 from protocol.storage.urls import folder_of
 from simulations.processes.chaos import SECONDS, database_mode, fleet
+from simulations.processes.chaos.histories.fleet import SCENARIOS, WORKERS
+from simulations.processes.chaos.histories.run import run_scenarios
 from simulations.processes.chaos.network import Network
 from simulations.processes.chaos.outcome import Outcome
 from simulations.processes.chaos.routine.run import RoutineRun
@@ -67,6 +69,14 @@ from simulations.processes.chaos.run import host_names, run
     help="Only deploys, scaling, pauses and database maintenance, on loopback. Counts what needs an operator. "
     "Needs PostgreSQL's programs, but not root.",
 )
+@click.option(
+    "--histories",
+    type=click.Choice(["all", *SCENARIOS]),
+    multiple=True,
+    metavar="SCENARIO",
+    help=f"Check with Porcupine what clients of database= observe under one fault: all, {', '.join(SCENARIOS)}. "
+    "May be repeated. Needs Linux, Go and PostgreSQL's programs, but not root.",
+)
 @click.option("--raft", is_flag=True, help="With --routine: three Raft coordinators and log=, instead of database=.")
 @click.option(
     "--durability", type=click.Choice(["epoch", "turn"]), help="Durability mode [epoch; with postgres, turn]."
@@ -84,6 +94,7 @@ def main(
     log: str,
     database: bool,
     routine: bool,
+    histories: tuple[str, ...],
     raft: bool,
     durability: str | None,
     as_json: bool,
@@ -91,8 +102,10 @@ def main(
     """Kill, freeze and duplicate the processes of a cluster, then check whether anything was lost or done twice.
 
     Exit code 4: something was lost or done twice, or with --hosts, a failure was not reported,
-    or with --routine, an operator was needed.
+    or with --routine, an operator was needed, or with --histories, a client was shown something untrue.
     """
+    if histories and any((seconds, seed is not None, hosts, database, routine, store, durability, log != "disk")):
+        raise click.UsageError("--histories runs fixed scenarios: combine it only with --dir and --json")
     if routine and any((hosts, database, store, durability, log != "disk")):
         raise click.UsageError(
             "--routine uses default settings: "
@@ -129,6 +142,12 @@ def main(
     folder = folder.resolve()
 
     async def work() -> Outcome:
+        if histories:
+            outcome = Outcome(participants=WORKERS, transport="websocket")
+            await run_scenarios(
+                folder, SCENARIOS if "all" in histories else [*dict.fromkeys(histories)], outcome, report
+            )
+            return outcome
         if routine:
             outcome = Outcome(seed=seed, participants=participants, coordinators=3 if raft else 0, transport=transport)
             await RoutineRun(folder, outcome, report).run(seconds)
@@ -157,11 +176,19 @@ def main(
         raise click.ClickException(str(error)) from None
     if as_json:
         click.echo(msgspec.json.encode(outcome).decode())
+    elif histories:
+        _print_verdict(outcome, folder)
     else:
         _print_summary(outcome, folder)
     if is_temporary and outcome.consistent:
         shutil.rmtree(folder, ignore_errors=True)
     sys.exit(0 if outcome.consistent else 4)
+
+
+def _print_verdict(outcome: Outcome, folder: Path) -> None:
+    for problem in outcome.problems:
+        click.echo(f"WRONG: {problem}")
+    click.echo("what clients were shown has stayed true" if outcome.consistent else f"everything is in {folder}")
 
 
 def _print_summary(outcome: Outcome, folder: Path) -> None:

@@ -28,5 +28,7 @@ class Outcome(bank.Result, kw_only=True):
     """With ``--database`` or ``--routine``: failure kind -> the slowest caller's wait in seconds, per occurrence."""
     interventions: int | None = None
     """With ``--routine``: how many of the problems would have needed an operator."""
+    operations: int = 0
+    """With ``--histories``: the requests of all clients."""
     version: int = 1
     """With a log in PostgreSQL: the newest state version that was deployed."""

@@ -178,3 +178,18 @@ def test_a_switchover_and_a_deploy_under_load_need_no_operator(tmp_path):
     premiums = sum("/premium" in payment for payment in payments)
     assert len(payments) == len(set(payments)) == 4 * outcome["replies"] + premiums
     assert any(payment.endswith("/refund 5") for payment in payments), "the new release has worked"
+
+
+@pytest.mark.thorough
+@pytest.mark.timeout(900)
+def test_a_busy_leader_without_its_database_is_replaced_and_shows_nothing_untrue(tmp_path):
+    program("initdb")
+    program("go")
+    faulthandler.cancel_dump_traceback_later()
+    options = ["--histories=cut-db-busy-leader", f"--dir={tmp_path / 'run'}", "--json"]
+    command = [sys.executable, "-m", "simulations.chaos", *options]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=880, check=False, cwd=ROOT)
+    assert done.returncode == 0, (done.stdout, done.stderr)
+    assert json.loads(done.stdout)["operations"] > 100
+    logs = (tmp_path / "run" / "cut-db-busy-leader" / "logs").glob("w*.log")
+    assert any("has handed over the agents of" in log.read_text() for log in logs)
