@@ -101,6 +101,8 @@ class Quantity:
         self._moves: dict[Any, _Move] = {}
         self._starts: dict[str, dict[Any, _Move]] = {}
         """By a workflow's kind. Its input may also be a message that other agents handle differently."""
+        self._workflows: dict[str, Any] = {}
+        """The definition of each, by its kind."""
         for key, change in (moves or {}).items():
             self._declare(key, change)
         self._types = [*self._moves, *(start for starts in self._starts.values() for start in starts)]
@@ -123,6 +125,7 @@ class Quantity:
                 )
             starts = dict.fromkeys(definition.input_types, _Move(change, _arguments_of(definition)))
             self._starts |= dict.fromkeys(key.__cleancut_kinds__, starts)
+            self._workflows |= dict.fromkeys(key.__cleancut_kinds__, definition)
         elif not is_message_type(key):
             raise ConfigError("moves", f"{name:.80} is neither the class of a message nor a workflow")
         elif _takes(change, 1) or _takes(change, 2):
@@ -224,7 +227,9 @@ class Tally:
         self._quantity = quantity
         self._registry = MessageRegistry(quantity._types)
         self._registry.add_subclasses()
-        self.wanted = Wanted(quantity._holders, frozenset(name for name, _ in self._registry.names()))
+        types = frozenset(name for name, _ in self._registry.names())
+        inputs = {kind: frozenset(filter(workflow.is_input, types)) for kind, workflow in quantity._workflows.items()}
+        self.wanted = Wanted(quantity._holders, types, inputs)
         self._movements = Movements()
         self._in_states: Amount = 0
         self._parts: dict[Part, Amount] = {"on_the_way": 0, "in_open_turns": 0, "in_dead_letters": 0}

@@ -84,12 +84,25 @@ class FinishedStep(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_
     identity: bytes = b""
     """The encoded identity of the call (`participant.agents.steps.identity`). Empty below data format 6."""
     sent: bytes = b""
-    """What a call or send has sent, so that a total can take it back (`encode_sent`). Release 0.7.0 drops it."""
+    """For totals. A call or send has its message here (`encode_sent`), and the entry that a commit passes on has
+    a `CommitTrace`. Release 0.7.0 drops it."""
 
     @property
     def position(self) -> Position:
         """The entry's identity within its turn."""
         return self.kind, self.name, self.ordinal, self.key
+
+
+class CommitTrace(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """What the commits of an unfinished handler may have moved. Fields may only be appended."""
+
+    fields: tuple[str, ...] = ()
+    """The fields that it may have changed."""
+    types: tuple[str, ...] = ()
+    """The types of its messages, timers and calls."""
+
+
+decode_trace: Final = msgspec.msgpack.Decoder(CommitTrace).decode
 
 
 class OpenQuestion(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -127,13 +140,13 @@ def result_for_display(result: bytes) -> bytes:
 
 
 def for_history(steps: Iterable[FinishedStep]) -> tuple[FinishedStep, ...]:
-    """Omit large results and sent bodies from a committed turn's steps, which the log only displays."""
-    return tuple(
-        msgspec.structs.replace(
-            step, result=step.result if step.kind == CALL else result_for_display(step.result), sent=b""
-        )
-        for step in steps
-    )
+    """Omit large results and sent messages from a committed turn's steps. The log only displays those."""
+    return tuple(map(_for_history, steps))
+
+
+def _for_history(step: FinishedStep) -> FinishedStep:
+    result = step.result if step.kind == CALL else result_for_display(step.result)
+    return msgspec.structs.replace(step, result=result, sent=step.sent if step.kind == REPLAY_HISTORY else b"")
 
 
 def with_call_note(entry: FinishedStep, **changes: object) -> FinishedStep:

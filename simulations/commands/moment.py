@@ -236,7 +236,7 @@ def _plan(moment: Moment, objects: dict[str, Any], leaps: int) -> MomentPlan:
     if plan.answer is None and plan.asks:
         note(f"a question is open, and nobody will answer it: {_ADD_ANSWER}")
     initial_cut = EpochView(moment.store, moment.reader().manifest, plan.registry)
-    if broken := first_broken(plan.invariants, initial_cut, unnamed="the rule"):
+    if broken := first_broken(plan.invariants, initial_cut, unnamed="the rule", undecided=[]):
         raise Failure(
             Exit.REFUSED,
             f"{broken.invariant} does not hold even at the beginning: {broken.text.splitlines()[0]}",

@@ -163,7 +163,7 @@ def simulate(
         start: (agent id, message) pairs, placed in the agent's mailbox when it starts. To start a workflow, give the
             tuple of its arguments as the message.
         invariant: One or more functions, called with each cut that contains all agents. Returning False or raising is
-            a violation; returning None is not.
+            a violation; returning None is not. A cut whose `Cut.total` has doubts is skipped.
         seeds: The seeds to run. Each generates a different configuration and fault schedule.
         faults: Inject only these; none if empty. A `Fault` happens in every seed. The name of a kind (see
             `simulations.faults.injection.KINDS`) is injected at random, with a `RuntimeWarning` if it never happens.
@@ -278,6 +278,8 @@ def simulate(
     for sentence in result.only_failed.values():
         warnings.warn(f"simulate: {sentence}", RuntimeWarning, stacklevel=2)
     if plan.invariants and not result.cuts and chosen and only is None and stored is None:
+        if plan.last_doubt:
+            raise AssertionError(f"the invariant could decide no cut in {len(chosen)} seeds, as in {plan.last_doubt}")
         raise AssertionError(
             f"the invariant saw no cut in {len(chosen)} seeds: "
             f"{result.statistics()['epochs_committed']} epochs committed, "

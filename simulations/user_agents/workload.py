@@ -186,6 +186,8 @@ class UserPlan:
         """The sinks and simulated users of the current run."""
         self.put_aside: list[str] = []
         self.cuts = 0
+        self.last_doubt = ""
+        """Why an invariant has skipped a cut, in any run."""
 
     def check_start(self, agent: str, known: Sequence[str]) -> None:
         """Refuse a `start` message that no agent would get."""
@@ -359,12 +361,17 @@ class UserWorkload(Workload):
         )
         checkable = plan.after_loss or not losses
         if checkable and plan.invariants:
-            plan.cuts += 1
-            if broken := first_broken(plan.invariants, cut, unnamed="the invariant"):
+            undecided: list[str] = []
+            broken = first_broken(plan.invariants, cut, unnamed="the invariant", undecided=undecided)
+            if undecided:
+                plan.last_doubt = undecided[0]
+            else:
+                plan.cuts += 1
+            if broken:
                 raise broken
         if self._awaited is not None:
             conditions = plan.eventually if checkable else ()
-            self._awaited = first_broken(conditions, cut, unnamed="eventually", needs_proof=True)
+            self._awaited = first_broken(conditions, cut, unnamed="eventually")
 
     def check_liveness(self, cluster: SimulatedCluster) -> None:
         """Check liveness: no handler hangs, and the test's `eventually` conditions become true.
@@ -431,11 +438,11 @@ class UserWorkload(Workload):
 
 
 def first_broken(
-    conditions: Sequence[Callable[[Any], Any]], cut: EpochView, *, unnamed: str, needs_proof: bool = False
+    conditions: Sequence[Callable[[Any], Any]], cut: EpochView, *, unnamed: str, undecided: list[str] | None = None
 ) -> Violation | None:
     """Return the first violation of the conditions on a cut. False or an exception is a violation; None is not.
 
-    A condition whose total has doubts is undecided. That is a violation only with `needs_proof`.
+    A condition whose total has doubts is added to `undecided`. Without that list, it is a violation too.
     """
     for condition in conditions:
         name = getattr(condition, "__name__", repr(condition))
@@ -456,7 +463,9 @@ def first_broken(
         if caveats.doubts:
             is_unknown = True
             problem = f"{where}: its total is uncertain: {caveats.doubts[0]}"
-        if problem and (needs_proof or not is_unknown):
+        if is_unknown and undecided is not None:
+            undecided.append(problem)
+        elif problem:
             return Violation(name, caveats.with_open_calls(problem) + _format_cut(cut))
     return None
 

@@ -25,13 +25,14 @@ from protocol.calls import (
     CALL,
     CANCEL_TYPE,
     FAILING_TYPE,
+    REJECTED,
     SIGNAL,
     Answer,
     decode_answer,
     decode_note,
 )
 from protocol.envelope import OUTSIDE
-from protocol.epochs.journal import with_call_note
+from protocol.epochs.journal import SEND, with_call_note
 from protocol.ids import MESSAGE_ID_BYTES
 
 if TYPE_CHECKING:
@@ -189,6 +190,8 @@ def pop_signals(host: AgentHost, count: int) -> list[tuple[Envelope, bytes]]:
 
 def _answered(entry: FinishedStep, answer: Answer) -> FinishedStep:
     """Add an answer to a call entry. A retried dead letter is answered again, but a value or a rejection is final."""
+    if entry.kind == SEND:
+        return msgspec.structs.replace(entry, reason=REJECTED)
     earlier = decode_note(entry.result).answer
     if earlier is not None and (earlier.value or earlier.error):
         return entry
@@ -209,8 +212,8 @@ def _note_if_set_aside(host: AgentHost, notice: Answer) -> None:
 def apply_signal(host: AgentHost, message: Envelope) -> Answer | None:
     """Apply a signal, and return it if it is an answer.
 
-    An answer is stored with its call, or dropped if the calling turn has ended. A deadlock probe changes nothing.
-    The reply to an external call is only returned, for the key table.
+    An answer is stored with its call, or dropped if the calling turn has ended. So is the rejection of a send.
+    A deadlock probe changes nothing. The reply to an external call is only returned, for the key table.
     """
     if message.type == CANCEL_TYPE:
         apply_cancellation(host, message)
@@ -223,7 +226,7 @@ def apply_signal(host: AgentHost, message: Envelope) -> Answer | None:
     answer = decode_answer(message.body)
     if not answer.to:
         return answer
-    position = CALL, answer.to, 0, answer.request
+    position = SEND if answer.reason == REJECTED else CALL, answer.to, 0, answer.request
     for journal in host.journals.values():
         if position in journal:
             journal[position] = _answered(journal[position], answer)

@@ -15,6 +15,7 @@ from blake3 import blake3
 from participant.agents.messaging.messages import encode_envelope
 from participant.agents.scheduling.timers import note_fired
 from protocol.calls import CALL
+from protocol.epochs.journal import SEND
 from protocol.epochs.manifest import StopCause
 from protocol.ids import MESSAGE_ID_BYTES
 from protocol.limits import DEAD_LETTERS_BYTES_MAX, DEAD_LETTERS_MAX
@@ -93,7 +94,7 @@ class DeadLetterQueue:
         self.pop(letter.message.id)
         self._kept[letter.message.id] = letter
         self._bytes += _size(letter)
-        self._calls.update((step.key, letter.message.id) for step in letter.steps if step.kind == CALL)
+        self._calls.update((step.key, letter.message.id) for step in letter.steps if step.kind in {CALL, SEND})
         self._frozen = None
 
     def pop(self, identity: bytes) -> Letter | None:
@@ -108,7 +109,9 @@ class DeadLetterQueue:
 
 
 def _size(letter: Letter) -> int:
-    return len(letter.message.body) + len(letter.reason) + sum(len(step.result) for step in letter.steps)
+    return (
+        len(letter.message.body) + len(letter.reason) + sum(len(step.result) + len(step.sent) for step in letter.steps)
+    )
 
 
 def with_own_id(message: Envelope) -> Envelope:

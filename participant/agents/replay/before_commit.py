@@ -129,10 +129,10 @@ def pass_on(host: MailboxHost, turn_id: bytes, entry: FinishedStep | None) -> No
         host.journals.setdefault(turn_id, {})[BEFORE_COMMIT] = replace(entry, message_id=turn_id)
 
 
-def to_entry(before: BeforeCommit, turn_id: bytes) -> FinishedStep:
-    """Encode the journal entry. An empty one ends the inheritance."""
+def to_entry(before: BeforeCommit, turn_id: bytes, earlier: FinishedStep | None) -> FinishedStep:
+    """Encode the journal entry that replaces `earlier`. An empty one ends the inheritance."""
     page = b"" if before == BeforeCommit() else encode(Page(0, 0, 0, 0, [], [], [], before_commit=encode(before)))
-    return FinishedStep(turn_id, *BEFORE_COMMIT[:3], "done", page, "", b"", "")
+    return FinishedStep(turn_id, *BEFORE_COMMIT[:3], "done", page, "", b"", "", sent=earlier.sent if earlier else b"")
 
 
 def from_entry(entry: FinishedStep | None) -> BeforeCommit:

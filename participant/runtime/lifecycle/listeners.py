@@ -139,6 +139,10 @@ class DriverCallEnvironment(_Listener, CallEnvironment):
     def is_reachable(self, agent: str) -> bool:
         return self._core.machine.router.reaches(agent)
 
+    def can_notify(self, agent: str) -> bool:
+        router = self._core.machine.router
+        return router.reaches(agent) or router.is_moving(agent)
+
     def routing_problem(self, agent: AgentId) -> str:
         me = self._core.id
         topology = self._core.machine.topology

@@ -56,6 +56,8 @@ class Request(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """Whether only an answer shows that it was handled."""
     answer: bytes = b""
     """msgpack of what the handler has returned, if that has arrived."""
+    is_start: bool = False
+    """It starts a workflow. If that has run before, it gets the saved answer, and changes nothing."""
 
 
 class Work(msgspec.Struct, omit_defaults=True):
@@ -67,8 +69,8 @@ class Work(msgspec.Struct, omit_defaults=True):
     """What open turns have sent, unless they know that it was rejected."""
     answers: list[tuple[bytes, bytes]] = []
     """A request's id, and the answer that is on its way."""
-    rejected: list[bytes] = []
-    """The ids of requests whose rejection is on its way."""
+    void: list[bytes] = []
+    """The ids of messages that change nothing: their rejection is on its way, or they start a workflow again."""
     cancelled: list[bytes] = []
     """The ids of messages for which a cancellation was sent."""
     children: list[tuple[str, str]] = []
@@ -84,7 +86,7 @@ class Work(msgspec.Struct, omit_defaults=True):
         self.pending += other.pending
         self.requests += other.requests
         self.answers += other.answers
-        self.rejected += other.rejected
+        self.void += other.void
         self.cancelled += other.cancelled
         self.children += other.children
         self.continuations += other.continuations
@@ -114,7 +116,7 @@ class Movements:
         self._pending: dict[bytes, Pending] = {}
         self._requests: dict[bytes, Request] = {}
         self._answers: dict[bytes, bytes] = {}
-        self._rejected: set[bytes] = set()
+        self._void: set[bytes] = set()
         self._cancelled: set[bytes] = set()
         self._children: set[tuple[str, str]] = set()
         self._continuations: list[tuple[str, str, Work]] = []
@@ -134,7 +136,7 @@ class Movements:
     def add(self, work: Work) -> Iterator[Movement]:
         """Take in some work, and yield the movements that it decides alone. It must have each agent's work whole."""
         self._answers.update(work.answers)
-        self._rejected.update(work.rejected)
+        self._void.update(work.void)
         self._cancelled.update(work.cancelled)
         self._children.update(work.children)
         self._continuations += work.continuations
@@ -142,7 +144,7 @@ class Movements:
         for cause in work.doubts:
             self.doubt(cause)
         for request in work.requests:
-            if request.answer:
+            if request.answer and not request.is_start:
                 yield Movement("in_open_turns", request, request.answer)
             else:
                 self._requests[request.id] = request
@@ -161,19 +163,24 @@ class Movements:
         for request in self._requests.values():
             is_pending = self._pending.pop(request.id, None) is not None
             if not is_pending and self._was_handled(request):
-                yield Movement("in_open_turns", request, self._answers.get(request.id, b""))
+                yield Movement("in_open_turns", request, self._answers.get(request.id, request.answer))
         for message in self._pending.values():
             yield from self._from_finished_turn(message)
 
     def _was_handled(self, request: Request) -> bool:
         """Whether a request that is no longer pending has changed anything."""
-        if request.id in self._answers:
-            return True
-        return not request.is_call and request.id not in self._rejected
+        if request.id in self._void:
+            return False
+        is_answered = bool(request.answer) or request.id in self._answers
+        return is_answered or not request.is_call
+
+    def _is_cancelled(self, message: Pending) -> bool:
+        """A cancelled send still counts, because its sender has paid for it."""
+        return message.is_call and message.id in self._cancelled
 
     def _from_finished_turn(self, message: Pending) -> Iterator[Movement]:
         """A call whose caller has ended, as after a timeout, is still delivered. So it is like a send."""
-        if message.is_call and message.id in self._cancelled:
+        if self._is_cancelled(message):
             self.not_counted[message.type] += 1
         elif message.is_call and message.is_dead_letter:
             # The caller may have made up for the failure, or may rely on the retry.

@@ -34,12 +34,13 @@ if TYPE_CHECKING:
 EPOCH_REASON: Final = "somebody adds up a quantity"
 AGENTS_MAX: Final = 25_000
 """A page ends after this many agents, so that a request takes about a second."""
-_BATCH_AGENTS: Final = 5_000
-"""Each batch reads the indexes of its packs again."""
+_BATCH_AGENTS: Final = 2_500
+"""Each batch reads the indexes of its packs again. Larger ones cause long garbage collections."""
 _BYTES_MAX: Final = 4 * MIB
 """A batch ends when it has read this much, and a page when it returns this much."""
 _READ_BYTES_MAX: Final = 64 * MIB
 """As `AGENTS_MAX`, for large agents."""
+_bytes_of: Final = attrgetter("bytes")
 
 
 class SharesQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -127,7 +128,8 @@ def _page(store: ObjectStore, epoch: StoredEpoch, query: SharesQuery) -> SharesP
             held = plus(held, share.held)
         if share.work is not None:
             details.work.extend(share.work)
-            returned_bytes += len(msgspec.msgpack.encode(share.work))
+            if share.work.pending or share.work.requests or share.work.continuations:  # the others have no bodies
+                returned_bytes += len(msgspec.msgpack.encode(share.work))
         read_bytes += size
         if count == AGENTS_MAX or returned_bytes >= _BYTES_MAX or read_bytes >= _READ_BYTES_MAX:
             after = agent
@@ -157,7 +159,7 @@ def _shares(store: ObjectStore, records: Iterator[AgentSnapshot], wanted: Wanted
         batch_bytes = 0
         for record in records:
             chunks = chunks_of(record, wanted)
-            size = sum(ref.bytes for ref in chunks)
+            size = sum(map(_bytes_of, chunks))
             batch.append((record, size))
             refs |= dict.fromkeys(chunks)
             batch_bytes += size

@@ -14,8 +14,10 @@ from protocol.calls import (
     ANSWER_TYPE,
     CALL,
     CANCEL_TYPE,
+    CANCELLED,
     CHILD,
     LOOK_TYPE,
+    REJECTED,
     SIGNAL,
     UNDO_FIELD,
     UNDO_PREFIX,
@@ -31,7 +33,8 @@ from protocol.epochs.contents import (
     decode_timers,
     msgpack_of,
 )
-from protocol.epochs.journal import CANCEL, RECEIVE, SEND, FinishedStep, decode_sent
+from protocol.epochs.journal import CANCEL, RECEIVE, REPLAY_HISTORY, SEND, FinishedStep, decode_sent, decode_trace
+from protocol.errors import UnknownAgent
 from protocol.limits import MIB
 from protocol.offline.reader import field_value
 from protocol.offline.totals.amounts import Amount, amount_of, plus
@@ -74,6 +77,8 @@ class Wanted(msgspec.Struct, frozen=True):
     """By kind."""
     types: frozenset[str]
     """The registered names of the messages that move it."""
+    inputs: dict[str, frozenset[str]] = {}
+    """The kind of each workflow that moves it -> those of the types that start it."""
 
 
 class SavedPart(msgspec.Struct, gc=False):
@@ -147,7 +152,7 @@ def chunks_of(record: AgentSnapshot, wanted: Wanted) -> list[ChunkRef]:
 def share_of(record: AgentSnapshot, wanted: Wanted, read: Read) -> Share:
     """Read an agent's share. Raises `StoreError`."""
     has_work = record.mailbox or record.timers or record.journal or record.letters or _is_workflow(record)
-    work = _AgentWork(record, wanted, read).work() if has_work else None
+    work = AgentWork(record, wanted, read).work() if has_work else None
     holder = wanted.holders.get(_kind_of(record.id))
     # Version 0 is an agent that is forgotten, or not created yet.
     if holder is None or not record.state_version:
@@ -163,12 +168,26 @@ def share_of(record: AgentSnapshot, wanted: Wanted, read: Read) -> Share:
 def work_in_flight(reader: EpochReader, wanted: Wanted, is_erased: Callable[[str], bool] = lambda _: False) -> Work:
     """Read the messages that no agent holds."""
     work = Work()
+    started: set[str] = set()
     for message in _in_flight(reader):
-        if not (is_erased(message.source) or is_erased(message.target)):
-            _add_message(work, message, wanted)
-        elif message.type in wanted.types or message.type == ANSWER_TYPE:
-            work.doubts.append("a message of an erased agent is left out")
+        if is_erased(message.source) or is_erased(message.target):
+            if message.type in wanted.types or message.type == ANSWER_TYPE:
+                work.doubts.append("a message of an erased agent is left out")
+            continue
+        if message.type in wanted.types and _starts_workflow(message):
+            if message.target in started or _has_started(reader, message.target, wanted):
+                work.void.append(message.id)
+                continue
+            started.add(message.target)
+        _add_message(work, message, wanted)
     return work
+
+
+def _has_started(reader: EpochReader, agent: str, wanted: Wanted) -> bool:
+    try:
+        return AgentWork(reader.agent_snapshot(agent), wanted, reader.read).has_started()
+    except UnknownAgent:
+        return False
 
 
 def _in_flight(reader: EpochReader) -> Iterator[Envelope]:
@@ -291,11 +310,11 @@ def _add_signal(work: Work, signal: Envelope, wanted: Wanted) -> None:
             return
         if answer.value:
             work.answers.append((answer.request, answer.value))
-        elif answer.error:
-            work.rejected.append(answer.request)
+        elif answer.error or answer.reason == REJECTED:
+            work.void.append(answer.request)
 
 
-class _AgentWork:
+class AgentWork:
     """Collects the unfinished work of one agent."""
 
     def __init__(self, record: AgentSnapshot, wanted: Wanted, read: Read) -> None:
@@ -304,13 +323,20 @@ class _AgentWork:
         self._wanted = wanted
         self._read = read
         self._work = Work()
-        letters = decode_letters(read(record.letters), f"dead letters of {agent}")
-        timers = decode_timers(read(record.timers), f"timers of {agent}")
-        self._messages = [*decode_mailbox(read(record.mailbox), f"mailbox of {agent}"), *(due for _, due in timers)]
-        self._messages += (letter.message for letter in letters)
-        self._dead = {letter.message.id for letter in letters}
-        self._entries = decode_journal(read(record.journal), f"finished steps of {agent}")
-        self._entries += (entry for letter in letters for entry in letter.steps)
+        self._messages: list[Envelope] = []
+        """The oldest first."""
+        self._entries: list[FinishedStep] = []
+        self._dead: set[bytes] = set()
+        if record.journal:
+            self._entries += decode_journal(read(record.journal), f"finished steps of {agent}")
+        for letter in decode_letters(read(record.letters), f"dead letters of {agent}") if record.letters else ():
+            self._messages.append(letter.message)
+            self._entries += letter.steps
+            self._dead.add(letter.message.id)
+        if record.mailbox:
+            self._messages += decode_mailbox(read(record.mailbox), f"mailbox of {agent}")
+        if record.timers:
+            self._messages += [message for _, message in decode_timers(read(record.timers), f"timers of {agent}")]
 
     def work(self) -> Work | None:
         """Return the work, or None if nothing concerns the quantity."""
@@ -319,32 +345,54 @@ class _AgentWork:
         else:
             for message in self._messages:
                 self._add_handler_message(message)
-        self._add_requests(self._work, self._entries)
-        self._work.cancelled += (entry.message_id for entry in self._entries if entry.kind == CANCEL)
+        if self._entries:
+            self._add_requests(self._work, self._entries)
+            self._add_cancellations()
         return None if self._work == _NO_WORK else self._work
+
+    def _add_cancellations(self) -> None:
+        marked = {entry.message_id for entry in self._entries if entry.kind == CANCEL}
+        declared = (message for message in self._messages if message.type in self._wanted.types)
+        self._work.cancelled += (message.id for message in declared if message.turn_id in marked)
 
     def _add(self, message: Envelope) -> None:
         _add_message(self._work, message, self._wanted, is_dead_letter=message.id in self._dead)
 
     def _add_handler_message(self, message: Envelope) -> None:
-        holds = _kind_of(self._agent) in self._wanted.holders
         if message.type == MIGRATION_TYPE:
-            if holds:
+            if _kind_of(self._agent) in self._wanted.holders:
                 self._work.doubts.append(f"{self._agent} cannot be read: its migration has not finished")
-        elif message.commits:
+        elif message.commits and self._has_committed_a_part(message):
             self._work.doubts.append(f"{self._agent} has used ctx.commit() for {message.type}, and has not finished it")
             self._work.answers.append((message.id, b""))  # the best guess is that it has had its effect
         else:
             self._add(message)
 
+    def _has_committed_a_part(self, message: Envelope) -> bool:
+        """Whether a handler's commits so far may have changed the quantity. If not, it is like any open turn."""
+        traces = {
+            entry.message_id: entry.sent for entry in self._entries if entry.kind == REPLAY_HISTORY and entry.sent
+        }
+        sent = traces.get(message.turn_id)
+        if not sent:
+            return True  # an older release has made them
+        trace = decode_trace(sent)
+        holder = self._wanted.holders.get(_kind_of(self._agent))
+        if holder is not None and not holder.other_fields.issuperset(trace.fields):
+            return True
+        return not self._wanted.types.isdisjoint(trace.types)
+
     def _add_workflow(self) -> None:
         """A workflow's function is one turn. Its agent commits only before that starts, and after it has ended."""
         outcome = self._field("outcome")
+        has_started = outcome is not None and not _may_continue(outcome)
         for message in self._messages:
-            if outcome is not None and message.commits:
-                self._work.rejected.append(message.id)  # it has saved its error, and is about to answer with it
+            has_failed = outcome is not None and message.commits > 0  # it has saved its error, and will now answer
+            if has_failed or (has_started and self._is_start(message)):
+                self._work.void.append(message.id)
             else:
                 self._add(message)
+            has_started = has_started or self._is_start(message)
 
         # A message that came before the start stays in `early` when it is received.
         kept = [decode_envelope(data, self._agent) for data in self._field("early") or ()]
@@ -354,12 +402,25 @@ class _AgentWork:
                 self._add(message)
         for data in self._field("late") or ():
             message = decode_envelope(data, self._agent)
-            is_repeated_start = message.token == self._agent
-            if not (message.is_call or is_repeated_start):  # a caller has got an error, or the saved outcome
+            if self._is_start(message):
+                self._work.void.append(message.id)
+            elif not message.is_call:  # its caller has got an error
                 _add_message(self._work, message, self._wanted, is_dead_letter=True)
 
-        if outcome is not None and outcome["state"] == "cancelled" and outcome.get("result"):
+        if outcome is not None and _may_continue(outcome):
             self._add_continuation(_decode_continuation(outcome["result"]))
+
+    def has_started(self) -> bool:
+        """Whether the agent is a workflow that runs, or has ended."""
+        if not _is_workflow(self._record):
+            return False
+        return self._field("outcome") is not None or any(map(self._is_start, self._messages))
+
+    def _is_start(self, message: Envelope) -> bool:
+        """Only the first start of a name runs the workflow. It may receive other messages of the same type."""
+        if message.is_call and message.type in self._wanted.inputs.get(_kind_of(self._agent), ()):
+            return True
+        return message.type in self._wanted.types and _starts_workflow(message)
 
     def _add_continuation(self, continuation: _Continuation) -> None:
         copied = {entry.position for entry in self._entries}  # a turn that continues it starts with a copy
@@ -381,11 +442,13 @@ class _AgentWork:
         for entry in entries:
             if entry.kind == CALL and entry.shown != CHILD:
                 self._add_call(work, entry)
-            elif entry.kind == SEND and entry.name in self._wanted.types:
+            elif entry.kind == SEND and entry.name in self._wanted.types and entry.reason != REJECTED:
                 answer = decode_note(results[entry.key].result).answer if entry.key in results else None
                 if answer is None or not answer.error:
                     request = self._request(entry, entry.shown.removeprefix("to "))
-                    work.requests.append(replace(request, answer=answer.value if answer else b""))
+                    work.requests.append(
+                        replace(request, answer=answer.value if answer else b"", is_start=entry.key in results)
+                    )
 
     def _add_call(self, work: Work, entry: FinishedStep) -> None:
         note = decode_note(entry.result)
@@ -398,10 +461,21 @@ class _AgentWork:
         changes_nothing = note.read or (answer is not None and bool(answer.read or answer.error))
         if entry.name in self._wanted.types and not changes_nothing:
             request = self._request(entry, note.target)
-            work.requests.append(replace(request, is_call=True, answer=answer.value if answer else b""))
+            work.requests.append(
+                replace(request, is_call=True, answer=answer.value if answer else b"", is_start=note.ends_with_wait)
+            )
 
     def _request(self, entry: FinishedStep, target: str) -> Request:
         return Request(entry.key, self._agent, target, entry.name, *decode_sent(entry.sent))
+
+
+def _starts_workflow(message: Envelope) -> bool:
+    """Whether it comes from ``ctx.start``, whose task has the workflow's id as its token."""
+    return message.token == message.target
+
+
+def _may_continue(outcome: dict[str, Any]) -> bool:
+    return outcome["state"] == CANCELLED and bool(outcome.get("result"))
 
 
 def _received(entries: list[FinishedStep]) -> Iterator[Envelope]:

@@ -51,6 +51,10 @@ class CallEnvironment:
         del agent
         return True
 
+    def can_notify(self, agent: str) -> bool:
+        """Whether a message to this agent will arrive, now or when it has moved."""
+        return self.is_reachable(agent)
+
     def routing_problem(self, agent: AgentId) -> str:
         """Return why a request to this agent, or its reply, cannot be routed. Return "" if both can."""
         del agent

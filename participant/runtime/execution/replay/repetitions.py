@@ -210,7 +210,7 @@ def entry_after_commit(run: HandlerRun, inherited: FinishedStep | None) -> Finis
         if unreached:
             after = replace(after.extended(unreached, passed_records=True, saves_progress=False), passed_records=True)
         run.restarted.committed(after, unreached)
-    return inherited if after == before else before_commit.to_entry(after, run.context.turn_id)
+    return inherited if after == before else before_commit.to_entry(after, run.context.turn_id, inherited)
 
 
 def _unreached_calls(records: RunRecords) -> Iterator[SideEffect]:

@@ -64,6 +64,7 @@ class Canceller:
         threads: Runs blocking handlers.
         ended: Called with each message that was removed from its mailbox, and its size.
         flush: Logs those removals, and sends their answers.
+        can_notify: Whether a signal can get to an agent.
     """
 
     def __init__(
@@ -72,7 +73,9 @@ class Canceller:
         threads: BlockingTurns,
         ended: Callable[[Committed, int], None],
         flush: Callable[[], None],
+        can_notify: Callable[[str], bool],
     ) -> None:
+        self._can_notify = can_notify
         self._flush = flush
         self._steps = steps
         self._threads = threads
@@ -384,6 +387,10 @@ class Canceller:
             ):
                 answer = replace(answer, retryable=True)
             sends.append(signal(host.id, target, ANSWER_TYPE, answer))
+        elif rejected is not None and message.source not in {OUTSIDE, host.id} and self._can_notify(message.source):
+            # The sender may be a running workflow. A total would take its send for one that was handled.
+            notice = Answer(message.id, message.type, reason=REJECTED)
+            sends.append(signal(host.id, message.source, ANSWER_TYPE, notice))
         if rejected is None:
             self.count += 1
             log.info("agent %s: a message of type %a is %s", host.id, message.type, skip_reason or CANCELLED)

@@ -26,6 +26,7 @@ from participant.agents.failures.retries import Fired
 from participant.agents.hosting.cancelling import CANCELLATION, cleaned_up_mark, mark_of, put_mark
 from participant.agents.hosting.turn import Turn, begin_next
 from participant.agents.replay import before_commit
+from participant.agents.replay.commit_trace import with_trace
 from participant.logs.turns.writer import Committed
 from participant.runtime.execution.calls.replacements import has_sends
 from participant.runtime.execution.replay.repetitions import entry_after_commit
@@ -320,6 +321,7 @@ class TurnExecutor:
         effects = entry_after_commit(run, inherited)
         if checks.OVERTAKEN_RETRY in host.state.mistakes.enabled:
             effects = overtaken.with_written_keys(host, turn.envelope, effects)
+        effects = with_trace(turn.context, effects)
         run.is_committing = True
         try:
             result = turn.commit(self._clock.now(), handler_continues=True)

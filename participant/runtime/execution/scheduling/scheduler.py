@@ -133,7 +133,11 @@ class TurnScheduler(Part):
         self._handlers = HandlerTasks()
         self._threads = BlockingTurns(tasks, self.blocker.thread_ended, self._flows)
         self._cancelling = Canceller(
-            steps, self._threads, self._commit_cancellation, lambda: self._context.copy().run(self._batch.flush)
+            steps,
+            self._threads,
+            self._commit_cancellation,
+            lambda: self._context.copy().run(self._batch.flush),
+            environment.can_notify,
         )
         dispatcher = None if steps is None else steps.dispatcher
         self._commits = Commits(self, dispatcher)

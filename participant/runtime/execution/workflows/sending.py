@@ -275,6 +275,7 @@ class Sender:
             return
         for send in self._trailing:
             entry = self._entries[send.id]
+            entry = self._host.journals.get(entry.message_id, {}).get(entry.position, entry)  # it may note a rejection
             record = replace(_decode_request(entry.identity), errors_seen=ENDED_ATTEMPT)
             self._exchanges.write(self._host, replace(entry, identity=encode(record)))
 

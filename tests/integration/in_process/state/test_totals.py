@@ -99,6 +99,18 @@ class Account(Agent, kind="account"):
     @handler
     async def on_pay(self, ctx: Context, pay: Pay) -> None:
         deposit = Deposit(30, pay.how)
+        if pay.way == "commit other state":
+            self.progress += 1
+            ctx.send("account/bob", Pay("nothing"))
+            await ctx.commit()
+            pay.way = "call"
+        elif pay.way == "commit a send":
+            ctx.send("account/bob", Withdraw(30))
+            await ctx.commit()
+            await ctx.commit()
+            await ctx.sleep(LONG)
+        elif pay.way == "nothing":
+            return
         if pay.way == "saga":
             async with ctx.saga() as saga:
                 await saga.call("account/bob", deposit, compensate=Withdraw(30))
@@ -113,6 +125,9 @@ class Account(Agent, kind="account"):
             case "timer":
                 ctx.after(LONG, deposit)
             case "start":
+                ctx.start(payout, "1", "account/bob")
+            case "start twice":
+                ctx.start(payout, "1", "account/bob")
                 ctx.start(payout, "1", "account/bob")
             case "to a workflow":
                 ctx.send("escrow/1", deposit)
@@ -203,6 +218,7 @@ def parts_of(total: Total) -> tuple[int, int, int, int]:
         (Pay("send", "fails"), (170, 0, 0, 30)),
         (Pay("timer"), (170, 30, 0, 0)),
         (Pay("start"), (200, 30, -30, 0)),
+        (Pay("start twice"), (200, 30, -30, 0)),
         (Pay("call"), (230, 0, -30, 0)),
         (Pay("call", "slow"), (200, 0, 0, 0)),
         (Pay("call", "rejects"), (200, 0, 0, 0)),
@@ -210,6 +226,7 @@ def parts_of(total: Total) -> tuple[int, int, int, int]:
         (Pay("call, then fail"), (230, 0, -30, 0)),
         (Pay("timeout", "slow"), (170, 30, 0, 0)),
         (Pay("pull"), (100, 0, 100, 0)),
+        (Pay("commit other state"), (230, 0, -30, 0)),
         (Pay("saga"), (230, 0, -30, 0)),
     ],
     ids=str,
@@ -225,6 +242,7 @@ async def test_the_parts_of_a_payment_that_is_halfway(pay: Pay, parts: tuple[int
     [
         ("only withdraw", (170, 0, 30, 0)),
         ("send", (200, 0, 0, 0)),
+        ("rejected send", (170, 0, 30, 0)),
         ("start", (200, 0, 0, 0)),
         ("give up a child", (200, 0, 0, 0)),
     ],
@@ -262,10 +280,11 @@ async def test_outside_input_and_undeclared_messages_are_listed_as_not_counted()
     ("pay", "cause"),
     [
         (Pay("commit"), "account/ann has used ctx.commit() for Pay"),
+        (Pay("commit a send"), "account/ann has used ctx.commit() for Pay"),
         (Pay("given up", "fails"), "its call Deposit is a dead letter of account/bob"),
         (Pay("large call"), "Deposit from account/ann to account/bob is not in its sender's journal"),
     ],
-    ids=["commit", "dead letter", "large call"],
+    ids=["commit", "commit a send", "dead letter", "large call"],
 )
 async def test_every_caller_learns_of_a_doubt(pay: Pay, cause: str) -> None:
     async with bank() as cluster:
