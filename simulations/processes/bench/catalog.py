@@ -16,7 +16,7 @@ NAMES: Final = (
     *("backlog", "one-url", "turn-path", "path-overhead", "latency-in-epoch"),
     *("batch", "batch-chat", "workflow", "long-workflow", "stream", "stream-keys", "stream-sink", "stream-delay"),
     *("capture-stall", "capture-memory", "incremental", "idle-epoch", "restart-bytes", "epoch-bulk"),
-    *("age", "idle-agents", "find", "counts"),
+    *("age", "idle-agents", "find", "total", "counts"),
     *("kill-to-work", "recover-all", "recover-one", "width"),
 )
 PEERS_OF: Final = {

@@ -26,7 +26,9 @@ _PAGE_BYTES = 4096
 """Memory is counted in pages, and a tiny search may need no new one."""
 
 
-class _Search(NamedTuple):
+class Reading(NamedTuple):
+    """What one reading of all agents has cost."""
+
     epoch: int
     cpu: float
     extra_mb: float
@@ -46,10 +48,10 @@ async def run(settings: Settings) -> list[Row]:
         await run_to_end(python_program(NAME, "fill", count), large)
         await run_to_end(python_program(NAME, "fill", fewer), small)
         for _ in range(cycles):
-            search = await _search(large, count)
+            search = await measure("find", large, count)
             exported = await run_to_end(python_program(NAME, "export", search.epoch), large)
             cpu.append((search.cpu, float(exported.split()[-1])))
-            memory.append((search.extra_mb, (await _search(small, fewer)).extra_mb))
+            memory.append((search.extra_mb, (await measure("find", small, fewer)).extra_mb))
             stalls.append((search.stall_ms, _STALL_MS_MAX))
             cpu_stalls.append((search.stall_cpu_ms, _STALL_MS_MAX))
     among = f"a search among {count:,} sleepers"
@@ -61,8 +63,9 @@ async def run(settings: Settings) -> list[Row]:
     ]
 
 
-async def _search(folder: Path, count: int) -> _Search:
-    epoch, cpu, extra_bytes, *stalls = (await run_to_end(python_program(NAME, "find", count), folder)).split()
-    return _Search(
+async def measure(way: str, folder: Path, count: int) -> Reading:
+    """Run the program in one of its `WAYS`."""
+    epoch, cpu, extra_bytes, *stalls = (await run_to_end(python_program(NAME, way, count), folder)).split()
+    return Reading(
         int(epoch), float(cpu), max(int(extra_bytes), _PAGE_BYTES) / 1e6, *(1000 * float(stall) for stall in stalls)
     )

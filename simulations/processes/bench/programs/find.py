@@ -1,4 +1,7 @@
-"""The program of the benchmark ``find``. Arguments: ``fill COUNT``, ``find COUNT`` or ``export EPOCH``."""
+"""The program of the benchmarks ``find`` and ``total``.
+
+Arguments: ``export EPOCH``, or one of ``fill``, ``find``, ``add-up`` and ``total`` with the number of agents.
+"""
 
 import asyncio
 import sys
@@ -7,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from coordinator.cli.root import run
-from participant import Agent, Context, Participant, handler, value
+from participant import Agent, Client, Context, Participant, Quantity, handler, value
 
 from .orders import say
 
@@ -54,8 +57,30 @@ async def fill(count: int) -> None:
         await host.leave(timeout=600)
 
 
-async def find(count: int) -> None:
-    """Search inside the worker. Print the epoch, CPU seconds, extra bytes, and the longest stall in time and CPU."""
+async def _find(team: Client) -> tuple[int, int]:
+    search = team.agents(Subscription, where={"standing": "past due"}, fields=["plan", "owed"], timeout=None)
+    return sum([found.fields["owed"] async for found in search]), search.epoch
+
+
+async def _add_up(team: Client) -> tuple[int, int]:
+    search = team.agents(Subscription, fields=["owed"], timeout=None)
+    owed = 0
+    async for found in search:
+        owed += found.fields["owed"]
+    return owed, search.epoch
+
+
+async def _total(team: Client) -> tuple[int, int]:
+    total = await team.total(Quantity({Subscription: "owed"}), timeout=None)
+    return total.value, total.epoch
+
+
+WAYS = {"find": _find, "add-up": _add_up, "total": _total}
+"""Each returns what all agents owe, and the epoch."""
+
+
+async def measure(way: str, count: int) -> None:
+    """Ask inside the worker. Print the epoch, CPU seconds, extra bytes, and the longest stall in time and CPU."""
     stalls = [0.0]
     cpu_stalls = [0.0]
 
@@ -69,17 +94,16 @@ async def find(count: int) -> None:
 
     async with Participant(hosts=[Subscription], folder=FOLDER) as host:
         await host.wait_member()
-        search = host.client.agents(Subscription, where={"standing": "past due"}, fields=["plan", "owed"], timeout=None)
         ticking = asyncio.create_task(tick())
         memory_before = _reset_peak()
         cpu_before = time.process_time()
-        owed = sum([found.fields["owed"] async for found in search])
+        owed, epoch = await WAYS[way](host.client)
         cpu = time.process_time() - cpu_before
         extra_memory = _peak() - memory_before
         ticking.cancel()
     if owed != sum(range(0, count, PAST_DUE_EVERY)):
         raise RuntimeError("the search has a wrong result")
-    say(f"{search.epoch} {cpu} {extra_memory} {max(stalls)} {max(cpu_stalls)}")
+    say(f"{epoch} {cpu} {extra_memory} {max(stalls)} {max(cpu_stalls)}")
 
 
 def export(epoch: int) -> None:
@@ -106,5 +130,7 @@ def _peak() -> int:
 if __name__ == "__main__":
     if sys.argv[1] == "export":
         export(int(sys.argv[2]))
+    elif sys.argv[1] == "fill":
+        asyncio.run(fill(int(sys.argv[2])))
     else:
-        asyncio.run((fill if sys.argv[1] == "fill" else find)(int(sys.argv[2])))
+        asyncio.run(measure(sys.argv[1], int(sys.argv[2])))
