@@ -93,6 +93,7 @@ OPT_IN_WORKLOADS: Final = (
     "payrolls",
     "waits",
     "sagas",
+    "totals",
     "mistakes",
     "books",
     "rewrites",
@@ -113,6 +114,7 @@ _WITHOUT_PEERS: Final = (
     "payrolls",
     "waits",
     "sagas",
+    "totals",
     "mistakes",
     "books",
 )

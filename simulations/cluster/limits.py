@@ -92,7 +92,9 @@ class Limits:
         self.store_threads = random.pick((1, 2, 6)) if random.chance(1, 2) else driver.OWN_STORE_THREADS
         capacity = random.pick((4096, 32768)) if random.chance(1, 3) else 32 * MIB
         member_bytes = (
-            WORKFLOW_MEMBER_BYTES if options.workload in {"payrolls", "waits", "sagas", "books"} else MEMBER_BYTES
+            WORKFLOW_MEMBER_BYTES
+            if options.workload in {"payrolls", "waits", "sagas", "totals", "books"}
+            else MEMBER_BYTES
         )
         self.waiting_bytes = max(capacity, member_bytes * (options.nodes + options.spares))
         """Command buffer size for a slow participant. A topology must always fit, or no participant could join."""

@@ -84,6 +84,7 @@ def simulate() -> None:
             "payrolls",
             "waits",
             "sagas",
+            "totals",
             "mistakes",
             "books",
             "rewrites",

@@ -106,6 +106,7 @@ class SeedRange(click.ParamType[range]):
             "payrolls",
             "waits",
             "sagas",
+            "totals",
             "mistakes",
             "books",
             "rewrites",

@@ -18,10 +18,13 @@ def generate_edits(seed: int) -> Run:
     return generate_restarts(seed, ("edits", "payrolls", "edits", "waits")[seed % 4])
 
 
-def generate_restarts(seed: int, workload: str) -> Run:
-    """Generate one host with a disk, or two with a database. With epoch durability, each crash is a rollback."""
+def generate_restarts(seed: int, workload: str, *, database_in: int = 5) -> Run:
+    """Generate one host with a disk, or in one of `database_in` runs two hosts with a database.
+
+    With epoch durability, each crash is a rollback.
+    """
     random = stream(seed, "edits worlds")
-    database = bool(random.chance(1, 5))
+    database = bool(random.chance(1, database_in))
     options = Options(
         seed=seed,
         workload=workload,

@@ -24,6 +24,7 @@ from simulations.mutants.epochs import rewrites as at_rewrites
 from simulations.mutants.epochs import rules as at_rules
 from simulations.mutants.epochs import snapshots as at_snapshots
 from simulations.mutants.epochs import stores as at_store
+from simulations.mutants.epochs import totals as at_totals
 from simulations.mutants.execution import admission as at_admission
 from simulations.mutants.execution import batches as at_batches
 from simulations.mutants.execution import calls as at_calls
@@ -1232,6 +1233,10 @@ MUTANTS: Final[dict[str, Mutant]] = {
     **{
         name: Mutant(what=what, patch=patch, blind=False, workload="sagas")
         for name, (what, patch) in at_sagas.BUGS.items()
+    },
+    **{
+        name: Mutant(what=what, patch=patch, blind=False, workload="totals")
+        for name, (what, patch) in at_totals.BUGS.items()
     },
     **{
         name: Mutant(what=what, patch=patch, blind=False, workload="books")

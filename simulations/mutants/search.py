@@ -10,6 +10,7 @@ import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from simulations.mutants.catalog import MUTANTS
+from simulations.mutants.epochs import totals
 from simulations.mutants.epochs.history import BUGS as HISTORY_BUGS
 from simulations.mutants.epochs.offline import BUGS as OFFLINE_BUGS
 from simulations.mutants.execution import exact_replay, half_done, replay_rule, sagas, shown
@@ -450,6 +451,7 @@ EXPECTED_INVARIANTS: Final = {
     **dict.fromkeys(WAIT_BUGS, "I100 I102"),
     **dict.fromkeys(exact_replay.BUGS, "I100 I102 I103"),
     **dict.fromkeys(sagas.BUGS, "I141"),
+    **dict.fromkeys(totals.BUGS, "I180"),
     **dict.fromkeys(half_done.BUGS, "I170"),
     **dict.fromkeys(shown.BUGS, "P24"),
     **dict.fromkeys(MISTAKE_BUGS, "I101"),

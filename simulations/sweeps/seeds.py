@@ -41,6 +41,7 @@ from simulations.faults.strays import generate_misfits, generate_outages, genera
 from simulations.faults.streams import generate_streams
 from simulations.faults.swarm import generate_faults, generate_rota, generate_swarm_run
 from simulations.faults.tasks import generate_batches, generate_tasks
+from simulations.faults.totals import generate_totals
 from simulations.faults.undo import generate_undo
 from simulations.faults.waiters import generate_waiters, generate_workflows
 from simulations.mutants.catalog import MUTANTS, Mutant
@@ -88,6 +89,7 @@ _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
     "payrolls": partial(generate_restarts, workload="payrolls"),
     "waits": partial(generate_restarts, workload="waits"),
     "sagas": partial(generate_restarts, workload="sagas"),
+    "totals": generate_totals,
     "mistakes": partial(generate_restarts, workload="mistakes"),
     "exact": lambda seed: generate_exact(seed, EDITED, _generate_named),
     "exact-unchanged": lambda seed: generate_exact(seed, UNCHANGED, _generate_named),

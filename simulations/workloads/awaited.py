@@ -50,3 +50,6 @@ class WorkloadWithoutTotal(AwaitedWorkload):
 
     def carried(self, envelope: Envelope) -> int:
         return 0
+
+    def held_bytes(self, state: bytes) -> int:
+        return 0

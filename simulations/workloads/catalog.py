@@ -48,6 +48,7 @@ from simulations.workloads.streams import Streams
 from simulations.workloads.sub_agents import SubAgents
 from simulations.workloads.tasks import Tasks
 from simulations.workloads.token_retries import TokenRetries
+from simulations.workloads.totals.workload import Totals
 from simulations.workloads.undo import Undoing
 from simulations.workloads.waiters import Waiters
 from simulations.workloads.workflows import Workflows
@@ -117,6 +118,7 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "left-out": LeavingOut,
     "edits": Edits,
     "sagas": Sagas,
+    "totals": Totals,
     "payrolls": Payrolls,
     "waits": Waits,
     "mistakes": Mistakes,
