@@ -321,6 +321,8 @@ class Rehearsal:
             if not is_optional or (is_at_new_step and context.is_conversation):
                 shown = self._question_at(context, record.position) if kind == Kind.QUESTION else plain_name(name)
                 return f"its open turn has not reached the recorded {kind} {shown}".rstrip()
+        if run.exact is not None and run.exact.script is not None and (line := run.exact.script.next_line()):
+            return f"its open turn has not reached the recorded {line.name}"
         has_started = bool(run.sequencer.calls_started)
         return "the rest of its open turn's records" if not has_started and run.records.is_behind(0) else ""
 
