@@ -84,11 +84,11 @@ test: $(QUICK_STAMP) ## quick tests: about 2 minutes including the first install
 	$(PY) -m pytest -q -n 3 --no-thorough -o testpaths="$(QUICK)" $(PYTEST_ARGS)
 
 .PHONY: test-all
-test-all: $(STAMP) debian seaweedfs kafka-broker frontends ## all tests, with clusters and real servers; as root it installs the servers
+test-all: $(STAMP) debian seaweedfs kafka-broker frontends python-generator ## all tests, with clusters and real servers; as root it installs the servers
 	$(PY) -m pytest -q -n 4 $(PYTEST_ARGS)
 
 .PHONY: test-long
-test-long: $(STAMP) debian seaweedfs kafka-broker frontends ## all tests except the quick ones
+test-long: $(STAMP) debian seaweedfs kafka-broker frontends python-generator ## all tests except the quick ones
 	$(PY) -m pytest -q -n 4 $(addprefix --ignore=,$(QUICK)) $(PYTEST_ARGS)
 
 # Uses a separate environment with every dependency at its lower bound, and only the test tools it needs.
@@ -229,6 +229,19 @@ frontends: debian # The npm clients with which the chat endpoints are tested.
 	if command -v npm >/dev/null; then \
 	  echo "installing the npm clients"; cd $(FRONTENDS) && npm ci --ignore-scripts --no-audit --no-fund --loglevel=error; \
 	else echo "not installed: npm. The tests of chat front ends are skipped" >&2; fi
+
+PYTHON_GENERATOR := $(VENV)/openapi-python-client
+.PHONY: python-generator
+python-generator: $(STAMP) # Has its own environment, because it would hold back the version of httpx in the lock file.
+	@if [ -x $(PYTHON_GENERATOR)/bin/openapi-python-client ]; then exit 0; fi; \
+	echo "installing openapi-python-client"; $(PY) -m venv --clear --without-pip $(PYTHON_GENERATOR); \
+	$(PY) -m pip --python $(PYTHON_GENERATOR)/bin/python install -qq --disable-pip-version-check --no-compile openapi-python-client==0.29.1
+
+# OpenAPI Generator needs Java and Go, and is too slow for .ci/run.
+.PHONY: test-generators
+test-generators: $(STAMP) frontends python-generator ## generate and run clients for TypeScript, Python and Go; needs Go
+	@if command -v mvn >/dev/null; then $(PY) -m tests.frameworks.generated_clients.generators; fi
+	$(PY) -m pytest -q $(FRONTENDS)/test_typescript_client.py tests/frameworks/generated_clients/{test,slow}_*.py $(PYTEST_ARGS)
 
 .PHONY: bench
 bench: $(STAMP) ## run laptop-sized benchmarks, with results as JSON and a table

@@ -78,6 +78,8 @@ jobs:
             command: env -u CI REQUIRE_SERVERS=1 make debian test-frameworks
           - name: test-streams
             command: env -u CI REQUIRE_SERVERS=1 make test-streams
+          - name: test-generators
+            command: env -u CI REQUIRE_SERVERS=1 make test-generators
           - name: new-seeds
             command: make new-seeds NEW_SEEDS_SECONDS=1800
           - name: histories
@@ -91,8 +93,8 @@ jobs:
       - name: Install micromamba, which provides the S3 server
         if: matrix.name == 'test-all'
         uses: mamba-org/setup-micromamba@v2
-      - name: Install Go, which builds the checker of histories
-        if: matrix.name == 'histories' || matrix.name == 'test-all'
+      - name: Install Go, which builds the checker of histories and a generated client
+        if: matrix.name == 'histories' || matrix.name == 'test-all' || matrix.name == 'test-generators'
         uses: actions/setup-go@v6
         with:
           go-version: stable

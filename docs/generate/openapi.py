@@ -45,8 +45,9 @@ from coordinator.runtime.participants.inputs import Inputs
 from coordinator.runtime.participants.requests import ParticipantRequests
 from docs.generate.answers import JSON_VALUE, NULL, SCHEMAS, Answers, Schema, any_of, named, untyped, with_description
 from docs.generate.inference import Scope, parsed
-from docs.generate.stated import STATED
+from docs.generate.stated import NEWER_KEYS, SOMETIMES, STATED
 from docs.generate.text import plain, sections
+from participant.clients.portable_schemas import make_portable
 from protocol.version import __version__
 
 if TYPE_CHECKING:
@@ -124,13 +125,28 @@ class Raised(NamedTuple):
 
 def text() -> str:
     """Return the content of ``openapi.json``."""
-    return json.dumps(document(), indent=1) + "\n"
+    portable = json.loads(json.dumps(document()))  # a copy in which no two schemas are one object
+    make_portable(portable)
+    return json.dumps(portable, indent=1) + "\n"
 
 
 @cache
 def document() -> dict[str, Any]:
     """Return the OpenAPI document of the coordinator's API."""
-    return described(routes(), STATED)
+    described_api = described(routes(), STATED)
+    _add_optional_keys(described_api["components"]["schemas"])
+    return described_api
+
+
+def _add_optional_keys(schemas: dict[str, Schema]) -> None:
+    for place, keys in SOMETIMES.items():
+        name, _, list_key = place.partition("/")
+        record = schemas[name]["properties"][list_key]["items"] if list_key else schemas[name]
+        for key, (declared, description) in keys.items():
+            assert key not in record["properties"], f"{key} is inferred for {place}: take it out of SOMETIMES"
+            record["properties"][key] = with_description(Answers().of_type(declared), description)
+    for name, newer in NEWER_KEYS.items():
+        schemas[name]["required"] = [key for key in schemas[name]["required"] if key not in newer]
 
 
 def described(

@@ -54,6 +54,8 @@ class Seat(TypedDict):
     leader: bool
     applied: int | None
     disk_full: NotRequired[str]
+    raft: NotRequired[str]
+    role: NotRequired[str]
 
 
 class Event(TypedDict):
@@ -74,6 +76,55 @@ class Parked(TypedDict):
     token: str
     cause: str
 
+
+class RunningTurn(TypedDict):
+    """The message that an agent handles."""
+
+    message: str
+    type: str
+    source: str
+    token: str | None
+    task: str | None
+    attempt: int
+
+
+_HOST: Final = (str, "the participant that has listed it")
+SOMETIMES: Final[dict[str, dict[str, tuple[Any, str]]]] = {
+    "AgentInAnEpoch/timers": {"in_ms": (int, "the same in milliseconds")},
+    "Agents": {"turn": (RunningTurn, "the message of its open turn")},
+    "BlockedTurn": {"host": _HOST, "cursor": (str, "its position in the list")},
+    "DeadLetter": {"host": _HOST, "cursor": (str, "its position in the list")},
+    "Effect": {"host": _HOST, "result": (object, "if it is done")},
+    "FinishedStep": {
+        "target": (str, "the agent that was called"),
+        "reason": (str, "why it has failed"),
+        "result": (object, "what it has returned"),
+    },
+    "OpenQuestion": {"left_ms": (int | None, "the same in milliseconds")},
+    "Participant": {
+        "waiting": (list[dict[str, str]], "agents that wait for a decision, if the leader answers"),
+        "waiting_count": (int, "how many wait"),
+        "questions": (int, "how many are open"),
+    },
+    "Question": {"host": _HOST, "answer": (object, "if it is answered")},
+    "ShownChange": {
+        "agent": (str, "its id"),
+        "kind": (str, "what of it has changed"),
+        "path": (list[object], "the field, and the keys inside it"),
+        "before": (object, "unless it was added"),
+        "after": (object, "unless it was removed"),
+        "workspace": (object, "the files that differ"),
+    },
+}
+"""Schema, or ``SCHEMA/LIST`` for the items of a list -> keys that are added outside its dict literal.
+
+A generated Go client refuses a key that the document lacks.
+"""
+NEWER_KEYS: Final = {
+    "FoundPage": {"unhandled", "samples", "hints", "workflow", "count", "unreadable_count"},
+    "Reply": {"warning"},
+}
+"""A coordinator of the last release does not send these, so a client must not require them."""
 
 STATED: Final[dict[str, dict[str, Any]]] = {
     "/v1/agents": {"more": bool, "after": str | None, "unanswered": list[Silent]},

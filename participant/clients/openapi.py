@@ -3,7 +3,9 @@
 Each kind gets a copy of the route that posts a message, with its name in the path. The schemas are named:
 
 * ``Message.KIND``: the requests that a kind accepts, told apart by ``type``;
+* ``Request.KIND.TYPE``: one of these;
 * ``Reply.KIND.TYPE``: what the handler of one message returns;
+* ``Answered.KIND`` and ``Pending.KIND``: the response to a call;
 * ``Input.CLASS`` and ``Output.CLASS``: a class as it is sent, and as it is returned.
 """
 
@@ -17,15 +19,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 from participant.agents.agent import Agent
 from participant.agents.messaging.interface import Accepted, accepted_by
+from participant.clients.portable_schemas import SCHEMAS, make_portable
 from participant.sources import Source
 from participant.state.encoding.describing import described
 from participant.state.encoding.json_types import JsonSchema, JsonTypes, any_of, unused_name
+from participant.state.encoding.model_fields import TYPE
 from protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-_SCHEMAS: Final = "#/components/schemas/"
 _JSON: Final = "application/json"
 
 
@@ -48,7 +51,9 @@ def add_application(document: dict[str, Any], app: object) -> list[str]:
         if messages:
             routes.add(kind, messages, descriptions.get(kind, ""))
     routes.add_classes()
-    return routes.warnings()
+    warnings = routes.warnings()
+    make_portable(document)
+    return warnings
 
 
 def classes_in(app: object) -> Iterator[type[Agent]]:
@@ -79,8 +84,8 @@ class _KindRoutes:
         self._schemas = document["components"]["schemas"]
         self._untyped = self._paths["/v1/agents/{agent}/messages"]["post"]
         self._default_versions = default_versions
-        self._inputs = JsonTypes(f"{_SCHEMAS}Input.")
-        self._outputs = JsonTypes(f"{_SCHEMAS}Output.", is_output=True)
+        self._inputs = JsonTypes(f"{SCHEMAS}Input.")
+        self._outputs = JsonTypes(f"{SCHEMAS}Output.", is_output=True)
 
     def add(self, kind: str, messages: list[Accepted], description: str) -> None:
         """Add the route of one kind."""
@@ -90,20 +95,25 @@ class _KindRoutes:
         # With `raw`, a reply would not have the type that is described here.
         query = [parameter for parameter in operation["parameters"] if parameter["name"] not in {"agent", "raw"}]
         operation["parameters"] = [name, *query]
-        request = self._define(f"Message.{kind}", any_of([self._request(accepted) for accepted in messages]))
+        requests = [self._define(f"Request.{kind}.{each.message.name}", self._request(each)) for each in messages]
+        request = self._define(f"Message.{kind}", any_of(requests))
         operation["requestBody"]["content"][_JSON]["schema"] = request
 
-        replies = any_of([self._reply(kind, accepted) for accepted in messages])
-        duplicate = {"$ref": f"{_SCHEMAS}TakenMessage"}
+        replies = any_of([member for accepted in messages for member in self._replies(kind, accepted)])
+        answered = self._define(f"Answered.{kind}", self._response("answered", replies))
+        pending = self._define(f"Pending.{kind}", self._response("pending", {"type": "null"}))
+        duplicate = {"$ref": f"{SCHEMAS}TakenMessage"}
         responses = operation["responses"]
-        responses["200"]["content"] = {_JSON: {"schema": any_of([self._response("answered", replies), duplicate])}}
-        responses["202"]["content"] = {_JSON: {"schema": self._response("pending", {"type": "null"})}}
+        # A Go client decodes every success by the schema of status 200.
+        responses["200"]["content"] = {_JSON: {"schema": any_of([answered, pending, duplicate])}}
+        responses["202"]["content"] = {_JSON: {"schema": pending}}
         self._paths[f"/v1/agents/{kind}/{{name}}/messages"] = {"post": operation}
 
     def add_classes(self) -> None:
         """Add the classes to which the routes refer."""
         for name, schema in self._inputs.definitions.items():
             _move_defaults_to_descriptions(schema)
+            self._move_tags_to_classes(schema)
             self._schemas[f"Input.{name}"] = schema
         for name, schema in self._outputs.definitions.items():
             self._schemas[f"Output.{name}"] = schema
@@ -116,10 +126,24 @@ class _KindRoutes:
             for first, second in dict.fromkeys(self._outputs.indistinguishable_members())
         ]
 
+    def _move_tags_to_classes(self, union: JsonSchema) -> None:
+        """Make the members of a union plain references, so that a caller passes the generated class itself."""
+        for member in union.get("anyOf", ()):
+            match member:
+                case {"allOf": [{"$ref": str(reference)}, {"properties": tag}]} if TYPE in tag:
+                    fields = self._inputs.definitions[reference.removeprefix(f"{SCHEMAS}Input.")]["properties"]
+                    # Generators drop underscores, so the tag would clash with a field `type`.
+                    if not any(name.strip("_").lower() == TYPE.strip("_") for name in fields):
+                        fields.update(tag)
+                    member.clear()
+                    member["$ref"] = reference
+                case _:
+                    pass
+
     def _define(self, name: str, schema: JsonSchema) -> JsonSchema:
         name = unused_name(name, self._schemas)
         self._schemas[name] = schema
-        return {"$ref": _SCHEMAS + name}
+        return {"$ref": SCHEMAS + name}
 
     def _request(self, accepted: Accepted) -> JsonSchema:
         message = accepted.message
@@ -134,12 +158,17 @@ class _KindRoutes:
             required.append("version")
         return {"type": "object", "properties": properties, "required": required, "additionalProperties": False}
 
-    def _reply(self, kind: str, accepted: Accepted) -> JsonSchema:
+    def _replies(self, kind: str, accepted: Accepted) -> list[JsonSchema]:
+        """Define a handler's reply, and return its alternatives. Generators need the union of a kind's to be flat."""
         try:
             info = described(accepted.reply)
         except (TypeError, NameError):
             info = described(Any)  # such a reply is encoded by the type of its value
-        return self._define(f"Reply.{kind}.{accepted.message.name}", self._outputs.of(info))
+        reply = self._outputs.of(info)
+        self._define(f"Reply.{kind}.{accepted.message.name}", reply)
+        definition = self._outputs.definitions.get(reply.get("$ref", "").removeprefix(f"{SCHEMAS}Output."), reply)
+        alternatives: list[JsonSchema] = deepcopy(definition.get("anyOf", [reply]))
+        return alternatives
 
     def _response(self, state: str, reply: JsonSchema) -> JsonSchema:
         untyped = self._schemas["Reply"]

@@ -21,6 +21,7 @@ SHARED = ROOT.parent / "shared"
 
 DEBIAN_PACKAGES = {
     "gcc": "gcc libc6-dev",
+    "go": "golang-go",
     "mosquitto_passwd": "mosquitto",
     "mariadbd": "mariadb-server-core",
     "initdb": "postgresql",

@@ -72,7 +72,7 @@ class BlockedTurnRequests:
         """Apply a decision to the turns that are still as they were listed.
 
         Body:
-            turns: Required. Up to 200 agents, each with the ``id`` of its turn in the list.
+            turns: Up to 200 agents, each with the ``id`` of its turn in the list. Required.
             why: A note for the history. The callers of an ended turn see it too.
 
         Refusals:

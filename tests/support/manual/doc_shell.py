@@ -22,6 +22,7 @@ PATIENCE = 30.0
 """Seconds to wait for something that takes one second on an idle machine."""
 START_PATIENCE = 120.0
 """The same for commands in the background. One of them is a whole demo."""
+SLOW_PROGRAMS = ("python ", "npx ", "openapi-python-client ", "java ", "go ")
 POLL_SECONDS = 0.1
 BACKGROUND_COMMAND = re.compile(
     r"cleancut coordinator (?!.*--check)|cleancut demo .*--keep|python (examples/(first|shop|ping_pong)|host)\.py"
@@ -96,7 +97,7 @@ class Shell:
                 stderr=subprocess.STDOUT,
                 text=True,
                 check=False,
-                timeout=START_PATIENCE if text.startswith(("python ", "npx ")) else PATIENCE,
+                timeout=START_PATIENCE if text.startswith(SLOW_PROGRAMS) else PATIENCE,
             )
             actual = result.stdout.splitlines()
             values = same_shape(command.shown, actual) if command.shown else {}

@@ -24,6 +24,7 @@ from participant.state.encoding.to_json import to_json
 jsonschema = pytest.importorskip("jsonschema")
 
 T = TypeVar("T")
+NULL = {"type": "null"}
 
 
 class Plan(enum.Enum):
@@ -156,6 +157,44 @@ def test_a_workflow_accepts_its_arguments_and_what_it_can_receive():
 def test_an_app_without_agents_is_refused(app):
     with pytest.raises(ConfigError, match="specify a list of agents"):
         document_of(app)
+
+
+def objects_in(part):
+    if isinstance(part, dict):
+        yield part
+        part = list(part.values())
+    if isinstance(part, list):
+        for child in part:
+            yield from objects_in(child)
+
+
+@pytest.mark.parametrize("declared", [int, float, None, Decimal, Customer, Tree, dict[str, list[int | None]]])
+def test_no_schema_has_a_form_that_the_go_generator_gets_wrong(declared):
+    """`make test-generators` runs that generator itself."""
+    document = document_of(agent_for(make_dataclass("Echo", [("value", declared)]), declared))
+    schemas = list(objects_in(document))
+    assert {schema.get("format") for schema in schemas if schema.get("type") == "integer"} == {"int64"}
+    assert {schema.get("format") for schema in schemas if schema.get("type") == "number"} == {"double"}
+    assert not [schema for schema in schemas if schema.get("format") == "decimal"]
+    assert not [field for schema in schemas for field in schema.get("properties", {}).values() if field == NULL]
+
+
+def test_classes_that_generated_code_would_confuse_get_a_number():
+    item = pydantic.create_model("Item", name=(str, ...))
+    order = pydantic.create_model("Order", item=(item, ...))
+    basket = make_dataclass("Basket", [("order", order), ("line", make_dataclass("OrderItem", [("count", int)]))])
+    document = document_of(agent_for(basket, kind="form"))
+    assert {"Input.Order.Item", "Input.OrderItem2", "MessageForm", "Message.form2"} <= set(
+        document["components"]["schemas"]
+    )
+    body = {"order": {"item": {"name": "tea"}}, "line": {"count": 1}}
+    assert accepts(document, "Message.form2", {"type": "Basket", "body": body})
+    assert not accepts(document, "Message.form2", {"type": "Basket", "body": body | {"line": {}}})
+
+
+def test_a_field_named_title_is_kept():
+    book = pydantic.create_model("Book", title=(str, ...))
+    assert not accepts(document_of(agent_for(book)), "Input.Book", {"title": 1})
 
 
 def warnings_for(returned, monkeypatch):

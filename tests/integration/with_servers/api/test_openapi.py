@@ -19,6 +19,17 @@ class Careless(Buyer, kind="careless"):
     failure = DeadLetter()
 
 
+def without_other_keys(part):
+    """Forbid keys that a schema does not list, as a generated Go client does. `allOf` only requires keys of a body."""
+    if isinstance(part, list):
+        return list(map(without_other_keys, part))
+    if not isinstance(part, dict):
+        return part
+    closed = {key: child if key == "allOf" else without_other_keys(child) for key, child in part.items()}
+    is_record = part.get("type") in ("object", ["object", "null"]) and "required" in part
+    return {"additionalProperties": False} | closed if is_record else closed
+
+
 @pytest.mark.thorough
 @pytest.mark.timeout(600)
 async def test_each_route_answers_as_the_document_says(tmp_path):
@@ -57,6 +68,8 @@ async def test_each_route_answers_as_the_document_says(tmp_path):
             "POST /v1/tasks/cancel": {"body": {"tokens": ["none"]}},
             "POST /v1/tasks/retry": {"body": {"tokens": ["none"]}},
             "POST /v1/agents/erase": {"body": {"pattern": "buyer/none-*"}},
+            "POST /v1/blocked-turns/accept": {"body": {"turns": {"buyer/main": message}}},
+            "POST /v1/blocked-turns/end": {"body": {"turns": {"buyer/main": message}}},
             "POST /v1/gaps/close": {"body": {"gap": "recover/1"}},
             "POST /v1/keys": {"body": {"name": "new", "role": "client"}},
         }
@@ -68,7 +81,7 @@ async def test_each_route_answers_as_the_document_says(tmp_path):
         ended = await asyncio.to_thread(
             subprocess.run,
             [sys.executable, ROOT / "tests/support/clusters/api_requests.py"],
-            input=json.dumps([world.made.c1.url, token, document, there]),
+            input=json.dumps([world.made.c1.url, token, without_other_keys(document), there]),
             env=os.environ | {"PYTHONHASHSEED": "0", "PYTHONSAFEPATH": "1", "NO_PROXY": "*"},
             cwd=tmp_path,
             capture_output=True,
