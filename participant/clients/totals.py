@@ -11,7 +11,8 @@ import msgspec
 from msgspec.structs import replace
 
 from participant.agents.steps.rules import nanoseconds
-from participant.rules.quantity import Tally, checked_quantity, uncertain
+from participant.rules.quantity import checked_quantity, uncertain
+from participant.rules.tally import Tally
 from participant.runtime.api.calling.api_link import NOT_REACHED, UNKNOWN_OUTCOME
 from participant.runtime.base.threads import in_thread
 from protocol.errors import Refused

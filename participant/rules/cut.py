@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from participant.agents.messaging.message_types import RESERVED_PREFIX, named
 from participant.agents.messaging.messages import MessageRegistry
-from participant.rules.quantity import Quantity, Tally, Total, checked_quantity, uncertain
+from participant.rules.quantity import Quantity, Total, checked_quantity, uncertain
 from participant.state.encoding.serializers import PickleAllowed, unpickle
 from protocol.calls import CALL, UNDO_FIELD, UNDO_PREFIX, decode_note
 from protocol.epochs.contents import decode_value
@@ -30,7 +30,6 @@ from protocol.epochs.manifest import Manifest
 from protocol.errors import ConfigError
 from protocol.offline.follower import Follower
 from protocol.offline.reader import EpochReader
-from protocol.offline.totals import shares
 from protocol.ports import ObjectStore
 from protocol.values.arrays import with_arrays
 
@@ -257,6 +256,9 @@ class EpochView:
 
     def breakdown(self, quantity: Quantity) -> Total:
         """A quantity's total with its parts and doubts. Any agent may move it, so a rule's `reads` do not apply."""
+        from participant.rules.tally import Tally
+        from protocol.offline.totals import shares
+
         tally = Tally(checked_quantity(quantity))
         view = copy(self if self._whole is None else self._whole())
         view._reads = Reads(None, self._registry)
