@@ -114,13 +114,14 @@ class MixedWalk(InnerWalk):
             what = self._named(child)
             self._asks(what)
             try:
-                return await self._ctx.step(
+                await self._ctx.step(
                     self._bank.service, what, child.how == "back", idempotent=True, **self._catchable()
                 )
             except Down:
                 if child is node.children[-1]:
                     raise
-        return None
+            else:
+                return
 
     async def _limited(self, node: Node, given: str) -> None:
         """Run a 200 ms step under a timeout whose error is not caught."""

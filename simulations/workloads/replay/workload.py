@@ -67,7 +67,8 @@ class _Connected(Agent, kind="connected"):
         self.process: ParticipantProcess
         if workload.options.exact and isinstance(self.failure, Retry):
             # Each unknown outcome that a tree would catch costs an attempt under ``strict=3``.
-            self.failure = Retry(attempts=20, backoff=Backoff(first=0.05, factor=1), order=self.failure.order)
+            policy = Retry(attempts=20, backoff=Backoff(first=0.05, factor=1), order=self.failure.order)
+            self.failure = policy  # type: ignore[misc]  # users set it on the class
 
     def __cleancut_program__(self) -> tuple[object, ...]:
         # All releases share one interpreter and one class here, so the workload says which one runs.
