@@ -58,6 +58,8 @@ class Fleet:
         self._numbers = count(1)
         self._proxy = Proxy(folder / "routes", self._worker_at)
         self._peers_port = 0
+        self._listeners: dict[int, str] = {}
+        """Port -> the worker that listens there."""
         self.workers: list[Worker] = []
         """Those that should be running."""
 
@@ -100,8 +102,11 @@ class Fleet:
         raise ClusterFailed(f"{name} did not join: {process.last_lines(3)}")
 
     def _worker_at(self, port: int) -> str:
-        processes = (worker.process for worker in self.workers)
-        return next((process.name for process in processes if port in listening_ports(process.pid)), "")
+        # Reading /proc for each connection would stall the proxy, and the workers would answer with more connections.
+        if port not in self._listeners:
+            for process, _ in self.workers:
+                self._listeners |= dict.fromkeys(listening_ports(process.pid), process.name)
+        return self._listeners.setdefault(port, "")
 
     async def operator_token(self) -> str:
         """Return an access token for the HTTP API."""
