@@ -29,8 +29,8 @@ class Total(FrozenJsonStruct, frozen=True):
         on_the_way: What the messages from finished turns will add, once they are handled.
         in_open_turns: Takes back what unfinished turns and workflows have already changed at other agents.
         in_dead_letters: As `on_the_way`, for messages that have failed, or came after the end of their workflow.
-        not_counted: The number of unhandled messages that count as nothing, by type: outside input, scheduled messages,
-            cancelled calls, and messages to the quantity's kinds whose type it does not declare.
+        not_counted: The number of messages that count as nothing, by type: outside input, scheduled messages,
+            cancelled calls, and undeclared messages that may move the quantity.
         doubts: Why the value may be wrong. Without any, it is exact.
     """
 

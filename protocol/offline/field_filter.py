@@ -42,6 +42,7 @@ _ORDERINGS: Final = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">="
 OPERATORS: Final = frozenset({"=", "!=", *_ORDERINGS})
 _HOW_TO_COMPARE: Final = 'to compare, write {"FIELD": {">": 0}}, with any of <, <=, >, >=, != and ='
 _FOREIGN_OPERATORS: Final = frozenset({"$gt", "$gte", "$lt", "$lte", "$ne", "$eq", "$in", "$nin", "==", "<>"})
+_SECOND_CONDITION: Final = re.compile(r"(?:\b(?:and|or)\s|[&,;])\s*[\w.]{1,200}\s*(?:[<>=]|!=)", re.IGNORECASE)
 _OPERATOR_IN_PATH: Final = re.compile(r"\s[<>!=]{1,2}\Z|\A\w+([<>!=]{1,2}|__(gt|gte|lt|lte|ne))\Z")
 _ORDERED_TYPES: Final[tuple[TypeName, ...]] = ("number", "datetime", "date", "time", "duration", "text")
 """If a bound fits several of the types at its path, the first of these counts."""
@@ -286,6 +287,8 @@ def _hints(typed: str, path: FieldPath) -> list[str]:
     if typed.lower() == "none" and all(declared.name == "text" for declared in path.types):
         return [f"{typed} is read as a word; for no value, write null"]
     is_bare = not typed.startswith(("[", "{", '"', "'", "\u2018", "\u201c"))
+    if is_bare and _SECOND_CONDITION.search(typed):
+        return [f"{typed[:80]!r} is read as one value; give each condition on its own, as with a second --where"]
     if "," in typed and is_bare and any(member.name in {"text", "any"} for member in members_of(path.types)):
         values = msgspec.json.encode([value.strip() for value in typed.split(",")]).decode()
         return [f"{typed[:80]!r} is read as one value; for several, write {values[:160]}"]

@@ -287,8 +287,12 @@ def _add_message(work: Work, message: Envelope, wanted: Wanted, *, is_dead_lette
                 is_dead_letter=is_dead_letter,
             )
         )
-    elif message.type in wanted.types or _may_lack_declaration(message, wanted):
-        work.not_counted[message.type] = work.not_counted.get(message.type, 0) + 1
+    elif message.type in wanted.types or _may_move(message.target, message.type, wanted) or _may_carry(message):
+        _list_as_not_counted(work, message.type)
+
+
+def _list_as_not_counted(work: Work, name: str) -> None:
+    work.not_counted[name] = work.not_counted.get(name, 0) + 1
 
 
 def _is_new_input(message: Envelope) -> bool:
@@ -297,8 +301,15 @@ def _is_new_input(message: Envelope) -> bool:
     return message.source == OUTSIDE or (timer is not None and (timer.of_tick or timer.schedule is not None))
 
 
-def _may_lack_declaration(message: Envelope, wanted: Wanted) -> bool:
-    return _kind_of(message.target) in wanted.holders and not message.type.startswith(_OWN_PREFIXES)
+def _may_move(target: str, name: str, wanted: Wanted) -> bool:
+    """Whether the handler of a message can change the quantity's fields."""
+    return _kind_of(target) in wanted.holders and not name.startswith(_OWN_PREFIXES)
+
+
+def _may_carry(message: Envelope) -> bool:
+    """Whether an agent starts a workflow with this message, and so may hand an amount to it."""
+    is_start = message.is_child_start or _starts_workflow(message)
+    return is_start and message.source != OUTSIDE and not message.type.startswith(_OWN_PREFIXES)
 
 
 def _add_signal(work: Work, signal: Envelope, wanted: Wanted) -> None:
@@ -464,6 +475,8 @@ class AgentWork:
             work.requests.append(
                 replace(request, is_call=True, answer=answer.value if answer else b"", is_start=note.ends_with_wait)
             )
+        elif answer is not None and not changes_nothing and _may_move(note.target, entry.name, self._wanted):
+            _list_as_not_counted(work, entry.name)
 
     def _request(self, entry: FinishedStep, target: str) -> Request:
         return Request(entry.key, self._agent, target, entry.name, *decode_sent(entry.sent))

@@ -261,7 +261,7 @@ async def test_typed_conditions_select_the_same(cluster):
     # As saved, a decimal is text, in which "100" would come before "9.90".
     page = await typed_page(cluster, {"owed": {">": "10"}}, as_saved=True)
     assert [row.agent for row in page.agents] == ["customer/bob"]
-    for typed, remedy in [("None", "write null"), ("basic,pro", "for several")]:
+    for typed, remedy in [("None", "write null"), ("basic,pro", "for several"), ("pro and owed>5", "second --where")]:
         with pytest.raises(ConfigError, match=remedy):
             await typed_page(cluster, {"plan": {"!=": typed}})
 

@@ -277,6 +277,18 @@ async def test_outside_input_and_undeclared_messages_are_listed_as_not_counted()
 
 
 @pytest.mark.parametrize(
+    ("way", "listed"),
+    [("only withdraw", {"Withdraw": 1}), ("start", {"Withdraw": 1, "payout": 1})],
+)
+async def test_what_an_open_workflow_has_moved_without_a_declaration_is_listed(way: str, listed: dict) -> None:
+    only_deposits = Quantity({Account: "balance"}, {Deposit: lambda m: m.cents})
+    async with bank() as cluster:
+        await cluster.client.start(transfer, "1", way)
+        assert (await total_of(cluster, only_deposits)).not_counted == listed
+        assert (await total_of(cluster)).not_counted == {}
+
+
+@pytest.mark.parametrize(
     ("pay", "cause"),
     [
         (Pay("commit"), "account/ann has used ctx.commit() for Pay"),
