@@ -4,7 +4,7 @@ import os
 import secrets
 from dataclasses import dataclass
 
-from cleancut import Agent, Context, WorkflowContext, handler, value, workflow
+from participant import Agent, Context, WorkflowContext, handler, value, workflow
 
 
 @dataclass

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import aiohttp
 import msgspec
 
-from cleancut import Client
+from participant import Client
 from protocol.errors import SnapshotError
 from simulations.processes.chaos.histories.agents import Bid, Locate, Look, auction
 from simulations.processes.chaos.histories.fleet import WORKERS, Fleet

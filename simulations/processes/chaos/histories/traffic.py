@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
     from pathlib import Path
 
-    from cleancut import Client
+    from participant import Client
     from simulations.processes.chaos.histories.history import Recorder
 
 TIMEOUT_SECONDS: Final = 4

@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from cleancut import Participant
+from participant import Participant
 from simulations.processes.chaos.histories import detour
 from simulations.processes.chaos.histories.agents import Items, auction
 from simulations.processes.chaos.histories.history import Recorder
 from simulations.processes.chaos.histories.traffic import Targets, Traffic
 
 if TYPE_CHECKING:
-    from cleancut import Client
+    from participant import Client
 
 
 async def _make_requests(name: str, client: Client, folder: Path) -> None:
