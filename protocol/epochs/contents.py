@@ -29,6 +29,7 @@ from protocol.values import moments
 _T = TypeVar("_T")
 
 _value: Final[msgspec.msgpack.Decoder[Any]] = msgspec.msgpack.Decoder(ext_hook=moments.read_anywhere)
+_sent: Final = msgspec.msgpack.Decoder(tuple[int, bytes])
 _pairs: Final = msgspec.msgpack.Decoder(list[tuple[Any, Any]], ext_hook=moments.read_anywhere)
 _keys: Final = msgspec.msgpack.Decoder(list[Any], ext_hook=moments.read_anywhere)
 _raws: Final = msgspec.msgpack.Decoder(list[msgspec.Raw])
@@ -48,6 +49,11 @@ _BIN_HEADERS: Final = frozenset({0xC4, 0xC5, 0xC6})
 def msgpack_of(field: FieldRef, data: bytes, name: str) -> bytes:
     """A field's value, one of its keyed segments, or its removed keys, in the form that the decoders here take."""
     return from_json(data, name) if field.serializer == "json" else data
+
+
+def decode_sent(sent: bytes, name: str) -> tuple[int, bytes]:
+    """The version and body in a `FinishedStep.sent`. The version is 0 if they were not kept."""
+    return _decode(_sent, sent, name) if sent else (0, b"")
 
 
 def decode_value(data: bytes, name: str) -> Any:  # noqa: ANN401 - any value

@@ -51,7 +51,6 @@ NO_EFFECT: Final = " (a regenerated reply calls it again)"
 """Ends the `reason` of a step whose error says that nothing was done."""
 SENT_BYTES_MAX: Final = 4_096
 """The largest body that a journal keeps of a request. It stays in memory and in epochs until its sender's turn ends."""
-_decode_sent: Final = msgspec.msgpack.Decoder(tuple[int, bytes]).decode
 
 
 class FinishedStep(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):
@@ -122,11 +121,6 @@ class OpenQuestion(msgspec.Struct, array_like=True, frozen=True, gc=False):
 def encode_sent(request: Envelope) -> bytes:
     """Return the `FinishedStep.sent` of a request: its version and body, or nothing if it is too large."""
     return encode((abs(request.version), request.body)) if len(request.body) <= SENT_BYTES_MAX else b""
-
-
-def decode_sent(sent: bytes) -> tuple[int, bytes]:
-    """Return a request's version and body. The version is 0 if they were not kept."""
-    return _decode_sent(sent) if sent else (0, b"")
 
 
 def note_in(notes: str, beginning: str) -> str:

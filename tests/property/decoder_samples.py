@@ -82,6 +82,7 @@ DECODERS = {
     "contents.decode_value": lambda data: contents.decode_value(data, "x"),
     "json_form.from_json": lambda data: json_form.from_json(data, "x"),
     "signatures.split_signature": signatures.split_signature,
+    "contents.decode_sent": lambda data: contents.decode_sent(data, "x"),
     "contents.decode_segment": lambda data: contents.decode_segment(data, "x"),
     "contents.decode_keys": lambda data: contents.decode_keys(data, "x"),
     "contents.decode_envelope": lambda data: contents.decode_envelope(data, "x"),

@@ -30,10 +30,11 @@ from protocol.epochs.contents import (
     decode_journal,
     decode_letters,
     decode_mailbox,
+    decode_sent,
     decode_timers,
     msgpack_of,
 )
-from protocol.epochs.journal import CANCEL, RECEIVE, REPLAY_HISTORY, SEND, FinishedStep, decode_sent, decode_trace
+from protocol.epochs.journal import CANCEL, RECEIVE, REPLAY_HISTORY, SEND, FinishedStep, decode_trace
 from protocol.errors import UnknownAgent
 from protocol.limits import MIB
 from protocol.offline.reader import field_value
@@ -479,7 +480,9 @@ class AgentWork:
             _list_as_not_counted(work, entry.name)
 
     def _request(self, entry: FinishedStep, target: str) -> Request:
-        return Request(entry.key, self._agent, target, entry.name, *decode_sent(entry.sent))
+        return Request(
+            entry.key, self._agent, target, entry.name, *decode_sent(entry.sent, f"a request of {self._agent}")
+        )
 
 
 def _starts_workflow(message: Envelope) -> bool:
