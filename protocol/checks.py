@@ -287,9 +287,10 @@ UNSAVED_FILES: Final = Check(
 UNTYPED_REPLY: Final = Check(
     "untyped-reply",
     Action.REFUSES_REQUEST,
-    finds="A reply [cannot have the form](calls.md#the-json-of-a-reply) that its schema promises to an HTTP client.",
+    finds="A reply [cannot have the form](calls.md#the-json-of-a-reply) that its schema promises to an HTTP client, "
+    "or a stored reply or result would lose a renamed field.",
     remedy="Correct its class, and ask again with the same token.",
-    otherwise="The client gets the stored fields, and a `warning`.",
+    otherwise="An HTTP client gets the stored fields, and a `warning`. A Python client logs a warning.",
     level=3,
 )
 

@@ -146,7 +146,14 @@ class HttpBackend:
             remote.close()
         if outcome.answer is None:
             raise (CallCancelled if outcome.state == CANCELLED else CallFailed)(outcome.reason)
-        return value_of(outcome.answer, agent, wanted=wanted, request=type(message), module="__main__")
+        return value_of(
+            outcome.answer,
+            agent,
+            wanted=wanted,
+            request=type(message),
+            module="__main__",
+            client_checks=self._registry.mistakes.enabled,
+        )
 
     def stream(
         self, agent: str, message: object, options: InputOptions, *, answer: object, item: object, after: str

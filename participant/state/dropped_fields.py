@@ -52,6 +52,13 @@ def read_outcome(schema: Schema, data: bytes, *, is_message: bool = True) -> Any
     return run.receiver.read_outcome(schema, data, is_message=is_message)
 
 
+def read_for_client(schema: Schema, data: bytes, enabled_checks: frozenset[checks.Check]) -> Any:  # noqa: ANN401 - as above
+    """Like `read_outcome`, but at level 3 raise `ValueError` instead of showing a default for a renamed field."""
+    if checks.UNTYPED_REPLY in enabled_checks:
+        return schema.read(data, check=refuse_renamed)
+    return read_outcome(schema, data)
+
+
 def _describe_rename(unknown: Sequence[UnknownField]) -> str:
     for field in unknown:
         if field.left_out:

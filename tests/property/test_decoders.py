@@ -113,6 +113,7 @@ def test_every_decoder_of_the_package_is_listed_here():
     listed = {name.rpartition(".")[2] for name in DECODERS} | {name.rpartition(".")[2] for name in TEXT_DECODERS}
     listed |= {decode_text.__name__, parse_task_query.__name__, parse_rate.__name__}
     listed |= {parse_connection_string.__name__, parse_event_id.__name__, parse_paths.__name__}
+    listed.add("parse_condition")  # through `parse_paths`
     for module in pkgutil.walk_packages(protocol.__path__, "protocol."):
         loaded = importlib.import_module(module.name)
         for name, member in vars(loaded).items():

@@ -147,7 +147,10 @@ class ReplyRequests:
             raise ApiError(422, "rejected", outcome["reason"], details=details)
         if "refusal" in outcome:
             raise ApiError(
-                409, "untyped-reply", outcome["refusal"], "the call was handled: ask again with the same token"
+                409,
+                "untyped-reply",
+                outcome["refusal"],
+                "the call was handled: correct the class, then ask again with the same token",
             )
         if outcome["state"] == FAILED and known:
             raise ApiError(422, "read-failed", outcome["reason"], "nothing has changed, and it is not tried again")

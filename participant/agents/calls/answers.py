@@ -18,7 +18,7 @@ from participant.agents.messaging import redefinition
 from participant.agents.messaging.message_types import class_of, named, subclasses_of
 from participant.agents.messaging.messages import too_long
 from participant.agents.steps.errors import decode_error, encode_error
-from participant.state.dropped_fields import read_outcome
+from participant.state.dropped_fields import read_for_client
 from protocol import checks
 from protocol.calls import ANSWER_TYPE, CANCELLED, SIGNAL, WITHDRAWING, Answer, CallNote, encode
 from protocol.envelope import OUTSIDE, Envelope
@@ -133,7 +133,15 @@ def failure_message(target: str, request: bytes, reason: str, *, read: bool = Fa
     return f"the call to {target} failed: {reason}. Retry it with `cleancut dead-letters retry {request.hex()}`"
 
 
-def value_of(answer: Answer, target: str, *, wanted: Any, request: type, module: str) -> Any:  # noqa: ANN401 - any type
+def value_of(
+    answer: Answer,
+    target: str,
+    *,
+    wanted: Any,  # noqa: ANN401 - a type form
+    request: type,
+    module: str,
+    client_checks: frozenset[checks.Check] = checks.NONE,
+) -> Any:  # noqa: ANN401 - any type
     """Decode the handler's return value from an answer.
 
     Args:
@@ -142,6 +150,7 @@ def value_of(answer: Answer, target: str, *, wanted: Any, request: type, module:
         wanted: The type that the caller asked for, or None for the type that the answer names.
         request: The class of the request.
         module: The caller's module.
+        client_checks: The caller's enabled checks, if it is a client.
 
     Raises:
         Rejected: The handler has raised it.
@@ -159,7 +168,7 @@ def value_of(answer: Answer, target: str, *, wanted: Any, request: type, module:
             f"{target} has answered with the type {error}, which is not known here: name it with answer=..."
         ) from None
     try:
-        return read_outcome(schema_of(declared), answer.value)
+        return read_for_client(schema_of(declared), answer.value, client_checks)
     except Exception as error:  # noqa: BLE001 - a class's own validation may raise anything
         raise UndecodableMessage(f"the answer of {target} does not fit {declared!r}: {describe(error)}") from None
 

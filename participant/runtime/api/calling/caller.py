@@ -208,7 +208,14 @@ class ExternalCaller(Part):
             raise (CallCancelled if outcome.state == CANCELLED else CallFailed)(outcome.reason)
         if taken is not None and not caller_key and not outcome.answer.read:
             self._replies.arrived(agent, outcome.answer, surely=True)
-        return value_of(outcome.answer, agent, wanted=wanted, request=type(message), module="__main__")
+        return value_of(
+            outcome.answer,
+            agent,
+            wanted=wanted,
+            request=type(message),
+            module="__main__",
+            client_checks=self._replies.enabled_checks,
+        )
 
     async def _read(self, agent: str, message: object, headers: Headers) -> Outcome | None:
         """Try a call as a read. Returns None if it is not one, and `_MAYBE_READ` if unknown. Retry if it is pending."""

@@ -102,7 +102,7 @@ class Replies(Part):
         enabled_checks: frozenset[Check],
     ) -> None:
         self._core = core
-        self._enabled_checks = enabled_checks
+        self.enabled_checks = enabled_checks
         self._scheduler = scheduler
         self._sleepers = sleepers
         self._sleeping = sleeping
@@ -404,7 +404,7 @@ class Replies(Part):
             return {"state": outcome.state if answer is None else ELSEWHERE, "reason": outcome.reason}
         if query.once or not came_with_token(OUTSIDE, query.message):
             self.arrived(query.agent, answer, surely=False)
-        return document_of(cls, answer, self._enabled_checks, raw=query.raw)
+        return document_of(cls, answer, self.enabled_checks, raw=query.raw)
 
     # --- what happens -------------------------------------------------------------------------------------------------
 

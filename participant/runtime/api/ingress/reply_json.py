@@ -19,6 +19,7 @@ from participant.agents.messaging.message_types import named
 from participant.agents.persistence.code_digest import is_application_module
 from participant.agents.steps.errors import decode_error
 from participant.agents.streaming import INNER_WORDS, STREAMED_TYPES, WORDS
+from participant.state.dropped_fields import refuse_renamed
 from participant.state.encoding.to_json import has_class_defaults, set_class_defaults, to_json
 from participant.state.warn_once import warn_once
 from protocol import checks
@@ -49,7 +50,7 @@ def document_of(
         return {"state": ANSWERED, **_by_loaded_class("reply", f"a reply of {cls.kind}", answer.type, answer.value)}
     try:
         schema = schema_of(as_defined_now(declared))
-        reply = _written(schema.decode(answer.value), schema)
+        reply = _written(schema.read(answer.value, check=refuse_renamed), schema)
     except Exception as error:  # noqa: BLE001 - a class's own code may raise anything
         problem = _misfit(f"a reply of {cls.kind}", answer.type, error)
         document = {"state": ANSWERED, **_as_stored("reply", answer.value, problem)}

@@ -4,6 +4,7 @@ import json
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, make_dataclass
 from datetime import datetime
+from functools import partial
 from zoneinfo import ZoneInfo
 
 import aiohttp
@@ -11,7 +12,7 @@ import pytest
 from pydantic import BaseModel, Field
 from typing_extensions import TypeAliasType
 
-from cleancut import Agent, Context, Participant, Rejected, WorkflowContext, handler, workflow
+from cleancut import Agent, Client, Context, Participant, Rejected, SnapshotError, WorkflowContext, handler, workflow
 from participant.agents.streaming import Words
 from participant.runtime.api.ingress import reply_json
 from participant.state.warn_once import warn_once
@@ -210,6 +211,59 @@ async def test_a_reply_whose_class_has_changed_warns_and_is_refused_at_level_3(t
 
     async with serving(tmp_path, books_with([("id", int), ("currency", str, "EUR")])) as api:
         assert (await api.call("Ask"))[1]["reply"] == {"id": 2**62, "currency": "EUR"}
+
+
+async def test_a_stored_reply_shows_no_default_in_place_of_a_renamed_field(tmp_path):
+    async with serving(tmp_path, books_with([("id", int)])) as api:
+        await api.call("Ask")
+
+    renamed = books_with([("number", int, 0)])
+    async with serving(tmp_path, renamed, strict=2) as api:
+        _, document = await api.call("Ask")
+    assert document["reply"] == {"id": 2**62}
+    assert "looks like a rename" in document["warning"]
+
+    async with serving(tmp_path, renamed) as api:
+        status, document = await api.call("Ask")
+    assert (status, document["error"]["code"]) == (409, "untyped-reply")
+
+
+def sale_with(fields):
+    receipt = make_dataclass("Receipt", fields)
+
+    @workflow
+    async def sale(ctx: WorkflowContext) -> receipt:
+        return receipt(500)
+
+    return sale
+
+
+@pytest.mark.parametrize("through_http", [False, True])
+async def test_a_python_client_at_level_3_shows_no_default_in_place_of_a_renamed_field(tmp_path, through_http):
+    @asynccontextmanager
+    async def deployed(fields, strict=3):
+        sale, books = sale_with(fields), books_with(fields)
+        receipt = books.on_ask.__annotations__["return"]  # other tests have classes of the same name
+        async with (
+            Participant(hosts=[sale, books], folder=tmp_path, strict=strict) as participant,
+            Client(folder=tmp_path, strict=strict) as remote,
+        ):
+            team = remote if through_http else participant.client
+            yield team, sale, partial(team.call, "books/1", Ask(), answer=receipt, token="once")
+
+    async with deployed([("cents", int)]) as (team, sale, ask):
+        await (await team.start(sale, "1")).result()
+        await ask()
+    async with deployed([("price", int, 0)]) as (team, sale, ask):
+        with pytest.raises(ValueError, match="looks like a rename"):
+            await team.workflow(sale, "1").result()
+        with pytest.raises(SnapshotError, match="looks like a rename"):
+            await ask()
+    async with deployed([("price", int, 0)], strict=2) as (team, sale, ask):
+        assert (await team.workflow(sale, "1").result()).price == 0
+    async with deployed([("cents", int), ("fee", int, 0)]) as (team, sale, ask):
+        assert (await team.workflow(sale, "1").result()).cents == 500
+        assert (await ask()).cents == 2**62
 
 
 async def test_a_reply_without_json_warns_in_a_stream_too(tmp_path):
