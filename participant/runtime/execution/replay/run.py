@@ -235,6 +235,10 @@ class HandlerRun(RunState):
     def record_reply(self, position: Position, reply: bytes) -> None:
         """Note a reply or a message, on which the rest of the run may depend."""
         self.records.record_reply(reply)
+        self.report_reply(position, reply)
+
+    def report_reply(self, position: Position, reply: bytes) -> None:
+        """Tell the script of something that a rollback can change, so that it binds only while that is the same."""
         if self.exact is not None and not self.sequencer.closed:
             self.sequencer.report(Replied(position, crc32(reply)))
 

@@ -190,6 +190,8 @@ class CallAction(Action):
             if note.answer is None:
                 await self._caller.wait_for_answer(self._context, entry, note.since, None)
             elif (has_committed := rules.has_committed(note.answer)) is not None:
+                # After a rollback, a cancellation may overtake a request that had been handled.
+                self._run.report_reply(entry.position, bytes([has_committed]))
                 return has_committed
             else:
                 raise CallFailed(failure_message(self._target, entry.key, note.answer.reason))
