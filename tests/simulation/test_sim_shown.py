@@ -5,6 +5,7 @@ from contextlib import nullcontext
 import pytest
 
 from simulations.oracles.delivery.shown import ShownOracle
+from simulations.sweeps.seeds import run_seed
 from simulations.world.violations import Violation
 from tests.simulation.reaching import run_until_reached
 
@@ -13,6 +14,12 @@ pytestmark = [pytest.mark.simulation, pytest.mark.timeout(600)]
 
 def test_reads_and_results_stay_true_at_hosts_that_are_replaced():
     run_until_reached("shown", {"crash", "cut-off", "database-down", "deploy"}, seeds=range(40))
+
+
+@pytest.mark.parametrize("seed", [113000821, 113000698], ids=["rollback", "handover"])
+def test_a_sleeping_agent_that_leaves_while_it_is_read_is_not_shown_as_new(seed):
+    outcome = run_seed(seed, workload="shown")
+    assert outcome.ok, outcome.text
 
 
 @pytest.mark.parametrize(("turns", "is_violation"), [(True, True), (False, False)])

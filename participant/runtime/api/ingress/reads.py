@@ -361,6 +361,8 @@ class Reads(Part):
             if self._record(agent) == record:
                 raise
             return None  # it has woken, and that state may have been collected
+        if not (self._scheduler.running and self._core.machine.router.is_here(agent)):
+            return None  # it has left meanwhile, and without its record it would seem to be a new agent
         current = self._record(agent)
         if current is None or current.fields != record.fields:
             # It has woken meanwhile. With its old state and its new mailbox, a finished workflow would seem unknown.
