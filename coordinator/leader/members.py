@@ -309,6 +309,9 @@ class Members:
                 continue
             if known is not None and self._is_replaced(known, message, now):
                 continue
+            lacks_log = is_start and message.resumes is None and unfit_log(known, message) is None
+            if known is not None and lacks_log and self._recovery_workers.will_begin_log(known, now):
+                continue  # accepting it would force a rollback, which undoes the answers of all other members
             self._replace_at_address(message, now)
             epoch, until = self._epoch_first
             if not message.agents and not message.hosts and context.ledger.state.epoch < epoch and now < until:

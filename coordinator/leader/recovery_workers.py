@@ -12,6 +12,7 @@ Rules:
     * The takeover delay runs only while there is a host, so hosts that return together continue their own logs.
     * The takeover delay is cut short while a host is shutting down. That host needs an epoch within its grace period,
       and no epoch completes while a member is lost. An early recovery undoes nothing.
+    * Only a recovery worker can write the first base of a log for a member. So a member that returns without one waits.
     * Recovery is needed even after a rollback without the participant, since its log may hold acknowledged input.
     * After `cleancut recover`, the ledger may not know where a log is. Hosts then look for it in their database.
 """
@@ -80,6 +81,15 @@ class RecoveryWorkers:
         """Whether a recovery worker may still start for this participant."""
         absent = self._absent.get(participant)
         return absent is not None and self._wait_ns(absent) > 0 and bool(absent.hosts())
+
+    def will_begin_log(self, record: ParticipantRecord, now: Instant) -> bool:
+        """Whether a recovery worker is about to write the first base of a lost member's log, if that has none."""
+        if self._planned != self._context.ledger.state.membership:
+            self._plan(now)
+        absent = self._absent.get(record.id)
+        if absent is None or absent.failed or self._context.ledger.policy.durability != "turn":
+            return False
+        return self.expected(record.id) and self._as_new(record) is not None
 
     def incompatibility(self, participant: str) -> str:
         """Explain why no live host has the code to recover this participant, or return "" if one may."""
