@@ -22,7 +22,6 @@ from simulations.faults.operators.forking import FORK_NAME, FORK_SECRET, Forked
 from simulations.oracles.cuts.membership import StartedWith
 from simulations.user_agents.on_demand import HostingPlan, HostingWorkload
 from simulations.user_agents.time_skips import ANSWER, RECEIVE, SLEEP, TimeSkips, awaited_in, of_kind
-from simulations.user_agents.turn_recorder import TurnRecorder
 from simulations.world.patcher import Patcher
 from simulations.world.prng import stream
 from simulations.world.storage.object_store import seeded_identity
@@ -34,11 +33,9 @@ if TYPE_CHECKING:
 
     from participant import Agent, Restoration
     from participant.machine.events import Delivery
-    from participant.sinks.base import Sink
     from participant.testing.moment import Moment
     from protocol.offline.reader import EpochReader
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantProcess
     from simulations.options import Options, Run
     from simulations.user_agents.workload import UserWorkload
     from simulations.world.prng import Prng
@@ -95,7 +92,7 @@ class MomentPlan(HostingPlan):
     def begin_run(self, run: Run) -> None:
         self.stand_ins = StandIns(self._stand_ins, self.moment)
         super().begin_run(run)
-        self.story, self.leaps = TurnRecorder(), TimeSkips(run.options.seed, self.leaps_max)
+        self.leaps = TimeSkips(run.options.seed, self.leaps_max)
         self.outside.may_decide = self.leaps.may_decide
         self.unanswered: list[str] = []
         """Questions that this run waited for and that were never answered."""
@@ -145,7 +142,6 @@ class MomentPlan(HostingPlan):
         patcher.method(Context, "emit", noted)
         patcher.method(Context, "sleep", timed)
         patcher.method(WorkflowContext, "receive", with_deadline)
-        self.story.watch(patcher)
 
     def require_complete(self) -> None:
         if names := sorted(self.unknown_sinks.difference(self.sinks)):
@@ -173,12 +169,7 @@ class MomentWorkload(HostingWorkload):
     allows_cloudpickle: ClassVar[bool] = False
     """Another process has written its pickles."""
 
-    def connect(self, process: ParticipantProcess, sinks: list[Sink]) -> None:
-        self._plan.story.cluster = process.cluster
-        super().connect(process, sinks)
-
     def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
-        self._plan.story.checked_epoch = reader.manifest.epoch
         self._plan.leaps.cut = reader.manifest.epoch, cluster.world.now
         super().check_epoch(cluster, reader)
 

@@ -18,6 +18,7 @@ import msgspec
 from protocol.errors import ConfigError
 from simulations.replay_files import begin_trace, end_trace, stored
 from simulations.sweeps.shrink import TRIALS_MAX
+from simulations.user_agents.last_turns import TRACED_TURNS_MAX, TURNS_MAX, last_turns
 from simulations.user_agents.location import (
     EXPLAIN,
     OUTPUT,
@@ -40,6 +41,8 @@ from simulations.world.event_queue import SECOND
 if TYPE_CHECKING:
     from simulations.options import Run
     from simulations.run import Outcome
+    from simulations.user_agents.turn_recorder import TurnRecorder
+    from simulations.user_agents.work import WorkLog
     from simulations.user_agents.workload import UserPlan
 
 
@@ -55,6 +58,8 @@ class ReportedRun:
         self._smaller: Run | None = None
         self.outcome: Outcome
         self.cuts = 0
+        self.work: WorkLog
+        self._story: TurnRecorder
 
     def execute(self) -> None:
         """Execute the run, and set `outcome`."""
@@ -62,6 +67,8 @@ class ReportedRun:
             self._traced()
         else:
             self.outcome, self.cuts = run_plan(self._plan, self._run)
+        self.work = self._plan.work
+        self._story = self._plan.story
 
     def report(self) -> None:
         """Write what was asked for.
@@ -93,13 +100,20 @@ class ReportedRun:
 
     def _failure(self) -> str:
         outcome = self.outcome
-        repeated, _ = run_plan(self._plan, self._run)
+        repeated, _ = run_plan(self._plan, self._run, compare_states=True)
         lines = [
             f"seed {self._run.options.seed}: {describe_invariant(outcome)} is broken ({outcome.kind}): {outcome.text}",
             f"faults that fired: {', '.join(f'{kind} {count}' for kind, count in outcome.fired.items()) or 'none'}",
         ]
+        if self.work.faults:
+            lines.append(f"faults that met work: {self.work.faults_that_met_work()} of {len(self.work.faults)}")
         if outcome.steps_hit:
             lines.append(f"steps that were hit: {', '.join(outcome.steps_hit)}")
+        # Only the repetition has the changes of state, but it must be the same run.
+        story = self._plan.story if repeated.digest == outcome.digest else self._story
+        lines += last_turns(story, self.work, TRACED_TURNS_MAX if self._alone else TURNS_MAX).lines
+        if self._plan.reset is None and any(turn.record.steps for turn in story.seen()):
+            lines.append("steps are called in several runs: if they change a fake, pass reset= to empty it before each")
         if repeated.digest != outcome.digest:
             # Protocol events would bury the test's own failure, so they are shown only if a rerun cannot print them.
             lines += [

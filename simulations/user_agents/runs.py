@@ -26,8 +26,11 @@ from simulations.options import LIMITS, TOPOLOGIES, Fault, Options, Run
 from simulations.oracles.liveness import RECORDING_ENOUGH
 from simulations.run import Outcome, run
 from simulations.sweeps.shrink import NODES_MIN, Shrinker, with_options
+from simulations.user_agents.last_turns import last_turns
 from simulations.user_agents.moments import MomentPlan
 from simulations.user_agents.scenario import fit_cluster, needs_rollback, scheduled
+from simulations.user_agents.turns import Handlers
+from simulations.user_agents.work import can_be_aimed, with_aimed_faults
 from simulations.user_agents.workload import ANY
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import log_uniform, stream
@@ -142,10 +145,30 @@ def _loses(fault: Fault) -> bool:
     return fault.kind in LOSING or fault.point.startswith(_PARTICIPANTS_POINTS)
 
 
+def aim_faults(plan: UserPlan, spec: Run) -> Run:
+    """Rehearse a run without faults, and return it with additional faults that are aimed at its work."""
+    if not any(map(can_be_aimed, spec.faults)):
+        return spec
+    # The rehearsal is no part of the result, so its handlers' failures are counted separately.
+    handlers, plan.handlers = plan.handlers, Handlers()
+    plan.is_rehearsal = True
+    try:
+        run_plan(plan, msgspec.structs.replace(spec, faults=[]))
+    finally:
+        plan.is_rehearsal = False
+        plan.handlers = handlers
+    return with_aimed_faults(spec, plan.work.turns)
+
+
 def run_plan(
-    plan: UserPlan, spec: Run, *, trace_file: TextIO | None = None, recorder: Recorder | None = None
+    plan: UserPlan,
+    spec: Run,
+    *,
+    trace_file: TextIO | None = None,
+    recorder: Recorder | None = None,
+    compare_states: bool = False,
 ) -> tuple[Outcome, int]:
-    """Execute one run of users' agents.
+    """Execute one run of users' agents. With `compare_states`, ``plan.story`` gets each turn's change of state.
 
     Returns:
         The outcome, and the number of cuts that the invariants have checked.
@@ -156,6 +179,7 @@ def run_plan(
     # Killed processes' coroutines are closed without their loop and context, which makes frameworks' cleanup raise.
     hook = sys.unraisablehook
     sys.unraisablehook = lambda unraisable: None if isinstance(unraisable.object, _KILLED) else hook(unraisable)
+    plan.compares_states = compare_states
     try:
         plan.begin_run(spec)
         outcome = run(spec, trace_file=trace_file, recorder=recorder, make_workload=plan.workload)
@@ -198,8 +222,9 @@ def picture(
     from simulations.commands.pictures.scene import scene_of
 
     recorder = Recorder()
-    outcome, _ = run_plan(plan, spec, recorder=recorder)
-    scene = scene_of(recorder, outcome, epoch=epoch, begin=begin, end=end)
+    outcome, _ = run_plan(plan, spec, recorder=recorder, compare_states=True)
+    stretch = None if outcome.ok else last_turns(plan.story, plan.work)
+    scene = scene_of(recorder, outcome, epoch=epoch, begin=begin, end=end, stretch=stretch)
     return drawn(scene), sentences(scene)
 
 

@@ -64,9 +64,10 @@ from simulations.user_agents.location import CALLS, REPLAY, SEED, current_test, 
 from simulations.user_agents.moments import MomentPlan
 from simulations.user_agents.on_demand import HostingPlan
 from simulations.user_agents.report import ReportedRun
-from simulations.user_agents.runs import generate_run
+from simulations.user_agents.runs import aim_faults, generate_run
 from simulations.user_agents.scenario import Fault
 from simulations.user_agents.step_rotation import StepRotation
+from simulations.user_agents.work import AIMING_LEVEL, WorkLog
 from simulations.user_agents.workload import Cut, UserPlan
 from simulations.world.event_queue import SECOND
 
@@ -91,6 +92,8 @@ class Simulated:
     """``Class.method`` -> how it failed, for each handler that never succeeded. Each is also a `RuntimeWarning`."""
     steps_hit: dict[str, int] = field(default_factory=dict)
     """The name of a step -> how often a `Fault` has fired at it."""
+    faults_met_work: int = 0
+    """Number of faults that came neither before the agents' first turn nor after their last."""
 
     def statistics(self) -> dict[str, int]:
         """Sums over all seeds."""
@@ -101,6 +104,7 @@ class Simulated:
             "epochs_aborted": sum(outcome.aborts for outcome in self.outcomes),
             "messages_in_flight": sum(outcome.recorded for outcome in self.outcomes),
             "faults": sum(sum(outcome.fired.values()) for outcome in self.outcomes),
+            "faults_met_work": self.faults_met_work,
             "crash_points_tried": len(self.crash_points),
             "crash_points_fired": sum(1 for count in self.crash_points.values() if count),
         }
@@ -167,7 +171,8 @@ def simulate(
         seeds: The seeds to run. Each generates a different configuration and fault schedule.
         faults: Inject only these; none if empty. A `Fault` happens in every seed. The name of a kind (see
             `simulations.faults.injection.KINDS`) is injected at random, with a `RuntimeWarning` if it never happens.
-            By default each seed picks a random subset of the kinds.
+            By default each seed picks a random subset of the kinds. It is also a `RuntimeWarning` if no fault meets
+            the agents' work.
         crash_points: Points in the protocol (see `simulations.faults.points.POINTS`), or ``"all"``. For each point, at
             least one seed kills the first process that reaches it, and restarts it later. Most points are in
             coordinators; those of ``local``, ``pack``, ``snapshot`` and ``report`` are in participants.
@@ -195,7 +200,8 @@ def simulate(
         reset: Called before each run, to clear state that the test keeps outside the agents, such as a fake bank.
         durability: As for `Participant`, or ``any``: one seed in three uses ``turn``.
         strict: As for `Participant`. A kind in `faults` that never happens is then a `ConfigError`, and so is a
-            handler that never succeeds.
+            handler that never succeeds. From level 3 on, a seed with random faults first runs without them, and then
+            aims some at the turns and messages of that run.
 
     Returns:
         The outcomes and statistics of all runs.
@@ -250,7 +256,8 @@ def simulate(
 
     def drawn(seed: int) -> Run:
         share = None if points is None else _share(points, all_seeds, seed)
-        return generate_run(seed, plan, kinds=kinds, points=share, steps=steps, user=test_info, chosen=scenario)
+        run = generate_run(seed, plan, kinds=kinds, points=share, steps=steps, user=test_info, chosen=scenario)
+        return aim_faults(plan, run) if strict >= AIMING_LEVEL else run
 
     runs = map(drawn, chosen) if stored is None else iter([stored])
     if replay is not None and stored is None:
@@ -260,6 +267,7 @@ def simulate(
             runs = iter([replace(saved, user=replace(test_info, left_out=saved.user.left_out))])
     result = Simulated(crash_points=dict.fromkeys(points or (), 0))
     scheduled_kinds: set[str] = set()
+    missed: WorkLog | None = None
     rotation = StepRotation(plan, all_seeds if stored is None and replay is None else (), drawn)
     for run in runs:
         scheduled_kinds.update(fault.kind for fault in run.faults)
@@ -268,6 +276,9 @@ def simulate(
         )
         reported.report()
         result.add(run, reported.outcome, reported.cuts)
+        result.faults_met_work += reported.work.faults_that_met_work()
+        if missed is None and reported.work.faults:
+            missed = reported.work
         result.outputs[run.options.seed] = plan.outside.delivered()
     for sentence in rotation.warnings.values():
         warnings.warn(f"simulate: {sentence}", RuntimeWarning, stacklevel=2)
@@ -287,7 +298,29 @@ def simulate(
         )
     if kinds and chosen and only is None and stored is None and replay is None:
         _report_untested(kinds, scheduled_kinds, result, strict=strict)
+    if missed is not None and not result.faults_met_work and only is None and stored is None and replay is None:
+        advice = _how_to_meet_work(missed, has_chosen=bool(scenario), strict=strict)
+        warnings.warn(
+            f"simulate: no fault met work, so all hit an idle cluster. {advice}", RuntimeWarning, stacklevel=2
+        )
     return result
+
+
+def _how_to_meet_work(work: WorkLog, *, has_chosen: bool, strict: bool | int) -> str:
+    """Say when the agents worked in a run whose faults missed them, and what to change."""
+    span = work.span()
+    if span is None:
+        return "The agents had no turn: give them messages in start="
+    if has_chosen:
+        remedy = "give the Fault an at= in that time or a when=, or give the agents more work"
+    elif strict < AIMING_LEVEL:
+        remedy = f"pass strict={AIMING_LEVEL}, which aims random faults at the work"
+    else:
+        remedy = 'use more seeds, add "crash" to faults=, or give the agents more work'
+    return (
+        f"In seed {work.cluster.options.seed}, the agents worked from {span[0] / SECOND:.3f} to {span[1] / SECOND:.3f} "
+        f"s, and the first fault came at {work.faults[0].began / SECOND:.3f} s: {remedy}"
+    )
 
 
 def _report_untested(kinds: list[str], scheduled: set[str], result: Simulated, *, strict: bool | int) -> None:

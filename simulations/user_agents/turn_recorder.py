@@ -1,4 +1,4 @@
-"""Records the turns of a run that starts from a recorded epoch, and formats them like ``cleancut task show``.
+"""Records the turns of a run of users' agents, and formats them like ``cleancut task show``.
 
 A task is the set of turns caused by one input. Turns are recorded by patching `Turn`, because enabling the cluster's
 own history would change the run that a seed produces.
@@ -6,6 +6,7 @@ own history would change the run that a seed produces.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from html import escape
 from itertools import filterfalse
 from textwrap import wrap
@@ -26,11 +27,12 @@ from protocol.offline.history import Lookup
 from protocol.storage.listing import list_sizes
 from simulations.commands.pictures.style import STYLE
 from simulations.faults.operators.forking import FORK_NAME
+from simulations.user_agents.state_changes import describe_changes, fields_of
 from simulations.user_agents.time_skips import ANSWER, TIMEOUT, of_kind, timer_of
 from simulations.world.storage.store_view import OpenMemory
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from participant.agents.hosting.turn import TurnResult
     from simulations.cluster.cluster import SimulatedCluster
@@ -43,6 +45,17 @@ _LAST: Final = 8
 _COLUMNS: Final = 140
 
 
+@dataclass(eq=False)
+class SeenTurn:
+    """A turn's record, with where and at which virtual time it ended."""
+
+    record: records.Turn
+    participant: str
+    at: int
+    changes: Sequence[str] = ()
+    """What it changed in its agent's state, if states were compared."""
+
+
 class TurnRecorder:
     """Records the turns of one run.
 
@@ -50,14 +63,18 @@ class TurnRecorder:
         set: Labels of the timers that turns have set.
         occurred: Labels of the timers, answers and timeouts that turns have received.
         checked_epoch: The last epoch checked against the user's rules.
+        broken_epoch: The epoch that has broken one of them, or 0.
+        compares_states: Whether to find each turn's changes. That is too slow for runs that are likely to pass.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, compares_states: bool = False) -> None:
+        self.compares_states = compares_states
+        self.broken_epoch = 0
         self.cluster: SimulatedCluster
         self.set: set[str] = set()
         self.occurred: set[str] = set()
         self.checked_epoch = 0
-        self._turns: dict[tuple[int, bytes], records.Turn] = {}
+        self._turns: dict[tuple[int, bytes], SeenTurn] = {}
         """Keyed by incarnation and turn id, so that a turn rerun after a crash replaces its lost first run."""
         self._links: records.Links = {}
         """The ancestry of the incarnations, which determines the turns that a rollback has undone."""
@@ -69,13 +86,16 @@ class TurnRecorder:
         def committed(commit: Callable[..., TurnResult]) -> Callable[..., TurnResult]:
             def commits(turn: Turn, *arguments: object, **keywords: object) -> TurnResult:
                 record = self._record(turn)
+                host = turn._host  # noqa: SLF001 - the simulator looks at what the runtime has
+                before = fields_of(host) if self.compares_states else None
                 result = commit(turn, *arguments, **keywords)
+                changes = describe_changes(before, fields_of(host, recapture=True)) if self.compares_states else ()
                 record.sends = [send[0] for send in result.sends]
                 record.outputs = [*result.outputs]
                 record.timers = [timer[:2] for timer in result.timers]
                 self.set.update(timer_of(timer) for _, timer in record.timers if timer.type != CANCEL_TIMER_TYPE)
-                if record.sends or record.steps or not turn.envelope.type.startswith(RESERVED_PREFIX):
-                    self._turns[record.incarnation, record.message.turn_id] = record
+                if record.sends or record.steps or changes or not turn.envelope.type.startswith(RESERVED_PREFIX):
+                    self._keep(record, changes)
                 return result
 
             return commits
@@ -87,13 +107,18 @@ class TurnRecorder:
                 if isinstance(outcome, DeadLettered | Stopped):
                     record.outcome = "stopped" if isinstance(outcome, Stopped) else "dead-letter"
                     record.reason = outcome.reason
-                    self._turns[record.incarnation, record.message.turn_id] = record
+                    self._keep(record)
                 return outcome
 
             return fails
 
         patcher.method(Turn, "commit", committed)
         patcher.method(Turn, "rollback", failed)
+
+    def _keep(self, record: records.Turn, changes: Sequence[str] = ()) -> None:
+        process: Any = self.cluster.acting
+        seen = SeenTurn(record, process.name, process.now, changes)
+        self._turns[record.incarnation, record.message.turn_id] = seen
 
     def _record(self, turn: Turn) -> records.Turn:
         process: Any = self.cluster.acting
@@ -113,12 +138,18 @@ class TurnRecorder:
             self.occurred.add(timer_of(message))
         return record
 
+    def seen(self) -> list[SeenTurn]:
+        """Return all turns, in the order in which they ended."""
+        return sorted(self._turns.values(), key=lambda turn: turn.record.number)
+
+    def lineage(self) -> records.Lineage:
+        """Return the lineage, which tells whether a rollback has undone a turn."""
+        return records.Lineage([self._links])
+
     def lines(self) -> list[str]:
         """Format the tasks that led to the last checked epoch, with the most recently active task last."""
         tasks: dict[str, list[records.Turn]] = {}
-        seen = sorted(
-            (turn for turn in self._turns.values() if turn.after < self.checked_epoch), key=lambda turn: turn.number
-        )
+        seen = [turn.record for turn in self.seen() if turn.record.after < self.checked_epoch]
         for turn in seen:
             tasks[turn.message.origin] = turns = tasks.pop(turn.message.origin, [])
             turns.append(turn)
@@ -132,7 +163,7 @@ class TurnRecorder:
             lines.append(f"{f'task {origin}' if origin else 'without an input'}: {count} since the epoch")
             assert self.cluster.recorded is not None, "it began with a moment"
             lines += tree_lines(msgspec.to_builtins(lookup.task(origin).turns), self.cluster.recorded.started_at / 1e6)
-        kept = [*filterfalse(records.Lineage([self._links]).undone, seen)]
+        kept = [*filterfalse(self.lineage().undone, seen)]
         if len(kept) > 1:
             order = ", ".join(f"{turn.message.type} at {turn.message.target}" for turn in kept[-_LAST:])
             lines.append(f"the last turns have ended in this order: {order}")

@@ -29,9 +29,12 @@ from simulations.oracles.cuts.channel_states import cuts_of
 from simulations.oracles.ground_truth import GroundTruth
 from simulations.oracles.liveness import must_commit_under_load, require_commits
 from simulations.user_agents.environment import Outside
+from simulations.user_agents.turn_recorder import TurnRecorder
 from simulations.user_agents.turns import Handlers, watched_turns
+from simulations.user_agents.work import WorkLog
 from simulations.workloads.base import Workload
-from simulations.world.event_queue import SECOND
+from simulations.world.event_queue import SECOND, StepsExhausted
+from simulations.world.patcher import Patcher
 from simulations.world.state_forms import AwaitingForms
 from simulations.world.violations import LivenessViolation, Violation
 
@@ -151,7 +154,7 @@ class UserPlan:
         self.sinks = sinks
         self.answer = answer
         self.settle = settle
-        self._reset = reset
+        self.reset = reset
         self.after_loss = after_loss
         self.strict = strict
         if durability not in (ANY, "epoch", "turn"):
@@ -184,6 +187,12 @@ class UserPlan:
         self._watching = ExitStack()
         self.outside: Outside
         """The sinks and simulated users of the current run."""
+        self.story: TurnRecorder
+        self.work: WorkLog
+        self.compares_states = False
+        """Whether the next run records each turn's change of state."""
+        self.is_rehearsal = False
+        """Whether the next run only finds out when the agents work. It checks no rule of the test, and ends early."""
         self.put_aside: list[str] = []
         self.cuts = 0
         self.last_doubt = ""
@@ -247,9 +256,15 @@ class UserPlan:
             settle=self.settle,
             unsettled=self.put_aside.append,
         )
-        if self._reset is not None:
-            self._reset()
+        if self.reset is not None:
+            self.reset()
         self._watching.enter_context(watched_turns(self.handlers, self.start_of))
+        self.story = TurnRecorder(compares_states=self.compares_states)
+        self.work = WorkLog()
+        patcher = Patcher()
+        self._watching.callback(patcher.undo)
+        self.work.watch(patcher)
+        self.story.watch(patcher)
 
     def end_run(self) -> None:
         """Remove the patches that `begin_run` installed."""
@@ -291,6 +306,12 @@ class UserWorkload(Workload):
     def connect(self, process: ParticipantProcess, sinks: list[Sink]) -> None:
         """Users' tasks run in asyncio's own order."""
         process.loop.in_order = True
+        self._plan.story.cluster = process.cluster
+
+    def healed(self, cluster: SimulatedCluster) -> None:
+        """End a rehearsal, since no fault could be aimed at later work."""
+        if self._plan.is_rehearsal:
+            raise StepsExhausted("the rehearsal is over")
 
     def raise_fence(self, incarnation: int) -> None:
         for sink in self._plan.outside.sinks.values():
@@ -340,7 +361,8 @@ class UserWorkload(Workload):
             Violation: An invariant does not hold.
         """
         plan = self._plan
-        if not plan.invariants and self._awaited is None:
+        plan.story.checked_epoch = reader.manifest.epoch
+        if plan.is_rehearsal or (not plan.invariants and self._awaited is None):
             return
         if self.options.deploys:
             # The oracles' reader lacks the agents that are between two hosts.
@@ -368,6 +390,7 @@ class UserWorkload(Workload):
             else:
                 plan.cuts += 1
             if broken:
+                plan.story.broken_epoch = reader.manifest.epoch
                 raise broken
         if self._awaited is not None:
             conditions = plan.eventually if checkable else ()

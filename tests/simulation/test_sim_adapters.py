@@ -194,6 +194,7 @@ MUTANTS = {
 
 @pytest.mark.thorough(but=["the end of a run is not recorded", "Retry-After is not read"])
 @pytest.mark.parametrize("bug", MUTANTS)
+@pytest.mark.filterwarnings("ignore:simulate. no fault met work")  # it tries one seed at a time
 def test_a_mutant_is_caught(monkeypatch, bug):
     *patch, crashes, finding = MUTANTS[bug]
     monkeypatch.setattr(*patch)

@@ -167,6 +167,7 @@ MUTANTS = {
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("mutant", MUTANTS)
+@pytest.mark.filterwarnings("ignore:simulate. no fault met work")  # it tries one seed at a time
 def test_a_mutant_is_caught(monkeypatch, mutant):
     monkeypatch.setattr(*MUTANTS[mutant])
     with pytest.raises(AssertionError, match="a page has"):

@@ -404,6 +404,7 @@ def test_a_variable_that_is_invalid_is_reported(monkeypatch, name, text):
 # ---------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.filterwarnings("ignore:simulate. no fault met work")
 def test_a_crash_at_each_named_point_is_tried_and_reported():
     names = ["seal.applied", "manifest.after_put", "local.frozen"]
     found = simulate(counters, crash_points=names, faults=[], seeds=range(2))
@@ -411,6 +412,7 @@ def test_a_crash_at_each_named_point_is_tried_and_reported():
     assert found.statistics()["crash_points_fired"] == 3
 
 
+@pytest.mark.filterwarnings("ignore:simulate. no fault met work")
 def test_unreached_crash_point_is_reported_as_not_fired():
     """Epochs do not abort by themselves in a calm world that is over soon; the operator's abort is not part of it."""
     found = simulate(counters, crash_points="abort.applied", faults=[], seeds=[1])
@@ -420,6 +422,7 @@ def test_unreached_crash_point_is_reported_as_not_fired():
 
 
 @pytest.mark.thorough
+@pytest.mark.filterwarnings("ignore:simulate. no fault met work")
 def test_each_seed_has_its_share_of_the_points_also_when_it_runs_alone(monkeypatch):
     together = simulate(counters, crash_points="all", faults=[], seeds=range(40, 44))
     assert len(together.crash_points) > 24

@@ -265,6 +265,7 @@ def test_a_spinning_handler_is_reported_as_stuck():
 
 
 @pytest.mark.filterwarnings("ignore:simulate. the fault .* took effect in no seed")
+@pytest.mark.filterwarnings("ignore:simulate. no fault met work")
 def test_invariant_that_never_sees_a_cut_is_reported():
     """The first crash comes before the first commit in some seed. Where participants leave, none recovers."""
 

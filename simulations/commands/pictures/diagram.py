@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field
+from textwrap import wrap
 from typing import TYPE_CHECKING, Final
 from xml.sax.saxutils import escape
 
@@ -35,6 +36,8 @@ FAULT_ROWS_MAX: Final = 4
 MARKERS_MANY: Final = 48
 """With more marker arrows than this, they are drawn thin so that they do not hide other arrows."""
 _FAULT_ROW: Final = 15
+_LISTING_ROW: Final = 16
+_LISTING_COLUMNS: Final = 158
 _LETTER: Final = 6.2
 """Typical width of a letter in labels; only for keeping them apart."""
 _NOT_XML: Final = re.compile("[^\t\n\r\u0020-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
@@ -63,7 +66,7 @@ class Mark:
     at: int
     kind: str
     """On participants: ``cut``, ``othercut``, ``crash``, ``tick`` (it started, or ended by itself), ``stored``,
-    ``step``; on coordinators: ``started``, ``sealed``, ``committed``, ``aborted``, ``leader``, ``crash``."""
+    ``step``, ``turn``; on coordinators: ``started``, ``sealed``, ``committed``, ``aborted``, ``leader``, ``crash``."""
     title: str
     label: str = ""
 
@@ -99,6 +102,8 @@ class Scene:
     """When an invariant was found to be broken."""
     notes: list[str] = field(default_factory=list)
     """Sentences under the picture."""
+    listing: list[str] = field(default_factory=list)
+    """Preformatted lines under the notes."""
 
 
 def text(value: str) -> str:
@@ -129,6 +134,12 @@ class _Picture:
         self.legend_y = self.axis_y + 52
         self.notes_y = self.legend_y + 78
         self.height = self.notes_y + 20 * len(scene.notes) - (8 if scene.notes else 10)
+        self.listing = [
+            row for line in scene.listing for row in wrap(line, _LISTING_COLUMNS, subsequent_indent=" " * 25)
+        ]
+        self.listing_y = self.height + 24
+        if self.listing:
+            self.height = self.listing_y + _LISTING_ROW * len(self.listing)
 
     def x(self, at: int) -> float:
         """Horizontal position of an instant."""
@@ -172,8 +183,14 @@ class _Picture:
         parts += self._legend()
         for number, line in enumerate(scene.notes):
             parts.append(f'<text class="soft" x="20" y="{self.notes_y + 20 * number}">{text(line)}</text>')
+        parts += self._listing()
         parts.append("</svg>")
         return "\n".join(parts) + "\n"
+
+    def _listing(self) -> Iterable[str]:
+        for number, row in enumerate(self.listing):
+            y = self.listing_y + _LISTING_ROW * number
+            yield f'<text x="20" y="{y}" xml:space="preserve" style="font:12px monospace">{text(row)}</text>'
 
     # --- background ---------------------------------------------------------------------------------------------------
 
@@ -308,6 +325,8 @@ class _Picture:
                 shape = f'<path class="crash" d="M{x - 7:.1f} {y - 7}l14 14m0 -14l-14 14"/>'
             case "stored":
                 shape = f'<rect class="stored" x="{x - 5:.1f}" y="{y - 5}" width="10" height="10"/>'
+            case "turn":
+                shape = f'<circle class="started" cx="{x:.1f}" cy="{y}" r="4"/>'
             case "step":
                 shape = f'<path class="stored" d="M{x:.1f} {y - 5}l5 5l-5 5l-5 -5z"/>'
             case _:
@@ -315,10 +334,13 @@ class _Picture:
         return f"<g><title>{text(mark.title)}</title>{shape}</g>"
 
     def _step_labels(self) -> Iterable[str]:
-        """Name each step beside its start, in the first row that has room."""
+        """Name each step and turn beside its mark, in the first row that has room."""
         free = {name: dict.fromkeys((-11, 21, -24, 34), 0.0) for name in self.scene.participants}
-        for mark in self.scene.marks:
-            if mark.kind != "step" or not mark.label:
+        if cut := self._cut_points():
+            top = next(name for name in free if self.lanes[name] == cut[0][1])
+            del free[top][-24]  # the cut's own labels are in that row
+        for mark in sorted(self.scene.marks, key=lambda mark: mark.at):
+            if mark.kind not in {"step", "turn"} or not mark.label:
                 continue
             width = len(mark.label) * _LETTER
             begin = max(LEFT + 2.0, min(self.x(mark.at) - 5, WIDTH - RIGHT - width))

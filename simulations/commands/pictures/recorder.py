@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
+from simulations.faults.injection import KINDS
 from simulations.options import Fault
 from simulations.world.trace import Trace
 
@@ -17,6 +18,12 @@ if TYPE_CHECKING:
     from simulations.oracles.ground_truth import RecordedCut, Stream
 
 ENDED: Final = ("committed", "aborted")
+_LASTING: Final = ("pause", "pause-coordinator", "half-open", "disk-full", "outage")
+
+
+def is_lasting(fault: Fault) -> bool:
+    """Whether a fault is in effect for its duration, unlike a crash, which happens at one instant."""
+    return fault.kind in _LASTING or KINDS[fault.kind][1] is not None
 
 
 @dataclass(slots=True)

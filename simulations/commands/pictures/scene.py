@@ -7,13 +7,13 @@ participant's cut, including how many messages it had sent and received on each 
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from protocol.epochs.contents import decode_envelope
 from simulations.commands.pictures.diagram import COORDINATORS, Arrow, Mark, Scene, Span
+from simulations.commands.pictures.recorder import is_lasting
 from simulations.commands.pictures.steps import VERBS, describe_steps, steps_concerned
 from simulations.faults.chosen import STEP_POINTS, describe_chosen
-from simulations.faults.injection import KINDS
 from simulations.world.event_queue import MS
 
 if TYPE_CHECKING:
@@ -27,7 +27,6 @@ ARROWS_MAX: Final = 400
 BEFORE_END_NS: Final = 200 * MS
 """Time that is shown before a violation that names no epoch."""
 _SHOWN_OTHERWISE: Final = ("crash", "crash-at", "crash-coordinator", "crash-leader", "crash-coordinators", "pause")
-_LASTING: Final = ("pause-coordinator", "half-open", "disk-full", "outage")
 _RANKS: Final = {"orphan": 0, "flight": 1, "marker": 2, "order": 3, "message": 4, "other": 4}
 
 
@@ -35,8 +34,30 @@ class NothingToShow(Exception):
     """The run has no such epoch, or the time window is empty."""
 
 
+class ShownTurn(NamedTuple):
+    """A turn that is marked on its participant's line."""
+
+    participant: str
+    at: int
+    label: str
+    title: str
+
+
+class Stretch(NamedTuple):
+    """The last turns of a failed run of users' agents, and the lines that list them."""
+
+    turns: list[ShownTurn]
+    lines: list[str]
+
+
 def scene_of(
-    recorder: Recorder, outcome: Outcome, *, epoch: int | None = None, begin: int | None = None, end: int | None = None
+    recorder: Recorder,
+    outcome: Outcome,
+    *,
+    epoch: int | None = None,
+    begin: int | None = None,
+    end: int | None = None,
+    stretch: Stretch | None = None,
 ) -> Scene:
     """Choose what to show.
 
@@ -47,17 +68,25 @@ def scene_of(
             one with messages in flight, then one with markers.
         begin: Start of the window, ns; None: some time before the cut.
         end: End of the window, ns; None: some time after the cut.
+        stretch: Turns to mark and list. Unless `epoch` is given, they determine the window instead of the cut.
 
     Raises:
         NothingToShow: The run has no such epoch or window.
     """
-    return _SceneBuilder(recorder, outcome, epoch, begin, end).scene()
+    return _SceneBuilder(recorder, outcome, epoch, (begin, end), stretch or Stretch([], [])).scene()
 
 
 class _SceneBuilder:
     def __init__(
-        self, recorder: Recorder, outcome: Outcome, epoch: int | None, begin: int | None, end: int | None
+        self,
+        recorder: Recorder,
+        outcome: Outcome,
+        epoch: int | None,
+        window: tuple[int | None, int | None],
+        stretch: Stretch,
     ) -> None:
+        begin, end = window
+        self.stretch = stretch
         self.recorder = recorder
         self.outcome = outcome
         self.options: Options = recorder.cluster.options
@@ -65,6 +94,8 @@ class _SceneBuilder:
         self.cuts: dict[str, RecordedCut] = recorder.cuts.get(self.epoch.number, {}) if self.epoch is not None else {}
         self.flights = {stream: range(*self._between(stream)) for stream in recorder.times}
         self.begin, self.end = self._window()
+        if stretch.turns and epoch is None:
+            self.begin, self.end = self._window_of_turns()
         if recorder.chosen and epoch is None:
             self.begin = min(self.begin, max(0, recorder.chosen[0][0] - BEFORE_END_NS))
             self.end = max(self.end, self._chosen_end() + BEFORE_END_NS)
@@ -148,6 +179,19 @@ class _SceneBuilder:
         margin = max(MS // 2, (end - begin) // 6)
         return max(0, begin - margin), end + margin
 
+    def _window_of_turns(self) -> tuple[int, int]:
+        """The turns, with the cut and the preceding fault if those are near enough not to squeeze them together."""
+        begin = min(turn.at for turn in self.stretch.turns)
+        end = max(turn.at for turn in self.stretch.turns)
+        reach = max(2 * (end - begin), 2 * (self.options.latency_ns + self.options.jitter_ns), MS)
+        others = [at for at, _ in self.recorder.faults] + [cut.at for cut in self.cuts.values()]
+        others += [
+            at for events in self.recorder.process_events.values() for at, what, _ in events if what == "Crashed"
+        ]
+        near = [begin, end, *(at for at in others if begin - reach <= at <= end + reach)]
+        margin = max(max(near) - min(near), reach // 2) // 8
+        return max(0, min(near) - margin), max(near) + margin
+
     # --- the scene ----------------------------------------------------------------------------------------------------
 
     def scene(self) -> Scene:
@@ -173,10 +217,15 @@ class _SceneBuilder:
             end=self.end,
             participants=list(self.recorder.cluster.participants),
             arrows=arrows,
-            marks=self._cut_marks() + self._process_marks() + self._log_marks() + self._step_marks(),
+            marks=self._cut_marks()
+            + self._process_marks()
+            + self._log_marks()
+            + self._step_marks()
+            + self._turn_marks(),
             spans=self._alive() + self._fault_spans(),
             broken_at=None if self.outcome.ok else self.outcome.virtual_ns,
             notes=notes,
+            listing=self.stretch.lines,
         )
 
     def _caption(self) -> list[str]:
@@ -184,7 +233,9 @@ class _SceneBuilder:
         if not self.outcome.ok:
             lines.append(_short(f"{self.outcome.kind}: {self.outcome.text}"))
         lines += [f"Fault `{describe_chosen(fault)}` fired at {_ms(at)}." for at, fault in self.recorder.chosen]
-        if self.cuts:
+        if self.stretch.turns and self.cuts and min(cut.at for cut in self.cuts.values()) > self.end:
+            lines.append(f"The cut comes later, at {_ms(min(cut.at for cut in self.cuts.values()))}.")
+        elif self.cuts:
             flights = orphans = 0
             for stream in self.flights:
                 sent, received = _positions(self.cuts, stream)
@@ -325,6 +376,13 @@ class _SceneBuilder:
                 marks.append(Mark(who=step.participant, at=step.at, kind="step", title=title, label=shown))
         return marks
 
+    def _turn_marks(self) -> list[Mark]:
+        return [
+            Mark(who=turn.participant, at=turn.at, kind="turn", title=f"{turn.title}\n{_ms(turn.at)}", label=turn.label)
+            for turn in self.stretch.turns
+            if self.begin <= turn.at <= self.end
+        ]
+
     def _log_marks(self) -> list[Mark]:
         marks: list[Mark] = []
         chosen = self.epoch.number if self.epoch is not None else 0
@@ -361,7 +419,7 @@ class _SceneBuilder:
     def _fault_spans(self) -> list[Span]:
         spans: list[Span] = []
         for at, fault in self.recorder.faults:
-            lasts = fault.kind == "pause" or fault.kind in _LASTING or KINDS[fault.kind][1] is not None
+            lasts = is_lasting(fault)
             # No fault outlasts the run's fault phase.
             ends_at = min(at + fault.for_ns, max(at, self.options.faults_ns, self._chosen_end())) if lasts else at
             if at > self.end or ends_at < self.begin:

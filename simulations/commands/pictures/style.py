@@ -117,6 +117,7 @@ LEGEND: Final = (
     ("stored", '<rect class="stored" x="11" y="-5" width="10" height="10"/>', "its local snapshot is durable"),
     ("othercut", '<circle class="othercut" cx="16" cy="0" r="4.5"/>', "cut of another epoch"),
     ("step", '<path class="stored" d="M16 -5l5 5l-5 5l-5 -5z"/>', "a step starts, returns or is recorded"),
+    ("turn", '<circle class="started" cx="16" cy="0" r="4"/>', "a turn ends; listed below by its number"),
     ("crash", '<path class="crash" d="M9 -7l14 14m0 -14l-14 14"/>', "crash"),
     ("down", '<path class="down" d="M0 0H34"/>', "not running"),
     ("pause", '<rect class="pause" x="2" y="-8" width="30" height="16"/>', "paused"),
