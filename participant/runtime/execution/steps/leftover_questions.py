@@ -204,7 +204,8 @@ class LeftoverQuestions:
                 await self._questions.withdraw_now(wording)
             await ledger.ask(partial(close, wording))
 
-        self._runner.spawn(run())
+        if (withdrawal := self._runner.spawn(run())) is not None:
+            self._questions.note_ending(token, withdrawal)
 
     async def _open_wording(self, token: str, turn_id: bytes, *, keeps_key: bool) -> str | None:
         """Return the id of a question's last wording, if that is open and this turn's to end."""

@@ -99,6 +99,8 @@ class Questions:
         self._checking: set[asyncio.Task[None]] = set()
         self._asked_again = asyncio.Event()
         self.dormant_entries = DormantEntries(ledger, runner)
+        self._ending: dict[str, asyncio.Task[None]] = {}
+        """By id, the questions of ended turns that are being withdrawn."""
         self.interrupted = InterruptedQuestions(hosts)
         self.sleeping = Sleeping()
         """The driver sets it."""
@@ -151,6 +153,11 @@ class Questions:
         awake = {token for token, agent in self.interrupted.agents().items() if self.sleeping.of(agent) is None}
         await self.interrupted.wait_asked(awake)
 
+    def note_ending(self, token: str, withdrawal: asyncio.Task[None]) -> None:
+        """Keep an answer from overtaking the withdrawal of a question whose turn has ended."""
+        self._ending[token] = withdrawal
+        withdrawal.add_done_callback(lambda _: self._ending.pop(token, None))
+
     async def answer(self, token: str, value: object, by: str = "", enums: tuple[str, ...] = ()) -> Entry | None:
         """Answer a question. `by` identifies the answerer in the history.
 
@@ -172,6 +179,8 @@ class Questions:
         if awaits_replay and question is not None and question.answer is None:
             await self._wait_for_answer_type(question)
             question = self._listed(token)
+        if (withdrawal := self._ending.get(token)) is not None:
+            await asyncio.wait([withdrawal])
         schema = None if question is None else question.answer
         data = encode_given(schema, value, "answer")
         if checks.UNTYPED_ENUM in self._runner.enabled_checks and not enums:

@@ -22,6 +22,7 @@ from cleancut import (
     workflow,
 )
 from cleancut.testing import Cluster
+from participant.runtime.execution.steps.questions import Questions
 from protocol.control.operator_requests import ReadRecords
 from protocol.offline.history import Lookup
 
@@ -212,7 +213,14 @@ async def test_a_skipped_refusal_shows_in_the_history(tmp_path, caplog, old, new
     assert f"skipped 2 {WARNING}, of which 1 had an answer" in caplog.text
 
 
-async def test_a_sleeping_workflow_that_skips_its_question_refuses_the_answer(tmp_path, caplog):
+async def test_a_sleeping_workflow_that_skips_its_question_refuses_the_answer(tmp_path, monkeypatch):
+    withdraw_now = Questions.withdraw_now
+
+    async def withdraw_slowly(*arguments, **keywords):
+        await asyncio.sleep(0.3)  # a slow ledger, so that the answer would always come first
+        await withdraw_now(*arguments, **keywords)
+
+    monkeypatch.setattr(Questions, "withdraw_now", withdraw_slowly)
     async with started(tmp_path, asks, "purchase/1", idle_after=1) as (rig, token):
         for _ in range(3):
             await rig.cluster.advance(60)
