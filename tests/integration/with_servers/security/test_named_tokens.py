@@ -126,7 +126,10 @@ async def test_each_role_has_its_routes_and_tokens_are_valid_only_in_their_clust
         for role, allowed in (
             ("metrics", lambda _, path: path == "/metrics"),
             ("client", lambda _, path: bool(re.match(calling, path))),
-            ("viewer", lambda method, path: method == "GET" or path.endswith(("/verify", "/check", "/find"))),
+            (
+                "viewer",
+                lambda method, path: method == "GET" or path.endswith(("/verify", "/check", "/find", "/shares")),
+            ),
         ):
             token = await issue(made, role, role)
             for path, method, _ in routes():
