@@ -44,7 +44,8 @@ from simulations.faults.tasks import generate_batches, generate_tasks
 from simulations.faults.totals import generate_totals
 from simulations.faults.undo import generate_undo
 from simulations.faults.waiters import generate_waiters, generate_workflows
-from simulations.mutants.catalog import MUTANTS, Mutant
+from simulations.mutants.catalog import MUTANTS
+from simulations.mutants.registry import Mutant
 from simulations.options import OPT_IN_WORKLOADS
 from simulations.run import CRASH, LIVENESS, Outcome, run
 from simulations.workloads.catalog import kind_of

@@ -4,14 +4,18 @@ If a test has become slow, the seed in the table no longer catches its mutant. T
 ``cleancut simulate mutants --write simulations/mutants/README.md``
 """
 
+from hashlib import blake2b
 from pathlib import Path
 
 import pytest
 
 from coordinator.cli.root import run as cleancut
+from simulations.build import build_digest
+from simulations.mutants import registry
 from simulations.mutants import search as searching
 from simulations.mutants.catalog import MUTANTS, mutant_enabled
-from simulations.mutants.search import EXPECTED_INVARIANTS, Caught, read_table, search
+from simulations.mutants.registry import Mutant, mutant
+from simulations.mutants.search import Caught, read_table, search
 from simulations.run import Outcome
 from simulations.world.patcher import Patcher
 
@@ -20,20 +24,50 @@ pytestmark = [pytest.mark.simulation, pytest.mark.timeout(600)]
 KNOWN = read_table((Path(__file__).parents[2] / "simulations/mutants/README.md").read_text(encoding="utf-8"))
 SEEDS = 200
 SLOW = ("old-read-counts", "failed-step-stays", "lease-not-outwaited")
-"""Each takes about ten seconds to catch, and its oracle has a quicker bug."""
-IN_CI = set({caught.by: name for name, caught in KNOWN.items() if name not in SLOW}.values())
-"""One bug for each oracle."""
+"""Each takes about ten seconds to catch, so only the nightly run searches for them."""
+SAMPLE_SIZE = 20
 
 
-@pytest.mark.thorough(but=sorted(IN_CI))
+def sample_for(source_digest):
+    """Return the mutants that CI searches for. Each change gets another sample, and a rerun gets the same one."""
+    candidates = [name for name in MUTANTS if name not in SLOW]
+    return sorted(candidates, key=lambda name: blake2b(f"{source_digest} {name}".encode()).digest())[:SAMPLE_SIZE]
+
+
+@pytest.mark.thorough(but=sample_for(build_digest()))
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_mutant_is_caught_by_its_intended_oracle(name):
+    bug = MUTANTS[name]
     caught = search(name, KNOWN[name].seed if name in KNOWN else 0, SEEDS)
-    assert caught, f"{name}: {MUTANTS[name].what}: not caught as {EXPECTED_INVARIANTS.get(name)} within {SEEDS} seeds"
+    assert caught, f"{name}: {bug.what}: not caught as {' or '.join(bug.caught_by)} within {SEEDS} seeds"
 
 
-def test_ci_runs_a_mutant_for_each_oracle():
-    assert {KNOWN[name].by for name in IN_CI} == {caught.by for caught in KNOWN.values()}
+def test_the_samples_of_many_changes_cover_every_quick_mutant():
+    sampled = {name for change in range(500) for name in sample_for(f"digest {change}")}
+    assert sampled == MUTANTS.keys() - set(SLOW)
+
+
+@pytest.mark.parametrize(
+    ("docstring", "description"),
+    [
+        ("A frame is lost.\n\nDetails.", "a frame is lost"),
+        ("MQTT loses a frame.", "MQTT loses a frame"),
+        ("on_cancel is skipped.", "on_cancel is skipped"),
+    ],
+)
+def test_a_declared_mutant_is_described_by_its_docstring(monkeypatch, docstring, description):
+    monkeypatch.setattr(registry, "DECLARED", {})
+
+    def patch(patcher): ...
+
+    patch.__doc__ = docstring
+    mutant("lost", caught_by="I1 I6", turns=True)(patch)
+    assert registry.DECLARED["lost"] == Mutant(what=description, patch=patch, caught_by=("I1", "I6"), turns=True)
+
+
+def test_a_second_mutant_of_the_same_name_is_refused():
+    with pytest.raises(ValueError, match="already has a mutant 'no-fifo'"):
+        mutant("no-fifo", caught_by="I6")(lambda patcher: None)
 
 
 def test_a_patch_is_undone_when_the_run_is_over():
@@ -58,10 +92,9 @@ def test_a_patcher_restores_what_it_replaced_twice():
 
 
 @pytest.mark.parametrize("name", sorted(MUTANTS))
-def test_mutant_accepts_the_signature_of_what_it_replaces(name):
-    """Else it is caught by its own TypeError, and says nothing of the oracles."""
+def test_every_mutant_still_applies(name):
     with mutant_enabled(name):
-        pass  # The patcher raises TypeError if a replacement's signature is incompatible.
+        pass  # The patcher raises if a target is gone, or if a replacement's signature is incompatible.
 
 
 def test_mutant_with_an_incompatible_signature_is_reported():
@@ -76,8 +109,9 @@ def test_mutant_with_an_incompatible_signature_is_reported():
 
 
 def test_the_table_has_each_mutant_with_an_intended_oracle():
-    assert KNOWN.keys() == MUTANTS.keys() == EXPECTED_INVARIANTS.keys()
-    assert [name for name, caught in KNOWN.items() if caught.by not in EXPECTED_INVARIANTS[name].split()] == []
+    assert KNOWN.keys() == MUTANTS.keys()
+    assert [name for name, caught in KNOWN.items() if caught.by not in MUTANTS[name].caught_by] == []
+    assert [name for name, bug in MUTANTS.items() if not bug.what] == []
 
 
 def test_a_search_begins_at_the_known_seed_and_skips_failures_of_other_oracles(monkeypatch):

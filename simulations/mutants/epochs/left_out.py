@@ -11,12 +11,15 @@ from coordinator.ledger.rollbacks import Rollbacks
 from participant.effects import left_out
 from participant.logs import later_input
 from participant.runtime.execution.scheduling import cancelling
+from simulations.mutants.registry import mutant
 
 if TYPE_CHECKING:
     from simulations.world.patcher import Patcher
 
 
+@mutant("left-out-comes-back", caught_by="I70", blind=False, workload="left-out")
 def _forgotten(patcher: Patcher) -> None:
+    """The next rollback replays skipped input."""
     patcher.method(
         Rollbacks,
         "_left_out_after",
@@ -28,11 +31,15 @@ def _forgotten(patcher: Patcher) -> None:
     )
 
 
+@mutant("earlier-input-left-out", caught_by="I70", blind=False, workload="left-out")
 def _without_cut(patcher: Patcher) -> None:
+    """A restore to an older epoch also skips the input between the two epochs."""
     patcher.method(later_input, "cuts_in", lambda _: lambda *_: {})
 
 
+@mutant("new-input-left-out", caught_by="I70", blind=False, workload="left-out")
 def _without_end(patcher: Patcher) -> None:
+    """Input that arrives after the restore is also skipped."""
     patcher.method(
         later_input.InputFilter,
         "rule_for",
@@ -40,7 +47,9 @@ def _without_end(patcher: Patcher) -> None:
     )
 
 
+@mutant("leaving-out-joins-a-restore", caught_by="I70", blind=False, workload="left-out")
 def _joins_another(patcher: Patcher) -> None:
+    """The request is merged into a running restore that skips nothing."""
     patcher.method(
         at_leader.Rollbacks,
         "_is_in_progress",
@@ -48,20 +57,13 @@ def _joins_another(patcher: Patcher) -> None:
     )
 
 
+@mutant("left-out-untold", caught_by="I70", blind=False, workload="left-out")
 def _untold(patcher: Patcher) -> None:
+    """A caller is not told that its input was skipped."""
     patcher.method(cancelling, "why_left_out", lambda _: lambda _: "")
 
 
+@mutant("left-out-still-asks", caught_by="I70", blind=False, workload="left-out")
 def _still_asks(patcher: Patcher) -> None:
+    """The questions of a skipped input stay open."""
     patcher.method(left_out, "orphaned_questions", lambda _: lambda *_: [])
-
-
-BUGS = {
-    "left-out-still-asks": ("the questions of a skipped input stay open", _still_asks),
-    "left-out-comes-back": ("the next rollback replays skipped input", _forgotten),
-    "earlier-input-left-out": ("a restore to an older epoch also skips the input between the two epochs", _without_cut),
-    "new-input-left-out": ("input that arrives after the restore is also skipped", _without_end),
-    "leaving-out-joins-a-restore": ("the request is merged into a running restore that skips nothing", _joins_another),
-    "left-out-untold": ("a caller is not told that its input was skipped", _untold),
-}
-"""Mutant name -> (description, patch)."""

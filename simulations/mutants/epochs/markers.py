@@ -13,21 +13,27 @@ from participant.machine.positions import ChannelPositions
 from participant.machine.router import Router
 from protocol.snapshot.chandy_lamport import ChannelClosed, SnapshotMachine
 from protocol.snapshot.idle_channels import MarkedChannels
+from simulations.mutants import setups
+from simulations.mutants.registry import mutant
+from simulations.world.event_queue import MS
 
 if TYPE_CHECKING:
     from simulations.world.patcher import Patcher
 
 
+@mutant("always-idle", caught_by="I1 I60", markers="in-use")
 def always_idle(patcher: Patcher) -> None:
     """A channel with unacknowledged messages counts as idle."""
     patcher.method(ChannelPositions, "in_use", lambda _: lambda self: frozenset())
 
 
+@mutant("deferred-never-sent", caught_by="I1 I2", markers="in-use")
 def never_ahead(patcher: Patcher) -> None:
     """A message is sent without the deferred marker."""
     patcher.method(Cuts, "_mark_ahead", lambda _: lambda self, now, peer, out: None)
 
 
+@mutant("idle-is-empty", caught_by="I1", markers="in-use", faults=(), world={**setups.BUSY, "tick_ns": 200 * MS})
 def idle_is_empty(patcher: Patcher) -> None:
     """Messages recorded on an idle channel are dropped."""
     patcher.method(
@@ -37,6 +43,7 @@ def idle_is_empty(patcher: Patcher) -> None:
     )
 
 
+@mutant("idle-too-early", caught_by="I60", markers="in-use")
 def word_early(patcher: Patcher) -> None:
     """Channels are declared idle before all members have taken their cut."""
 
@@ -50,13 +57,21 @@ def word_early(patcher: Patcher) -> None:
     patcher.method(MarkedChannels, "report", make)
 
 
+@mutant(
+    "deferred-overwritten",
+    caught_by="I1 I2",
+    markers="in-use",
+    faults=(),
+    world={**setups.OVERLAPPING, "tick_ns": 200 * MS},
+)
 def overlap_forgets(patcher: Patcher) -> None:
-    """A new epoch drops the deferred markers of the one before."""
+    """A new epoch drops the deferred markers of an open one."""
     patcher.method(
         SnapshotMachine, "_defer", lambda defer: lambda self, *args: self._deferred.clear() or defer(self, *args)
     )
 
 
+@mutant("deferred-unlogged", caught_by="I31", markers="in-use", **setups.TURNS)
 def unlogged(patcher: Patcher) -> None:
-    """The turn log gives a message the number of the marker ahead of it."""
+    """A turn is logged before the marker ahead of its message."""
     patcher.method(Router, "mark_ahead", lambda _: lambda self, deliveries, out: None)

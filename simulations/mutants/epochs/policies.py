@@ -8,6 +8,7 @@ import msgspec
 
 from coordinator.leader.schedule import Schedule
 from participant.machine.activity import ActivityMeter
+from simulations.mutants.registry import mutant
 
 if TYPE_CHECKING:
     from protocol.control.messages import Activity
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
 _reported = Schedule.reported
 
 
+@mutant("change-unheard", caught_by="L10", adaptive=True)
 def change_unheard(patcher: Patcher) -> None:
     """The leader ignores reports of changes."""
 
@@ -25,6 +27,7 @@ def change_unheard(patcher: Patcher) -> None:
     patcher.method(Schedule, "reported", lambda _: reported)
 
 
+@mutant("never-idle", caught_by="L10", adaptive=True)
 def never_idle(patcher: Patcher) -> None:
     """A participant does not reset its activity counters at a cut."""
     patcher.method(ActivityMeter, "cut", lambda _: lambda self, epoch, counts: None)

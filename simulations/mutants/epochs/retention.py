@@ -6,10 +6,13 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from simulations.mutants.registry import mutant
+
 if TYPE_CHECKING:
     from simulations.world.patcher import Patcher
 
 
+@mutant("newest-marked-only", caught_by="I15", blind=False, collects=True)
 def newest_marked_only(patcher: Patcher) -> None:
     """The collector marks only the newest epoch."""
     from coordinator.runtime.collector.work import StoreWork
@@ -25,6 +28,7 @@ def newest_marked_only(patcher: Patcher) -> None:
     )
 
 
+@mutant("steps-expire-at-once", caught_by="I29", blind=False, recovery=True, workload="orders", collects=True)
 def steps_expire_at_once(patcher: Patcher) -> None:
     """Step records expire although a retained epoch could replay them."""
     from participant.runtime.execution.steps.runner import StepRunner

@@ -6,10 +6,14 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from simulations.mutants import setups
+from simulations.mutants.registry import mutant
+
 if TYPE_CHECKING:
     from simulations.world.patcher import Patcher
 
 
+@mutant("restored-outputs-leave", caught_by="I53", **setups.RULES)
 def restored_outputs_leave(patcher: Patcher) -> None:
     """Restored outputs are released without waiting for the rule."""
     from participant.machine.outbox import Outbox, OutputsRestored
@@ -28,6 +32,7 @@ def restored_outputs_leave(patcher: Patcher) -> None:
     patcher.method(Outbox, "step", make)
 
 
+@mutant("unknown-counts-as-held", caught_by="I53", **setups.RULES)
 def unknown_counts_as_held(patcher: Patcher) -> None:
     """A rule that raises counts as passed."""
     from coordinator.ledger.rules import Rules
@@ -38,6 +43,7 @@ def unknown_counts_as_held(patcher: Patcher) -> None:
     patcher.method(Rules, "verdict", lambda verdict: lambda self, command: verdict(self, lenient(command)))
 
 
+@mutant("newcomer-not-told", caught_by="I53", **setups.RULES)
 def newcomer_not_told(patcher: Patcher) -> None:
     """A registering participant is not told that a rule gates its outputs."""
     from coordinator.leader.context import LeaderContext

@@ -7,11 +7,15 @@ from typing import Any
 
 import msgspec
 
+from simulations.mutants import setups
+from simulations.mutants.registry import mutant
+from simulations.world.event_queue import MS, SECOND
 from simulations.world.patcher import Patcher
 
 # --- channels ---------------------------------------------------------------------------------------------------------
 
 
+@mutant("late-marker", caught_by="I1 I2 I3 I4")
 def late_marker(patcher: Patcher) -> None:
     """A message overtakes the marker."""
     from protocol.channels.fifo import SendingEnd
@@ -33,6 +37,13 @@ def late_marker(patcher: Patcher) -> None:
     patcher.method(SendingEnd, "put", make)
 
 
+@mutant("late-marker-seen", caught_by="P1", blind=False)
+def late_marker_seen(patcher: Patcher) -> None:
+    """A message overtakes the marker, with cut validation enabled."""
+    late_marker(patcher)
+
+
+@mutant("no-fifo", caught_by="I6", faults=("lose", "reorder"), world={**setups.BUSY, "broker": True})
 def no_fifo(patcher: Patcher) -> None:
     """A frame after a sequence gap is accepted as the next one."""
     from protocol.channels.fifo import ReceivingEnd
@@ -48,6 +59,7 @@ def no_fifo(patcher: Patcher) -> None:
     patcher.method(ReceivingEnd, "accept", make)
 
 
+@mutant("repeats", caught_by="I6")
 def repeats(patcher: Patcher) -> None:
     """A duplicate frame is delivered again."""
     from protocol.channels.fifo import ReceivingEnd
@@ -63,6 +75,19 @@ def repeats(patcher: Patcher) -> None:
     patcher.method(ReceivingEnd, "accept", make)
 
 
+@mutant(
+    "early-ack",
+    caught_by="L2",
+    faults=("lose", "reorder"),
+    world={
+        **setups.SMALL,
+        "workload": "bank",
+        "tick_ns": 100 * MS,
+        "broker": True,
+        "reorder_bytes": 500,
+        "interval_ns": SECOND,
+    },
+)
 def early_ack(patcher: Patcher) -> None:
     """Out-of-order frames are acknowledged before they are delivered."""
     from protocol.channels.fifo import ReceivingEnd
@@ -78,6 +103,7 @@ def early_ack(patcher: Patcher) -> None:
     patcher.method(ReceivingEnd, "ack", make)
 
 
+@mutant("no-resend", caught_by="I6 L1 L2 L3", faults=("lose",), world={**setups.SMALL, "broker": True})
 def no_resend(patcher: Patcher) -> None:
     """Lost frames are not resent."""
     from protocol.channels.fifo import SendingEnd
@@ -86,6 +112,7 @@ def no_resend(patcher: Patcher) -> None:
     patcher.method(SendingEnd, "timed_out", lambda _: lambda self, now: setattr(self, "_deadline", now + 10**9))
 
 
+@mutant("old-session", caught_by="I1 I2 I4 I6")
 def old_session(patcher: Patcher) -> None:
     """Frames from a peer's previous session are accepted."""
     from participant.machine.machine import ParticipantMachine
@@ -108,6 +135,7 @@ def old_session(patcher: Patcher) -> None:
 # --- the snapshot machine ---------------------------------------------------------------------------------------------
 
 
+@mutant("early-report", caught_by="I1", faults=(), world=setups.BUSY)
 def early_report(patcher: Patcher) -> None:
     """A snapshot is reported before the last marker arrives."""
     from protocol.snapshot.chandy_lamport import ChannelClosed, SnapshotMachine
@@ -136,6 +164,7 @@ def early_report(patcher: Patcher) -> None:
     patcher.method(SnapshotMachine, "_close", make)
 
 
+@mutant("stale-marker", caught_by="I1", faults=("abort", "slow"), world=setups.BUSY)
 def stale_marker(patcher: Patcher) -> None:
     """The marker of an ended epoch counts for an open one."""
     from protocol.snapshot.chandy_lamport import SnapshotMachine
@@ -151,6 +180,7 @@ def stale_marker(patcher: Patcher) -> None:
     patcher.method(SnapshotMachine, "_marker_received", make)
 
 
+@mutant("newest-only", caught_by="I1", faults=(), world=setups.OVERLAPPING)
 def newest_only(patcher: Patcher) -> None:
     """When epochs overlap, only the newest records messages correctly."""
     from protocol.snapshot.chandy_lamport import SnapshotMachine
@@ -171,6 +201,7 @@ def newest_only(patcher: Patcher) -> None:
     patcher.method(SnapshotMachine, "_record", make)
 
 
+@mutant("wrong-message", caught_by="I1 I5")
 def first_marker_recorded(patcher: Patcher) -> None:
     """The last message of a batch is recorded as the one before."""
     from protocol.snapshot.chandy_lamport import SnapshotMachine
@@ -190,6 +221,7 @@ def first_marker_recorded(patcher: Patcher) -> None:
 # --- capture ----------------------------------------------------------------------------------------------------------
 
 
+@mutant("live-state", caught_by="I26 I5", faults=(), world={**setups.BUSY, "slice_steps": 1, "turn_ns": MS})
 def live_state(patcher: Patcher) -> None:
     """The epoch holds the state when it was encoded, not at the cut."""
     from participant.state.history import Cell
@@ -206,6 +238,7 @@ def live_state(patcher: Patcher) -> None:
     patcher.method(Cell, "note", make)
 
 
+@mutant("mailbox-forgotten", caught_by="I26")
 def mailbox_forgotten(patcher: Patcher) -> None:
     """Mailboxes are not part of the cut."""
     from participant.snapshots.capture import Capturer
@@ -223,6 +256,7 @@ def mailbox_forgotten(patcher: Patcher) -> None:
     patcher.method(Capturer, "freeze", make)
 
 
+@mutant("unrouted-forgotten", caught_by="I1")
 def unrouted_forgotten(patcher: Patcher) -> None:
     """Messages without a host are not part of the cut."""
     from participant.snapshots.capture import Capturer
@@ -237,6 +271,7 @@ def unrouted_forgotten(patcher: Patcher) -> None:
     patcher.method(Capturer, "freeze", make)
 
 
+@mutant("channel-dropped", caught_by="I1 I12")
 def channel_dropped(patcher: Patcher) -> None:
     """Recorded channel states are not written."""
     from participant.snapshots.capture import Frozen
@@ -254,6 +289,7 @@ def channel_dropped(patcher: Patcher) -> None:
 # --- coordinators -----------------------------------------------------------------------------------------------------
 
 
+@mutant("any-report", caught_by="I1 I26 I7")
 def any_report(patcher: Patcher) -> None:
     """A report of an older epoch counts for the open one."""
     from coordinator.leader.epochs import Epochs
@@ -273,6 +309,7 @@ def any_report(patcher: Patcher) -> None:
     patcher.method(Epochs, "report", make)
 
 
+@mutant("epoch-reused", caught_by="I10 I11")
 def epoch_reused(patcher: Patcher) -> None:
     """An aborted epoch's number is used again."""
     from coordinator.ledger.epochs import Epochs
@@ -292,6 +329,7 @@ def epoch_reused(patcher: Patcher) -> None:
     patcher.method(Epochs, "start", make)
 
 
+@mutant("manifest-before-seal", caught_by="I9")
 def manifest_before_seal(patcher: Patcher) -> None:
     """The manifest is written before the seal is in the log."""
     from coordinator.leader.epochs import Epochs
@@ -307,6 +345,7 @@ def manifest_before_seal(patcher: Patcher) -> None:
     patcher.method(Epochs, "assembled", make)
 
 
+@mutant("commit-before-manifest", caught_by="I12")
 def commit_before_manifest(patcher: Patcher) -> None:
     """An epoch commits while its manifest is still being written."""
     from coordinator.leader.epochs import Epochs
@@ -322,6 +361,7 @@ def commit_before_manifest(patcher: Patcher) -> None:
     patcher.method(Epochs, "_advance_sealed", make)
 
 
+@mutant("told-at-seal", caught_by="I11")
 def told_at_seal(patcher: Patcher) -> None:
     """The commit is announced at the seal."""
     from coordinator.leader.epochs import Epochs
@@ -341,6 +381,7 @@ def told_at_seal(patcher: Patcher) -> None:
     patcher.method(Epochs, "_send_sealed", make)
 
 
+@mutant("sealed-aborted", caught_by="I11", faults=("abort",), world=setups.SMALL)
 def sealed_aborted(patcher: Patcher) -> None:
     """A sealed epoch can be aborted."""
     from coordinator.ledger.epochs import Epochs
@@ -358,6 +399,7 @@ def sealed_aborted(patcher: Patcher) -> None:
     patcher.method(Epochs, "abort", make)
 
 
+@mutant("any-term", caught_by="I20")
 def any_term(patcher: Patcher) -> None:
     """The ledger accepts commands from a deposed leader."""
     from coordinator.ledger import Ledger
@@ -365,6 +407,12 @@ def any_term(patcher: Patcher) -> None:
     patcher.method(Ledger, "_fenced", lambda _: lambda self, command: None)
 
 
+@mutant(
+    "obeys-any-term",
+    caught_by="I20",
+    faults=("split-leader",),
+    world={**setups.SMALL, "coordinators": 3, "faults_ns": 8 * SECOND},
+)
 def obeys_any_term(patcher: Patcher) -> None:
     """Participants obey a deposed leader."""
     from participant.machine.machine import ParticipantMachine
@@ -380,6 +428,7 @@ def obeys_any_term(patcher: Patcher) -> None:
     patcher.method(ParticipantMachine, "step", make)
 
 
+@mutant("join-open", caught_by="AssertionError I1 I4 I7")
 def join_open(patcher: Patcher) -> None:
     """The topology changes while an epoch is open."""
     from coordinator.leader.members import Members
@@ -401,6 +450,12 @@ def join_open(patcher: Patcher) -> None:
     patcher.method(Members, "reconcile_topology", make)
 
 
+@mutant(
+    "maker-matters",
+    caught_by="L1 L3 P4",
+    faults=("crash-leader", "depose"),
+    world={**setups.SMALL, "coordinators": 3, "store_ns": 100 * MS},
+)
 def maker_matters(patcher: Patcher) -> None:
     """A manifest's bytes depend on the leader's term."""
     import coordinator.leader.epochs as leader_epochs
@@ -415,6 +470,7 @@ def maker_matters(patcher: Patcher) -> None:
     patcher.method(leader_epochs, "request_for", make)
 
 
+@mutant("no-retry", caught_by="L1", faults=("log-lose", "log-refuse"), world=setups.SMALL)
 def no_retry(patcher: Patcher) -> None:
     """A lost proposal is not retried."""
     from coordinator.leader.proposals import Proposals

@@ -29,6 +29,8 @@ from participant.runtime.execution.steps.questions import Questions
 from participant.runtime.execution.steps.running import RunningSteps
 from protocol.calls import CALL
 from protocol.epochs.journal import CANCEL, with_call_note
+from simulations.mutants import setups
+from simulations.mutants.registry import mutant
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -39,6 +41,7 @@ if TYPE_CHECKING:
     from simulations.world.patcher import Patcher
 
 
+@mutant("order-not-replayed", caught_by="I47", **setups.CANCELS)
 def order_not_replayed(patcher: Patcher) -> None:
     """Cancellation requests are not replayed after a crash."""
 
@@ -52,6 +55,7 @@ def order_not_replayed(patcher: Patcher) -> None:
     patcher.method(InputLog, "_enter", make)
 
 
+@mutant("order-hits-what-runs", caught_by="I47", **setups.CANCELS)
 def order_hits_what_runs(patcher: Patcher) -> None:
     """A cancellation request also cancels whichever turn is current."""
 
@@ -66,6 +70,7 @@ def order_hits_what_runs(patcher: Patcher) -> None:
     patcher.method(journal, "apply_cancellation", make)
 
 
+@mutant("turns-before-orders", caught_by="I47", **setups.CANCELS)
 def turns_before_orders(patcher: Patcher) -> None:
     """After a rollback, turns start before cancellation requests are replayed."""
     # Replaying a long log leaves time between an input and its cancellation. Simulated logs are short, so add a delay.
@@ -76,8 +81,12 @@ def turns_before_orders(patcher: Patcher) -> None:
     patcher.method(InputLog, "cancellations_pending", lambda _: False)
 
 
+@mutant("mark-not-restored", caught_by="I47", **setups.CANCELS)
 def mark_not_restored(patcher: Patcher) -> None:
-    """An epoch does not give the marks of cancelled messages back."""
+    """An epoch forgets which messages are cancelled.
+
+    An epoch does not give the marks of cancelled messages back.
+    """
 
     def make(load: Callable[..., None]) -> Callable[..., None]:
         def mutated(self: AgentHost, steps: Any, questions: Any, now: int, *, unconfirmed: bool) -> None:  # noqa: ANN401 - the method's own
@@ -88,23 +97,27 @@ def mark_not_restored(patcher: Patcher) -> None:
     patcher.method(AgentHost, "_load_journal", make)
 
 
+@mutant("nothing-held-back", caught_by="I47", **setups.CANCELS)
 def nothing_held_back(patcher: Patcher) -> None:
     """A re-executed cancelled turn starts new steps."""
     patcher.method(RunCancelling, "is_unaware", lambda _: lambda self, wait: False)
 
 
+@mutant("never-tidied-up", caught_by="I47", **setups.CANCELS)
 def cleanup_never_runs(patcher: Patcher) -> None:
     """A cancelled message is dropped without cleanup although its turn has run steps."""
     patcher.method(Canceller, "has_run", lambda _: lambda self, host, message: False)
 
 
+@mutant("calls-go-on", caught_by="I47", **setups.CANCELS)
 def calls_not_cancelled(patcher: Patcher) -> None:
     """The calls of a cancelled turn are not cancelled."""
     patcher.method(CallWriter, "cancel_calls", lambda _: lambda self, host, entries, unreached=(): None)
 
 
+@mutant("cleanup-calls-cancelled", caught_by="I47", blind=False, workload="cleanups")
 def cleanup_calls_cancelled(patcher: Patcher) -> None:
-    """A replayed cancellation is also forwarded to the calls of the cleanup."""
+    """A replayed cancellation also cancels the calls of the cleanup."""
 
     def make(select: Callable[..., object]) -> Callable[..., object]:
         return lambda entries, _unreached=(): select(
@@ -114,36 +127,43 @@ def cleanup_calls_cancelled(patcher: Patcher) -> None:
     patcher.method(call_writer, "calls_to_cancel", make)
 
 
+@mutant("undone-request-not-sent", caught_by="I47", blind=False, workload="cleanups")
 def undone_request_not_sent(patcher: Patcher) -> None:
-    """After a rollback, the cancellation overtakes a request whose receiver has something to clean up."""
+    """After a rollback, a cancellation overtakes a request that must be sent again."""
     patcher.method(RunCancelling, "_is_being_sent", lambda _: lambda self, operation: False)
 
 
+@mutant("undone-request-stays-in-step", caught_by="I47", blind=False, workload="cleanups")
 def undone_request_stays_in_step(patcher: Patcher) -> None:
-    """After a rollback, a cancelled turn does not send the requests of its unfinished steps again."""
+    """After a rollback, a cancelled turn does not send its steps' requests again."""
     patcher.method(nested_records, "_undone_callers", lambda _: lambda journal, entries: set())
 
 
+@mutant("questions-stay", caught_by="I47", **setups.CANCELS)
 def questions_stay(patcher: Patcher) -> None:
     """The questions of a cancelled turn stay open."""
     patcher.method(Questions, "withdraw", lambda _: lambda self, host, token: None)
 
 
+@mutant("model-runs-on", caught_by="I47", **setups.CANCELS)
 def model_runs_on(patcher: Patcher) -> None:
-    """A repeatable step is not stopped."""
+    """A repeatable step whose wait is cancelled is not stopped."""
     patcher.method(RunningSteps, "stop", lambda _: lambda self, step: None)
 
 
+@mutant("no-catching-up", caught_by="I47", **setups.SUB_AGENTS)
 def no_catching_up(patcher: Patcher) -> None:
     """A turn is cancelled before its sub-agents have finished replaying."""
     patcher.method(RunCancelling, "nested_runs", lambda _: lambda self: NestedRuns.CAUGHT_UP)
 
 
+@mutant("ended-step-hides-its-steps", caught_by="I47", **setups.SUB_AGENTS)
 def ended_step_hides_its_steps(patcher: Patcher) -> None:
     """A step whose outcome a cancelled turn never saw does not replay its nested steps."""
     patcher.method(RunCancelling, "is_cancelled_in", lambda _: lambda self, begun: False)
 
 
+@mutant("released-step-hides-its-steps", caught_by="I47", **setups.SUB_AGENTS)
 def released_step_hides_its_steps(patcher: Patcher) -> None:
     """After a rollback, the steps nested in a released step are not found."""
     patcher.method(
@@ -155,6 +175,7 @@ def released_step_hides_its_steps(patcher: Patcher) -> None:
     )
 
 
+@mutant("steps-begin-beside-the-tidying", caught_by="I47", **setups.SUB_AGENTS, faults=(), world=setups.MANY_JOBS)
 def steps_start_during_cleanup(patcher: Patcher) -> None:
     """A tool starts its first step after its turn was cancelled."""
 
@@ -165,11 +186,18 @@ def steps_start_during_cleanup(patcher: Patcher) -> None:
     patcher.method(HandlerRun, "waits_for", lambda _: is_wanted)
 
 
+@mutant("steps-outrun-the-cancellation", caught_by="I47", **setups.SUB_AGENTS, faults=(), world=setups.MANY_JOBS)
 def steps_outrun_the_cancellation(patcher: Patcher) -> None:
     """A step makes new calls while its cancellation is pending."""
     patcher.method(RunCancelling, "_is_released", lambda _: lambda self: True)
 
 
+@mutant(
+    "parking-cuts-tools-off",
+    caught_by="I47",
+    faults=setups.repeated("crash-at", (500, 1500, 2500, 3500), point="effect.called"),
+    **setups.SUB_AGENTS,
+)
 def parking_cuts_tools_off(patcher: Patcher) -> None:
     """A step in doubt parks its turn in the middle of another tool."""
     patcher.method(parking_delay, "_running_tool", lambda _: lambda top: "")

@@ -2,38 +2,84 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from participant.agents.versions.policy import MessageVersions
 from participant.runtime.execution.edits.edited_waits import EditedWaits
 from participant.runtime.execution.edits.open_deadlines import OpenDeadlines
 from participant.runtime.execution.edits.wait_guard import WaitGuard
 from participant.runtime.execution.steps.leftover_questions import LeftoverQuestions
+from simulations.mutants.registry import mutant
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from simulations.world.patcher import Patcher
 
 
-def _without(owner: type, method: str) -> Callable[[Patcher], None]:
-    return lambda patcher: patcher.method(owner, method, lambda _: lambda *_arguments, **_keywords: None)
+def _without(patcher: Patcher, owner: type, method: str) -> None:
+    patcher.method(owner, method, lambda _: lambda *_arguments, **_keywords: None)
 
 
-BUGS: Final = {
-    "unproven-code-acts": ("code that has departed from its waits acts at once", _without(EditedWaits, "depart")),
-    "wait-length-ignored": ("a long wait ends with the expiry of a short one", _without(EditedWaits, "compare_length")),
-    "question-text-ignored": ("an added question acts on another's answer", _without(EditedWaits, "compare_text")),
-    "open-wait-not-recognized": ("edited code is held although it reaches its wait", _without(EditedWaits, "arrive")),
-    "expired-deadline-reopens": ("a longer timeout waits again", _without(WaitGuard, "edited_timeout")),
-    "removed-deadline-inherited": ("a wait ends when the removed open one would", _without(OpenDeadlines, "overtake")),
-    "moved-question-ignored": ("a moved question counts as the open one", _without(EditedWaits, "has_lost_answer")),
-    "removed-answer-reused": ("a question gets a removed one's answer", _without(EditedWaits, "is_removed_question")),
-    "wait-before-step-reused": ("a wait gets the outcome of one before a step", _without(WaitGuard, "after_match")),
-    "skipped-question-open": ("a workflow that has ended keeps a question", _without(LeftoverQuestions, "_end")),
-    "renamed-field-ignored": (
-        "a consumed message loses a field at level 2",
-        _without(MessageVersions, "check_consumed"),
-    ),
-}
-"""Mutant name -> (description, patch)."""
+@mutant("unproven-code-acts", caught_by="I100 I102", blind=False, workload="waits")
+def unproven_code_acts(patcher: Patcher) -> None:
+    """Code that has departed from its waits acts at once."""
+    _without(patcher, EditedWaits, "depart")
+
+
+@mutant("wait-length-ignored", caught_by="I100 I102", blind=False, workload="waits")
+def wait_length_ignored(patcher: Patcher) -> None:
+    """A long wait ends with the expiry of a short one."""
+    _without(patcher, EditedWaits, "compare_length")
+
+
+@mutant("question-text-ignored", caught_by="I100 I102", blind=False, workload="waits")
+def question_text_ignored(patcher: Patcher) -> None:
+    """An added question acts on another's answer."""
+    _without(patcher, EditedWaits, "compare_text")
+
+
+@mutant("open-wait-not-recognized", caught_by="I100 I102", blind=False, workload="waits")
+def open_wait_not_recognized(patcher: Patcher) -> None:
+    """Edited code is held although it reaches its wait."""
+    _without(patcher, EditedWaits, "arrive")
+
+
+@mutant("expired-deadline-reopens", caught_by="I100 I102", blind=False, workload="waits")
+def expired_deadline_reopens(patcher: Patcher) -> None:
+    """A longer timeout waits again."""
+    _without(patcher, WaitGuard, "edited_timeout")
+
+
+@mutant("removed-deadline-inherited", caught_by="I100 I102", blind=False, workload="waits")
+def removed_deadline_inherited(patcher: Patcher) -> None:
+    """A wait ends when the removed open one would."""
+    _without(patcher, OpenDeadlines, "overtake")
+
+
+@mutant("moved-question-ignored", caught_by="I100 I102", blind=False, workload="waits")
+def moved_question_ignored(patcher: Patcher) -> None:
+    """A moved question counts as the open one."""
+    _without(patcher, EditedWaits, "has_lost_answer")
+
+
+@mutant("removed-answer-reused", caught_by="I100 I102", blind=False, workload="waits")
+def removed_answer_reused(patcher: Patcher) -> None:
+    """A question gets a removed one's answer."""
+    _without(patcher, EditedWaits, "is_removed_question")
+
+
+@mutant("wait-before-step-reused", caught_by="I100 I102", blind=False, workload="waits")
+def wait_before_step_reused(patcher: Patcher) -> None:
+    """A wait gets the outcome of one before a step."""
+    _without(patcher, WaitGuard, "after_match")
+
+
+@mutant("skipped-question-open", caught_by="I100 I102", blind=False, workload="waits")
+def skipped_question_open(patcher: Patcher) -> None:
+    """A workflow that has ended keeps a question."""
+    _without(patcher, LeftoverQuestions, "_end")
+
+
+@mutant("renamed-field-ignored", caught_by="I100 I102", blind=False, workload="waits")
+def renamed_field_ignored(patcher: Patcher) -> None:
+    """A consumed message loses a field at level 2."""
+    _without(patcher, MessageVersions, "check_consumed")

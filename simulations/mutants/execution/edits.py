@@ -18,28 +18,33 @@ from participant.runtime.execution.calls.outgoing_call import OutgoingCall
 from participant.runtime.execution.replay import identities, patches
 from participant.runtime.execution.replay.omissions import Omissions
 from participant.runtime.execution.replay.records import RunRecords
+from simulations.mutants.registry import mutant
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from simulations.world.patcher import Patcher
 
-    Patch = Callable[[Patcher], None]
+
+_ORDERS: Final[dict[str, Any]] = {"blind": False, "workload": "edits", "world": {"workload": "edits"}}
+"""`world` selects orders with the odd seeds too."""
 
 
-def _returns(owner: object, name: str, *, result: object) -> Patch:
-    return lambda patcher: patcher.method(owner, name, lambda _: lambda *_arguments, **_keywords: result)
+def _returns(patcher: Patcher, owner: object, name: str, *, result: object) -> None:
+    patcher.method(owner, name, lambda _: lambda *_arguments, **_keywords: result)
 
 
-def _no_step_binds(moment: Moment) -> Patch:
+def _no_step_binds(patcher: Patcher, moment: Moment) -> None:
     def mutate(steps: Callable[..., Any]) -> Callable[..., Any]:
         return lambda self, asked, *rest: iter(()) if asked is moment else steps(self, asked, *rest)
 
-    return lambda patcher: patcher.method(Unreached, "steps", mutate)
+    patcher.method(Unreached, "steps", mutate)
 
 
+@mutant("equal-record-missed", caught_by="I100", **_ORDERS)
 def _equal_record_missed(patcher: Patcher) -> None:
-    _returns(Matcher, "_equal", result=None)(patcher)
+    """A call does not get its equal record."""
+    _returns(patcher, Matcher, "_equal", result=None)
 
     def without_equal(original: Any) -> Any:  # noqa: ANN401 - the patched method
         return lambda self, call, *lane: (
@@ -49,95 +54,142 @@ def _equal_record_missed(patcher: Patcher) -> None:
     patcher.method(Matcher, "candidates", without_equal)
 
 
-def _variables(change: Callable[[Fresh], Fresh]) -> Patch:
+def _variables(patcher: Patcher, change: Callable[[Fresh], Fresh]) -> None:
     def mutate(find: Callable[..., Any]) -> Callable[..., Any]:
         return lambda text, now, kinds, *extra: find(text, now, change(kinds), *extra)
 
-    return lambda patcher: patcher.method(identify, "find_variables", mutate)
+    patcher.method(identify, "find_variables", mutate)
 
 
-def _repetition(**evidence: bool) -> Patch:
+def _repetition(patcher: Patcher, **evidence: bool) -> None:
     def mutate(judge: Callable[..., Any]) -> Callable[..., Any]:
         return lambda effect, **facts: judge(effect, **(facts | evidence))
 
-    return lambda patcher: patcher.method(before_commit, "judge_repetition", mutate)
+    patcher.method(before_commit, "judge_repetition", mutate)
 
 
+@mutant("hidden-fields-ignored", caught_by="I100", **_ORDERS)
 def _hidden_fields_ignored(patcher: Patcher) -> None:
+    """Values that model_dump hides do not count."""
+
     def mutate(original: Callable[..., Any]) -> Callable[..., Any]:
         return lambda *arguments, **keywords: (original(*arguments, **keywords)[0], [])
 
     patcher.method(identities, "identify_arguments", mutate)
 
 
+@mutant("default-field-counts", caught_by="I100", **_ORDERS)
 def _default_field_counts(patcher: Patcher) -> None:
+    """A new field at its default makes another call."""
     patcher.method(identify, "without_defaults", lambda _: lambda form: form)
 
 
+@mutant("added-step-parks", caught_by="I100", **_ORDERS)
 def _added_step_parks(patcher: Patcher) -> None:
+    """A new harmless step waits for the recorded payments."""
     patcher.method(Call, "may_overtake", lambda _: property(lambda call: call.repeatable))
 
 
 _UNREACHED: Final = patches._UnreachedRecords  # noqa: SLF001 - a mutant
-BUGS: Final[dict[str, tuple[str, Patch]]] = {
-    "equal-record-missed": (
-        "a call does not get its equal record",
-        _equal_record_missed,
-    ),
-    "clock-counts": ("a clock reading in a closure makes another call", _variables(lambda kinds: kinds & ~Fresh.CLOCK)),
-    "date-counts": ("today's date in a closure makes another call", _variables(lambda kinds: kinds & ~Fresh.DATE)),
-    "uuid-counts": ("a new UUID makes another call without strict", _variables(lambda kinds: kinds & ~Fresh.UUID)),
-    "strict-ignores-uuid": ("a UUID does not count under strict", _variables(lambda kinds: kinds | Fresh.UUID)),
-    "lent-record-forgotten": (
-        "a call runs again after a similar one has got its record",
-        _returns(Matcher, "lent_record", result=None),
-    ),
-    "divergence-ignored": ("a different call gets the next record", _returns(table, "_is_same_call", result=True)),
-    "bound-values-ignored": ("self, closures and partials do not count", _returns(identify, "bound_values", result=())),
-    "hidden-fields-ignored": ("values that model_dump hides do not count", _hidden_fields_ignored),
-    "default-field-counts": (
-        "a new field at its default makes another call",
-        _default_field_counts,
-    ),
-    "changed-request-is-new": (
-        "a changed call in a task is sent as a new one",
-        _returns(OutgoingCall, "_replaced", result=None),
-    ),
-    "call-overtakes-step": (
-        "a new agent call does not wait for the recorded steps",
-        _no_step_binds(Moment.CALL),
-    ),
-    "step-overtakes-call": (
-        "a new step does not wait for the recorded agent calls",
-        _returns(Omissions, "_omitted_request", result=None),
-    ),
-    "retry-forgets-payment": (
-        "a strict retry commits without a step of its failed attempt",
-        _returns(Omissions, "fail_if_branch_changed", result=None),
-    ),
-    "added-step-parks": ("a new harmless step waits for the recorded payments", _added_step_parks),
-    "removed-step-parks": (
-        "a removed harmless step counts as unmatched",
-        _returns(RunRecords, "is_harmless", result=False),
-    ),
-    "commit-forgets-effects": (
-        "records after a commit do not show a repetition",
-        _repetition(something_else_came_next=False),
-    ),
-    "strict-repeats-after-commit": (
-        "strict runs a possible repetition after a commit",
-        _repetition(stops_if_unsure=False),
-    ),
-    "patched-always-new": (
-        "ctx.patched ignores the records of older code",
-        _returns(_UNREACHED, "show_older_code", result=False),
-    ),
-    "reverted-answer-parks": (
-        "patched code stops at an answer that reverted code has got",
-        _returns(table, "_is_unused_answer", result=False),
-    ),
-    "patched-not-recorded": (
-        "ctx.patched decides again in each run",
-        _returns(ReplayHistory, "record_patch", result=None),
-    ),
-}
+
+
+@mutant("clock-counts", caught_by="I100", **_ORDERS)
+def clock_counts(patcher: Patcher) -> None:
+    """A clock reading in a closure makes another call."""
+    _variables(patcher, lambda kinds: kinds & ~Fresh.CLOCK)
+
+
+@mutant("date-counts", caught_by="I100", **_ORDERS)
+def date_counts(patcher: Patcher) -> None:
+    """Today's date in a closure makes another call."""
+    _variables(patcher, lambda kinds: kinds & ~Fresh.DATE)
+
+
+@mutant("uuid-counts", caught_by="I100", **_ORDERS)
+def uuid_counts(patcher: Patcher) -> None:
+    """A new UUID makes another call without strict."""
+    _variables(patcher, lambda kinds: kinds & ~Fresh.UUID)
+
+
+@mutant("strict-ignores-uuid", caught_by="I100", **_ORDERS)
+def strict_ignores_uuid(patcher: Patcher) -> None:
+    """A UUID does not count under strict."""
+    _variables(patcher, lambda kinds: kinds | Fresh.UUID)
+
+
+@mutant("lent-record-forgotten", caught_by="I100", **_ORDERS)
+def lent_record_forgotten(patcher: Patcher) -> None:
+    """A call runs again after a similar one has got its record."""
+    _returns(patcher, Matcher, "lent_record", result=None)
+
+
+@mutant("divergence-ignored", caught_by="I100", **_ORDERS)
+def divergence_ignored(patcher: Patcher) -> None:
+    """A different call gets the next record."""
+    _returns(patcher, table, "_is_same_call", result=True)
+
+
+@mutant("bound-values-ignored", caught_by="I100", **_ORDERS)
+def bound_values_ignored(patcher: Patcher) -> None:
+    """Self, closures and partials do not count."""
+    _returns(patcher, identify, "bound_values", result=())
+
+
+@mutant("changed-request-is-new", caught_by="I100", **_ORDERS)
+def changed_request_is_new(patcher: Patcher) -> None:
+    """A changed call in a task is sent as a new one."""
+    _returns(patcher, OutgoingCall, "_replaced", result=None)
+
+
+@mutant("call-overtakes-step", caught_by="I100", **_ORDERS)
+def call_overtakes_step(patcher: Patcher) -> None:
+    """A new agent call does not wait for the recorded steps."""
+    _no_step_binds(patcher, Moment.CALL)
+
+
+@mutant("step-overtakes-call", caught_by="I100", **_ORDERS)
+def step_overtakes_call(patcher: Patcher) -> None:
+    """A new step does not wait for the recorded agent calls."""
+    _returns(patcher, Omissions, "_omitted_request", result=None)
+
+
+@mutant("retry-forgets-payment", caught_by="I100", **_ORDERS)
+def retry_forgets_payment(patcher: Patcher) -> None:
+    """A strict retry commits without a step of its failed attempt."""
+    _returns(patcher, Omissions, "fail_if_branch_changed", result=None)
+
+
+@mutant("removed-step-parks", caught_by="I100", **_ORDERS)
+def removed_step_parks(patcher: Patcher) -> None:
+    """A removed harmless step counts as unmatched."""
+    _returns(patcher, RunRecords, "is_harmless", result=False)
+
+
+@mutant("commit-forgets-effects", caught_by="I100", **_ORDERS)
+def commit_forgets_effects(patcher: Patcher) -> None:
+    """Records after a commit do not show a repetition."""
+    _repetition(patcher, something_else_came_next=False)
+
+
+@mutant("strict-repeats-after-commit", caught_by="I100", **_ORDERS)
+def strict_repeats_after_commit(patcher: Patcher) -> None:
+    """Strict runs a possible repetition after a commit."""
+    _repetition(patcher, stops_if_unsure=False)
+
+
+@mutant("patched-always-new", caught_by="I100", **_ORDERS)
+def patched_always_new(patcher: Patcher) -> None:
+    """ctx.patched ignores the records of older code."""
+    _returns(patcher, _UNREACHED, "show_older_code", result=False)
+
+
+@mutant("reverted-answer-parks", caught_by="I100", **_ORDERS)
+def reverted_answer_parks(patcher: Patcher) -> None:
+    """Patched code stops at an answer that reverted code has got."""
+    _returns(patcher, table, "_is_unused_answer", result=False)
+
+
+@mutant("patched-not-recorded", caught_by="I100", **_ORDERS)
+def patched_not_recorded(patcher: Patcher) -> None:
+    """ctx.patched decides again in each run."""
+    _returns(patcher, ReplayHistory, "record_patch", result=None)

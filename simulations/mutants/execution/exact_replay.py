@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
@@ -15,53 +15,53 @@ from participant.runtime.execution.replay.exact import ExactReplay
 from participant.runtime.execution.workflows.sending import Sender
 from participant.testing.check.rehearsal import Rehearsal
 from protocol import checks
+from simulations.mutants.registry import mutant
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from simulations.world.patcher import Patcher
 
-    _Patch = Callable[[Patcher], None]
     _Function = Callable[..., object]
 
 
-class Bug(NamedTuple):
-    """A mutant, and the runs that catch it."""
-
-    what: str
-    patch: _Patch
-    workload: str
-    exact: str = "always"
-    """The value of `Options.exact`. `books` chooses its level itself."""
-    exits: bool = False
+def _runs_of(workload: str, *, exact: str = "always", exits: bool = False) -> dict[str, Any]:
+    """Return the setup for a workload. `books` chooses its level itself, so it takes an empty `exact`."""
+    return {"blind": False, "workload": workload, "world": {"exact": exact, "exits": exits}}
 
 
-def _returning(owner: object, method: str, *, result: object = None) -> _Patch:
-    return lambda patcher: patcher.method(owner, method, lambda _: lambda *_arguments, **_keywords: result)
+def _returning(patcher: Patcher, owner: object, method: str, *, result: object = None) -> None:
+    patcher.method(owner, method, lambda _: lambda *_arguments, **_keywords: result)
 
 
-def _ignoring(field: str) -> _Patch:
+def _ignoring(patcher: Patcher, field: str) -> None:
     def make(original: _Function) -> _Function:
         return lambda recorded, line: original(recorded, replace(line, **{field: getattr(recorded, field)}))
 
-    return lambda patcher: patcher.method(script, "_is_same", make)
+    patcher.method(script, "_is_same", make)
 
 
-def _assuming(**wrong_facts: bool) -> _Patch:
+def _assuming(patcher: Patcher, **wrong_facts: bool) -> None:
     def make(original: _Function) -> _Function:
         return lambda moment, sort, facts, enabled: original(moment, sort, {**facts, **wrong_facts}, enabled)
 
-    return lambda patcher: patcher.method(script, "binds", make)
+    patcher.method(script, "binds", make)
 
 
+@mutant("turn-ends-early", caught_by="I100 I102 I103", **_runs_of("exact"))
 def _ends_early(patcher: Patcher) -> None:
+    """A turn ends before all lines are reached."""
+
     def make(original: _Function) -> _Function:
         return lambda self, wanted: None if wanted == "end" else original(self, wanted)
 
     patcher.method(ExactReplay, "require_all", make)
 
 
+@mutant("check-misses-hold", caught_by="I100 I102 I103", **_runs_of("waits"))
 def _check_is_silent(patcher: Patcher) -> None:
+    """Check passes a turn that its script will hold."""
+
     def make(original: _Function) -> _Function:
         def add(self: Rehearsal, level: str, agent: str, text: str) -> None:
             if checks.EXACT_REPLAY.name not in text:
@@ -72,30 +72,79 @@ def _check_is_silent(patcher: Patcher) -> None:
     patcher.method(Rehearsal, "_add", make)
 
 
-BUGS: Final = {
-    "line-values-ignored": Bug("a request fits a line with other values", _ignoring("values"), "payrolls"),
-    "line-length-ignored": Bug("a wait fits a line with another length", _ignoring("seconds"), "waits"),
-    "new-request-overtakes": Bug("a new step does not wait for the lines", _returning(Script, "must_wait"), "waits"),
-    "turn-ends-early": Bug("a turn ends before all lines are reached", _ends_early, "exact"),
-    "claimed-lines-lost": Bug(
-        "a crash loses the lines of claims", _returning(Script, "_restore_claimed_lines", result=False), "exact"
-    ),
-    "edited-retry-unbound": Bug("a script never binds edited code after a failure", _assuming(edited=False), "exact"),
-    "script-outlives-level": Bug(
-        "a lower level does not drop the script", _returning(ReplayHistory, "drop_script"), "exact", "mixed"
-    ),
-    "script-outlives-reply": Bug("a script binds after another reply", _returning(Script, "reply"), "waits"),
-    "script-outlives-state": Bug("a script binds after another state", _assuming(same_input=True), "books", ""),
-    "tasks-keep-lanes": Bug(
-        "tasks must start in the recorded order", _returning(Script, "_find_lane"), "mixed-unchanged"
-    ),
-    "replayed-signal-waits": Bug(
-        "a child's replayed cancellation counts as new", _returning(Sender, "_is_new", result=True), "sagas"
-    ),
-    "check-misses-hold": Bug("check passes a turn that its script will hold", _check_is_silent, "waits"),
-    "accepted-turn-held": Bug("a run ignores the acceptance", _returning(acceptance, "use"), "exact", exits=True),
-    "ended-turn-stays": Bug("an ended turn keeps its message", _returning(BlockedTurns, "_end"), "exact", exits=True),
-    "preview-without-effects": Bug(
-        "a preview omits side effects", _returning(blocked, "effects_of", result={}), "exact", exits=True
-    ),
-}
+@mutant("line-values-ignored", caught_by="I100 I102 I103", **_runs_of("payrolls"))
+def line_values_ignored(patcher: Patcher) -> None:
+    """A request fits a line with other values."""
+    _ignoring(patcher, "values")
+
+
+@mutant("line-length-ignored", caught_by="I100 I102 I103", **_runs_of("waits"))
+def line_length_ignored(patcher: Patcher) -> None:
+    """A wait fits a line with another length."""
+    _ignoring(patcher, "seconds")
+
+
+@mutant("new-request-overtakes", caught_by="I100 I102 I103", **_runs_of("waits"))
+def new_request_overtakes(patcher: Patcher) -> None:
+    """A new step does not wait for the lines."""
+    _returning(patcher, Script, "must_wait")
+
+
+@mutant("claimed-lines-lost", caught_by="I100 I102 I103", **_runs_of("exact"))
+def claimed_lines_lost(patcher: Patcher) -> None:
+    """A crash loses the lines of claims."""
+    _returning(patcher, Script, "_restore_claimed_lines", result=False)
+
+
+@mutant("edited-retry-unbound", caught_by="I100 I102 I103", **_runs_of("exact"))
+def edited_retry_unbound(patcher: Patcher) -> None:
+    """A script never binds edited code after a failure."""
+    _assuming(patcher, edited=False)
+
+
+@mutant("script-outlives-level", caught_by="I100 I102 I103", **_runs_of("exact", exact="mixed"))
+def script_outlives_level(patcher: Patcher) -> None:
+    """A lower level does not drop the script."""
+    _returning(patcher, ReplayHistory, "drop_script")
+
+
+@mutant("script-outlives-reply", caught_by="I100 I102 I103", **_runs_of("waits"))
+def script_outlives_reply(patcher: Patcher) -> None:
+    """A script binds after another reply."""
+    _returning(patcher, Script, "reply")
+
+
+@mutant("script-outlives-state", caught_by="I100 I102 I103", **_runs_of("books", exact=""))
+def script_outlives_state(patcher: Patcher) -> None:
+    """A script binds after another state."""
+    _assuming(patcher, same_input=True)
+
+
+@mutant("tasks-keep-lanes", caught_by="I100 I102 I103", **_runs_of("mixed-unchanged"))
+def tasks_keep_lanes(patcher: Patcher) -> None:
+    """Tasks must start in the recorded order."""
+    _returning(patcher, Script, "_find_lane")
+
+
+@mutant("replayed-signal-waits", caught_by="I100 I102 I103", **_runs_of("sagas"))
+def replayed_signal_waits(patcher: Patcher) -> None:
+    """A child's replayed cancellation counts as new."""
+    _returning(patcher, Sender, "_is_new", result=True)
+
+
+@mutant("accepted-turn-held", caught_by="I100 I102 I103", **_runs_of("exact", exits=True))
+def accepted_turn_held(patcher: Patcher) -> None:
+    """A run ignores the acceptance."""
+    _returning(patcher, acceptance, "use")
+
+
+@mutant("ended-turn-stays", caught_by="I100 I102 I103", **_runs_of("exact", exits=True))
+def ended_turn_stays(patcher: Patcher) -> None:
+    """An ended turn keeps its message."""
+    _returning(patcher, BlockedTurns, "_end")
+
+
+@mutant("preview-without-effects", caught_by="I100 I102 I103", **_runs_of("exact", exits=True))
+def preview_without_effects(patcher: Patcher) -> None:
+    """A preview omits side effects."""
+    _returning(patcher, blocked, "effects_of", result={})

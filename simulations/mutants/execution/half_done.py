@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from participant.agents.calls import withdrawal
 from participant.agents.failures import dropped_messages, half_done
@@ -10,33 +10,47 @@ from participant.agents.failures.undone_first import UndoneWork
 from participant.agents.steps.doubt import Doubt
 from participant.runtime.execution.scheduling.executor import TurnExecutor
 from participant.runtime.execution.steps import dispatch
+from simulations.mutants.registry import mutant
 
 if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
     from simulations.world.patcher import Patcher
 
 
+@mutant("half-done-overtaken", caught_by="I170", blind=False, workload="books")
 def _never_holds(patcher: Patcher) -> None:
+    """Other messages run on a state that lacks a failed turn's payment."""
     patcher.method(half_done, "holds_agent", lambda _: lambda turn, progress: False)
 
 
+@mutant("every-failure-holds", caught_by="I170", blind=False, workload="books")
 def _always_half_done(patcher: Patcher) -> None:
+    """A failed turn holds its agent although it has not acted."""
     patcher.method(half_done, "progress_of", lambda assess: lambda turn: assess(turn)._replace(is_half_done=True))
 
 
+@mutant("overtake-ignored", caught_by="I170", blind=False, workload="books")
 def _overtake_ignored(patcher: Patcher) -> None:
+    """A failed turn holds its agent despite overtake=True."""
     patcher.method(half_done, "may_be_overtaken", lambda _: lambda host: False)
 
 
+@mutant("half-done-last-after-crash", caught_by="I170", blind=False, workload="books")
 def _order_not_logged(patcher: Patcher) -> None:
+    """A restart runs other messages before a half-done turn."""
     patcher.method(TurnExecutor, "_log_as_first", lambda _: lambda self, *_: None)
 
 
+@mutant("cycle-lets-nobody-pass", caught_by="I170", blind=False, workload="books")
 def _nobody_passes(patcher: Patcher) -> None:
+    """Half-done turns that call each other wait forever."""
     patcher.method(half_done, "let_pass", lambda _: lambda host, request_id: False)
 
 
+@mutant("cycle-lets-all-pass", caught_by="I170", blind=False, workload="books")
 def _everybody_passes(patcher: Patcher) -> None:
+    """A cycle of calls lets every message pass a half-done turn."""
+
     def let_all_pass(host: AgentHost, _request_id: bytes) -> bool:
         host.mailbox.rotate(-1)
         host.retries.has_reordered = True
@@ -46,59 +60,56 @@ def _everybody_passes(patcher: Patcher) -> None:
     patcher.method(half_done, "let_pass", lambda _: let_all_pass)
 
 
+@mutant("task-wait-holds", caught_by="I170", blind=False, workload="books")
 def _task_wait_holds(patcher: Patcher) -> None:
+    """A turn that has failed in wait_task holds up the task."""
     patcher.method(half_done, "_has_failed_in_task_wait", lambda _: lambda turn: False)
 
 
+@mutant("given-up-in-silence", caught_by="I170", blind=False, workload="books")
 def _not_reported(patcher: Patcher) -> None:
+    """A turn is given up without a report of its side effects."""
     patcher.method(half_done, "report", lambda _: lambda effects: "")
 
 
+@mutant("half-done-runs-out", caught_by="I170", blind=False, workload="books")
 def _runs_out_of_attempts(patcher: Patcher) -> None:
+    """The default policy gives up a half-done turn at level 2."""
     patcher.method(half_done, "lasting_policy", lambda _: lambda *_: None)
 
 
+@mutant("new-effect-before-undone", caught_by="I170", blind=False, workload="books")
 def _never_set_aside(patcher: Patcher) -> None:
+    """After a rollback, a new payment precedes an undone one."""
     patcher.method(UndoneWork, "deadline_for", lambda _: lambda self, turn, now, **_: None)
 
 
+@mutant("unreached-in-silence", caught_by="I170", blind=False, workload="books")
 def _unreached_not_reported(patcher: Patcher) -> None:
+    """An undone payment that no turn reaches again is not reported."""
     patcher.method(UndoneWork, "unreached", lambda _: lambda self, host: [])
     patcher.method(UndoneWork, "overtaken_by", lambda _: lambda self, turn: [])
 
 
+@mutant("not-done-erases-doubt", caught_by="I170", blind=False, workload="books")
 def _doubt_erased(patcher: Patcher) -> None:
+    """A later attempt's NotDone counts for an earlier one that has paid."""
     patcher.method(Doubt, "attempt_did_nothing", lambda _: Doubt.end)
 
 
+@mutant("unknown-outcome-caught", caught_by="I170", blind=False, workload="books")
 def _unknown_outcome_caught(patcher: Patcher) -> None:
+    """At level 3, a handler catches the error of a lost answer."""
     patcher.method(dispatch, "ends_attempt", lambda _: lambda context, step, error: False)
 
 
+@mutant("acted-turn-withdraws", caught_by="I170", blind=False, workload="books")
 def _acted_turn_withdraws(patcher: Patcher) -> None:
+    """At level 3, a call passes a turn that has paid."""
     patcher.method(withdrawal, "_effects", lambda _: lambda host: {})
 
 
+@mutant("earlier-message-dropped", caught_by="I170", blind=False, workload="books")
 def _message_dropped(patcher: Patcher) -> None:
+    """At level 3, a rejection or a cancellation drops a refund."""
     patcher.method(dropped_messages, "_check_since_first_effect", lambda _: lambda turn, ending, remedy: None)
-
-
-BUGS: Final = {
-    "every-failure-holds": ("a failed turn holds its agent although it has not acted", _always_half_done),
-    "overtake-ignored": ("a failed turn holds its agent despite overtake=True", _overtake_ignored),
-    "half-done-last-after-crash": ("a restart runs other messages before a half-done turn", _order_not_logged),
-    "cycle-lets-nobody-pass": ("half-done turns that call each other wait forever", _nobody_passes),
-    "cycle-lets-all-pass": ("a cycle of calls lets every message pass a half-done turn", _everybody_passes),
-    "task-wait-holds": ("a turn that has failed in wait_task holds up the task", _task_wait_holds),
-    "given-up-in-silence": ("a turn is given up without a report of its side effects", _not_reported),
-    "half-done-runs-out": ("the default policy gives up a half-done turn at level 2", _runs_out_of_attempts),
-    "new-effect-before-undone": ("after a rollback, a new payment precedes an undone one", _never_set_aside),
-    "unreached-in-silence": ("an undone payment that no turn reaches again is not reported", _unreached_not_reported),
-    "not-done-erases-doubt": ("a later attempt's NotDone counts for an earlier one that has paid", _doubt_erased),
-    "unknown-outcome-caught": ("at level 3, a handler catches the error of a lost answer", _unknown_outcome_caught),
-    "acted-turn-withdraws": ("at level 3, a call passes a turn that has paid", _acted_turn_withdraws),
-    "earlier-message-dropped": ("at level 3, a rejection or a cancellation drops a refund", _message_dropped),
-    # CI runs the last mutant of each oracle, and most seeds catch this one.
-    "half-done-overtaken": ("other messages run on a state that lacks a failed turn's payment", _never_holds),
-}
-"""Mutant name -> (description, patch)."""

@@ -9,21 +9,25 @@ from coordinator.leader.limits.meter import Meter
 from coordinator.leader.limits.pool import Pool
 from coordinator.leader.limits.queue import FairQueue
 from coordinator.leader.limits.usage import UsageStore
+from simulations.mutants.registry import mutant
 
 if TYPE_CHECKING:
     from simulations.world.patcher import Patcher
 
 
+@mutant("limit-skips-recovery", caught_by="I90", blind=False, workload="limits")
 def skips_recovery(patcher: Patcher) -> None:
     """A new leader grants permits before it knows the running steps."""
     patcher.method(Allocator, "_has_recovered", lambda _: lambda self, now: True)
 
 
+@mutant("limit-only-paces", caught_by="I90", blind=False, workload="limits")
 def only_paces(patcher: Patcher) -> None:
-    """Grants are evenly spaced, but nothing counts the starts in a period."""
+    """Grants are evenly spaced, but the starts in a period are not counted."""
     patcher.method(Meter, "used", lambda _: lambda self, now: 0)
 
 
+@mutant("limit-keeps-lost-permits", caught_by="I91", blind=False, workload="limits")
 def keeps_lost_permits(patcher: Patcher) -> None:
     """The permits of a dead worker are never freed."""
     patcher.method(
@@ -31,21 +35,28 @@ def keeps_lost_permits(patcher: Patcher) -> None:
     )
 
 
+@mutant("limit-ignores-tenants", caught_by="I92", blind=False, workload="limits")
 def ignores_tenants(patcher: Patcher) -> None:
-    """The oldest step goes first, whoever its tenant is."""
+    """The oldest step gets the next permit, whoever its tenant is."""
     patcher.method(FairQueue, "choose", lambda _: lambda self, heads, running: min(heads, key=lambda head: head.since))
 
 
+@mutant("limit-strict-priority", caught_by="I92", blind=False, workload="limits")
 def strict_priority(patcher: Patcher) -> None:
-    """A lower priority gets nothing while a higher one waits."""
+    """A lower priority gets no permit while a higher one waits."""
     patcher.method(FairQueue, "serve", lambda serve: lambda self, *given: (serve(self, *given), self._passes.clear()))
 
 
+@mutant("limit-forgets-usage", caught_by="I130", blind=False, workload="limits")
 def forgets_usage(patcher: Patcher) -> None:
-    """A new leader does not load the stored usage."""
+    """A new leader renews every budget.
+
+    A new leader does not load the stored usage.
+    """
     patcher.method(UsageStore, "load", lambda _: lambda self, key, pool, now: None)
 
 
+@mutant("limit-checks-one-of-several", caught_by="I130", blind=False, workload="limits")
 def checks_one_of_several(patcher: Patcher) -> None:
-    """A step with several limits starts as soon as one of them allows it."""
+    """A step with several limits waits for only one."""
     patcher.method(Pool, "can_join", lambda _: lambda self, ticket, now: True)

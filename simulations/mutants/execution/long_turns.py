@@ -14,13 +14,16 @@ from participant.runtime.execution.replay.records import RunRecords
 from participant.runtime.execution.replay.repetitions import RestartedHandler
 from participant.runtime.execution.steps.dispatch import Dispatcher
 from participant.state import held
+from simulations.mutants import setups
+from simulations.mutants.registry import mutant
 
 if TYPE_CHECKING:
     from simulations.world.patcher import Patcher
 
 
+@mutant("commit-keeps-ids", caught_by="P7 P11", **setups.LONG_TURNS)
 def ids_as_before(patcher: Patcher) -> None:
-    """The turn after a commit has the id of the one before."""
+    """The turn after a commit has the ids of the one before."""
 
     def begin(original: Any) -> Any:
         def same_id(self: Any, message: Any) -> None:
@@ -32,21 +35,25 @@ def ids_as_before(patcher: Patcher) -> None:
     patcher.method(Context, "begin_after_commit", begin)
 
 
+@mutant("commit-not-counted", caught_by="I17 P7", **setups.LONG_TURNS)
 def count_not_replayed(patcher: Patcher) -> None:
-    """A replay of the log applies a commit, and does not count it."""
+    """A replay of the log does not count a commit."""
     patcher.method(replay, "count_commit", lambda _: lambda host: None)
 
 
+@mutant("lanes-count-on", caught_by="P11", **setups.LONG_TURNS)
 def lanes_count_on(patcher: Patcher) -> None:
     """The numbering of child tasks does not restart after a commit."""
     patcher.method(Lanes, "like", lambda _: lambda self, lane: lane)
 
 
+@mutant("held-list-dropped", caught_by="P7", **setups.LONG_TURNS)
 def references_dropped(patcher: Patcher) -> None:
     """A list that is held across a commit is detached from the state."""
     patcher.method(held, "_apply_value", lambda _: lambda cell: cell.apply())
 
 
+@mutant("others-come-between", caught_by="P7", **setups.LONG_TURNS)
 def others_come_between(patcher: Patcher) -> None:
     """Other messages overtake one that has failed after a commit."""
 
@@ -58,12 +65,14 @@ def others_come_between(patcher: Patcher) -> None:
     )
 
 
+@mutant("commit-made-again", caught_by="P7 P11", **setups.LONG_TURNS)
 def commit_made_again(patcher: Patcher) -> None:
-    """A handler that starts from its top repeats the commit that began its turn."""
+    """A handler that starts again repeats its last commit."""
     patcher.method(RunRecords, "is_behind", lambda _: lambda self, calls_started: False)
     patcher.method(RestartedHandler, "skips_commit", lambda _: lambda self, run: False)
 
 
+@mutant("inner-steps-anew", caught_by="P11", **setups.LONG_TURNS)
 def inner_steps_repeated(patcher: Patcher) -> None:
     """Nested steps get different ids in each execution."""
 

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from simulations.mutants.registry import mutant
+
 if TYPE_CHECKING:
     from simulations.world.patcher import Patcher
 
 
+@mutant("refused-batch-set-aside", caught_by="P10", blind=False, workload="refused-outputs")
 def batch_set_aside(patcher: Patcher) -> None:
     """All outputs of a refused batch are set aside."""
     from participant.machine.outbox import Outbox, Outcome, Receipt
@@ -22,13 +25,15 @@ def batch_set_aside(patcher: Patcher) -> None:
     patcher.method(Outbox, "_rejected", lambda _: rejected)
 
 
+@mutant("refused-batch-not-halved", caught_by="P10", blind=False, workload="refused-outputs")
 def batch_not_halved(patcher: Patcher) -> None:
-    """A refused batch is sent again as it is, as after an outage."""
+    """A refused batch is sent again as it is."""
     from participant.machine.outbox import Outbox
 
     patcher.method(Outbox, "_rejected", lambda _: lambda self, event, now, out: self._failed(event, now, out))
 
 
+@mutant("receipts-dropped", caught_by="P10", blind=False, workload="refused-outputs")
 def receipts_dropped(patcher: Patcher) -> None:
     """A batch that has failed in its middle is sent again from its start."""
     from participant.machine.outbox import BatchFailed, Outbox

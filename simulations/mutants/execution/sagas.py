@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio  # noqa: TID251 - it patches a driver
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from participant.agents.exchanges.final_errors import FinalErrors
 from participant.agents.exchanges.retry_check import RetryCheck
@@ -12,85 +12,89 @@ from participant.runtime.execution.sagas.turn_sagas import TurnSagas
 from participant.runtime.execution.steps import attempts, running
 from participant.runtime.execution.workflows.cancelled_child import CancelledChild
 from participant.runtime.execution.workflows.child_calls import ChildCalls
+from simulations.mutants.registry import mutant
 
 if TYPE_CHECKING:
     from simulations.world.patcher import Patcher
 
 
+@mutant("compensated-error-retried", caught_by="I141", blind=False, workload="sagas")
 def _error_never_final(patcher: Patcher) -> None:
+    """A retry repeats the call for whose error a saga has compensated."""
     patcher.method(FinalErrors, "note_action", lambda _: lambda self, description, **_: None)
 
 
+@mutant("every-error-final", caught_by="I141", blind=False, workload="sagas")
 def _error_always_final(patcher: Patcher) -> None:
+    """An error that the workflow has not acted on is not retried."""
     patcher.method(FinalErrors, "among", lambda _: lambda self, fatal: sorted(fatal))
 
 
+@mutant("background-error-final", caught_by="I141", blind=False, workload="sagas")
 def _background_error_final(patcher: Patcher) -> None:
+    """An error that only waited in a task is not retried."""
     patcher.method(FinalErrors, "are_unnoticed", lambda _: lambda self, errors: False)
 
 
+@mutant("background-retry-unchecked", caught_by="I141", blind=False, workload="sagas")
 def _retry_unchecked(patcher: Patcher) -> None:
+    """A step is retried although another task has compensated."""
     patcher.method(RetryCheck, "require", lambda _: lambda self, *_: None)
 
 
+@mutant("poll-cancels-child", caught_by="I141", blind=False, workload="sagas")
 def _poll_cancels_child(patcher: Patcher) -> None:
+    """A parent that waits again after a timeout has lost its child."""
     patcher.method(ChildCalls, "is_abandoned", lambda _: lambda self, request: False)
 
 
+@mutant("child-never-cancelled", caught_by="I141", blind=False, workload="sagas")
 def _handle_cancels_nothing(patcher: Patcher) -> None:
+    """A cancellation does not reach the child."""
     patcher.method(ChildCalls, "cancel", lambda _: lambda self, *_: None)
 
 
+@mutant("cancelled-wait-keeps-child", caught_by="I141", blind=False, workload="sagas")
 def _wait_cancels_nothing(patcher: Patcher) -> None:
+    """Cancelling the wait for call_workflow leaves the child running."""
     patcher.method(ChildCalls, "_wait_cancelled", lambda _: lambda self, *_: None)
 
 
+@mutant("given-up-step-retried", caught_by="I141", blind=False, workload="sagas")
 def _always_wanted(patcher: Patcher) -> None:
+    """A step that nobody awaits is tried again."""
     patcher.method(attempts, "_is_wanted", lambda _: lambda step: True)
 
 
+@mutant("compensation-overtakes-attempt", caught_by="I141", blind=False, workload="sagas")
 def _attempt_not_awaited(patcher: Patcher) -> None:
+    """on_cancel does not wait for the running attempt."""
     patcher.method(running, "_acts_unawaited", lambda _: lambda step: False)
 
 
+@mutant("reminder-ends-child", caught_by="I141", blind=False, workload="sagas")
 def _child_never_continues(patcher: Patcher) -> None:
+    """A child without a cleanup stays cancelled when called again."""
     patcher.method(CancelledChild, "_has_cleaned_up", lambda _: lambda self: True)
 
 
+@mutant("cleaned-up-child-continues", caught_by="I141", blind=False, workload="sagas")
 def _child_always_continues(patcher: Patcher) -> None:
+    """A child continues after it has given its room back."""
     patcher.method(CancelledChild, "_has_cleaned_up", lambda _: lambda self: False)
 
 
+@mutant("block-keeps-call", caught_by="I141", blind=False, workload="sagas")
 def _call_never_compensated(patcher: Patcher) -> None:
+    """A saga block does not compensate a call that has committed."""
     patcher.method(rules, "has_committed", lambda _: lambda answer: False)
 
 
+@mutant("block-interrupted", caught_by="I141", blind=False, workload="sagas")
 def _cancellation_ends_compensation(patcher: Patcher) -> None:
+    """A cancellation ends the compensations of a saga block."""
+
     async def wait_once(_: TurnSagas, futures: list[asyncio.Future[None]]) -> None:
         await asyncio.gather(*futures, return_exceptions=True)
 
     patcher.method(TurnSagas, "outlast", lambda _: wait_once)
-
-
-BUGS: Final = {
-    "given-up-step-retried": ("a step that nobody awaits is tried again", _always_wanted),
-    "compensation-overtakes-attempt": ("on_cancel does not wait for the running attempt", _attempt_not_awaited),
-    "compensated-error-retried": (
-        "a retry repeats the call for whose error a saga has compensated",
-        _error_never_final,
-    ),
-    "every-error-final": ("an error that the workflow has not acted on is not retried", _error_always_final),
-    "background-error-final": ("an error that only waited in a task is not retried", _background_error_final),
-    "background-retry-unchecked": ("a step is retried although another task has compensated", _retry_unchecked),
-    "poll-cancels-child": ("a parent that waits again after a timeout has lost its child", _poll_cancels_child),
-    "reminder-ends-child": ("a child without a cleanup stays cancelled when called again", _child_never_continues),
-    "cleaned-up-child-continues": ("a child continues after it has given its room back", _child_always_continues),
-    "child-never-cancelled": ("a cancellation does not reach the child", _handle_cancels_nothing),
-    "cancelled-wait-keeps-child": (
-        "cancelling the wait for call_workflow leaves the child running",
-        _wait_cancels_nothing,
-    ),
-    "block-keeps-call": ("a saga block does not compensate a call that has committed", _call_never_compensated),
-    "block-interrupted": ("a cancellation ends the compensations of a saga block", _cancellation_ends_compensation),
-}
-"""Mutant name -> (description, patch)."""

@@ -19,11 +19,14 @@ from participant.snapshots import filed
 from participant.snapshots.capture import Capturer
 from participant.snapshots.filed import SleeperIndex
 from protocol.epochs.sleeper_files import is_tombstone
+from simulations.mutants import setups
+from simulations.mutants.registry import mutant
 
 if TYPE_CHECKING:
     from simulations.world.patcher import Patcher
 
 
+@mutant("sleeps-unsaved", caught_by="I51", **setups.SLEEP)
 def sleeps_unsaved(patcher: Patcher) -> None:
     """An agent falls asleep with unsaved changes."""
 
@@ -33,51 +36,61 @@ def sleeps_unsaved(patcher: Patcher) -> None:
     patcher.method(Capturer, "try_evict", lambda _: rest)
 
 
+@mutant("oversleeps", caught_by="I50", **setups.SLEEP, world=setups.SLOW)
 def oversleeps(patcher: Patcher) -> None:
     """No timer wakes an agent."""
     patcher.method(Sleepers, "_wake_due", lambda _: lambda self: None)
 
 
+@mutant("wakes-without-timers", caught_by="I51", **setups.SLEEP)
 def wakes_without_timers(patcher: Patcher) -> None:
     """An agent wakes without its timers."""
     patcher.method(waker, "read_agent", lambda read: lambda *args: read(*args)._replace(timers=[]))
 
 
+@mutant("asleep-with-mail", caught_by="I17 I26 I50", **setups.SLEEP)
 def asleep_with_mail(patcher: Patcher) -> None:
     """A restore leaves agents asleep that have messages."""
     patcher.method(loader, "was_quiet", lambda quiet: lambda record: quiet(record) or bool(record.mailbox_count))
 
 
+@mutant("sleeper-stays", caught_by="I51 P1", **setups.SLEEP)
 def sleeper_stays(patcher: Patcher) -> None:
     """Epochs keep a sleeping agent that was deleted or whose shard has moved."""
     patcher.method(Sleepers, "remove", lambda _: lambda self, agent: self.asleep.recent.pop(agent, None))
 
 
+@mutant("forget-unlogged", caught_by="I17 I31", **setups.SLEEP, turns=True)
 def forget_unlogged(patcher: Patcher) -> None:
     """The turn log does not record an agent's deletion."""
     patcher.method(TurnLog, "forgotten", lambda _: lambda self, agent, dropped: None)
 
 
+@mutant("forget-drops-mail", caught_by="I51", **setups.SLEEP)
 def forget_drops_mail(patcher: Patcher) -> None:
     """Messages queued after an agent's last turn are deleted with it."""
     patcher.method(forgetting, "inherited_messages", lambda _: lambda host: [])
 
 
+@mutant("forget-keeps-own", caught_by="I51", **setups.SLEEP)
 def forget_keeps_own(patcher: Patcher) -> None:
     """A deleted agent's messages to itself recreate it."""
     patcher.method(forgetting, "inherited_messages", lambda _: lambda host: list(host.unhandled()))
 
 
+@mutant("begins-with-old-ids", caught_by="I50", **setups.SLEEP)
 def begins_with_old_ids(patcher: Patcher) -> None:
     """A recreated agent reuses the deleted one's message ids."""
     patcher.method(ShardNotes, "renewed", lambda _: lambda self, agent: False)
 
 
+@mutant("filed-without-tombstone", caught_by="I51", **setups.SLEEP)
 def filed_without_tombstone(patcher: Patcher) -> None:
     """A deleted agent's on-disk record gets no tombstone."""
     patcher.method(SleeperIndex, "hide", lambda hide: lambda self, agent: hide(self, agent) and False)
 
 
+@mutant("file-drops-tombstones", caught_by="I51", **setups.SLEEP)
 def file_drops_tombstones(patcher: Patcher) -> None:
     """An index file of sleeping agents omits its tombstones."""
 
@@ -89,16 +102,19 @@ def file_drops_tombstones(patcher: Patcher) -> None:
     patcher.method(filed, "write_file", without)
 
 
+@mutant("filed-oversleeps", caught_by="I51", **setups.SLEEP)
 def filed_oversleeps(patcher: Patcher) -> None:
     """Only the first timer of an index page wakes its agent."""
     patcher.method(SleeperIndex, "take_due", lambda take: lambda self, now: take(self, now + 10**9)[:1])
 
 
+@mutant("files-keep-shards", caught_by="I51 P1", **setups.SLEEP)
 def files_keep_shards(patcher: Patcher) -> None:
     """A host keeps the on-disk records of shards that have moved."""
     patcher.method(SleeperIndex, "drop", lambda _: lambda self, gone: [])
 
 
+@mutant("collects-filed", caught_by="I15", **setups.SLEEP, collects=True)
 def collects_filed(patcher: Patcher) -> None:
     """Garbage collection deletes the state of sleeping agents indexed on disk."""
     patcher.method(work._Marks, "_add_file", lambda _: lambda self, ref: None)  # noqa: SLF001 - that is where the bug goes

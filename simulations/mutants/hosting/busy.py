@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from coordinator.leader.leases import Leases
+from simulations.mutants.registry import mutant
 
 if TYPE_CHECKING:
     from coordinator.leader.leases import Lease
@@ -14,11 +15,13 @@ if TYPE_CHECKING:
 _busy = Leases.busy
 
 
+@mutant("busy-unheard", caught_by="I43", blocked=True)
 def unheard(patcher: Patcher) -> None:
     """The leader ignores watchdogs."""
     patcher.method(Leases, "busy", lambda _: lambda self, lease, now: None)
 
 
+@mutant("busy-needs-connection", caught_by="I43", blocked=True)
 def needs_connection(patcher: Patcher) -> None:
     """A watchdog counts only while its participant is connected."""
 
@@ -29,6 +32,7 @@ def needs_connection(patcher: Patcher) -> None:
     patcher.method(Leases, "busy", lambda _: busy)
 
 
+@mutant("busy-newcomer-hurried", caught_by="I43", blocked=True)
 def newcomer_hurried(patcher: Patcher) -> None:
     """A blocked participant that is joining gets no extra time to accept the topology."""
 
@@ -40,6 +44,7 @@ def newcomer_hurried(patcher: Patcher) -> None:
     patcher.method(Leases, "busy", lambda _: busy)
 
 
+@mutant("busy-for-ever", caught_by="I43", blocked=True)
 def for_ever(patcher: Patcher) -> None:
     """One watchdog heartbeat extends the lease indefinitely."""
 

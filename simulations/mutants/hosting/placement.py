@@ -7,12 +7,17 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from participant.agents.persistence import compatibility
+from simulations.mutants import setups
+from simulations.mutants.registry import mutant
 from simulations.mutants.runtime.external import undone_at_own_place
+from simulations.options import PATIENT_NS
+from simulations.world.event_queue import MS, SECOND
 
 if TYPE_CHECKING:
     from simulations.world.patcher import Patcher
 
 
+@mutant("two-hosts", caught_by="I35", **setups.ELSEWHERE)
 def two_hosts(patcher: Patcher) -> None:
     """An agent that moves also stays on its old host."""
     from coordinator.ledger.adoptions import Adoptions
@@ -31,6 +36,13 @@ def two_hosts(patcher: Patcher) -> None:
     patcher.method(Adoptions, "apply", make)
 
 
+@mutant(
+    "left-on-the-way",
+    caught_by="I26 I5",
+    **setups.ELSEWHERE,
+    faults=("move",),
+    world={**setups.BUSY, "takeover_ns": SECOND},
+)
 def left_on_the_way(patcher: Patcher) -> None:
     """Messages in flight to a moved agent are not delivered."""
     from participant.runtime.persistence.epochs.loader import EpochLoader
@@ -46,6 +58,7 @@ def left_on_the_way(patcher: Patcher) -> None:
     patcher.method(EpochLoader, "_load_one", make)
 
 
+@mutant("names-on-the-way", caught_by="I26", **setups.ELSEWHERE, faults=("swap",), world=setups.BUSY)
 def names_on_the_way(patcher: Patcher) -> None:
     """In-flight messages keep the old names of renamed agents."""
     from participant.runtime.persistence.epochs import sources
@@ -53,6 +66,7 @@ def names_on_the_way(patcher: Patcher) -> None:
     patcher.method(sources, "renamed_delivery", lambda _: lambda delivery, _renames: delivery)
 
 
+@mutant("names-of-one-rollback", caught_by="I35", **setups.ELSEWHERE)
 def names_of_one_rollback(patcher: Patcher) -> None:
     """Only the latest rollback's renames apply, even to an older epoch."""
     from coordinator.ledger.lineage import Lineage
@@ -68,6 +82,7 @@ def names_of_one_rollback(patcher: Patcher) -> None:
     patcher.method(Lineage, "names_since", make)
 
 
+@mutant("map-unchecked", caught_by="I36", **setups.ELSEWHERE)
 def map_unchecked(patcher: Patcher) -> None:
     """A rename map is not validated."""
     import coordinator.leader.rollbacks as recovery
@@ -75,6 +90,7 @@ def map_unchecked(patcher: Patcher) -> None:
     patcher.method(recovery, "rename_problem", lambda _: lambda *_args: "")
 
 
+@mutant("given-is-lost", caught_by="L3", **setups.ELSEWHERE)
 def given_is_lost(patcher: Patcher) -> None:
     """A restarted host loses the agents that it had adopted."""
     from coordinator.ledger.registration import Registration
@@ -82,6 +98,7 @@ def given_is_lost(patcher: Patcher) -> None:
     patcher.method(Registration, "_regained_agents", lambda _: lambda _self, _known, _command: ())
 
 
+@mutant("given-up-unasked", caught_by="I35", **setups.ELSEWHERE)
 def given_up_unasked(patcher: Patcher) -> None:
     """A restore abandons unhosted agents without the operator's consent."""
     from coordinator.leader.rollbacks import Rollbacks
@@ -92,6 +109,13 @@ def given_up_unasked(patcher: Patcher) -> None:
     patcher.method(Rollbacks, "requested", make)
 
 
+@mutant(
+    "begun-as-before",
+    caught_by="I6",
+    **setups.ELSEWHERE,
+    faults=("give-up",),
+    world={**setups.SMALL, "workload": "pipeline", "takeover_ns": 0, "spares": 0, "lease_ns": 1500 * MS},
+)
 def begun_as_before(patcher: Patcher) -> None:
     """An abandoned agent restarts with its old identity."""
     from coordinator.ledger.rollbacks import Rollbacks
@@ -99,6 +123,20 @@ def begun_as_before(patcher: Patcher) -> None:
     patcher.method(Rollbacks, "_reseed_freed_names", lambda _: lambda _self, _command: None)
 
 
+@mutant(
+    "behind-its-sender",
+    caught_by="I6",
+    **setups.ELSEWHERE,
+    faults=("leave", "move", "swap"),
+    world={
+        **setups.BUSY,
+        "workload": "pipeline",
+        "interval_ns": 100 * MS,
+        "takeover_ns": PATIENT_NS,
+        "spares": 0,
+        "burst": 1,
+    },
+)
 def behind_its_sender(patcher: Patcher) -> None:
     """Unrouted messages go to the lost host's successor instead of moving with their sender."""
     from participant.runtime.persistence.epochs import sources
@@ -110,12 +148,14 @@ def behind_its_sender(patcher: Patcher) -> None:
     )
 
 
+@mutant("policy-ignored", caught_by="I31", **setups.ELSEWHERE)
 def policy_ignored(patcher: Patcher) -> None:
     """A rollback falls back to an older epoch although the policy forbids it."""
     # There is nothing to patch: the simulated coordinator checks for this mutant when it builds its policy.
     del patcher
 
 
+@mutant("input-of-two-hosts", caught_by="I6", **setups.OUTSIDE, elsewhere=True)
 def input_of_two_hosts(patcher: Patcher) -> None:
     """Input that an agent received through another host is delivered again."""
     from participant.machine.router import Router
@@ -126,6 +166,7 @@ def input_of_two_hosts(patcher: Patcher) -> None:
     patcher.method(Router, "is_new", make)
 
 
+@mutant("input-had-forgotten", caught_by="I26 I6", **setups.OUTSIDE, elsewhere=True)
 def input_had_forgotten(patcher: Patcher) -> None:
     """A cut does not record which inputs its agents have received."""
     from participant.snapshots.keys.table import KeyCut
@@ -133,6 +174,7 @@ def input_had_forgotten(patcher: Patcher) -> None:
     patcher.method(KeyCut, "freeze", lambda freeze: lambda self, now: freeze(self, now)[:0])
 
 
+@mutant("input-stays-away", caught_by="I19", **setups.OUTSIDE, elsewhere=True)
 def input_stays_away(patcher: Patcher) -> None:
     """A host that returns after a takeover does not replay its acknowledged input."""
     from participant.logs.inputs import InputIndex
@@ -140,6 +182,7 @@ def input_stays_away(patcher: Patcher) -> None:
     patcher.method(InputIndex, "position_since", lambda _: lambda _self, _ancestry, end: end)
 
 
+@mutant("renamed-anew", caught_by="I29", **setups.OUTSIDE, elsewhere=True)
 def rename_loses_identity(patcher: Patcher) -> None:
     """A renamed agent that restarts derives step ids from its new name."""
     from protocol.restore.ancestry import Ancestry
@@ -149,6 +192,7 @@ def rename_loses_identity(patcher: Patcher) -> None:
     patcher.method(Ancestry, "first_name", lambda _: lambda _self, agent: agent)
 
 
+@mutant("input-misnamed", caught_by="I19 I29 I6", **setups.OUTSIDE, elsewhere=True)
 def input_misnamed(patcher: Patcher) -> None:
     """Replayed input goes to the agent that now has its target's old name."""
     from protocol.restore.ancestry import Ancestry
@@ -156,6 +200,13 @@ def input_misnamed(patcher: Patcher) -> None:
     patcher.method(Ancestry, "current_name", lambda _: lambda _self, agent, _incarnation: agent)
 
 
+@mutant(
+    "migrations-untried",
+    caught_by="P5",
+    workload="mixed",
+    faults=setups.repeated("deploy", (3000,), who="p1"),
+    world={"features": ["on-demand"], "change": "broken", "change_ns": 3 * SECOND},
+)
 def migrations_untried(patcher: Patcher) -> None:
     """A host gets shards although its migration raises for all their agents."""
     patcher.method(compatibility, "incompatible_kinds", lambda _: lambda tried: {})

@@ -15,6 +15,8 @@ from participant.runtime.execution.turn_log import first_base
 from participant.runtime.persistence.ledgers.postgres_ledger import PostgresEffects
 from participant.runtime.persistence.postgres.database import Database
 from protocol.errors import FencedError
+from simulations.mutants import setups
+from simulations.mutants.registry import mutant
 from simulations.options import Fault
 from simulations.world.event_queue import MS, SECOND
 
@@ -28,31 +30,37 @@ CUT_OFF: Final = (Fault(kind="cut-off", at_ns=SECOND, for_ns=4 * SECOND, who="p1
 RESTORES: Final = tuple(Fault(kind="restore-in-step", at_ns=at * SECOND, for_ns=600 * MS) for at in (1, 3))
 
 
+@mutant("stand-in-not-awaited", caught_by="I31", **setups.FLEET)
 def not_awaited(patcher: Patcher) -> None:
     """A rollback abandons a lost host while its recovery worker is starting."""
     patcher.method(RecoveryWorkers, "expected", lambda _: lambda self, participant: False)
 
 
+@mutant("log-never-read", caught_by="I19", **setups.FLEET)
 def never_ordered(patcher: Patcher) -> None:
     """No host recovers a lost host's log."""
     patcher.method(ParticipantRecord, "log_waits", lambda _: property(lambda self: False))
 
 
+@mutant("log-not-begun", caught_by="I31", **setups.ONE_URL)
 def log_not_begun(patcher: Patcher) -> None:
     """Losing a worker before its log is initialized causes a rollback."""
     patcher.method(RecoveryWorkers, "_as_new", lambda _: lambda self, record: None)
 
 
+@mutant("log-begun-twice", caught_by="I17 I30", **setups.ONE_URL)
 def log_begun_twice(patcher: Patcher) -> None:
     """A recovery worker reinitializes a log that has turns."""
     patcher.method(first_base, "lacks_base", lambda _: lambda *_: True)
 
 
+@mutant("outage-unseen", caught_by="I31", **setups.ONE_URL)
 def outage_unseen(patcher: Patcher) -> None:
     """A follower mistakes a database outage for a failure of the leader's worker."""
     patcher.method(OutageDetector, "saw", lambda saw: lambda *args, ours, failed: saw(*args, ours=ours, failed=False))
 
 
+@mutant("writer-unchecked", caught_by="I17 I19 I29 I31 I45", faults=CUT_OFF, **setups.FLEET)
 def writer_unchecked(patcher: Patcher) -> None:
     """A replaced host treats a rejected commit as successful."""
 
@@ -69,6 +77,7 @@ def writer_unchecked(patcher: Patcher) -> None:
     patcher.method(Database, "check", lambda _: lambda self: None)
 
 
+@mutant("broken-commit-believed", caught_by="I17 I19 I29 I31 I45", faults=BREAKS, **setups.FLEET)
 def broken_commit_believed(patcher: Patcher) -> None:
     """A commit whose connection has broken is not sent again."""
 
@@ -87,8 +96,9 @@ def broken_commit_believed(patcher: Patcher) -> None:
     patcher.method(Database, "_attempt", make)
 
 
+@mutant("other-row-ignored", caught_by="I29", faults=RESTORES, **setups.FLEET)
 def other_row_ignored(patcher: Patcher) -> None:
-    """A claim counts although the server has answered with the row of an earlier one."""
+    """A claim counts although the database has an earlier one."""
 
     def make(change: Any) -> Any:
         async def deaf(*arguments: Any) -> Any:
@@ -100,11 +110,13 @@ def other_row_ignored(patcher: Patcher) -> None:
     patcher.method(PostgresEffects, "_change", make)
 
 
+@mutant("fence-raised-early", caught_by="I31", faults=RESTORES, **setups.FLEET)
 def fence_raised_early(patcher: Patcher) -> None:
     """The first host to receive a restore command fences the effect ledger."""
     patcher.method(PostgresEffects, "follow", lambda _: lambda self, has_begun: None)
 
 
+@mutant("arrival-forgotten", caught_by="I31", **setups.FLEET)
 def arrival_forgotten(patcher: Patcher) -> None:
     """Losing a host just as it receives agents causes a rollback."""
 

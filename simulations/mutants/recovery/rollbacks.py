@@ -9,10 +9,16 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from simulations.mutants import setups
+from simulations.mutants.registry import mutant
+from simulations.options import Fault
+from simulations.world.event_queue import MS, SECOND
+
 if TYPE_CHECKING:
     from simulations.world.patcher import Patcher
 
 
+@mutant("not-handed-over", caught_by="I26", blind=False, recovery=True, faults=("crash",), world=setups.BUSY)
 def not_handed_over(patcher: Patcher) -> None:
     """In-flight messages are not restored."""
     from participant.agents.hosting.host import AgentHost
@@ -24,6 +30,7 @@ def not_handed_over(patcher: Patcher) -> None:
     )
 
 
+@mutant("handed-over-twice", caught_by="I26", blind=False, recovery=True, faults=("crash",), world=setups.BUSY)
 def handed_over_twice(patcher: Patcher) -> None:
     """In-flight messages are restored twice."""
     from participant.agents.hosting.host import AgentHost
@@ -36,6 +43,7 @@ def handed_over_twice(patcher: Patcher) -> None:
     patcher.method(AgentHost, "finish_restore", make)
 
 
+@mutant("timers-lost", caught_by="I26", blind=False, recovery=True)
 def timers_lost(patcher: Patcher) -> None:
     """Timers are not restored."""
     from participant.agents.hosting.host import AgentHost
@@ -46,6 +54,7 @@ def timers_lost(patcher: Patcher) -> None:
     patcher.method(AgentHost, "load", make)
 
 
+@mutant("state-kept", caught_by="I26 I5", blind=False, recovery=True)
 def state_kept(patcher: Patcher) -> None:
     """An agent keeps its current state in a rollback."""
     from participant.state.cells import ObjectCell, PlainCell
@@ -63,8 +72,19 @@ def state_kept(patcher: Patcher) -> None:
         patcher.method(cell, "load", make)
 
 
+@mutant(
+    "not-acknowledged-again",
+    caught_by="L3",
+    blind=False,
+    recovery=True,
+    faults=("crash", Fault(kind="crash-at", for_ns=SECOND, point="restore.sent", nth=2)),
+    world={**setups.SMALL, **setups.SLOW, "nodes": 2, "coordinators": 3, "by_hand": False},
+)
 def not_acknowledged_again(patcher: Patcher) -> None:
-    """A repeated restore command is not acknowledged (the model's M_NOREACK)."""
+    """A repeated restore command is not acknowledged.
+
+    The model has this bug as M_NOREACK.
+    """
     from participant.machine.machine import ParticipantMachine
 
     def make(ordered: Any) -> Any:  # noqa: ANN401 - the patched method
@@ -77,6 +97,7 @@ def not_acknowledged_again(patcher: Patcher) -> None:
     patcher.method(ParticipantMachine, "_restore_ordered", make)
 
 
+@mutant("begun-early", caught_by="I28", blind=False, recovery=True)
 def begun_early(patcher: Patcher) -> None:
     """An incarnation starts before all members are restored."""
     from coordinator.ledger.rollbacks import Rollbacks
@@ -94,8 +115,12 @@ def begun_early(patcher: Patcher) -> None:
     patcher.method(Rollbacks, "restored", make)
 
 
+@mutant("not-fenced", caught_by="I23", blind=False, recovery=True)
 def not_fenced(patcher: Patcher) -> None:
-    """Restore commands are sent before the store is fenced (the model's M_FENCELATE)."""
+    """Restore commands are sent before the store is fenced.
+
+    The model has this bug as M_FENCELATE.
+    """
     from coordinator.leader.rollbacks import Rollbacks
 
     def make(begin: Any) -> Any:  # noqa: ANN401 - the patched method
@@ -108,8 +133,20 @@ def not_fenced(patcher: Patcher) -> None:
     patcher.method(Rollbacks, "begin", make)
 
 
+@mutant(
+    "old-incarnation",
+    caught_by="I22 I6",
+    blind=False,
+    recovery=True,
+    # The first frames of each stream arrive again after a rollback.
+    faults=(Fault(kind="zombies", for_ns=4 * SECOND, rate=1000), *setups.repeated("restore", (2000, 3000))),
+    world={**setups.BANK_PAIR, "broker": True},
+)
 def old_incarnation_taken(patcher: Patcher) -> None:
-    """Frames from an older incarnation are accepted (the model's M_NOFENCE)."""
+    """Frames from an older incarnation are accepted.
+
+    The model has this bug as M_NOFENCE.
+    """
     from participant.machine.receiver import Receiver
 
     def make(arrived: Any) -> Any:  # noqa: ANN401 - the patched method
@@ -124,6 +161,7 @@ def old_incarnation_taken(patcher: Patcher) -> None:
     patcher.method(Receiver, "frame_arrived", make)
 
 
+@mutant("back-to-the-base", caught_by="I31", blind=False, recovery=True)
 def sealed_passed_over(patcher: Patcher) -> None:
     """A rollback uses the incarnation's starting epoch instead of its newest."""
     from coordinator.ledger.lineage import Lineage
@@ -131,6 +169,14 @@ def sealed_passed_over(patcher: Patcher) -> None:
     patcher.method(Lineage, "recovery_epoch", lambda _: property(lambda self: self._state.base))
 
 
+@mutant(
+    "streams-kept",
+    caught_by="L2",
+    blind=False,
+    recovery=True,
+    faults=("crash",),
+    world={**setups.SMALL, **setups.SLOW, "nodes": 2, "coordinators": 1},
+)
 def left_as_it_was(patcher: Patcher) -> None:
     """Channel state survives a rollback."""
     from participant.machine.machine import ParticipantMachine
@@ -148,6 +194,7 @@ def left_as_it_was(patcher: Patcher) -> None:
     patcher.method(ParticipantMachine, "_enter", make)
 
 
+@mutant("incarnation-in-memory", caught_by="I24", blind=False, recovery=True)
 def incarnation_in_memory(patcher: Patcher) -> None:
     """A participant does not persist its new incarnation."""
     from participant.machine.machine import ParticipantMachine
@@ -163,8 +210,12 @@ def incarnation_in_memory(patcher: Patcher) -> None:
     patcher.method(ParticipantMachine, "_persist", make)
 
 
+@mutant("any-session", caught_by="I24", blind=False, recovery=True)
 def any_session(patcher: Patcher) -> None:
-    """A participant executes commands addressed to other sessions (the model's M_NOBOOT)."""
+    """A participant executes commands addressed to other sessions.
+
+    The model has this bug as M_NOBOOT.
+    """
     from participant.machine.machine import ParticipantMachine
     from protocol.control.messages import Registered, RegisterRefused
 
@@ -179,8 +230,12 @@ def any_session(patcher: Patcher) -> None:
     patcher.method(ParticipantMachine, "_control_arrived", make)
 
 
+@mutant("newer-dropped", caught_by="I25", blind=False, recovery=True)
 def newer_dropped(patcher: Patcher) -> None:
-    """Frames from a newer incarnation are dropped (the model's M_DROPFUTURE)."""
+    """Frames from a newer incarnation are dropped.
+
+    The model has this bug as M_DROPFUTURE.
+    """
     from participant.machine.receiver import Receiver
 
     def make(arrived: Any) -> Any:  # noqa: ANN401 - the patched method
@@ -193,6 +248,14 @@ def newer_dropped(patcher: Patcher) -> None:
     patcher.method(Receiver, "frame_arrived", make)
 
 
+@mutant(
+    "restored-again",
+    caught_by="I27",
+    blind=False,
+    recovery=True,
+    faults=("crash", "cut-control", "crash-leader"),
+    world={**setups.SMALL, "store_ns": 100 * MS},
+)
 def restored_again(patcher: Patcher) -> None:
     """A repeated restore command is executed again."""
     from participant.machine.incarnation import IncarnationGate
@@ -209,6 +272,7 @@ def restored_again(patcher: Patcher) -> None:
     patcher.method(IncarnationGate, "repeated", make)
 
 
+@mutant("timers-twice", caught_by="I26", blind=False, recovery=True)
 def timers_twice(patcher: Patcher) -> None:
     """Timers are restored twice."""
     from participant.agents.hosting.host import AgentHost
@@ -221,6 +285,14 @@ def timers_twice(patcher: Patcher) -> None:
     patcher.method(AgentHost, "load", make)
 
 
+@mutant(
+    "timers-by-wall-clock",
+    caught_by="I39",
+    blind=False,
+    recovery=True,
+    faults=("clock", "crash"),
+    world={**setups.SMALL, "coordinators": 1},
+)
 def timers_by_wall_clock(patcher: Patcher) -> None:
     """After a rollback, timer ages are computed from two leaders' wall clocks."""
     from coordinator.leader.restoring import Restoring
@@ -228,8 +300,28 @@ def timers_by_wall_clock(patcher: Patcher) -> None:
     patcher.method(Restoring, "_elapsed_ns", lambda _: lambda _self, record, _now: record.elapsed_ns)
 
 
+@mutant(
+    "no-way-further-back",
+    caught_by="L8",
+    blind=False,
+    recovery=True,
+    faults=("epoch-spoilt",),
+    world={
+        **setups.SMALL,
+        **setups.SLOW,
+        "interval_ns": SECOND,
+        "faults_ns": 6 * SECOND,
+        "nodes": 2,
+        "coordinators": 1,
+        "refuse": False,
+        "by_hand": False,
+    },
+)
 def no_way_further_back(patcher: Patcher) -> None:
-    """A rollback to an unreadable epoch is tried again forever."""
+    """An epoch that cannot be restored is tried for ever.
+
+    A rollback to an unreadable epoch is tried again forever.
+    """
     from coordinator.leader.restore_points import RestorePoints
 
     patcher.method(

@@ -6,12 +6,16 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from simulations.mutants import setups
+from simulations.mutants.registry import mutant
+
 if TYPE_CHECKING:
     from simulations.world.patcher import Patcher
 
 
+@mutant("unheard-report", caught_by="I12")
 def unheard_report(patcher: Patcher) -> None:
-    """The uploader does not wait for the store."""
+    """The uploader reports before the store has answered."""
     from participant.runtime.persistence.epochs.writer import EpochWriter
 
     def make(upload: Any) -> Any:  # noqa: ANN401 - the patched method
@@ -26,6 +30,7 @@ def unheard_report(patcher: Patcher) -> None:
     patcher.method(EpochWriter, "_upload", make)
 
 
+@mutant("snapshot-before-packs", caught_by="I12")
 def snapshot_before_packs(patcher: Patcher) -> None:
     """A snapshot is reported before its packs are durable."""
     from participant.runtime.persistence.epochs.writer import EpochWriter
@@ -40,6 +45,7 @@ def snapshot_before_packs(patcher: Patcher) -> None:
     patcher.method(EpochWriter, "_finish", make)
 
 
+@mutant("effects-reversed", caught_by="I1 I22 I6 L1 L2 L3 P1")
 def effects_reversed(patcher: Patcher) -> None:
     """A participant executes state machine effects in reverse order."""
     from participant.runtime.lifecycle.driver import Driver
@@ -50,6 +56,7 @@ def effects_reversed(patcher: Patcher) -> None:
     patcher.method(Driver, "_carry_out", make)
 
 
+@mutant("orders-reversed", caught_by="L1 L2 L3")
 def orders_reversed(patcher: Patcher) -> None:
     """A coordinator executes state machine effects in reverse order."""
     from coordinator.leader.leader import Leader
@@ -60,6 +67,7 @@ def orders_reversed(patcher: Patcher) -> None:
     patcher.method(Leader, "step", make)
 
 
+@mutant("replaced-kept", caught_by="L7")
 def replaced_kept(patcher: Patcher) -> None:
     """The coordinator does not close a session's replaced connection."""
     from coordinator.runtime.participants.connections import CLOSE_ORDERED, CLOSE_REPLACED, Connection
@@ -74,8 +82,9 @@ def replaced_kept(patcher: Patcher) -> None:
     patcher.method(Connection, "close", make)
 
 
+@mutant("store-awaited", caught_by="L1", faults=("store-stuck",), world={**setups.SMALL, "nodes": 2, "coordinators": 1})
 def store_awaited(patcher: Patcher) -> None:
-    """The leader waits forever for a store that hangs."""
+    """The leader waits for ever for a store that hangs."""
     from coordinator.runtime.driver import Driver
 
     def make(in_thread: Any) -> Any:  # noqa: ANN401 - the patched method
@@ -87,6 +96,7 @@ def store_awaited(patcher: Patcher) -> None:
     patcher.method(Driver, "in_thread", make)
 
 
+@mutant("timer-kept", caught_by="L1 L2 L3")
 def timer_kept(patcher: Patcher) -> None:
     """The coordinator's timer is not moved to an earlier deadline."""
     from coordinator.runtime.driver import Driver
@@ -101,6 +111,12 @@ def timer_kept(patcher: Patcher) -> None:
     patcher.method(Driver, "_set_timer", make)
 
 
+@mutant(
+    "timer-unheard",
+    caught_by="L2",
+    faults=("lose",),
+    world={**setups.SMALL, **setups.SLOW, "nodes": 2, "coordinators": 1, "broker": True},
+)
 def timer_unheard(patcher: Patcher) -> None:
     """A participant's timer fires without notifying its state machine."""
     from participant.runtime.lifecycle.driver import Driver
@@ -108,6 +124,7 @@ def timer_unheard(patcher: Patcher) -> None:
     patcher.method(Driver, "_timer_fired", lambda _: lambda self: setattr(self, "_timer", None))
 
 
+@mutant("failure-unheard", caught_by="I12", faults=("store-fail",), world=setups.SMALL)
 def failure_unheard(patcher: Patcher) -> None:
     """An upload that failed counts as done."""
     from participant.runtime.persistence.epochs.writer import EpochWriter
@@ -123,6 +140,12 @@ def failure_unheard(patcher: Patcher) -> None:
     patcher.method(EpochWriter, "_put_once", make)
 
 
+@mutant(
+    "lost-unsaid",
+    caught_by="L7",
+    faults=("cut-control",),
+    world={**setups.SMALL, **setups.SLOW, "nodes": 2, "coordinators": 1},
+)
 def lost_unsaid(patcher: Patcher) -> None:
     """Lost connections are not reported to the leader's state machine."""
     from coordinator.runtime.participants.connections import ParticipantHub

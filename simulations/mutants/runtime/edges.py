@@ -6,12 +6,16 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from simulations.mutants import setups
+from simulations.mutants.registry import mutant
+
 if TYPE_CHECKING:
     from simulations.world.patcher import Patcher
 
 # ruff: noqa: ANN401 - patches stand for the product's own methods
 
 
+@mutant("later-segments-unmissed", caught_by="I17", **setups.READER)
 def later_segments_unmissed(patcher: Patcher) -> None:
     """A log reader misses segments created after it listed the directory."""
     from participant.logs.recovery import newest_first
@@ -32,6 +36,7 @@ def later_segments_unmissed(patcher: Patcher) -> None:
     patcher.method(log_files, "segments_of", make)
 
 
+@mutant("batches-uncut", caught_by="I17", **setups.READER)
 def batches_uncut(patcher: Patcher) -> None:
     """A log reader returns records twice after compaction merges two segments."""
     from participant.runtime.persistence.disk import log_files
@@ -39,6 +44,7 @@ def batches_uncut(patcher: Patcher) -> None:
     patcher.method(log_files, "batch_of", lambda cut: lambda run, after, _: cut(run, after, None) and cut(run, 0, None))
 
 
+@mutant("names-tell-changes", caught_by="I17", **setups.READER)
 def names_tell_changes(patcher: Patcher) -> None:
     """A log reader reports corruption if compaction changes files but not their names."""
     from participant.runtime.offline import folder_reader
@@ -46,8 +52,9 @@ def names_tell_changes(patcher: Patcher) -> None:
     patcher.method(folder_reader, "_files_in", lambda files_in: lambda folder: sorted(files_in(folder)))
 
 
+@mutant("any-key-opens", caught_by="P13", **setups.SEALED)
 def any_key_opens(patcher: Patcher) -> None:
-    """A sealed frame is tried with the keys of all peers, whomever it names."""
+    """A sealed frame is opened with the key of any peer."""
     from cryptography.exceptions import InvalidTag
 
     from participant.runtime.network.transports.sealed import SealedTransport
@@ -64,6 +71,7 @@ def any_key_opens(patcher: Patcher) -> None:
     patcher.method(SealedTransport, "frame_received", lambda _: received)
 
 
+@mutant("not-encrypted", caught_by="P13", **setups.SEALED)
 def not_encrypted(patcher: Patcher) -> None:
     """Sealed frames are authenticated but not encrypted."""
     from participant.runtime.network.transports import sealed
@@ -85,8 +93,9 @@ def not_encrypted(patcher: Patcher) -> None:
     patcher.method(sealed, "AESGCM", make)
 
 
+@mutant("close-unconfirmed", caught_by="I40", **setups.MQTT)
 def close_unconfirmed(patcher: Patcher) -> None:
-    """The connection to the broker is closed once the last frames are written."""
+    """MQTT closes before the broker has the last frames."""
     from participant.runtime.network.transports.mqtt import MqttTransport
 
     def make(close: Any) -> Any:
@@ -99,8 +108,12 @@ def close_unconfirmed(patcher: Patcher) -> None:
     patcher.method(MqttTransport, "close", make)
 
 
+@mutant("subscribed-once", caught_by="L2", **setups.MQTT)
 def subscribed_once(patcher: Patcher) -> None:
-    """Only the first connection to the broker subscribes."""
+    """MQTT does not subscribe when it connects again.
+
+    Only the first connection to the broker subscribes.
+    """
     from participant.runtime.network.transports.mqtt import MqttTransport
 
     def make(subscribe: Any) -> Any:
@@ -113,8 +126,12 @@ def subscribed_once(patcher: Patcher) -> None:
     patcher.method(MqttTransport, "_subscribe", make)
 
 
+@mutant("silent-socket-kept", caught_by="L2", **setups.WEBSOCKET)
 def silent_socket_kept(patcher: Patcher) -> None:
-    """A dialer keeps a silent WebSocket, although its peer answers on a new connection."""
+    """A half-open WebSocket is never replaced.
+
+    A dialer keeps a silent WebSocket, although its peer answers on a new connection.
+    """
     from participant.runtime.network.transports.websocket.transport import WebSocketTransport
 
     patcher.method(WebSocketTransport, "_answers", lambda _: lambda _self, _address: asyncio.sleep(0, result=False))

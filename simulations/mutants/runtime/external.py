@@ -7,10 +7,16 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from simulations.mutants import setups
+from simulations.mutants.registry import mutant
+from simulations.options import Fault
+from simulations.world.event_queue import MS, SECOND
+
 if TYPE_CHECKING:
     from simulations.world.patcher import Patcher
 
 
+@mutant("claim-after-call", caught_by="I29", **setups.OUTSIDE)
 def claim_after_call(patcher: Patcher) -> None:
     """A step is claimed only after it has run."""
     from participant.effects.ledger import Claimed, Known
@@ -46,6 +52,7 @@ def claim_after_call(patcher: Patcher) -> None:
     patcher.method(StepCaller, "perform", make)
 
 
+@mutant("token-of-chance", caught_by="I29", **setups.OUTSIDE)
 def token_of_chance(patcher: Patcher) -> None:
     """A step gets a new id on each attempt."""
     import participant.runtime.execution.steps.dispatch as steps
@@ -62,6 +69,7 @@ def token_of_chance(patcher: Patcher) -> None:
     )
 
 
+@mutant("ledger-rolls-back", caught_by="I29", **setups.OUTSIDE)
 def ledger_rolls_back(patcher: Patcher) -> None:
     """A rollback also reverts the effect ledger."""
     from participant.effects.ledger import EffectLedger, Reopened
@@ -79,6 +87,7 @@ def ledger_rolls_back(patcher: Patcher) -> None:
     patcher.method(EffectLedger, "apply", make)
 
 
+@mutant("input-by-its-place", caught_by="I29", **setups.OUTSIDE)
 def input_by_its_place(patcher: Patcher) -> None:
     """An input's message id is derived from its log position."""
     from participant.logs.inputs import process_message_ids
@@ -91,6 +100,7 @@ def input_by_its_place(patcher: Patcher) -> None:
     patcher.method(InputGate, "_new_message_id", make)
 
 
+@mutant("identity-is-the-name", caught_by="I29", **setups.OUTSIDE)
 def identity_is_the_name(patcher: Patcher) -> None:
     """Clusters with the same name get the same identity."""
     import simulations.world.storage.object_store as stores
@@ -98,6 +108,7 @@ def identity_is_the_name(patcher: Patcher) -> None:
     patcher.method(stores, "seeded_identity", lambda minted: lambda seed, cluster: minted(0 * seed, cluster))
 
 
+@mutant("undone-at-own-place", caught_by="I29", **setups.OUTSIDE)
 def undone_at_own_place(patcher: Patcher) -> None:
     """Steps of undone turns are matched only by position."""
     from participant.runtime.execution.steps.runner import StepRunner
@@ -112,6 +123,7 @@ def undone_at_own_place(patcher: Patcher) -> None:
     patcher.method(StepRunner, "rolled_back", make)
 
 
+@mutant("undone-of-any-arguments", caught_by="I29", **setups.OUTSIDE)
 def undone_of_any_arguments(patcher: Patcher) -> None:
     """A step reuses an undone step's result regardless of its arguments."""
     from participant.effects.undone import UndoneEffects
@@ -139,8 +151,9 @@ class NoSync:
         """Does nothing."""
 
 
+@mutant("log-without-sync", caught_by="I19 I29", **setups.OUTSIDE)
 def log_without_sync(patcher: Patcher) -> None:
-    """A log's records are acknowledged when they are written, without a sync."""
+    """A log's records are acknowledged without a sync."""
     from participant.runtime.persistence.disk.log_files import LogFiles
 
     def make(write: Any) -> Any:  # noqa: ANN401 - the patched method
@@ -157,8 +170,9 @@ def log_without_sync(patcher: Patcher) -> None:
     patcher.method(LogFiles, "_write", make)
 
 
+@mutant("acknowledged-at-once", caught_by="I19 I29", **setups.OUTSIDE)
 def acknowledged_at_once(patcher: Patcher) -> None:
-    """Input and steps are acknowledged before they are written."""
+    """A log's records are acknowledged before they are written."""
     from participant.runtime.persistence.disk.log import LogPart
 
     def make(wait: Any) -> Any:  # noqa: ANN401 - the patched method
@@ -179,6 +193,7 @@ def acknowledged_at_once(patcher: Patcher) -> None:
     patcher.method(LogPart, "append_durably", keep)
 
 
+@mutant("released-at-emit", caught_by="I30", **setups.OUTSIDE)
 def released_at_emit(patcher: Patcher) -> None:
     """An output is released when its turn commits, before any epoch."""
     from participant.machine.outbox import Outbox, OutputsEmitted
@@ -195,6 +210,7 @@ def released_at_emit(patcher: Patcher) -> None:
     patcher.method(Outbox, "step", make)
 
 
+@mutant("released-by-the-newest", caught_by="I30", **setups.OUTSIDE)
 def released_by_the_newest(patcher: Patcher) -> None:
     """An epoch's commit releases outputs emitted after its cut."""
     from participant.machine.outbox import EpochCommitted, Outbox
@@ -210,6 +226,7 @@ def released_by_the_newest(patcher: Patcher) -> None:
     patcher.method(Outbox, "step", make)
 
 
+@mutant("outputs-forgotten", caught_by="I30", **setups.OUTSIDE)
 def outputs_forgotten(patcher: Patcher) -> None:
     """A restore drops the epoch's pending outputs."""
     from participant.machine.outbox import Outbox, OutputsRestored
@@ -220,6 +237,7 @@ def outputs_forgotten(patcher: Patcher) -> None:
     patcher.method(Outbox, "step", make)
 
 
+@mutant("sinks-unfenced", caught_by="I23", **setups.OUTSIDE)
 def sinks_unfenced(patcher: Patcher) -> None:
     """Restore commands are sent before the sinks are fenced."""
     from coordinator.leader.rollbacks import Rollbacks
@@ -234,6 +252,7 @@ def sinks_unfenced(patcher: Patcher) -> None:
     patcher.method(Rollbacks, "begin", make)
 
 
+@mutant("input-not-replayed", caught_by="I19", **setups.OUTSIDE)
 def input_not_replayed(patcher: Patcher) -> None:
     """Acknowledged input is not replayed after a rollback."""
     from participant.runtime.api.ingress.input_log import InputLog
@@ -251,6 +270,25 @@ def input_not_replayed(patcher: Patcher) -> None:
     patcher.method(InputLog, "_replay", make)
 
 
+@mutant(
+    "owner-unchecked",
+    caught_by="I19 I29 I39",
+    **setups.OUTSIDE,
+    faults=tuple(
+        Fault(kind="twin", at_ns=at * SECOND, for_ns=3 * SECOND, who=who) for at, who in ((2, "p1"), (5, "p2"))
+    ),
+    world={
+        **setups.SMALL,
+        **setups.SLOW,
+        "nodes": 2,
+        "coordinators": 1,
+        "interval_ns": SECOND,
+        "tick_ns": 300 * MS,
+        "faults_ns": 9 * SECOND,
+        "lease_ns": 1500 * MS,
+        "by_hand": False,
+    },
+)
 def owner_unchecked(patcher: Patcher) -> None:
     """A log writer does not check that it still owns the log."""
     from participant.runtime.persistence.disk.log_files import LogFiles
@@ -269,6 +307,7 @@ def owner_unchecked(patcher: Patcher) -> None:
     patcher.method(LogFiles, "write", make)
 
 
+@mutant("word-overrides", caught_by="I29", **setups.OUTSIDE)
 def word_overrides(patcher: Patcher) -> None:
     """An operator's decision overrides a step that has already finished."""
     from participant.effects.entries import State
@@ -286,6 +325,7 @@ def word_overrides(patcher: Patcher) -> None:
     patcher.method(EffectLedger, "settle", make)
 
 
+@mutant("fork-charges", caught_by="I37", **setups.OUTSIDE)
 def fork_charges(patcher: Patcher) -> None:
     """A dry-run fork executes its steps."""
     from participant.sinks.dry_run import DryRunEffects
@@ -293,6 +333,7 @@ def fork_charges(patcher: Patcher) -> None:
     patcher.method(DryRunEffects, "claim", lambda _: lambda self, entry, fence: self._inner.claim(entry, fence))
 
 
+@mutant("fork-delivers", caught_by="I37", **setups.OUTSIDE)
 def fork_delivers(patcher: Patcher) -> None:
     """A dry-run fork writes to the real sinks."""
     from participant.sinks import dry_run
@@ -300,6 +341,14 @@ def fork_delivers(patcher: Patcher) -> None:
     patcher.method(dry_run, "dry_run_sinks", lambda _: lambda sinks, _folder: tuple(sinks))
 
 
+@mutant(
+    "older-copy-unnoticed",
+    caught_by="I29",
+    recovery=True,
+    workload="orders",
+    world={"losses": True},
+    faults=tuple(Fault(kind="disk-lost", at_ns=n * SECOND, for_ns=200 * MS, who=f"p{n}", rate=1) for n in (1, 2)),
+)
 def older_copy_unnoticed(patcher: Patcher) -> None:
     """An outdated copy of a participant's disk is accepted as current."""
     from protocol.control.written import Written
