@@ -8,9 +8,11 @@ from datetime import datetime
 from heapq import heappop, heappush
 from time import time_ns
 from typing import Final
+from uuid import uuid4
 
 from participant.agents.scheduling.schedules import NS_PER_SECOND
 from protocol.ids import Instant
+from protocol.system.uptime import Clocks
 
 _STOPWATCH_TICK_NS: Final = 50_000
 """About the duration of a short turn."""
@@ -26,6 +28,7 @@ class ManualClock:
         self._waiting: list[tuple[int, int, _Call]] = []
         self._stamp = 0
         self._stopwatch = 0
+        self._boot = uuid4().hex
 
     def now(self) -> Instant:
         """Nanoseconds."""
@@ -39,6 +42,13 @@ class ManualClock:
         """The time of day, and at least a nanosecond after the last stamp."""
         self._stamp = max(self._stamp + 1, self.wall())
         return self._stamp
+
+    def read_clocks(self) -> Clocks:
+        """This clock as a machine's uptime, so that a restart from the log counts the time that the test has added.
+
+        Another cluster that opens the same folder is another boot, and compares the real times of day.
+        """
+        return Clocks(time_ns(), self._now, self._boot)
 
     def stopwatch(self) -> int:
         """Advance by a fixed amount per reading.

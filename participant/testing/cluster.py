@@ -704,7 +704,7 @@ class Cluster(UndoMethods):
         self._renew_deadlines(back)
 
     def _renew_deadlines(self, restarted: Iterable[str]) -> None:
-        """Have sleeping workflows read their deadlines again. A restart misses the virtual time since their epoch."""
+        """Have sleeping workflows read their deadlines again. A rollback misses the virtual time since their epoch."""
         kinds = {cls.kind for cls in self._hosted if cls.__cleancut_fallback__}
         for name in restarted if kinds else ():
             driver = _driver(self.participants[name])

@@ -458,6 +458,7 @@ class Wiring(ABC):
                 ledger=self._ledger,
                 wants_epoch_bytes=config.own_checkpoints,
                 observer=self.observer,
+                clocks=getattr(core.clock, "read_clocks", None),
             )
             self.turn_log = turn_log
         self.workflow_ends = WorkflowEnds(core, self.turn_log)

@@ -29,7 +29,7 @@ from protocol.system.uptime import read_clocks
 from protocol.version import __version__
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
     from participant.agents.hosting.host import AgentHost
     from participant.logs.parts import WriterId
@@ -38,13 +38,15 @@ if TYPE_CHECKING:
     from participant.runtime.persistence.disk.log import LogPart
     from participant.snapshots.keys.table import KeyTable
     from participant.state.encoding.serializers import PickleAllowed
+    from protocol.system.uptime import Clocks
 
 
 class TurnLogFile:
     """The turns in the log of one participant."""
 
-    def __init__(self, log: LogPart) -> None:
+    def __init__(self, log: LogPart, clocks: Callable[[], Clocks] | None = None) -> None:
         self.log = log
+        self._read_clocks = clocks or read_clocks
         self.writer = TurnLogWriter()
         self.logged_bytes = 0
         """The total size of the records that were replayed or flushed."""
@@ -110,7 +112,7 @@ class TurnLogFile:
         for batch in self.log.read(after):
             self.logged_bytes += len(batch.body)
             replay.batch(batch.body, batch.first, after=after)
-        return replay.finish(now, read_clocks())
+        return replay.finish(now, self._read_clocks())
 
     def versions_at(self, number: int) -> dict[str, int]:
         """Read the agents' state versions from the log's first record. Blocks, and raises like `recover`."""
@@ -131,7 +133,7 @@ class TurnLogFile:
         """
         writer = TurnLogWriter()
         writer.process_started(
-            writer_id.incarnation, writer_id.session, state_versions(hosts), __version__, read_clocks().boot
+            writer_id.incarnation, writer_id.session, state_versions(hosts), __version__, self._read_clocks().boot
         )
         await self.log.wait_durable(self.log.append(*writer.take()))
 
@@ -159,5 +161,7 @@ class TurnLogFile:
             host.state.logged = True
         versions = state_versions(hosts)
         self.writer.add(
-            ProcessStartRecord(writer_id.incarnation, writer_id.session, versions, __version__, read_clocks().boot)
+            ProcessStartRecord(
+                writer_id.incarnation, writer_id.session, versions, __version__, self._read_clocks().boot
+            )
         )

@@ -153,8 +153,11 @@ class TurnLog(Part):
         ledger: Callable[[], str] = str,
         wants_epoch_bytes: int = 0,
         observer: TurnLogObserver | None = None,
+        clocks: Callable[[], Clocks] | None = None,
     ) -> None:
         self._observer = observer
+        self._read_clocks = clocks or read_clocks
+        """Measures the time between a record and its replay. A test cluster has its own."""
         self._outline = outline
         self.ledger = ledger
         """Returns the name of the effect ledger in use."""
@@ -168,7 +171,7 @@ class TurnLog(Part):
         log.has_turns = True
         self._log.on_durable = self._durable
         self._log.on_failure = listener.turns_failed
-        self._logger = TurnLogFile(self._log)
+        self._logger = TurnLogFile(self._log, clocks)
         self._base: TurnBase | None = None
         self.base_epoch = 0
         """The epoch of the base that this process has written last."""
@@ -317,7 +320,7 @@ class TurnLog(Part):
         allowed: PickleAllowed | None,
         now: Callable[[], int],
     ) -> Recovered:
-        elapsed_ns = read_clocks().since(base.clocks)
+        elapsed_ns = self._read_clocks().since(base.clocks)
         sent: dict[str, int] = {}
         received: dict[str, int] = {}
         unrouted: Iterable[Delivery] = ()
@@ -361,7 +364,7 @@ class TurnLog(Part):
 
         def load_resumed(record: ArrivedRecord, arrived_at: Clocks) -> tuple[list[AgentHost], list[bytes], KeyTable]:
             resume = record.order
-            aged = msgspec.structs.replace(resume, elapsed_ns=resume.elapsed_ns + read_clocks().since(arrived_at))
+            aged = msgspec.structs.replace(resume, elapsed_ns=resume.elapsed_ns + self._read_clocks().since(arrived_at))
             arrived = loader.load_suspended_now(aged, record.ledger)
             shards.notes.extend(arrived.notes.all)
             shards.asleep |= arrived.asleep
@@ -463,7 +466,7 @@ class TurnLog(Part):
         self._resumed = ""
         self._closed = NO_SHARDS
         writer = WriterId(incarnation, session)
-        clocks = read_clocks()
+        clocks = self._read_clocks()
         self._log.hold()
         position = self._logger.start_over(writer, hosts)
         self._base_bytes = self._logger.logged_bytes
@@ -570,7 +573,7 @@ class TurnLog(Part):
 
     def turns(self, turns: Sequence[Committed], machine: ParticipantMachine) -> None:
         """Log committed turns in order. Call this just before the machine gets their messages."""
-        clocks = read_clocks()
+        clocks = self._read_clocks()
         routes = self.route([delivery for turn in turns for delivery in turn.result.sends], machine)
         start = 0
         # A flush is atomic, so its first record covers all its turns.
@@ -624,7 +627,7 @@ class TurnLog(Part):
             stopped=True,
             reason=cause.reason,
             attempts=outcome.attempts,
-            at=read_clocks().wall,
+            at=self._read_clocks().wall,
             stop_cause=cause,
             steps=steps,
         )
@@ -643,7 +646,9 @@ class TurnLog(Part):
 
     def failed(self, message: Envelope, outcome: RetryAfter) -> None:
         """Log a failed attempt that will be retried."""
-        self._logger.writer.failed(message, reason=one_line(outcome.reason, REASON_CHARS_MAX), at=read_clocks().wall)
+        self._logger.writer.failed(
+            message, reason=one_line(outcome.reason, REASON_CHARS_MAX), at=self._read_clocks().wall
+        )
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
         """Enable change tracking for the agents' state."""
@@ -652,7 +657,7 @@ class TurnLog(Part):
 
     def resume_ordered(self) -> None:
         """Record when a resume command arrived. The ages of its agents' timers are relative to that moment."""
-        self._resume_received_at = read_clocks()
+        self._resume_received_at = self._read_clocks()
 
     def resumed(self, command: Resume, hosts: Sequence[AgentHost]) -> None:
         """Log the arrival of the agents of a resume command."""
@@ -834,7 +839,7 @@ class TurnLog(Part):
         self._flush()
         return _Cut(
             self.position,
-            read_clocks(),
+            self._read_clocks(),
             dict(self._lines),
             "",
             self._agents,

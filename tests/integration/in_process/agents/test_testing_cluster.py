@@ -534,6 +534,22 @@ async def test_participants_that_have_ended_hold_no_file(tmp_path, durability) -
     assert open_files(folder) == []
 
 
+@pytest.mark.parametrize("timer_is_in", ["log", "epoch"])
+async def test_a_timer_keeps_its_time_when_a_participant_resumes_from_its_log(tmp_path, timer_is_in):
+    async with Cluster(Diary("a"), local=str(tmp_path), durability="turn") as cluster:
+        await cluster.send("diary/a", Note("milk"))
+        await cluster.idle()
+        if timer_is_in == "epoch":
+            await cluster.epoch()
+        await cluster.advance(40)
+        await cluster.crash("p1")
+        await cluster.resume()
+        await cluster.advance(5)
+        assert cluster["diary/a"].lines == ["milk"]
+        await cluster.advance(15)
+        assert cluster["diary/a"].lines == ["milk", "remember milk"]
+
+
 async def test_calls_that_wait_together_do_not_speed_up_the_clock(tmp_path):
     """Each reply needs an epoch, which takes real time. One call moves the clock at most five times as fast."""
     async with Cluster([Account("a")], local=str(tmp_path)) as cluster:
