@@ -37,12 +37,13 @@ import sys
 from collections import OrderedDict
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
-from weakref import WeakValueDictionary
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final
 
 from blake3 import blake3
 
 from protocol.epochs.digests import DIGEST_PREFIX, check_digest, digest, pack_key
+from protocol.epochs.pack_index import ENTRY, STORED, ZSTD, PackEntry, PackIndex
 from protocol.errors import LimitExceeded, ObjectCorrupt, ObjectTooLarge, StoreError
 from protocol.ids import Digest
 from protocol.limits import CHUNK_BYTES_MAX, DECOMPRESSED_BYTES_MAX, KIB, MIB, PACK_TARGET_BYTES
@@ -70,8 +71,6 @@ __all__ = [
 ]
 
 PACK_VERSION: Final = 1
-STORED: Final = 0
-ZSTD: Final = 1
 COMPRESSION_LEVEL: Final = 1
 """Measured on msgpack records: level 3 saves 2 % more than level 1; what it costs comes out of the agents' time."""
 PACK_BYTES_MAX: Final = PACK_TARGET_BYTES + 2 * CHUNK_BYTES_MAX
@@ -85,7 +84,6 @@ EXPECTED_BYTES_MAX: Final = 16 * MIB
 """Maximum bytes that a `ChunkReader` prefetches at once."""
 
 _HEADER: Final = struct.Struct(">4sB3x")
-_ENTRY: Final = struct.Struct(">32sQIIB")
 _FOOTER: Final = struct.Struct(">32sQIB4s")
 _MAGIC: Final = b"CLPK"
 _END_MAGIC: Final = b"KPLC"
@@ -101,23 +99,10 @@ _REOPENS_MAX: Final = 3
 """A pack may be repacked between two reads. Each time it loses at least half of its bytes."""
 _CHUNKS_MAX: Final = 1 << 20
 """Chunks in one pack: its index then takes 49 MiB, still one read."""
-_WINDOW_LOG_MAX: Final = 23
+_DECOMPRESSION: Final[dict[int, int]] = {zstd.DecompressionParameter.window_log_max: 23}
 """8 MiB: no honest frame needs a larger window."""
 _SMALL_BYTES: Final = 64
 """Shorter chunks are stored: zstd's own frame would eat the gain."""
-
-
-class PackEntry(NamedTuple):
-    """A chunk's location in a pack."""
-
-    digest: Digest
-    """Digest of the uncompressed bytes."""
-    offset: int
-    stored: int
-    """Bytes in the pack."""
-    bytes: int
-    """Uncompressed."""
-    method: int
 
 
 class PackBuilder:
@@ -174,7 +159,7 @@ class PackBuilder:
                 payload = compressed
                 method = ZSTD
         self._entries[name] = PackEntry(name, self._offset, len(payload), len(chunk), method)
-        self._index += _ENTRY.pack(bytes.fromhex(name[3:]), self._offset, len(payload), len(chunk), method)
+        self._index += ENTRY.pack(bytes.fromhex(name[3:]), self._offset, len(payload), len(chunk), method)
         self._write(payload)
         return name
 
@@ -251,11 +236,11 @@ class BytesSource:
 
 
 class StoreSource:
-    """A pack in an object store, of which the size and the last bytes are known."""
+    """A pack in an object store, of which the size and the last bytes may be known. `read` needs neither."""
 
     __slots__ = ("_end", "_size", "_store", "key")
 
-    def __init__(self, store: ObjectStore, pack: str, size: int, end: bytes = b"") -> None:
+    def __init__(self, store: ObjectStore, pack: str, size: int = 0, end: bytes = b"") -> None:
         self._store = store
         self._size = size
         self._end = end
@@ -268,7 +253,8 @@ class StoreSource:
     def read(self, offset: int, length: int) -> bytes:
         """Exactly this range. Raises `StoreError`."""
         at = offset - (self._size - len(self._end))
-        return self._end[at : at + length] if at >= 0 else self._store.get_range(self.key, offset, length)
+        is_held = self._end and at >= 0
+        return self._end[at : at + length] if is_held else self._store.get_range(self.key, offset, length)
 
     def hold_from(self, offset: int) -> None:
         """Keep the bytes from here on, and no others. Raises `StoreError`."""
@@ -285,50 +271,27 @@ def remember_index(store: ObjectStore, name: str, data: bytes) -> None:
         remote.remember(name, len(data), data[_FOOTER.unpack(data[-_FOOTER.size :])[1] :])
 
 
-class _Index(dict[Digest, PackEntry]):
-    """A decoded index, which is never changed. A plain dict cannot be referenced weakly."""
-
-
-_open_indexes: Final[WeakValueDictionary[tuple[bytes, int], _Index]] = WeakValueDictionary()
-"""The indexes that some reader holds, by their verified digest and offset.
-
-Each thread that wakes agents has its own reader, and decoding an index costs far more than reading one small agent.
-"""
-
-
 class PackReader:
-    """Reads single chunks of one pack.
-
-    With `only`, the pack seems to have just the chunks with these raw digests. That saves decoding a large index.
+    """Reads single chunks of one pack. An index entry is decoded and checked only when it is needed.
 
     Raises from every method: `ObjectCorrupt` for bytes that do not fit, any `StoreError` of the store.
     """
 
-    __slots__ = (
-        "_decompressor_options",
-        "_entries",
-        "_next",
-        "_payloads_end",
-        "_source",
-        "_window",
-        "_window_start",
-        "key",
-    )
+    __slots__ = ("_next", "_payloads_end", "_window", "_window_start", "index", "key", "source")
 
-    def __init__(self, source: BytesSource | StoreSource, only: Container[bytes] | None = None) -> None:
-        self._source = source
+    def __init__(self, source: BytesSource | StoreSource) -> None:
+        self.source = source
         self.key = source.key
-        self._decompressor_options: dict[int, int] = {zstd.DecompressionParameter.window_log_max: _WINDOW_LOG_MAX}
         self._next = _HEADER.size
         """Offset after the chunk that was read last."""
         self._payloads_end = 0
         self._window = memoryview(b"")
         """What was read last, from `_window_start` on."""
         self._window_start = 0
-        self._entries = self._read_index(only)
+        self.index = self._read_index()
 
     @classmethod
-    def open(cls, store: ObjectStore, pack: str, only: Container[bytes] | None = None) -> PackReader:
+    def open(cls, store: ObjectStore, pack: str) -> PackReader:
         """The pack with this digest."""
         key = pack_key(pack)
         try:
@@ -342,12 +305,24 @@ class PackReader:
                 raise
             size = store.size(key)
         else:
-            return cls(source, only)
+            return cls(source)
         if size > READ_AHEAD_BYTES and distant(store):
             with suppress(ObjectCorrupt):
                 end = store.get_range(key, size - READ_AHEAD_BYTES, READ_AHEAD_BYTES)
-                return cls(StoreSource(store, pack, size, end), only)
-        return cls(StoreSource(store, pack, size), only)
+                return cls(StoreSource(store, pack, size, end))
+        return cls(StoreSource(store, pack, size))
+
+    @classmethod
+    def open_known(cls, store: ObjectStore, pack: str) -> PackReader:
+        """Like `open`, but without a request if the process has cached the index, which may be out of date."""
+        remote = distant(store)
+        known = None if remote is None else remote.index(pack)
+        if known is not None:
+            return cls(StoreSource(store, pack, *known))
+        reader = cls.open(store, pack)
+        if remote is not None and (end := reader.large_end()):
+            remote.remember(pack, *end)
+        return reader
 
     @classmethod
     def from_bytes(cls, data: bytes, *, key: str = "pack") -> PackReader:
@@ -357,10 +332,10 @@ class PackReader:
     @property
     def entries(self) -> tuple[PackEntry, ...]:
         """The index, in the order of the pack."""
-        return tuple(self._entries.values())
+        return tuple(map(self._checked, self.index))
 
     def __contains__(self, name: object) -> bool:
-        return name in self._entries
+        return isinstance(name, str) and self.index.get(name) is not None
 
     def chunk(self, name: str) -> bytes:
         """The uncompressed bytes of one chunk, checked against its digest.
@@ -368,51 +343,34 @@ class PackReader:
         Args:
             name: The chunk's digest.
         """
-        entry = self._entries.get(name)  # type: ignore[call-overload]  # what is in the index is a digest
+        entry = self.entry(name)
         if entry is None:
             check_digest(name)
-            raise self._corrupt(f"chunk {name} is not in this pack's index of {len(self._entries)} chunks")
-        return self._decode_chunk(entry, self._payload(entry))
+            raise self._corrupt(f"chunk {name} is not in this pack's index of {len(self.index)} chunks")
+        return _decode_chunk(self.key, entry, self._payload(entry))
+
+    def entry(self, name: str) -> PackEntry | None:
+        """The location of the chunk with this digest, or None if the pack lacks it."""
+        entry = self.index.get(name)
+        return None if entry is None else self._checked(entry)
 
     def large_end(self) -> tuple[int, bytes] | None:
         """The size of a large pack, and its bytes from the index on."""
-        size = self._source.size()
+        size = self.source.size()
         start = self._payloads_end
-        return (size, self._source.read(start, size - start)) if size > READ_AHEAD_BYTES else None
+        return (size, self.source.read(start, size - start)) if size > READ_AHEAD_BYTES else None
 
     def spans(self, names: Iterable[str]) -> list[list[PackEntry]]:
         """Group the named chunks of this pack into ranges that are close enough for one request."""
-        spans: list[list[PackEntry]] = []
-        entries = (self._entries[Digest(name)] for name in names if name in self._entries)
-        for entry in sorted(entries, key=lambda item: item.offset):
-            last = spans[-1] if spans else None
-            near = last and entry.offset - last[-1].offset - last[-1].stored <= _GAP_BYTES_MAX
-            if last and near and entry.offset - last[0].offset < _SPAN_BYTES_MAX:
-                last.append(entry)
-            else:
-                spans.append([entry])
-        return spans
+        return spans_of(filter(None, map(self.entry, names)))
 
     def read_span(self, span: list[PackEntry]) -> dict[str, bytes]:
         """Read one of `spans` and return its chunks by digest. Thread-safe."""
-        start = span[0].offset
-        end = max(entry.offset + entry.stored for entry in span)
-        data = memoryview(self._source.read(start, end - start))
-        return {entry.digest: self._decode_chunk(entry, data[entry.offset - start :][: entry.stored]) for entry in span}
-
-    def _decode_chunk(self, entry: PackEntry, payload: memoryview) -> bytes:
-        name = entry.digest
-        data = bytes(payload) if entry.method == STORED else self._decompress(entry, payload)
-        if len(data) != entry.bytes:
-            raise self._corrupt(f"chunk {name}: expected {entry.bytes} bytes, found {len(data)}")
-        found = digest(data)
-        if found != name:
-            raise self._corrupt(f"chunk {name}: expected this digest, found {found}")
-        return data
+        return read_span(self.source, span)
 
     def chunks(self) -> Iterator[tuple[PackEntry, bytes]]:
         """Every chunk, in the order of the pack."""
-        for entry in self._entries.values():
+        for entry in self.entries:
             yield entry, self.chunk(entry.digest)
 
     def _payload(self, entry: PackEntry) -> memoryview:
@@ -428,58 +386,34 @@ class PackReader:
     def _read(self, start: int, length: int, ahead: int) -> bytes:
         if ahead > length:
             try:
-                return self._source.read(start, ahead)
+                return self.source.read(start, ahead)
             except StoreError:
                 pass  # perhaps only a later chunk cannot be read: then reading that one will say so
-        return self._source.read(start, length)
+        return self.source.read(start, length)
 
-    def _decompress(self, entry: PackEntry, payload: bytes | memoryview) -> bytes:
-        # Allowing one extra byte cheaply detects a frame that decompresses to more than its declared size.
-        decompressor = zstd.ZstdDecompressor(options=self._decompressor_options)
-        try:
-            data = decompressor.decompress(payload, entry.bytes + 1)
-        except zstd.ZstdError as error:
-            raise self._corrupt(f"chunk {entry.digest}: {error}") from None
-        if len(data) > entry.bytes:
-            raise self._corrupt(f"chunk {entry.digest}: decompresses to more than the {entry.bytes} bytes in its index")
-        if not decompressor.eof or decompressor.unused_data:
-            raise self._corrupt(f"chunk {entry.digest}: its {entry.stored} stored bytes are not one zstd frame")
-        return data
-
-    def _read_index(self, only: Container[bytes] | None) -> dict[Digest, PackEntry]:
-        size = self._source.size()
-        if not _HEADER.size + _FOOTER.size <= size <= PACK_BYTES_MAX + _CHUNKS_MAX * _ENTRY.size:
+    def _read_index(self) -> PackIndex:
+        size = self.source.size()
+        if not _HEADER.size + _FOOTER.size <= size <= PACK_BYTES_MAX + _CHUNKS_MAX * ENTRY.size:
             raise self._corrupt(f"{size} bytes is not a valid size for a pack")
-        check, start, count, version, end = _FOOTER.unpack(self._source.read(size - _FOOTER.size, _FOOTER.size))
+        check, start, count, version, end = _FOOTER.unpack(self.source.read(size - _FOOTER.size, _FOOTER.size))
         if end != _END_MAGIC:
             raise self._corrupt(f"expected {_END_MAGIC!r} at its end, found {end!r}: cut short, or not a pack")
         if version != PACK_VERSION:
             raise self._corrupt(f"pack of format version {version}; this build reads version {PACK_VERSION}")
-        if count > _CHUNKS_MAX or start + count * _ENTRY.size + _FOOTER.size != size:
+        if count > _CHUNKS_MAX or start + count * ENTRY.size + _FOOTER.size != size:
             raise self._corrupt(f"its footer places an index of {count} chunks at {start} in {size} bytes")
-        self._source.hold_from(start)
-        index = self._source.read(start, count * _ENTRY.size)
-        headers = {blake3(header + index).digest(): header for header in self._source.headers()}
+        self.source.hold_from(start)
+        index = self.source.read(start, count * ENTRY.size)
+        headers = {blake3(header + index).digest(): header for header in self.source.headers()}
         if (header := headers.get(check)) is None:
             raise self._corrupt(f"index: expected digest {check.hex()}, found {next(iter(headers)).hex()}")
         if header not in (_HEADER.pack(_MAGIC, PACK_VERSION), _REPACKED):
             raise self._corrupt(f"expected header {_MAGIC!r} version {PACK_VERSION}, found {header!r}")
         self._payloads_end = start
-        if (shared := _open_indexes.get((check, start))) is not None:
-            return shared
-        entries = _Index()
-        for raw, offset, stored, length, method in _ENTRY.iter_unpack(index):
-            if only is not None and raw not in only:
-                continue
-            entry = PackEntry(Digest(DIGEST_PREFIX + raw.hex()), offset, stored, length, method)
-            self._check_entry(entry, start)
-            entries[entry.digest] = entry
-        if only is None:
-            _open_indexes[check, start] = entries
-        return entries
+        return PackIndex(index)
 
-    def _check_entry(self, entry: PackEntry, payloads_end: int) -> None:
-        inside = _HEADER.size <= entry.offset and entry.offset + entry.stored <= payloads_end
+    def _checked(self, entry: PackEntry) -> PackEntry:
+        inside = _HEADER.size <= entry.offset and entry.offset + entry.stored <= self._payloads_end
         sized = entry.bytes <= min(CHUNK_BYTES_MAX, DECOMPRESSED_BYTES_MAX) and (
             entry.stored == entry.bytes if entry.method == STORED else entry.method == ZSTD
         )
@@ -488,9 +422,59 @@ class PackReader:
                 f"index entry of chunk {entry.digest} says {entry.stored} bytes at {entry.offset}, "
                 f"{entry.bytes} uncompressed, method {entry.method}"
             )
+        return entry
 
     def _corrupt(self, reason: str) -> ObjectCorrupt:
         return ObjectCorrupt("get", self.key, reason)
+
+
+def spans_of(entries: Iterable[PackEntry]) -> list[list[PackEntry]]:
+    """Group chunks of one pack into ranges that are close enough for one request."""
+    spans: list[list[PackEntry]] = []
+    for entry in sorted(entries, key=attrgetter("offset")):
+        last = spans[-1] if spans else None
+        near = last and entry.offset - last[-1].offset - last[-1].stored <= _GAP_BYTES_MAX
+        if last and near and entry.offset - last[0].offset < _SPAN_BYTES_MAX:
+            last.append(entry)
+        else:
+            spans.append([entry])
+    return spans
+
+
+def read_span(source: BytesSource | StoreSource, span: list[PackEntry]) -> dict[str, bytes]:
+    """Read one of `spans_of` and return its chunks by digest. Raises `ObjectCorrupt` if one differs from its entry."""
+    start = span[0].offset
+    end = max([entry.offset + entry.stored for entry in span])
+    data = memoryview(source.read(start, end - start))
+    key = source.key
+    return {entry.digest: _decode_chunk(key, entry, data[entry.offset - start :][: entry.stored]) for entry in span}
+
+
+def _decode_chunk(key: str, entry: PackEntry, payload: memoryview) -> bytes:
+    name = entry.digest
+    data = bytes(payload) if entry.method == STORED else _decompress(key, entry, payload)
+    if len(data) != entry.bytes:
+        raise ObjectCorrupt("get", key, f"chunk {name}: expected {entry.bytes} bytes, found {len(data)}")
+    found = digest(data)
+    if found != name:
+        raise ObjectCorrupt("get", key, f"chunk {name}: expected this digest, found {found}")
+    return data
+
+
+def _decompress(key: str, entry: PackEntry, payload: bytes | memoryview) -> bytes:
+    decompressor = zstd.ZstdDecompressor(options=_DECOMPRESSION)
+    try:
+        # Allowing one extra byte cheaply detects a frame that decompresses to more than its declared size.
+        data = decompressor.decompress(payload, entry.bytes + 1)
+    except zstd.ZstdError as error:
+        raise ObjectCorrupt("get", key, f"chunk {entry.digest}: {error}") from None
+    if len(data) > entry.bytes:
+        reason = f"decompresses to more than the {entry.bytes} bytes in its index"
+    elif not decompressor.eof or decompressor.unused_data:
+        reason = f"its {entry.stored} stored bytes are not one zstd frame"
+    else:
+        return data
+    raise ObjectCorrupt("get", key, f"chunk {entry.digest}: {reason}")
 
 
 def is_pack(data: bytes, name: str) -> bool:
@@ -498,7 +482,7 @@ def is_pack(data: bytes, name: str) -> bool:
     if not data.startswith(_REPACKED):
         return digest(data) == name
     try:
-        PackReader.from_bytes(data)
+        _ = PackReader.from_bytes(data).entries
     except ObjectCorrupt:
         return False
     end = _FOOTER.unpack(data[-_FOOTER.size :])[1] - _STAMP_BYTES
@@ -515,7 +499,7 @@ def is_repacked(store: ObjectStore, name: str) -> bool:
 
 def repacked_size(entries: Iterable[PackEntry]) -> int:
     """Bytes of a repacked pack with these chunks."""
-    return _HEADER.size + sum(entry.stored + _ENTRY.size for entry in entries) + _STAMP_BYTES + _FOOTER.size
+    return _HEADER.size + sum(entry.stored + ENTRY.size for entry in entries) + _STAMP_BYTES + _FOOTER.size
 
 
 def repack(data: bytes, name: str, live: Container[str]) -> bytes:
@@ -530,11 +514,11 @@ def repack(data: bytes, name: str, live: Container[str]) -> bytes:
     index = bytearray()
     for entry in PackReader.from_bytes(data, key=pack_key(name)).entries:
         if entry.digest in live:
-            index += _ENTRY.pack(bytes.fromhex(entry.digest[3:]), len(body), entry.stored, entry.bytes, entry.method)
+            index += ENTRY.pack(bytes.fromhex(entry.digest[3:]), len(body), entry.stored, entry.bytes, entry.method)
             body += data[entry.offset : entry.offset + entry.stored]
     body += _stamp(name, body)
     check = blake3(_REPACKED + index).digest()
-    return b"".join((body, index, _FOOTER.pack(check, len(body), len(index) // _ENTRY.size, PACK_VERSION, _END_MAGIC)))
+    return b"".join((body, index, _FOOTER.pack(check, len(body), len(index) // ENTRY.size, PACK_VERSION, _END_MAGIC)))
 
 
 def _stamp(name: str, body: bytearray | memoryview) -> bytes:
@@ -544,13 +528,9 @@ def _stamp(name: str, body: bytearray | memoryview) -> bytes:
 class ChunkReader:
     """Reads chunks by reference over many packs, keeping the indexes that were used last. Not thread safe."""
 
-    __slots__ = ("_expected", "_fetched", "_local_packs", "_only", "_readers", "_store")
+    __slots__ = ("_expected", "_fetched", "_local_packs", "_readers", "_store")
 
-    def __init__(
-        self, store: ObjectStore, local_packs: dict[str, bytes] | None = None, *, only: Iterable[ChunkRef] | None = None
-    ) -> None:
-        self._only = None if only is None else {bytes.fromhex(ref.digest.removeprefix(DIGEST_PREFIX)) for ref in only}
-        """If set, no other chunks will be read; see `PackReader`."""
+    def __init__(self, store: ObjectStore, local_packs: dict[str, bytes] | None = None) -> None:
         self._local_packs = local_packs or {}
         """Packs that are not in the store, by digest."""
         self._store = store
@@ -585,7 +565,7 @@ class ChunkReader:
             self._readers.move_to_end(name)
             return reader
         data = self._local_packs.get(name)
-        reader = PackReader.open(self._store, name, self._only) if data is None else PackReader.from_bytes(data)
+        reader = PackReader.open(self._store, name) if data is None else PackReader.from_bytes(data)
         self._keep(name, reader)
         return reader
 
@@ -635,10 +615,7 @@ class ChunkReader:
         assert remote is not None, "nothing is expected of another store"
         try:
             if reader is None:
-                known = remote.index(pack)
-                reader = PackReader(StoreSource(store, pack, *known)) if known else PackReader.open(store, pack)
-                if not known and (end := reader.large_end()):
-                    remote.remember(pack, *end)
+                reader = PackReader.open_known(store, pack)
             spans = reader.spans(wanted[pack])
             for chunks in map_parallel(store, reader.read_span, spans):
                 self._fetched.update({(pack, name): data for name, data in chunks.items()})

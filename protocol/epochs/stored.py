@@ -231,7 +231,7 @@ class StoredEpoch:
         """A member's sleeper files, the oldest first."""
         sleepers = self.without_sleepers(participant).sleepers
         files = sleepers.files if sleepers else ()
-        chunks = ChunkReader(self._store, only=(chunk for file in files for chunk in file.chunks))
+        chunks = ChunkReader(self._store)
         return tuple(stored_view(chunks, file) for file in files)
 
     def filed(self, participant: str, after: str, *, records: bool = False) -> Iterator[FiledAgent]:

@@ -82,13 +82,14 @@ def read_chunks(store: ObjectStore, refs: Iterable[ChunkRef]) -> Chunks:
 
 
 def _read_pack(store: ObjectStore, refs: list[ChunkRef]) -> Chunks:
-    reader = ChunkReader(store, only=refs)
+    reader = ChunkReader(store)
     try:
         pack = reader.pack(refs[0].pack)
+        spans = pack.spans(ref.digest for ref in refs)
     except (ObjectCorrupt, ObjectMissing) as error:
         return dict.fromkeys(refs, error)
     in_spans: dict[str, bytes] = {}
-    for span in pack.spans(ref.digest for ref in refs):
+    for span in spans:
         with suppress(ObjectCorrupt):  # reading them one by one tells which is damaged
             in_spans |= pack.read_span(span)
     chunks: Chunks = {}

@@ -206,17 +206,16 @@ class StoreWork:
             if job.thorough or self._dense.get(pack) != use:
                 yield
                 try:
-                    entries = PackReader.open(self._store, pack).entries
-                except (ObjectMissing, ObjectCorrupt):
-                    continue  # it stays as it is, for `store check` to name
-                if pack in marks.filed:
-                    named = marks.filed[pack] + sum(entry.bytes for entry in entries if entry.digest in live)
-                    if 2 * named < sum(entry.bytes for entry in entries):
+                    reader = PackReader.open(self._store, pack)
+                    if pack not in marks.filed:
+                        if repacking := _repacking(job, pack, reader.entries, live):
+                            repacks.append(repacking)
+                            continue
+                    elif _may_be_sparse(reader, live, marks.filed[pack]):
                         sparse[pack] = use
                         continue
-                elif repacking := _repacking(job, pack, entries, live):
-                    repacks.append(repacking)
-                    continue
+                except (ObjectMissing, ObjectCorrupt):
+                    continue  # it stays as it is, for `store check` to name
             dense[pack] = use
         yield from marks.add_filed(sparse.keys())
         for pack, use in sparse.items():
@@ -245,6 +244,12 @@ class StoreWork:
         yield
         fp_store("collector.before_repack", key)
         self._store.replace(key, data)
+
+
+def _may_be_sparse(reader: PackReader, live: set[str], filed_bytes: int) -> bool:
+    """Whether less than half of a pack with sleeping agents is in use. This decodes no entry of theirs."""
+    named = filed_bytes + sum(entry.bytes for entry in map(reader.entry, live) if entry is not None)
+    return 2 * named < reader.index.total_bytes()
 
 
 def _repacking(job: Mark, pack: str, entries: tuple[PackEntry, ...], live: set[str]) -> Repack | None:

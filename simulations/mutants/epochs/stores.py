@@ -90,15 +90,16 @@ def digest_unchecked(patcher: Patcher) -> None:
 @mutant("chunk-unchecked", caught_by="I16", faults=("store-rot",), world=setups.SMALL)
 def chunk_unchecked(patcher: Patcher) -> None:
     """Chunk digests are not verified."""
-    from protocol.epochs.packs import STORED, PackReader
+    from protocol.epochs.pack_index import STORED
+    from protocol.epochs.packs import PackReader, _decompress
 
     def make(_: Any) -> Any:  # noqa: ANN401 - the patched method
         def trusting(self: PackReader, name: str) -> bytes:
-            entry = self._entries.get(name)  # type: ignore[call-overload]
+            entry = self.entry(name)
             if entry is None:
                 raise self._corrupt("no such chunk")
-            payload = self._source.read(entry.offset, entry.stored)
-            return payload if entry.method == STORED else self._decompress(entry, payload)
+            payload = self.source.read(entry.offset, entry.stored)
+            return payload if entry.method == STORED else _decompress(self.key, entry, payload)
 
         return trusting
 

@@ -57,16 +57,24 @@ def test_chunks_come_back_by_their_digest():
     assert digest(b"other") not in reader
 
 
-def test_readers_share_a_decoded_index_but_each_verifies_its_own_copy():
-    data, _, _ = packed(TEXT, b"shared")
-    first = PackReader.from_bytes(data)
-    assert PackReader.from_bytes(data).entries[0] is first.entries[0]
+def test_a_damaged_index_is_refused():
+    data, _, _ = packed(TEXT, b"other")
     damaged = data.replace(bytes.fromhex(digest(TEXT)[3:]), bytes(32))
     with pytest.raises(ObjectCorrupt, match="index: expected digest"):
         PackReader.from_bytes(damaged)
-    entry = first.entries[0]
-    del first
-    assert PackReader.from_bytes(data).entries[0] is not entry
+
+
+def test_chunks_are_found_in_any_order_without_decoding_the_index():
+    chunks = [b"%d" % number for number in range(4000)]
+    data, _, _ = packed(*chunks)
+    tracemalloc.start()
+    try:
+        reader = PackReader.from_bytes(data)
+        assert all(reader.chunk(digest(chunk)) == chunk for chunk in chunks[::-7])
+        kept, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert kept < 60 * len(chunks), "an encoded entry has 49 bytes, and a decoded one over 200"
 
 
 def test_what_shrinks_is_compressed_and_what_does_not_is_stored():
@@ -149,7 +157,7 @@ def test_compression_bomb_is_refused_at_the_first_excess_byte():
 def test_compression_bomb_with_a_true_size_is_refused_from_the_index():
     data = forged(zstd.compress(bytes(64 * MIB)), length=64 * MIB)
     with pytest.raises(ObjectCorrupt, match="67108864 uncompressed"):
-        PackReader.from_bytes(data)
+        PackReader.from_bytes(data).chunk(digest(b"x"))
 
 
 def test_a_frame_with_a_huge_window_is_refused():
@@ -203,8 +211,11 @@ def test_a_chunk_that_does_not_fit_is_reported_with_what_was_found(payload, says
     ],
 )
 def test_an_index_entry_that_points_outside_is_refused(wrong):
-    with pytest.raises(ObjectCorrupt, match="index entry of chunk b3:"):
-        PackReader.from_bytes(forged(b"payload", **wrong))
+    reader = PackReader.from_bytes(forged(b"payload", **wrong))
+    name = digest(b"x")
+    for use in (lambda: reader.chunk(name), lambda: reader.spans([name]), lambda: reader.entries):
+        with pytest.raises(ObjectCorrupt, match="index entry of chunk b3:"):
+            use()
 
 
 @pytest.mark.parametrize(
