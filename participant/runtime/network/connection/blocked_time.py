@@ -7,6 +7,8 @@ same code held the loop at both ends.
 
 from __future__ import annotations
 
+import gc
+from time import process_time
 from typing import NamedTuple
 
 from participant.runtime.network.connection.monitor import POLL_SECONDS
@@ -19,7 +21,7 @@ class Sample(NamedTuple):
     """Equal in two samples only if the same code has held the loop in between. None if the loop is on time."""
     wall: float
     cpu: float
-    """Processor time of the process."""
+    """Processor time of the process, without the garbage collector's. That interrupts whichever code allocates next."""
     queued: float
     """How long the loop's thread has waited for a processor."""
 
@@ -37,6 +39,35 @@ def blocked_between(before: Sample | None, after: Sample) -> float:
     monitor_delay = max(0.0, elapsed - POLL_SECONDS)
     waiting = min(elapsed, POLL_SECONDS) - monitor_delay - (after.queued - before.queued)
     return max(computing, waiting)
+
+
+class _Collections:
+    """The processor time of the garbage collections that visit old objects."""
+
+    times: tuple[float, float | None] = (0.0, None)
+    """Seconds in those that have ended, and when the current one began. One tuple, because another thread reads it."""
+
+    @classmethod
+    def on_collection(cls, phase: str, details: dict[str, int]) -> None:
+        if details["generation"] == 0:
+            return
+        total, began = cls.times
+        if phase == "start":
+            cls.times = total, process_time()
+        elif began is not None:
+            cls.times = total + process_time() - began, None
+
+
+def time_collections() -> None:
+    """Make `cpu_without_collections` leave out the collections from now on."""
+    if _Collections.on_collection not in gc.callbacks:
+        gc.callbacks.append(_Collections.on_collection)
+
+
+def cpu_without_collections() -> float:
+    """Like `time.process_time`, but it stands still while the garbage collector visits old objects."""
+    total, began = _Collections.times
+    return (process_time() if began is None else began) - total
 
 
 def seconds_queued(thread: int) -> float:

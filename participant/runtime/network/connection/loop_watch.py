@@ -13,10 +13,16 @@ import asyncio
 import logging
 import os
 import threading
-from time import monotonic, process_time
+from time import monotonic
 from typing import TYPE_CHECKING, Final
 
-from participant.runtime.network.connection.blocked_time import Sample, blocked_between, seconds_queued
+from participant.runtime.network.connection.blocked_time import (
+    Sample,
+    blocked_between,
+    cpu_without_collections,
+    seconds_queued,
+    time_collections,
+)
 from participant.runtime.network.connection.monitor import MONITOR, POLL_SECONDS
 from participant.runtime.network.connection.watchdog import ALERT_SECONDS, BUSY_SECONDS_MAX, SILENT_SECONDS, Report
 from protocol.control.alerts import one_line
@@ -101,6 +107,7 @@ class LoopWatch:
 
     def start(self) -> None:
         """Begin to watch."""
+        time_collections()
         self._pulse()
         MONITOR.add(self._check)
 
@@ -144,7 +151,7 @@ class LoopWatch:
         if now > self._late_at:
             self._find_blocker(now, behind)
         else:
-            self._sample = Sample(None, now, process_time(), 0.0)
+            self._sample = Sample(None, now, cpu_without_collections(), 0.0)
         if self._lacks_database():
             # Each report restarts the leader's timeouts, so a worker that blocks now and then would keep its agents.
             return self._idle_report | {"coordinators": ()}
@@ -167,7 +174,7 @@ class LoopWatch:
         if previous is not None and previous.wall < self._on_time_at:
             self._blocked_seconds.clear()
         holder = (self._ran_at, id(task), agent, function)
-        self._sample = Sample(holder, now, process_time(), seconds_queued(self._thread))
+        self._sample = Sample(holder, now, cpu_without_collections(), seconds_queued(self._thread))
         blocked = blocked_between(previous, self._sample)
         if not blocked:
             return

@@ -1,10 +1,12 @@
 """The warning about blocking code names code that blocks, and is silent when only the machine is slow."""
 
+import gc
 import itertools
 
 import pytest
 
-from participant.runtime.network.connection import loop_watch, watchdog
+from participant.runtime.network.connection import blocked_time, loop_watch, watchdog
+from protocol.system import python_gc
 
 # The wall, CPU and run-queue seconds between two samples; the agents that take turns; whether a warning is due.
 STALLS = {
@@ -23,7 +25,7 @@ STALLS = {
 async def test_only_code_that_blocks_is_reported(intervals, agents, warns, monkeypatch, caplog):
     clocks = [100.0, 0.0, 0.0]
     monkeypatch.setattr(loop_watch, "monotonic", lambda: clocks[0])
-    monkeypatch.setattr(loop_watch, "process_time", lambda: clocks[1])
+    monkeypatch.setattr(loop_watch, "cpu_without_collections", lambda: clocks[1])
     monkeypatch.setattr(loop_watch, "seconds_queued", lambda _: clocks[2])
     running = itertools.cycle((f"doc/{number}", "Doc.on_text") for number in range(agents))
     watch = loop_watch.LoopWatch(
@@ -38,6 +40,29 @@ async def test_only_code_that_blocks_is_reported(intervals, agents, warns, monke
     assert report["busy"], "the session must be kept alive whatever the cause"
     assert bool(report["message"]["sentence"]) == warns
     assert ("Doc.on_text holds the event loop" in caplog.text) == warns
+
+
+def test_the_time_of_a_full_collection_is_not_charged_to_the_running_code(monkeypatch):
+    cpu = [100.0]
+    monkeypatch.setattr(blocked_time, "process_time", lambda: cpu[0])
+    seen_meanwhile = []
+
+    def take_a_second(phase, _):
+        if phase == "start":
+            cpu[0] += 1
+            seen_meanwhile.append(blocked_time.cpu_without_collections())
+
+    blocked_time.time_collections()
+    with python_gc.collector_off():
+        before = blocked_time.cpu_without_collections()
+        gc.callbacks.append(take_a_second)
+        try:
+            gc.collect()
+        finally:
+            gc.callbacks.remove(take_a_second)
+        cpu[0] += 0.25
+        assert blocked_time.cpu_without_collections() == pytest.approx(before + 0.25)
+    assert seen_meanwhile == [pytest.approx(before)]
 
 
 @pytest.mark.parametrize(("cpu", "runnable", "holds"), [(1.5, True, True), (0, False, True), (0.05, True, False)])
