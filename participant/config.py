@@ -129,7 +129,8 @@ class ParticipantConfig:
     input_log_bytes_max: int = _setting(read.size, default=INPUT_LOG_BYTES_MAX)
     """Bytes of outside input that are kept in `local`. Beyond it more is refused."""
     max_steps: int = _setting(read.count, default=STEPS_MAX)
-    """Steps that may run here at the same time. Further work waits as messages."""
+    """Steps that may run here at the same time. Further work waits as messages. It also scales the number of
+    idle on-demand agents that stay in memory: at most 20 times as many."""
     strict: bool | int = _setting(read_strict, default=False)
     """Stop with an error where a program would lose or repeat work. New programs set level 3; True is level 1."""
     strict_await: bool = _setting(read_bool, default=False)

@@ -107,6 +107,9 @@ class Limits:
         random = stream(seed, "sleeper files")
         self.filed_at = random.pick((1, 1, 2, 4)) if random.chance(3, 4) else SLEEPERS_FILED_AT
         self.page_bytes = random.pick((1, 1000, 32768))
+        has_small_budgets = options.workload in {"backlog", "guests", "waiters"}
+        self.resident_budget = stream(seed, "resident budget").pick((0, 1, 3, 20)) if has_small_budgets else 0
+        """For idle agents in memory. With 0, it follows from ``max_steps``."""
         self.reply_block_bytes = stream(seed, "reply blocks").pick((1, 600, 262_144))
         random = stream(seed, "knobs of logs")
         self.segment_bytes = random.pick((1, 2000, 20_000)) if random.chance(3, 4) else log_files.SEGMENT_BYTES
@@ -208,6 +211,7 @@ class Limits:
             pack_bytes=options.pack_bytes,
             pack_bytes_min=min(PACK_BYTES_MIN, options.pack_bytes),
             filed_at=self.filed_at,
+            resident_budget=self.resident_budget,
             page_bytes=self.page_bytes,
             reply_block_bytes=self.reply_block_bytes,
         )

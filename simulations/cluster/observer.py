@@ -42,6 +42,7 @@ from participant.runtime.persistence.epochs.loader import Loaded
 from participant.snapshots.filed import SleeperIndex
 from participant.snapshots.keys.table import KeyTable
 from simulations.cluster.loop import Killed
+from simulations.oracles.budget import BudgetOracle
 from simulations.oracles.recovery.sleep import with_backlog
 from simulations.world.violations import Violation
 
@@ -64,6 +65,7 @@ class ParticipantObserver:
     def __init__(self, process: ParticipantProcess) -> None:
         self._process = process
         self._history = process.cluster.oracles.turns
+        self._budget = BudgetOracle(process)
         self.frame = b""
         """The most recently received frame."""
         self._base_on_disk: TurnBase | None = None
@@ -213,6 +215,7 @@ class ParticipantObserver:
         self._report(process.truth.cut, effect)
         self._history.cut(process, effect.epoch, effect.deadline)
         self._report(process.truth.sleep.cut, process.driver)
+        self._report(self._budget.cut, int(effect.epoch))
         process.cluster.trace.note(process.now, process.name, "RecordLocal", effect.epoch, b"%d" % effect.epoch)
         process.probe_cut()
 
@@ -220,6 +223,7 @@ class ParticipantObserver:
         truth = self._process.truth
         truth.base_epoch = max(truth.base_epoch, int(effect.epoch))
         truth.logged_commit(int(effect.epoch))
+        self._budget.committed(int(effect.epoch))
 
     def _epoch_announced(self, effect: AnnounceEpoch) -> None:
         self._report(self._process.truth.announced, effect)

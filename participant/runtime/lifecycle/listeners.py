@@ -211,10 +211,10 @@ class DriverAgentLoader:
         discards = self._parts.discards
         if discards is not None and discards.intercept(agent):
             return None
-        return self._parts.sleepers.load_admitted(agent)
+        return self._parts.sleepers.wake(agent)
 
     def loading_count(self) -> int:
-        return self._parts.waker.queued()
+        return self._parts.waker.loading_count()
 
     def forget(self, host: AgentHost) -> None:
         self._parts.forgetting.after_turn(host)

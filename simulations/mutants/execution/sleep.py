@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from coordinator.runtime.collector import work
+from participant.agents.admission.residents import Residents
 from participant.agents.persistence.shard_notes import ShardNotes
 from participant.runtime.cluster.hosting import forgetting
 from participant.runtime.execution.sleep import waker
@@ -34,6 +35,26 @@ def sleeps_unsaved(patcher: Patcher) -> None:
         return host.id in self._saved and not self._drop_host(host.id)
 
     patcher.method(Capturer, "try_evict", lambda _: rest)
+
+
+@mutant("budget-ignored", caught_by="I190", **setups.BACKLOG)
+def budget_ignored(patcher: Patcher) -> None:
+    """Idle agents beyond the budget stay in memory."""
+    patcher.method(Residents, "take_oldest", lambda _: lambda self, budget, count_max: [])
+
+
+@mutant("once-busy-never-weighed", caught_by="I190", **setups.BACKLOG)
+def once_busy_never_weighed(patcher: Patcher) -> None:
+    """An agent that had work at a commit never counts towards the budget."""
+
+    def make(weigh: Any) -> Any:  # noqa: ANN401 - the patched method
+        def forget(self: Residents, host: Any) -> None:  # noqa: ANN401 - mirrors the patched method
+            weigh(self, host)
+            self.remove([host])
+
+        return forget
+
+    patcher.method(Residents, "weigh_busy", make)
 
 
 @mutant("oversleeps", caught_by="I50", **setups.SLEEP, world=setups.SLOW)

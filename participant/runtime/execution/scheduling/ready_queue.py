@@ -27,7 +27,7 @@ class ScheduledAgent:
         """Whether `ReadyQueue.enqueue` must skip it: it is in the queue already, or is blocked."""
         self.wake_at = 0
         """This agent's earliest entry in the wake-up heap, or 0."""
-        self.wakes: set[int] = set()
+        self.wakes: tuple[int, ...] = ()
         """All of this agent's instants in the heap, to avoid duplicate entries."""
 
 

@@ -45,7 +45,7 @@ class WakeUps:
         scheduled.wake_at = at
         if at in scheduled.wakes:
             return
-        scheduled.wakes.add(at)
+        scheduled.wakes += (at,)
         self._ordinal += 1
         heappush(self._heap, (at, self._ordinal, scheduled))
         self._arm()
@@ -57,7 +57,7 @@ class WakeUps:
             self._heap[:] = sorted(wake for wake in self._heap if wake[2] not in cancelled)
         for scheduled in agents:
             scheduled.wake_at = 0
-            scheduled.wakes.clear()
+            scheduled.wakes = ()
 
     def dropped(self, scheduled: ScheduledAgent) -> None:
         """Remove a dropped agent's entries lazily. They are harmless, because it has no work."""
@@ -98,7 +98,7 @@ class WakeUps:
         wakes = self._heap
         while wakes and wakes[0][0] <= now:
             at, _, scheduled = heappop(wakes)
-            scheduled.wakes.discard(at)
+            scheduled.wakes = tuple(other for other in scheduled.wakes if other != at)
             if scheduled.wake_at != at:
                 continue
             scheduled.wake_at = 0

@@ -164,6 +164,8 @@ class EpochWriter(Part):
         self.is_urgent = False
         """Set when many turns need an epoch before they can be evicted from memory. Each encoding slice then runs as
         long as the other work before it did, so that steady input cannot starve the epoch."""
+        self.is_over_budget = False
+        """Like `is_urgent`, while too many idle agents are in memory."""
         self._cluster = cluster
         self._participant = participant
         self._store = store
@@ -368,7 +370,8 @@ class EpochWriter(Part):
         await asyncio.sleep(0)
         now = self._stopwatch()
         other_work_ns = now - began - took
-        share_ns = other_work_ns if self.is_urgent else int((other_work_ns - TURN_SLICE_NS) * OVERLOAD_SHARE)
+        is_urgent = self.is_urgent or self.is_over_budget
+        share_ns = other_work_ns if is_urgent else int((other_work_ns - TURN_SLICE_NS) * OVERLOAD_SHARE)
         return now, max(CAPTURE_SLICE_NS, min(share_ns, _SLICE_NS_MAX))
 
     async def in_slices(self, steps: Generator[None, None, _T]) -> _T:

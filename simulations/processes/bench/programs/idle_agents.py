@@ -16,7 +16,8 @@ from .orders import say
 
 RECORDS_PER_AGENT = 250
 CREATED_AT_ONCE = 100
-"""A larger burst would count as a batch job, whose agents leave memory early."""
+MAX_STEPS = 2_000
+"""Twice the default, so that all agents fit into the budget for memory."""
 FINISHED: asyncio.Queue[str] = asyncio.Queue()
 
 
@@ -65,7 +66,7 @@ async def create_agents(host: Participant, count: int) -> None:
 async def main(agents: int, busy: int, seconds: float) -> None:
     """Measure both figures."""
     source = MemorySource("orders", route=lambda record: (f"account/{int(record.value or b'')}", Deposit(1)))
-    async with Participant(hosts=[Account, Clerk], sources=[source], folder="folder") as host:
+    async with Participant(hosts=[Account, Clerk], sources=[source], folder="folder", max_steps=MAX_STEPS) as host:
         await create_agents(host, agents)
         began = time.process_time()
         await asyncio.sleep(seconds)

@@ -17,7 +17,6 @@ from participant.agents.admission import pacing
 from participant.runtime.api.ingress import backpressure
 from participant.runtime.cluster.control.heartbeats import Heartbeats
 from participant.runtime.execution.scheduling import blocking, pacer
-from participant.runtime.execution.sleep import sleepers
 from participant.runtime.lifecycle import driver
 from protocol.errors import ConfigError, Overloaded
 
@@ -250,57 +249,6 @@ async def test_a_limit_is_fair_to_a_tenant_at_the_end_of_the_backlog(tmp_path: P
         service.opened.set()
         await team.wait_idle()
     assert 16 <= service.started[:40].count("shared/south") <= 24
-
-
-async def test_finished_agents_of_a_backlog_leave_memory_early(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sleepers, "_BATCH_IDLE_NS", 20_000_000)
-    async with host(tmp_path) as team:
-        await fill(team, "a large document " * 200)
-        service.opened.set()
-        await team.wait_idle()
-        await until(lambda: len(team.agents) <= 6 * STEPS)
-
-
-async def test_a_bounded_number_of_small_agents_of_a_backlog_stay_in_memory(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(sleepers, "_BATCH_IDLE_NS", 20_000_000)
-    async with host(tmp_path) as team:
-        await fill(team, count=60 * STEPS)
-        service.opened.set()
-        await team.wait_idle()
-        await until(lambda: len(team.agents) <= 26 * STEPS)
-        assert len(team.agents) >= 20 * STEPS
-
-
-@pytest.mark.parametrize(
-    ("make_client", "at_least", "at_most"),
-    [(object, 0, 6 * STEPS), (lambda: service, 20 * STEPS, 26 * STEPS)],
-    ids=["own", "shared"],
-)
-async def test_only_a_client_of_its_own_makes_a_small_agent_leave_early(
-    tmp_path, monkeypatch, make_client, at_least, at_most
-):
-    def with_client(self, name):
-        Agent.__init__(self, name)
-        self.client = make_client()
-
-    monkeypatch.setattr(Job, "__init__", with_client)
-    monkeypatch.setattr(sleepers, "_BATCH_IDLE_NS", 20_000_000)
-    async with host(tmp_path, idle_after=3600) as team:
-        await fill(team, count=60 * STEPS)
-        service.opened.set()
-        await team.wait_idle()
-        await until(lambda: len(team.agents) <= at_most)
-        assert len(team.agents) >= at_least
-
-
-async def test_the_small_agents_that_stay_still_sleep_after_idle_after(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(sleepers, "_BATCH_IDLE_NS", 20_000_000)
-    async with host(tmp_path, idle_after=1) as team:
-        await fill(team, count=30 * STEPS)
-        service.opened.set()
-        await team.wait_idle()
-        await until(lambda: not team.agents)
-        assert team.statistics()["agents_asleep"] == 30 * STEPS
 
 
 async def test_a_full_backlog_refuses_only_its_own_kind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

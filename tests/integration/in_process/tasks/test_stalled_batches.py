@@ -112,9 +112,7 @@ async def test_an_outage_loads_few_agents_and_the_batch_finishes_after_it(retrie
         if "timer" in retried:
             await put_all_to_sleep(cluster, seconds=9)
         await advance(cluster, 5)
-        # Sleepers load in real time, so the speed of the disk decides how many start before the breaker trips.
-        most = 16 * STEPS if "timer" in retried else 10 * STEPS
-        assert 2 * STEPS <= len(service.tried) <= loaded(cluster) <= most < COUNT
+        assert 2 * STEPS <= len(service.tried) <= loaded(cluster) <= 10 * STEPS < COUNT
         service.down = False
         await advance(cluster, 3)
         assert len(service.done) == len({*service.done}) == COUNT
@@ -151,7 +149,9 @@ async def test_many_waiting_turns_sleep_long_before_idle_after(wait: str) -> Non
                 await member.answer(question.token, "yes")
         await advance(cluster, 9)
         assert len(service.done) == COUNT
-        assert loaded(cluster) <= 4 * STEPS
+        await cluster.epoch()
+        await advance(cluster, 1)
+        assert loaded(cluster) <= 20 * STEPS < COUNT, "the finished agents stay only within the budget"
 
 
 @pytest.mark.parametrize("wait", ["timer limited", "sleep"])
