@@ -44,7 +44,7 @@ class ManualClock:
         return self._stamp
 
     def read_clocks(self) -> Clocks:
-        """This clock as a machine's uptime, so that a restart from the log counts the time that the test has added.
+        """Internal: this clock as an uptime, so that a restart from the log counts the time that the test has added.
 
         Another cluster that opens the same folder is another boot, and compares the real times of day.
         """
