@@ -14,7 +14,8 @@ if TYPE_CHECKING:
 NAMES: Final = (
     *("call-http", "call-folder", "call-postgres", "solo-start", "load", "syncs", "bucket", "sleepers", "workspace"),
     *("backlog", "one-url", "turn-path", "path-overhead", "latency-in-epoch"),
-    *("batch", "batch-chat", "workflow", "long-workflow", "stream", "stream-keys", "stream-sink", "stream-delay"),
+    *("batch", "batch-chat", "workflow", "long-workflow"),
+    *("stream", "stream-keys", "stream-buckets", "stream-sink", "stream-delay"),
     *("capture-stall", "capture-memory", "incremental", "idle-epoch", "restart-bytes", "epoch-bulk"),
     *("age", "idle-agents", "find", "total", "counts"),
     *("kill-to-work", "recover-all", "recover-one", "width"),
@@ -27,6 +28,7 @@ PEERS_OF: Final = {
     "load": ("Bytewax",),
     "stream": ("Bytewax",),
     "stream-keys": ("Bytewax",),
+    "stream-buckets": ("Bytewax",),
     "batch": ("DBOS",),
     "batch-chat": ("DBOS",),
     "workflow": ("DBOS",),

@@ -110,23 +110,30 @@ def create_topic(servers: str, topic: str, partitions: int = 1) -> None:
     admin.create_topics([NewTopic(topic, partitions)])[topic].result()
 
 
-def fill(producer: Producer, topic: str, count: int, partitions: int = 1, *, keys: int = 0) -> None:
-    """Write records to the partitions in turn. With `keys`, each gets a random one of that many."""
+def fill(
+    producer: Producer, topic: str, count: int, partitions: int = 1, *, keys: int = 0, has_all_keys: bool = False
+) -> None:
+    """Write records to the partitions in turn. With `keys`, each gets a random one of that many.
+
+    With `has_all_keys`, the first records have each key once.
+    """
     choices = random.Random(0)  # noqa: S311 - test data
     for first in range(0, count, _RECORDS_PER_FLUSH):
         for number in range(first, min(count, first + _RECORDS_PER_FLUSH)):
             key = choices.randrange(keys) if keys else None
+            if has_all_keys and number < keys:
+                key = number
             producer.produce(topic, value_of(number, key), partition=number % partitions)
         if producer.flush(PATIENCE_SECONDS):
             raise RuntimeError(f"the broker does not accept records for {topic}")
 
 
-def create_filled(servers: str, topic: str, count: int, keys: int = 0) -> None:
+def create_filled(servers: str, topic: str, count: int, keys: int = 0, *, has_all_keys: bool = False) -> None:
     """Create a topic with one partition, and `fill` it."""
     from confluent_kafka import Producer
 
     create_topic(servers, topic)
-    fill(Producer({"bootstrap.servers": servers, "log_level": 0}), topic, count, keys=keys)
+    fill(Producer({"bootstrap.servers": servers, "log_level": 0}), topic, count, keys=keys, has_all_keys=has_all_keys)
 
 
 async def measure_program(command: Sequence[object]) -> Cost:

@@ -37,14 +37,32 @@ async def _rows(
 ) -> list[Row]:
     topic = f"keys-{keys}"
     await asyncio.to_thread(create_filled, servers, topic, count, keys)
-    commands = {"Cleancut": python_program("folder_stream", "batch", servers, topic, count)}
+    arguments = ("batch", servers, topic, count)
+    return await compare_with_bytewax(
+        NAME, f"{keys:,} keys", settings, arguments, cycles, cpu_bars=bars, memory_bars={}
+    )
+
+
+async def compare_with_bytewax(
+    benchmark: str,
+    case: str,
+    settings: Settings,
+    arguments: tuple[str, str, str, int],
+    cycles: int,
+    *,
+    cpu_bars: dict[str, float],
+    memory_bars: dict[str, float],
+) -> list[Row]:
+    """Return the rows for CPU and memory. `arguments` are those of ``folder_stream``: mode, servers, topic, count."""
+    commands = {"Cleancut": python_program("folder_stream", *arguments)}
     if peer := settings.peers.get("Bytewax"):
-        commands["Bytewax"] = python_program("bytewax_stream", "batch", servers, topic, count, python=peer.python)
+        commands["Bytewax"] = python_program("bytewax_stream", "batch", *arguments[1:], python=peer.python)
     measures = {name: partial(measure_program, command) for name, command in commands.items()}
     costs = await round_robin(measures, cycles)
-    cpu = {name: [cost.microseconds for cost in cycles] for name, cycles in costs.items()}
-    memory = {name: [cost.megabytes for cost in cycles] for name, cycles in costs.items()}
+    cpu = {name: [cost.microseconds for cost in runs] for name, runs in costs.items()}
+    memory = {name: [cost.megabytes for cost in runs] for name, runs in costs.items()}
+    peers = settings.peers
     return [
-        *peer_comparison_rows(NAME, f"CPU per Kafka record, with {keys:,} keys", "µs", cpu, settings.peers, bars=bars),
-        *peer_comparison_rows(NAME, f"memory with {keys:,} keys", "MB", memory, settings.peers, bars={}),
+        *peer_comparison_rows(benchmark, f"CPU per Kafka record, with {case}", "µs", cpu, peers, bars=cpu_bars),
+        *peer_comparison_rows(benchmark, f"memory with {case}", "MB", memory, peers, bars=memory_bars),
     ]

@@ -1,17 +1,19 @@
 """Sums a topic by key in agents. Arguments: MODE SERVERS TOPIC COUNT.
 
 ``batch`` and ``single`` have the durability ``epoch`` and no history. The other modes have default settings:
-``default`` has a source, ``ingest`` a consumer of its own, and ``stalled`` has agents that hang.
+``default`` has a source, ``ingest`` a consumer of its own, ``stalled`` has agents that hang, and
+``buckets`` hashes the keys onto 64 agents.
 """
 
 import asyncio
 import json
 import sys
+import zlib
 from dataclasses import dataclass
 from typing import Any
 
 from cleancut.streams import Batch, KafkaSource, Record
-from participant import Agent, Context, Participant, handler, value
+from participant import Agent, Context, Participant, handler, keyed, value
 
 from .plain_stream import read_orders
 from .stream_records import Meter, finish
@@ -47,6 +49,30 @@ class Account(Agent, kind="account", history=not IS_TUNED):
         meter.add(cents)
 
 
+@dataclass
+class Sale:
+    """One record, for an agent that has many customers."""
+
+    customer: str
+    cents: int
+
+
+class Bucket(Agent, kind="bucket"):
+    """The sums of many customers."""
+
+    totals = keyed(str, int)
+
+    @handler
+    def on_sales(self, ctx: Context, sales: Batch[Sale]) -> None:
+        """Add the sales of one read."""
+        totals = self.totals
+        cents = 0
+        for sale in sales:
+            totals[sale.customer] = totals.get(sale.customer, 0) + sale.cents
+            cents += sale.cents
+        meter.add(cents)
+
+
 class Stalled(Agent, kind="account"):
     """Lets a backlog build up."""
 
@@ -60,6 +86,12 @@ def route(record: Record) -> tuple[str, Order]:
     """Decode an order."""
     order = json.loads(record.value or b"")
     return f"account/{order['customer']}", Order(order["cents"])
+
+
+def route_to_bucket(record: Record) -> tuple[str, Sale]:
+    """Decode an order, and choose its bucket."""
+    order = json.loads(record.value or b"")
+    return f"bucket/{zlib.crc32(order['customer'].encode()) % 64}", Sale(order["customer"], order["cents"])
 
 
 async def ingest_all(host: Participant) -> None:
@@ -92,9 +124,11 @@ async def report_cpu() -> None:
     settings: dict[str, Any] = {}
     if IS_TUNED:
         settings["durability"] = "epoch"
-    if MODE != "ingest":
+    if MODE == "buckets":
+        settings["sources"] = [KafkaSource("orders", SERVERS, topic=TOPIC, route=route_to_bucket, batch=True)]
+    elif MODE != "ingest":
         settings["sources"] = [KafkaSource("orders", SERVERS, topic=TOPIC, route=route, batch=MODE == "batch")]
-    async with Participant(hosts=[Account], folder="folder", **settings) as host:
+    async with Participant(hosts=[Account, Bucket], folder="folder", **settings) as host:
         meter = Meter(int(COUNT))
         if MODE == "ingest":
             await ingest_all(host)
