@@ -83,6 +83,12 @@ class Receipt(NamedTuple):
     reason: str = ""
 
 
+class KeptRefusal(Receipt):
+    """A refusal that an outage may have caused. The output becomes a dead letter at every level of ``strict``."""
+
+    __slots__ = ()
+
+
 DELIVERED: Final = Receipt(Outcome.DELIVERED)
 DUPLICATE: Final = Receipt(Outcome.DUPLICATE)
 _DOUBTFUL: Final = Receipt(
@@ -641,7 +647,8 @@ class Outbox:
             if receipt.outcome is Outcome.DIVERGED:
                 out.append(ReportDiverged(output=entry.output))
             elif receipt.outcome is Outcome.REFUSED:
-                out.append(PutOutputAside(output=entry.output, reason=receipt.reason, must_be_kept=keep_refused))
+                must_be_kept = keep_refused or isinstance(receipt, KeptRefusal)
+                out.append(PutOutputAside(output=entry.output, reason=receipt.reason, must_be_kept=must_be_kept))
         queue.entries.extendleft(reversed(unanswered))
         queue.in_flight = 0
         queue.backoff_ns = RETRY_NS

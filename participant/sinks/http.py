@@ -196,7 +196,7 @@ class HttpSink:
         try:
             body = self._encoder.encode(output, batch)
         except BadOutput as error:
-            return Receipt(Outcome.REFUSED, f"cannot encode the request body: {error}")
+            return error.receipt(f"cannot encode the request body: {error}")
         except Exception as error:
             raise SinkError(self.name, f"cannot encode the request body: {type(error).__name__}: {error}") from error
         key = self._key_format.replace("{token}", output.token)

@@ -57,6 +57,11 @@ classes but must not discard outputs, so the text has to be matched."""
 class RowRefused(Exception):
     """A row that the database, or the function that makes it, will never take."""
 
+    def receipt(self) -> Receipt:
+        """Refuse its output."""
+        cause = self.__cause__
+        return cause.receipt(str(self)) if isinstance(cause, BadOutput) else Receipt(Outcome.REFUSED, str(self))
+
 
 @contextlib.contextmanager
 def _refusing_wrong_rows() -> Iterator[None]:
@@ -174,7 +179,7 @@ class SqlSink:
             try:
                 receipts += self._take(writer, [output])
             except RowRefused as error:
-                receipts.append(Receipt(Outcome.REFUSED, str(error)))
+                receipts.append(error.receipt())
             except SinkError as failure:
                 failure.receipts = {taken.token: receipt for taken, receipt in zip(outputs, receipts, strict=False)}
                 raise

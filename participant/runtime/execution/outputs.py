@@ -30,6 +30,7 @@ from participant.machine.outbox import (
     EpochCommitted,
     EpochDropped,
     HoldOutputs,
+    KeptRefusal,
     Outbox,
     OutboxReset,
     OutboxTimerFired,
@@ -470,7 +471,8 @@ class OutputDelivery(Part):
             if receipt is None:
                 becomes_dead_letter = isinstance(answer, BatchRejected) and len(outputs) == 1
             else:
-                becomes_dead_letter = self._keeps_all_refused and receipt.outcome is Outcome.REFUSED
+                is_kept = self._keeps_all_refused or isinstance(receipt, KeptRefusal)
+                becomes_dead_letter = is_kept and receipt.outcome is Outcome.REFUSED
             if not (becomes_dead_letter or output.is_doubtful):
                 continue
             host = self._hosts.get(output.agent)

@@ -3,6 +3,7 @@
 import sqlite3
 from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass
+from functools import partial
 
 import msgspec
 import pytest
@@ -185,6 +186,32 @@ async def test_a_bare_error_for_one_output_refuses_it_after_a_wait(new_sink, kin
     sink = await new_sink(kind, Registry(failing={1}).encode)
     await assert_waits(sink, outputs(1, 2), ATTEMPTS - 1)
     assert await outcomes(sink, outputs(1, 2)) == ["refused", "delivered"]
+
+
+@pytest.mark.parametrize("kind", [*KINDS, "sql"])
+@pytest.mark.parametrize(("error", "is_kept"), [(OSError, True), (FileNotFoundError, True), (ValueError, False)])
+async def test_without_strict_an_os_error_drops_no_output(new_sink, tmp_path, monkeypatch, kind, error, is_kept):
+    monkeypatch.setattr(encoding, "SINK_ATTEMPTS", 1)
+    failing = {1}
+
+    def encode(number):
+        if number in failing:
+            raise error("cannot encode")
+        return str(number)
+
+    if kind == "sql":
+        connect = partial(sqlite3.connect, tmp_path / "db")
+        setup = "CREATE TABLE IF NOT EXISTS numbers (number)"
+        sink = SqlSink("numbers", connect, "INSERT INTO numbers VALUES (?)", row=lambda n: [encode(n)], setup=setup)
+    else:
+        sink = await new_sink(kind, encode)
+    async with Participant(hosts=[Emitter], sinks=[sink], folder=tmp_path / "data") as shop:
+        await shop.call("emitter/a", Emit(3))
+        await until(lambda: shop.statistics()["outputs_delivered"] == 2 and shop.statistics()["outputs_refused"] == 1)
+        assert len(shop.dead_letters) == is_kept
+        failing.clear()
+        await shop.retry_dead_letters()
+        await until(lambda: shop.statistics()["outputs_delivered"] == 2 + is_kept)
 
 
 async def test_occasional_bare_errors_do_not_add_up_while_the_destination_is_down(new_sink):
