@@ -1,10 +1,13 @@
 """Places a plain hook of a kind without ``hooks=``: one that names a SQLite connection of the loop's thread runs there.
 
+A hook that hands work to the event loop stays in a thread, because on the loop it would wait for itself.
+
 Released programs depend on both places. This search is frozen: a hook that it misses needs ``hooks="loop"``.
 """
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import sqlite3
 from collections.abc import Iterator
@@ -19,6 +22,8 @@ from cleancut.adapters.values import is_user_defined
 
 _VALUES_MAX: Final = 2_000
 """Bounds the search, which holds the event loop once for each hook."""
+_HANDS_TO_LOOP: Final = frozenset({"run_coroutine_threadsafe", "call_soon_threadsafe", "from_thread", "async_to_sync"})
+"""The means of asyncio, AnyIO and asgiref."""
 
 
 def names_bound_connection(hook: object, context: object) -> bool:
@@ -33,6 +38,8 @@ def names_bound_connection(hook: object, context: object) -> bool:
                 values[id(part)] = part
         if "context" in names:
             values[id(context)] = context
+    if names & _HANDS_TO_LOOP or id(asyncio.run_coroutine_threadsafe) in values:
+        return False
     return any(_is_bound(value) for value in values.values() if isinstance(value, sqlite3.Connection))
 
 

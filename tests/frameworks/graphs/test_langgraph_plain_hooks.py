@@ -3,6 +3,7 @@
 import asyncio
 import sqlite3
 import threading
+from asyncio import run_coroutine_threadsafe as submit
 from contextlib import closing, suppress
 from functools import partial
 from types import SimpleNamespace
@@ -102,6 +103,36 @@ async def runs_on_loop(work, hooks=None):
 async def test_a_hook_that_names_a_bound_connection_runs_once_on_the_loop(writer):
     with closing(sqlite3.connect(":memory:")) as database:
         assert await runs_on_loop(WRITERS[writer](database)) == [True]
+
+
+def by_coroutine(loop, write):
+    async def save():
+        write()
+
+    asyncio.run_coroutine_threadsafe(save(), loop).result(10)
+
+
+def by_alias(loop, write):
+    async def save():
+        write()
+
+    submit(save(), loop).result(10)
+
+
+def by_callback(loop, write):
+    written = threading.Event()
+    loop.call_soon_threadsafe(lambda: (write(), written.set()))
+    assert written.wait(10)
+
+
+@pytest.mark.parametrize("hand_over", [by_coroutine, by_alias, by_callback])
+async def test_a_hook_that_hands_its_write_to_the_loop_stays_in_a_thread(hand_over):
+    loop = asyncio.get_running_loop()
+    with closing(sqlite3.connect(":memory:")) as database:
+        database.execute("create table audit (text)")
+        work = partial(hand_over, loop, lambda: database.execute("insert into audit values ('answered')"))
+        assert await runs_on_loop(work) == [False]
+        assert database.execute("select * from audit").fetchall() == [("answered",)]
 
 
 async def test_a_connection_that_the_hook_does_not_use_leaves_it_in_a_thread():
