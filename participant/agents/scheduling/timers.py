@@ -5,7 +5,8 @@ Live execution and log replay call the same functions, so both reach the same st
 Rules:
     * A timer's metadata is in its message (`Envelope.timer`), so mailboxes, snapshots and logs preserve it.
     * A turn collects its timer changes, and its commit applies them in order. After a change with a key, no turn starts
-      for an earlier timer with that key, whether it is pending, in the mailbox, or waiting for a retry.
+      for an earlier timer with that key, whether it is pending, in the mailbox, or waiting for a retry. The
+      exception is a schedule's failed message that may have had a side effect: the commit sets it again without a key.
     * A schedule is a timer with an internal handler (`tick`), which sets two timers: the agent's message, and the next
       tick. So the schedule continues whatever happens to the message.
     * A schedule has one open message. Occurrences are skipped while an earlier one is queued or waits for a retry.
@@ -25,7 +26,7 @@ from protocol.envelope import BY_CLASS, Envelope, Schedule, Timer
 from protocol.headers import without_trace
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Mapping
+    from collections.abc import Callable, Container, Iterable, Mapping
 
     from participant.agents.context import Context
     from participant.agents.hosting.interface import MailboxHost
@@ -49,12 +50,14 @@ Change: TypeAlias = tuple[int, Envelope, bytes]
 class Keys:
     """An index of an agent's timers by key, which avoids scanning all timers or the whole mailbox."""
 
-    __slots__ = ("fired", "pending")
+    __slots__ = ("acted", "fired", "pending")
 
     def __init__(self) -> None:
         self.pending: dict[str, list[Pending]] = {}
         self.fired: dict[str, set[bytes]] = {}
         """Ids of fired timers' messages that may still be unhandled."""
+        self.acted: set[bytes] = set()
+        """Those of schedules that have failed here after a side effect. The journal lacks one that is in doubt."""
 
 
 def key_of(message: Envelope) -> str:
@@ -65,6 +68,11 @@ def key_of(message: Envelope) -> str:
 def is_tick(message: Envelope) -> bool:
     """Whether this is a schedule's own timer."""
     return message.timer is not None and message.timer.schedule is not None
+
+
+def is_occurrence(message: Envelope) -> bool:
+    """Whether this is a message that a schedule has sent to its agent."""
+    return message.timer is not None and message.timer.of_tick and message.timer.schedule is None
 
 
 def ticks(host: TimerHost) -> list[tuple[Envelope, Timer]]:
@@ -104,6 +112,7 @@ def fire(host: TimerHost, now: int) -> int:
     """Move the messages of due timers into the mailbox. Returns how many there were."""
     if host.timer_keys is not None and not host.mailbox and not host.retries:
         host.timer_keys.fired.clear()  # such as those that have become dead letters
+        host.timer_keys.acted.clear()
     due = host.timers[: bisect_left(host.timers, (now + 1,))]
     del host.timers[: len(due)]
     for timer in due:
@@ -135,9 +144,12 @@ def replaced(changes: Iterable[Change]) -> tuple[dict[str, bool], list[Change]]:
     return keys, left[::-1]
 
 
-def cancel(host: TimerHost, keys: Mapping[str, bool], handled: bytes, *, is_live: bool = False) -> int:
+def cancel(
+    host: TimerHost, keys: Mapping[str, bool], handled: bytes, new: Iterable[Change], *, is_live: bool = False
+) -> int:
     """Cancel the timers with these keys, except the message `handled`. Returns the bytes freed in the mailbox.
 
+    A message that is among the `new` timers keeps its journal and its questions.
     With `is_live`, the questions of their failed attempts are withdrawn. Log replay must not write to the ledger.
     """
     known = host.timer_keys
@@ -152,21 +164,33 @@ def cancel(host: TimerHost, keys: Mapping[str, bool], handled: bytes, *, is_live
             known.fired.pop(key, set()) if cancel_all else {tick.id for tick, timer in ticks(host) if timer.key == key}
         )
     fired.discard(handled)
-    if is_live and fired and host.journals:
+    if not fired:
+        return 0
+    ended = fired.difference(message.id for _, message, _ in new)
+    if is_live and host.journals:
         for message, _ in host.unhandled():
-            if message.id in fired and message.turn_id in host.journals:
+            if message.id in ended and message.turn_id in host.journals:
                 host.end_questions(message, TurnEnd.DROPPED)
-    return _drop(host, fired, handled) if fired else 0
+    return _drop(host, fired, handled, ended)
 
 
-def commit(host: TimerHost, context: Context, now: int) -> tuple[list[Change], int]:
-    """Apply a turn's timer changes. Returns them with their delays from `now`, and the bytes freed in the mailbox."""
+def commit(
+    host: TimerHost, context: Context, now: int, to_finish: Callable[[Mapping[str, bool]], list[Change]]
+) -> tuple[list[Change], int]:
+    """Apply a turn's timer changes. Returns them with their delays from `now`, and the bytes freed in the mailbox.
+
+    `to_finish` gets the cancelled keys, and returns timers for those of their messages that must still be handled.
+    """
     changes = [
         (max(0, message.timer.at - context.wall()) if message.timer and message.timer.at else delay, message, data)
         for delay, message, data in context.timers
     ]
     keys, left = replaced(changes)
-    freed = cancel(host, keys, context.message_id, is_live=True)
+    known = host.timer_keys
+    if known is not None and any(known.fired.get(key) for key in keys) and (kept := to_finish(keys)):
+        changes += kept
+        left += kept
+    freed = cancel(host, keys, context.message_id, left, is_live=True)
     for delay, message, data in left:
         host.set_timer(now + delay, message, data)
     return changes, freed
@@ -194,8 +218,7 @@ def _has_open_message(host: TimerHost, key: str) -> bool:
     """Whether an earlier message of the schedule with this key has not been handled yet."""
     pending = (timer[2] for timer in _keys(host).pending.get(key, ()))
     messages = chain(pending, (message for message, _ in host.unhandled()))
-    timers = (message.timer for message in messages if message.timer is not None)
-    return any(timer.key == key and timer.of_tick and timer.schedule is None for timer in timers)
+    return any(is_occurrence(message) and key_of(message) == key for message in messages)
 
 
 def _keys(host: TimerHost) -> Keys:
@@ -212,8 +235,8 @@ def _unlist(host: TimerHost, timer: Pending) -> None:
             del pending[key]
 
 
-def _drop(host: TimerHost, messages: Container[bytes], handled: bytes) -> int:
-    """Remove messages from the mailbox and the retry queue, along with the journals of their failed attempts."""
+def _drop(host: TimerHost, messages: Container[bytes], handled: bytes, ended: Container[bytes]) -> int:
+    """Remove messages from the mailbox and the retry queue. Those that have `ended` lose their journals."""
     mailbox = host.mailbox
     # After `Context.commit`, the message of the turn stays the first.
     head = [mailbox.popleft()] if mailbox and mailbox[0][0].id == handled else []
@@ -225,6 +248,8 @@ def _drop(host: TimerHost, messages: Container[bytes], handled: bytes) -> int:
             mailbox.append(delivery)
             continue
         freed += len(delivery[1])
+        if delivery[0].id not in ended:
+            continue
         host.forget_journal(delivery[0].turn_id)
         if host.undone_effects is not None:
             host.undone_effects.turn_over(delivery[0].turn_id)

@@ -354,7 +354,7 @@ class Replay:
     def _change_timers(self, agent: _Host, record: TurnRecord) -> None:
         encoded = [(delay, bytes(envelope)) for delay, envelope in record.timers]
         keys, new_timers = timing.replaced((delay, decode_envelope(data), data) for delay, data in encoded)
-        timing.cancel(agent.host, keys, record.message)
+        timing.cancel(agent.host, keys, record.message, new_timers)
         for key, all_ in keys.items():
             for identity in filter(self._timers.__contains__, agent.keyed.pop(key, ())):
                 if all_ or timing.is_tick(decode_envelope(self._timers[identity][3])):

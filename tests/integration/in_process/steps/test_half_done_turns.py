@@ -126,6 +126,77 @@ async def test_a_turn_that_has_not_acted_is_overtaken(cluster_of, place, error):
         assert cluster[ANN].balance == 70
 
 
+class Subscriber(Account, kind="account"):
+    """Its schedule uses no field until it has paid and mailed."""
+
+    @handler
+    def on_later(self, ctx: Context, later: Later) -> None:
+        ctx.every("1h", later.order, key="renewal")
+
+    @handler
+    async def on_withdraw(self, ctx: Context, order: Withdraw) -> None:
+        await self.pay(ctx, order)
+        await ctx.step(mail, order.payee, idempotent=True)
+        self.balance -= order.cents
+
+
+class CallingSubscriber(Subscriber, kind="account"):
+    pay = CallingAccount.pay
+
+
+@pytest.mark.parametrize("strict", [True, 3])
+@pytest.mark.parametrize("place", ["bank", "mail"])
+async def test_a_failing_schedule_that_has_used_no_field_is_overtaken(cluster_of, place, strict):
+    WORLD.errors[place] = DOWN
+    async with cluster_of(Subscriber, strict=strict) as cluster:
+        await cluster.send(ANN, Later(Withdraw("first")))
+        await cluster.advance("61m")
+        await withdraw(cluster, "second", 30)
+        assert cluster[ANN].balance == 70
+
+
+async def test_a_failing_schedule_that_has_used_a_field_holds_its_agent(cluster_of):
+    class Careful(Account, kind="account"):
+        on_later = Subscriber.on_later
+
+    WORLD.errors["mail"] = DOWN
+    async with cluster_of(Careful) as cluster:
+        await cluster.send(ANN, Later(Withdraw("first")))
+        await cluster.advance("61m")
+        await withdraw(cluster, "second")
+        await assert_books_agree_after_the_outage(cluster)
+
+
+@pytest.mark.parametrize(("kind", "place"), [(Subscriber, "bank"), (Subscriber, "mail"), (CallingSubscriber, "mail")])
+@pytest.mark.parametrize("crash", ["never", "before", "after", "after an epoch"])
+async def test_a_schedule_that_has_paid_is_booked_although_it_is_cancelled(cluster_of, kind, place, crash):
+    WORLD.errors[place] = DOWN
+    async with cluster_of(kind) as cluster:
+        await cluster.send(ANN, Later(Withdraw("first")))
+        await cluster.advance("61m")
+        if crash == "before":
+            await restart(cluster)
+        elif crash == "after an epoch":
+            await cluster.epoch()
+        await cluster.call(ANN, CancelTimer(), timeout=1)
+        if crash.startswith("after"):
+            await restart(cluster)
+        await assert_books_agree_after_the_outage(cluster)
+        await cluster.advance("3h")
+        assert WORLD.paid == 100
+
+
+async def test_a_cancelled_schedule_that_has_done_nothing_is_not_tried_again(cluster_of):
+    WORLD.errors["connect"] = NotDone()
+    async with cluster_of(Subscriber) as cluster:
+        await cluster.send(ANN, Later(Withdraw("first")))
+        await cluster.advance("61m")
+        await cluster.call(ANN, CancelTimer(), timeout=1)
+        WORLD.errors.clear()
+        await cluster.advance("3h")
+        assert WORLD.paid == 0
+
+
 class BooksLast(Account, kind="account"):
     @handler
     async def on_withdraw(self, ctx: Context, order: Withdraw) -> None:
