@@ -186,6 +186,11 @@ class EditedWaits:
         self._reach_matched()
         return bool(self.missing and self.departure)
 
+    @property
+    def has_lost_a_wait(self) -> bool:
+        """Whether the code has certainly skipped or moved a wait."""
+        return bool(self._skipped or self._displaced)
+
     def _reach_matched(self) -> None:
         for wait in list(filter(self._is_matched, self.missing)):
             self._reach(wait)

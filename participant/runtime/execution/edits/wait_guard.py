@@ -186,11 +186,16 @@ class WaitGuard:
         """Whether new things must wait. The cleanup after a cancellation may always run."""
         return self.edits.is_unproven and not (self._run.context.cancelled or self._run.history.is_code_accepted)
 
-    async def before_new(self, wanted: str, operation: Operation | None = None) -> None:
-        """Let the function's other tasks reach the open waits. If they do not, hold the workflow."""
+    async def before_new(self, wanted: str, operation: Operation | None = None, *, is_read: bool = False) -> None:
+        """Let the function's other tasks reach the open waits. If they do not, hold the workflow.
+
+        A step that only counts as a read may follow a reworded question or a longer wait, but no skipped wait.
+        """
         if not self.edits.missing or self._run.sequencer.closed:
             return
         if self.is_unproven:
+            if is_read and not self.edits.has_lost_a_wait:
+                return  # the run stays unproven
             await self._run.stall(operation, lambda: not self.is_unproven)
             self._run.cancel_if_over()
         if self.is_unproven:

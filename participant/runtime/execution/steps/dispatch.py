@@ -487,7 +487,8 @@ class Dispatcher:
         workflow = run.top.workflow if context.within else run.workflow
         if workflow is not None and workflow.guard.edits.missing and _is_new_action(run, call):
             # Edited code has skipped a recorded wait, which may have been the approval of this step.
-            await workflow.guard.before_new(f"run step {plain_name(call.name)}", state.operation)
+            is_read = not is_side_effect(call.traits, call.key, context.enabled_checks)
+            await workflow.guard.before_new(f"run step {plain_name(call.name)}", state.operation, is_read=is_read)
 
         # Phase 2: prepare the ledger for the claim.
         if run.records.exist and self._may_be_closed(state) and run.records.reached_before(state.operation):
