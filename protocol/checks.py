@@ -138,7 +138,7 @@ REFUSED_OUTPUT: Final = Check(
     Action.SAVES,
     finds="A sink refuses [an output](outputs.md) permanently.",
     remedy="Retry or drop its dead letter.",
-    otherwise="The output is dropped and logged, unless the sink has raised `BatchRefused`.",
+    otherwise="The output is dropped and logged, unless the cause is `BatchRefused` or an `OSError`.",
 )
 SHARED_FILES: Final = Check(
     "shared-files",
@@ -586,6 +586,14 @@ NEVER_AWAITED: Final = Check(
     Action.ALERTS,
     finds="A [workflow](workflows.md) drops a step, call, wait or start without `await`.",
     remedy="Add `await`.",
+)
+ABANDONED_COMPENSATION: Final = Check(
+    "abandoned-compensation",
+    Action.ALERTS,
+    finds="A cancellation or a rejection gives up a step that began while an error was being handled.",
+    remedy="If it is a compensation, do its work by hand, and use [`ctx.saga()`](../long-workflows.md#sagas).",
+    otherwise="The step keeps its `retry=` while its process runs. If it is lost all the same, the log warns.",
+    level=2,
 )
 UNUSED_SCHEDULE: Final = Check(
     "unused-schedule",

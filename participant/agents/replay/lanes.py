@@ -81,5 +81,7 @@ NO_LANE: Final = Lane("none")
 """The lane of the runtime's own code while it executes a step, question or call."""
 LANE: Final[ContextVar[Lane | None]] = ContextVar("cleancut lane", default=None)
 """The lane of the running code; None: the handler's own."""
+HANDLED_AT_START: Final[ContextVar[BaseException | None]] = ContextVar("cleancut handled error", default=None)
+"""The exception in whose ``except`` or ``finally`` block the running task, or one above it, was started."""
 ONE_LANE: Final[ContextVar[object]] = ContextVar("cleancut context with one lane", default=None)
 """The context of a step whose tasks share its lane from here on, and whose timers are not recorded."""

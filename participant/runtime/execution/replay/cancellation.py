@@ -150,6 +150,7 @@ class RunCancelling:
     def interrupt(self) -> None:
         """Deliver the cancellation, and cancel the questions of all child tasks, which will never be answered."""
         assert self._host.caller is not None, "turns have a scheduler"
+        self._state.is_cut_short = True
         self._host.caller.interrupt(self._context)
         self._state.sequencer.children.cancelled()
         for owner, operation in list(self._open_calls()):

@@ -15,6 +15,7 @@ import asyncio
 import contextlib
 import contextvars
 import gc
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from threading import get_ident
@@ -26,7 +27,7 @@ from participant.agents.library_patches import LIBRARY_PATCHES
 from participant.agents.replay.binding import Sort
 from participant.agents.replay.events import TimerSet
 from participant.agents.replay.history import LIMIT, PAUSE
-from participant.agents.replay.lanes import LANE, NO_LANE, ONE_LANE
+from participant.agents.replay.lanes import HANDLED_AT_START, LANE, NO_LANE, ONE_LANE
 from participant.agents.replay.script import TIMEOUT
 from participant.agents.steps.rules import INNER
 from participant.runtime.base.asyncio_internals import expire_with_timer, timeout_handle
@@ -76,10 +77,13 @@ def in_own_lane(make: Callable[..., asyncio.Task[Any]], variables: contextvars.C
         with contextlib.suppress(RuntimeError):  # the context is already entered: share the parent's lane
             variables.run(LANE.set, lane)
     before = LANE.set(lane)
+    handled_before = None if (handled := sys.exception()) is None else HANDLED_AT_START.set(handled)
     try:
         task = lanes[lane.name] = make(lane_task(context.message_id, lane.name))
     finally:
         LANE.reset(before)
+        if handled_before is not None:
+            HANDLED_AT_START.reset(handled_before)
     if (parent := asyncio.current_task(sequencer.loop)) is not None:
         sequencer.tasks[parent] = None
         sequencer.children.adopt(task, parent)

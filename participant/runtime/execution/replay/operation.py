@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     import asyncio
 
     from participant.agents.steps.rules import Call
+    from participant.runtime.execution.steps.compensations import Compensation
     from protocol.envelope import Envelope
     from protocol.epochs.journal import Position
 
@@ -19,6 +20,8 @@ class Operation(Waiter):
 
     hidden_error: Exception | None = None
     """If the operation raises this, its run's attempt ends, and the handler never sees the error."""
+    compensation: Compensation | None = None
+    """Set if it is a step that counts as one."""
 
     def __init__(self, of: Position, call: Call | None) -> None:
         super().__init__(of)

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.sequencer import Sequencer
     from participant.runtime.execution.sagas.turn_sagas import TurnSagas
+    from participant.runtime.execution.steps.compensations import Compensations
     from participant.runtime.execution.workflows.given_up_steps import GivenUpSteps
     from participant.runtime.execution.workflows.receiving import Receiver
     from participant.runtime.execution.workflows.sending import Sender
@@ -58,6 +59,10 @@ class RunState:
         """Set in the run of a workflow with ``on_cancel="wait"``."""
         self.sagas: TurnSagas | None = None
         """Set by the run's first saga block."""
+        self.compensations: Compensations | None = None
+        """Set by the run's first step that starts while an error is being handled."""
+        self.is_cut_short = False
+        """Whether the handler has received a cancellation, or has ended with a rejection."""
 
         self.postponed = False
         """Whether `postpone` has aborted the run."""

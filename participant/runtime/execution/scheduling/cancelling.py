@@ -350,6 +350,8 @@ class Canceller:
             host.end_questions(turn.envelope, TurnEnd.HANDLED, context)
         elif context.run is not None:
             self._withdraw(host, context.turn_id)
+        if context.run is not None:
+            run_of(context).is_cut_short = True
         host.end_calls(context, done=True)
         self._end(host, host.mailbox.popleft(), steps, rejected, retry_steps=retry_steps, report=report)
 

@@ -572,6 +572,8 @@ class Dispatcher:
 
         # The step has its own task, so that it records its outcome even if this wait is cancelled.
         step, ended = self._begin_or_join(state, call, do, existing, slot, permit)
+        if state.operation.compensation is not None:
+            state.operation.compensation.attach(step)
         started = (run.top.calls if context.within else state.calls).started
         started[call.position] = call.traits  # if the turn fails from here on, it may be half done
         if call.bound_values is not None:

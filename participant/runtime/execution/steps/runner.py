@@ -16,13 +16,16 @@ import asyncio
 import contextvars
 import functools
 import logging
-from typing import TYPE_CHECKING, Any, Final, Protocol
+import sys
+from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from participant.agents.failures.failed_steps import round_of
+from participant.agents.failures.policies import ENDLESS
 from participant.agents.hosting.host import files_of
 from participant.agents.replay.history import decode_page, is_dormant
+from participant.agents.replay.lanes import HANDLED_AT_START
 from participant.agents.steps.drain import is_portable
-from participant.agents.steps.rules import DoubtfulStep, check_given_enums, encode_given, finished_of
+from participant.agents.steps.rules import DoubtfulStep, StepCall, check_given_enums, encode_given, finished_of
 from participant.effects.coverage import SHARED, is_shared
 from participant.effects.entries import (
     Kind,
@@ -41,6 +44,7 @@ from participant.runtime.execution.replay.identities import identify
 from participant.runtime.execution.replay.pending import PendingResult
 from participant.runtime.execution.replay.run import existing_run, is_busy, run_of
 from participant.runtime.execution.steps.attempts import StepCaller
+from participant.runtime.execution.steps.compensations import Compensation, Compensations
 from participant.runtime.execution.steps.dispatch import Dispatcher
 from participant.runtime.execution.steps.doubt_watch import DoubtWatch
 from participant.runtime.execution.steps.expired_keys import ExpiredKeys
@@ -86,6 +90,7 @@ if TYPE_CHECKING:
     from participant.runtime.base.clock import Clock
     from participant.runtime.execution.permits.client import PermitClient
     from participant.runtime.execution.replay.call_executor import Work
+    from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.steps.token_lookup import PendingLoad
     from participant.runtime.shared.lease import LeaseManager
@@ -167,6 +172,8 @@ class StepRunner(Part):
         self._epoch = epoch
         self._clock = clock
         self._listener = listener
+        self._outer_exception = sys.exception()
+        """Set if the event loop itself runs in an ``except`` block."""
         self._ledger = LedgerClient(backend, fence=fence, epoch=epoch, clock=clock, listener=listener)
         self._ledger.input_durable = input_durable
         self._ledger.before_open = before_open
@@ -255,7 +262,24 @@ class StepRunner(Part):
             work = functools.partial(run.workflow.after_retry_check, operation, work)
         if call.line is not None and run.exact is not None:
             work = run.exact.in_order(call.line, operation, work)
+        if call.kind is Kind.STEP and not call.repeatable:
+            work = self._watch_compensation(run, cast("StepCall", call), operation, work)
         return run.executor.execute(operation, work)
+
+    def _watch_compensation(self, run: HandlerRun, call: StepCall, operation: Operation, work: Work) -> Work:
+        """Apply the rules of `participant.runtime.execution.steps.compensations` to a step that starts."""
+        top = run.top if run.context.within else run
+        if top.compensations is not None:
+            top.compensations.step_starts(call)
+        handled = sys.exception()
+        if handled is None or handled is self._outer_exception:
+            handled = HANDLED_AT_START.get()
+        is_of_saga = call.retry is ENDLESS
+        if handled is None or handled is self._outer_exception or is_of_saga:
+            return work
+        top.compensations = top.compensations or Compensations(top)
+        operation.compensation = Compensation(top.compensations, call)
+        return functools.partial(top.compensations.run, operation.compensation, run, work)
 
     def now_of(self, context: Context) -> Now:
         return clocks.now_of(context)
@@ -292,6 +316,8 @@ class StepRunner(Part):
             self.spawn(self.questions.dormant_entries.use(context.self_id, calls.parking.token, ended_too=True))
         if not done or self._closed:
             return
+        if run is not None and run.compensations is not None:
+            run.compensations.turn_ended()
         calls.tokens.update(dict.fromkeys(self._inner_tokens(context)))
         history = run.history if run is not None and run.store.in_ledger else None
         if calls.tokens or history is not None:

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from participant.agents.streaming import StepSource
     from participant.effects.ledger import Known
     from participant.runtime.execution.permits.permit import Permit
+    from participant.runtime.execution.steps.compensations import Compensation
     from participant.runtime.execution.steps.ledger_client import LedgerClient
     from participant.runtime.execution.steps.step_slots import StepSlots
     from participant.runtime.execution.steps.thread_slots import Slot
@@ -63,6 +64,7 @@ class RunningStep:
         "backoff",
         "call",
         "calling",
+        "compensation",
         "doubt",
         "elsewhere",
         "failing_since",
@@ -108,6 +110,7 @@ class RunningStep:
         self.elsewhere = False
         """Its agent has moved to another participant, so its function is not called here again."""
         self.doubt = Doubt()
+        self.compensation: Compensation | None = None
         self.late = False
         """Whether an attempt of its turn has timed out, which suggests that the step is hanging."""
         self.unwanted = False

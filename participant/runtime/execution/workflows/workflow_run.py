@@ -177,11 +177,12 @@ class WorkflowRun:
     def give_up_branches(self) -> None:
         """Cancel the steps and waits that the function has left behind, as a failed ``gather`` does.
 
-        The last commit would await them. A call continues, since cancelling it would cancel a child.
+        The last commit awaits what is left. A call continues, since cancelling it would cancel a child.
         """
-        self.has_ended = True
+        self.has_ended = self._run.is_cut_short = True
         for operation in cast("list[Operation]", [*self._sequencer.calls.values()]):
-            if operation.request is None and operation.task is not None:
+            is_kept = operation.compensation is not None and operation.compensation.keeps_retrying
+            if operation.request is None and operation.task is not None and not is_kept:
                 operation.task.cancel()
 
     async def hold_if_unproven(self, error: BaseException | None = None) -> None:

@@ -1,0 +1,211 @@
+"""A compensation in an ``except`` block outlives its turn below level 2 of ``strict``. Above, its loss is an alert."""
+
+import asyncio
+import contextlib
+from dataclasses import dataclass
+
+import pytest
+
+from cleancut import Agent, Backoff, Context, Rejected, Retry, StepFailed, WorkflowContext, handler, workflow
+from cleancut.testing import Cluster
+from tests.support.accounts import alerts_of
+
+PATIENT = Retry(attempts=160, backoff=Backoff(first=1, maximum=600))
+
+
+class Rental:
+    body = None
+    done: list[str]
+    is_down = True
+
+
+async def release(what: str, token: str) -> None:
+    if Rental.is_down:
+        raise ConnectionError("unreachable")
+    Rental.done.append(what)
+
+
+async def book_flight(token: str) -> None:
+    raise StepFailed("no seats")
+
+
+def undo(ctx, what="car"):
+    return ctx.step(release, what, idempotent=True, retry=PATIENT)
+
+
+@dataclass
+class Book:
+    pass
+
+
+@workflow
+async def trip(ctx: WorkflowContext) -> None:
+    await Rental.body(ctx)
+
+
+class Agency(Agent, kind="agency"):
+    @handler
+    async def on_book(self, ctx: Context, book: Book) -> None:
+        await Rental.body(ctx)
+
+
+async def outcome(body, host, strict, *, cancels):
+    """Run a body through an outage of ten minutes. Return what was released, and the alerts that name the remedy."""
+    Rental.body, Rental.done, Rental.is_down = body, [], True
+    async with Cluster(hosts=[trip, Agency], strict=strict, durability="turn") as cluster:
+        if host == "workflow":
+            await cluster.client.start(trip, "7")
+        else:
+            await cluster.send("agency/7", Book())
+        await cluster.advance("2m")
+        if cancels:
+            await cluster.cancel("trip/7" if host == "workflow" else "agency/7")
+        await cluster.advance("8m")
+        Rental.is_down = False
+        await cluster.advance("1h")
+        assert not cluster.dead_letters
+        return Rental.done, [alert for alert in alerts_of(cluster, "program-mistake") if "ctx.saga()" in alert]
+
+
+async def undo_in_a_task(ctx):
+    await undo(ctx)
+
+
+def saga(compensate):
+    async def body(ctx):
+        try:
+            await ctx.step(book_flight, idempotent=True)
+        except StepFailed:
+            await compensate(ctx)
+            raise Rejected("no flight") from None
+
+    return body
+
+
+async def with_finally(ctx):
+    try:
+        await ctx.step(book_flight, idempotent=True)
+    finally:
+        await undo(ctx)
+
+
+async def with_exit_stack(ctx):
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(undo, ctx)
+        await ctx.step(book_flight, idempotent=True)
+
+
+SAGAS = {
+    "plain": saga(undo),
+    "shielded": saga(lambda ctx: asyncio.shield(undo(ctx))),
+    "shielded task": saga(lambda ctx: asyncio.shield(undo_in_a_task(ctx))),
+    "gathered": saga(lambda ctx: asyncio.gather(undo(ctx))),
+    "finally": with_finally,
+    "exit stack": with_exit_stack,
+}
+both_hosts = pytest.mark.parametrize("host", ["workflow", "agent"])
+
+
+@both_hosts
+@pytest.mark.parametrize("form", SAGAS)
+@pytest.mark.parametrize("strict", [False, True])
+async def test_it_survives_a_cancellation_below_level_2(form, host, strict):
+    assert await outcome(SAGAS[form], host, strict, cancels=True) == (["car"], [])
+
+
+async def reject_soon(ctx):
+    await ctx.sleep("1m")
+    raise Rejected("no hotel")
+
+
+async def rejected_in_gather(ctx):
+    await asyncio.gather(SAGAS["plain"](ctx), reject_soon(ctx))
+
+
+async def rejected_in_task_group(ctx):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(SAGAS["plain"](ctx))
+        group.create_task(reject_soon(ctx))
+
+
+@both_hosts
+@pytest.mark.parametrize("body", [rejected_in_gather, rejected_in_task_group])
+async def test_it_survives_a_rejection_below_level_2(body, host):
+    assert await outcome(body, host, True, cancels=False) == (["car"], [])
+
+
+@both_hosts
+@pytest.mark.parametrize("strict", [2, 3])
+@pytest.mark.parametrize("body", [SAGAS["plain"], SAGAS["shielded task"], rejected_in_gather])
+async def test_from_level_2_its_loss_is_an_alert(body, host, strict):
+    released, (alert,) = await outcome(body, host, strict, cancels=body is not rejected_in_gather)
+    assert released == []
+    assert "step release of" in alert
+
+
+async def repeated_in_cleanup(ctx):
+    try:
+        await SAGAS["plain"](ctx)
+    except asyncio.CancelledError:
+        await undo(ctx)
+        raise
+
+
+async def with_another_cleanup(ctx):
+    try:
+        await SAGAS["plain"](ctx)
+    except asyncio.CancelledError:
+        await undo(ctx, "room")
+        raise
+
+
+@both_hosts
+@pytest.mark.parametrize("strict", [True, 3])
+async def test_a_cleanup_that_repeats_it_takes_its_place(host, strict):
+    assert await outcome(repeated_in_cleanup, host, strict, cancels=True) == (["car"], [])
+
+
+@both_hosts
+async def test_a_cleanup_with_other_arguments_does_not(host):
+    released, _ = await outcome(with_another_cleanup, host, True, cancels=True)
+    assert sorted(released) == ["car", "room"]
+
+
+async def behind_a_caught_error(ctx):
+    with contextlib.suppress(StepFailed):
+        await ctx.step(book_flight, idempotent=True)
+    await undo(ctx)
+
+
+@both_hosts
+@pytest.mark.parametrize("strict", [True, 3])
+@pytest.mark.parametrize("body", [undo_in_a_task, behind_a_caught_error])
+async def test_any_other_step_ends_with_its_turn_and_raises_no_alert(body, host, strict):
+    assert await outcome(body, host, strict, cancels=True) == ([], [])
+
+
+@pytest.mark.parametrize("strict", [True, 3])
+async def test_a_timeout_still_gives_it_up(strict):
+    async def undo_for_a_minute(ctx):
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(undo(ctx), 60)
+
+    assert await outcome(saga(undo_for_a_minute), "workflow", strict, cancels=False) == ([], [])
+
+
+@both_hosts
+async def test_one_that_finishes_raises_no_alert(host):
+    assert await outcome(SAGAS["plain"], host, 3, cancels=False) == (["car"], [])
+
+
+async def test_a_cancellation_during_a_crash_loses_it_with_a_warning(caplog):
+    Rental.body, Rental.done, Rental.is_down = SAGAS["plain"], [], True
+    async with Cluster(hosts=[trip], strict=True, durability="turn") as cluster:
+        handle = await cluster.client.start(trip, "7")
+        await cluster.advance("2m")
+        await handle.cancel()
+        await cluster.idle()
+        await cluster.crash("p1")
+        await cluster.resume()
+        await cluster.advance("1h")
+    assert "ctx.saga()" in caplog.text
