@@ -29,6 +29,18 @@ def _always_half_done(patcher: Patcher) -> None:
     patcher.method(half_done, "progress_of", lambda assess: lambda turn: assess(turn)._replace(is_half_done=True))
 
 
+@mutant("schedule-holds", caught_by="I170", blind=False, workload="books")
+def _schedule_holds(patcher: Patcher) -> None:
+    """A failing schedule that uses no field holds its agent."""
+    patcher.method(half_done, "is_occurrence", lambda _: lambda message: False)
+
+
+@mutant("cancelled-schedule-drops-effect", caught_by="I170", blind=False, workload="books")
+def _occurrence_dropped(patcher: Patcher) -> None:
+    """Cancelling a schedule drops its failed message after a side effect."""
+    patcher.method(half_done, "occurrences_to_finish", lambda _: lambda *_: [])
+
+
 @mutant("overtake-ignored", caught_by="I170", blind=False, workload="books")
 def _overtake_ignored(patcher: Patcher) -> None:
     """A failed turn holds its agent despite overtake=True."""

@@ -333,6 +333,30 @@ class Webhook(Worker, kind="webhook"):
     failure = msgspec.structs.replace(_ENDLESS, overtake=True)
 
 
+class Pinger(OrderTaker, kind="pinger"):
+    """Its schedule fails after a side effect, until the second order has passed it and cancelled the schedule."""
+
+    failure = _ENDLESS
+
+    @handler
+    def on_schedule(self, ctx: Context, schedule: Schedule) -> None:
+        """Start the schedule."""
+        ctx.every(_TIMER_SECONDS, schedule.order, key="ping")
+
+    @handler
+    async def on_order(self, ctx: Context, order: Order) -> None:
+        """Handle either order."""
+        if order == self._services.plan.orders[0]:
+            await ctx.step(self._ping, idempotent=True)
+        else:
+            self._services.was_overtaken = True
+        ctx.cancel_timer("ping")
+        self.finished[order.name] = True
+
+    async def _ping(self, *, token: str) -> None:
+        self._services.fail_until_overtaken()
+
+
 CLASSES: Final[dict[str, type[CaseAgent]]] = {
     cls.kind: cls
     for cls in (
@@ -347,5 +371,6 @@ CLASSES: Final[dict[str, type[CaseAgent]]] = {
         Refunder,
         Worker,
         Webhook,
+        Pinger,
     )
 }

@@ -28,6 +28,8 @@ GIVING_UP: Final = ("rejected", "cancelled", "outage", "bounce")
 OVERTAKINGS: Final = ("no-step", "lookup", "declined", "stateless", "declared", "awaits-task", "read")
 """Why the second order may pass: the first has had no side effect (three ways), has not used the state, has
 ``Retry(overtake=True)`` or waits for the second's task; or the second only reads."""
+SCHEDULE: Final = "schedule"
+"""A form of ``stateless``. A schedule sends the first order, and the second cancels that schedule as it passes."""
 _ROUTES: Final = ("input", "call", "send", "agent-call", "timer")
 _SPELLINGS: Final = ("plain", "idempotent", "resolve", "nested", "cashier")
 _POINTS_BEFORE_PAYMENT: Final = ("start", "decided", "bank-declines")
@@ -63,7 +65,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     shape: str
-    """``contest``, ``transfers``, ``dropping`` or one of `OVERTAKINGS`."""
+    """``contest``, ``transfers``, ``dropping``, `SCHEDULE` or one of `OVERTAKINGS`."""
     orders: tuple[Order, ...]
     spelling: str = "idempotent"
     """How the handler pays."""
@@ -159,7 +161,12 @@ def _overtaking(random: Prng, name: str, start_ms: int) -> Plan:
     first = Order(name=f"{name}-0", agent=agent, route=random.pick(_ROUTES), at_ms=start_ms)
     # It needs another sender, because each sender's messages keep their order.
     route = "read" if shape == "read" else random.pick(("send", "agent-call"))
-    return Plan(name=name, shape=shape, orders=(first, Order(name=f"{name}-1", agent=agent, route=route)))
+    second = Order(name=f"{name}-1", agent=agent, route=route)
+    if shape == "stateless" and first.route not in {"input", "send"}:
+        replace = msgspec.structs.replace
+        scheduled = replace(first, agent=f"pinger/{name}", route="timer")
+        return Plan(name=name, shape=SCHEDULE, orders=(scheduled, replace(second, agent=scheduled.agent)))
+    return Plan(name=name, shape=shape, orders=(first, second))
 
 
 def _transfers(random: Prng, name: str, start_ms: int) -> Plan:

@@ -19,7 +19,7 @@ from protocol.errors import SnapshotError
 from simulations.workloads.awaited import WorkloadWithoutTotal
 from simulations.workloads.books.agents import BACKOFF, CLASSES, Count, OrderedAccount, Schedule
 from simulations.workloads.books.oracle import INVARIANT, Audit, transfer_disagreement
-from simulations.workloads.books.plans import ATTEMPTS, OVERTAKINGS, generate_plans
+from simulations.workloads.books.plans import ATTEMPTS, OVERTAKINGS, SCHEDULE, generate_plans
 from simulations.workloads.books.services import Services
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import stream
@@ -113,7 +113,7 @@ class Books(WorkloadWithoutTotal):
     async def _place(self, process: ParticipantProcess, case: Services, order: Order) -> None:
         """Submit an order when it is due, until some host has acknowledged it."""
         await asyncio.sleep(max(0, order.at_ms * MS - process.now) / SECOND)
-        is_overtaker = case.plan.shape in OVERTAKINGS and order != case.plan.orders[0]
+        is_overtaker = case.plan.shape in {*OVERTAKINGS, SCHEDULE} and order != case.plan.orders[0]
         target = f"relay/{order.name}" if order.route in {"send", "agent-call"} else order.agent
         while order.name not in self._acknowledged:
             is_due = case.is_first_stuck or not is_overtaker
@@ -217,12 +217,17 @@ class Books(WorkloadWithoutTotal):
         agents = _idle_agents(self._cluster)
         for case in self._cases.values():
             for order in case.plan.orders:
-                if not _has_finished(case, order, agents):
+                # After a rollback, the cancellation may come before the schedule has sent anything.
+                may_be_skipped = case.plan.shape == SCHEDULE and order.route == "timer" and self._has_rolled_back()
+                if not (may_be_skipped or _has_finished(case, order, agents)):
                     text = f"{order.agent} ({case.plan.shape}) does not finish its orders"
                     return LivenessViolation(INVARIANT, text)
             if disagreement := _disagreement(case, agents):
                 return Violation(INVARIANT, disagreement)
         return None
+
+    def _has_rolled_back(self) -> bool:
+        return bool(self._cluster.placements.begun)
 
     def _raise_violations(self) -> None:
         for case in self._cases.values():
