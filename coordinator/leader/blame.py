@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from coordinator.ledger import EpochRecord
     from protocol.ids import Instant
 
-_TROUBLES_SHOWN: Final = 3
+TROUBLES_SHOWN: Final = 3
 _WAITS_FOR = {
     "record": "to record its state",
     "channels": "for markers on its channels",
@@ -128,7 +128,7 @@ def why(
         record: The epoch's ledger record.
         notes: In-memory progress, which only the leader has, and only for an open epoch.
         now: The current instant. Required with `notes`.
-        troubles: The problems that the members of an open epoch have had.
+        troubles: The problems that its members have had while it was open.
 
     Returns:
         ``{epoch, state, sentences, phases}``: phases are ``{participant, phase, ms}`` in order of time taken, longest
@@ -139,7 +139,9 @@ def why(
         sentences += _aborted(record)
     elif record.state == STARTED:
         sentences += _in_progress(record, notes, now)
-        sentences += [f"Since it began: {trouble}." for trouble in troubles[:_TROUBLES_SHOWN]]
+        sentences += [f"Since it began: {trouble}." for trouble in troubles[:TROUBLES_SHOWN]]
+    elif record.state == COMMITTED:
+        sentences += [f"While it was open: {trouble}." for trouble in troubles]
     elif record.state == SEALED:
         sentences.append("It is sealed: its manifest is being stored, then it is committed.")
         if notes is not None and notes.last_error:

@@ -31,13 +31,13 @@ This is the collection step that Chandy and Lamport leave unspecified.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from coordinator.leader import markers
 from coordinator.leader.assembler import request_for
-from coordinator.leader.blame import explain_deadline, missing, waiting_notes
+from coordinator.leader.blame import TROUBLES_SHOWN, explain_deadline, missing, waiting_notes
 from coordinator.leader.events import AssembleCut, ForsakeManifest, StoreManifest
 from coordinator.leader.known_objects import KnownObjects
 from coordinator.leader.progress import EpochNotes, begin_notes
@@ -80,6 +80,8 @@ if TYPE_CHECKING:
     from protocol.control.messages import EpochFailed, EpochProgress, LocalReport
     from protocol.ids import Instant
 
+_TROUBLED_EPOCHS_KEPT: Final = 1_000
+
 
 class Epochs:
     """All open epochs of one leader. Part of `Leader`; active only while it leads."""
@@ -89,6 +91,8 @@ class Epochs:
         context.before_abort = self._propose_all_reports
         self.notes: dict[int, EpochNotes] = {}
         """Epoch -> notes, for the epochs that this leader knows as open; oldest first."""
+        self._past_troubles: dict[int, list[str]] = {}
+        """Epoch -> its members' problems, for the latest committed epochs that had any. The ledger has no such field."""
         self.last_ended: Instant | None = None
         """When this leader saw an epoch end."""
         self._known = KnownObjects()
@@ -352,10 +356,10 @@ class Epochs:
         return record if notes is None else notes.reports.added_to(record)
 
     def troubles(self, record: EpochRecord) -> list[str]:
-        """Return the problems that an open epoch's members have had since it began. Those that it awaits come first."""
+        """Return the problems that an epoch's members have had while it was open. Those that it awaits come first."""
         notes = self.notes.get(record.epoch)
         if notes is None:
-            return []
+            return self._past_troubles.get(record.epoch, [])
         members = sorted(self.with_reports(record).members.items(), key=lambda item: (bool(item[1].snapshot), item[0]))
         leases = filter(None, (self._context.leases.lease(member.session) for _, member in members))
         return [trouble for lease in leases if (trouble := lease.trouble_since(notes.since))]
@@ -583,8 +587,12 @@ class Epochs:
     # --- notifications ------------------------------------------------------------------------------------------------
 
     def _announce_end(self, number: int) -> None:
-        request = self.notes.pop(number).abandon_request
         record = self._context.ledger.epochs.get(number)
+        if record is not None and record.state == COMMITTED and (troubles := self.troubles(record)):
+            self._past_troubles[number] = troubles[:TROUBLES_SHOWN]
+            if len(self._past_troubles) > _TROUBLED_EPOCHS_KEPT:
+                del self._past_troubles[next(iter(self._past_troubles))]
+        request = self.notes.pop(number).abandon_request
         if request:  # the request came after the entry that ends the epoch was proposed
             self._context.answer(request, ok=True, epoch=number)
         if record is None:

@@ -230,10 +230,10 @@ class Api:
         """
         await self._reader.fresh(request)
         record = self._reader.record(request)
-        if record.open and (answer := await self._reader.of_leader(request)) is not None:
+        # Only the leader knows the phase of a participant that has not reported yet, and what has delayed a commit.
+        if record.abort is None and (answer := await self._reader.of_leader(request)) is not None:
             return answer
         service = self._service
-        # Only the leader knows the phase of a participant that has not reported yet.
         explanation = service.driver.leader.why(record.epoch, service.clock.now()) if service.leads else None
         return json_answer(explanation if explanation is not None else why(record))
 

@@ -242,3 +242,22 @@ def test_an_abort_blames_neither_an_earlier_problem_nor_an_unrelated_alert():
     world.run(0.1)
     report_alert(world, Alert(kind=DEAD_LETTERS, detail="the broker agent has failed"))
     assert "broker" not in explanation_of_abort(world)
+
+
+def test_a_slow_epoch_names_its_problem_after_the_commit_and_the_next_one_does_not():
+    world = cluster("a", "b", policy=MANUAL)
+    late = world.participants["b"]
+    take_part, orders = late._take_part, []
+    late._take_part = orders.append
+    world.trigger()
+    world.run(0.1)
+    report_alert(world, BROKER_DOWN)
+    world.run(0.1)
+    late._take_part = take_part
+    take_part(orders[0])
+    world.run(until=lambda: world.state_of(1) == "committed")
+    world.trigger()
+    world.run(until=lambda: world.state_of(2) == "committed")
+    slow, quick = (" ".join(world.leader.machine.why(epoch, Instant(0))["sentences"]) for epoch in (1, 2))
+    assert "While it was open: a hears nothing from b: no connection to the MQTT broker." in slow
+    assert "broker" not in quick
