@@ -92,7 +92,7 @@ class Epochs:
         self.notes: dict[int, EpochNotes] = {}
         """Epoch -> notes, for the epochs that this leader knows as open; oldest first."""
         self._past_troubles: dict[int, list[str]] = {}
-        """Epoch -> its members' problems, for the latest committed epochs that had any. The ledger has no such field."""
+        """Epoch -> its members' problems, for the latest committed epochs with any. The ledger lacks them."""
         self.last_ended: Instant | None = None
         """When this leader saw an epoch end."""
         self._known = KnownObjects()
