@@ -22,6 +22,8 @@ from compat.data.depot import check as depot_check
 from compat.data.depot import record as depot_record
 from compat.data.desk import check as desk_check
 from compat.data.desk import record as desk_record
+from compat.data.kiosk import check as kiosk_check
+from compat.data.kiosk import record as kiosk_record
 from compat.data.office import check as office_check
 from compat.data.office import record as office_record
 from compat.data.studio import check as studio_check
@@ -32,7 +34,7 @@ from compat.support.report import Report
 
 RECORDERS = {
     name: module.record_fixture
-    for module in (depot_record, desk_record, studio_record, office_record, agency_record, bureau_record)
+    for module in (depot_record, desk_record, studio_record, office_record, agency_record, bureau_record, kiosk_record)
     for name in module.FIXTURES
 }
 
@@ -55,6 +57,8 @@ def _check_data(report: Report, folder: Path, name: str) -> None:
         agency_check.check_fixture(report, folder, name)
     elif name.startswith("bureau-"):
         bureau_check.check_fixture(report, folder, name)
+    elif name.startswith("kiosk-"):
+        kiosk_check.check_fixture(report, folder, name)
     elif name.startswith(("alone-", "cluster-")):
         depot_check.check_fixture(report, folder, name)
     else:

@@ -183,10 +183,11 @@ class OfficeWorkload:
             assert any(office.folder.glob("local/*/log/archive.sqlite")), "no step is in the archive"
 
 
-def _create_cluster(folder: Path) -> None:
+def create_cluster(folder: Path) -> None:
+    """Write the keys and settings of three coordinators on free ports. The cluster has the name of its folder."""
     ports = free_ports(6)
     coordinators = ",".join(f"{name}=127.0.0.1:{ports.pop()}:{ports.pop()}" for name in ("c1", "c2", "c3"))
-    run_checked("keys", "init", folder, "--coordinators", coordinators, "--cluster", "office")
+    run_checked("keys", "init", folder, "--coordinators", coordinators, "--cluster", folder.name)
     for file in folder.glob("c?.toml"):
         file.write_text(f'timing = "slow"\n{file.read_text()}\n[policy]\ndurability = "turn"\n')
 
@@ -200,7 +201,7 @@ def record_fixture(target: Path, name: str) -> None:
             assert programs is not None, "PostgreSQL is missing"
             (root / "database.url").write_text(stack.enter_context(temporary_database(programs)))
         elif "cluster" in name:
-            _create_cluster(root / "office")
+            create_cluster(root / "office")
         # Run a copy, so that the checkout's path does not end up in the fixture.
         with Office(root / "office", Path(shutil.copy(target / "office.py", root)), "turn") as office:
             expected = OfficeWorkload(office).run(frameworks="folder" in name)

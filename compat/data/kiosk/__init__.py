@@ -1,0 +1,1 @@
+"""A fixture for half-done turns, continued children, full epochs and a changed secret."""
