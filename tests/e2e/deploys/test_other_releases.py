@@ -12,7 +12,7 @@ import pytest
 
 from cleancut import BlockingClient, Say
 from simulations.processes.demo.ports import free_ports
-from tests.e2e.deploys.two_releases import LAST_RELEASE, TwoReleases
+from tests.e2e.deploys.two_releases import COMPATIBLE, TwoReleases
 from tests.integration.broker import Broker
 from tests.support.clusters.cli_cluster import ROOT
 from tests.support.servers.databases import postgresql_server
@@ -83,10 +83,10 @@ def start_newcomer(site, *settings):
     return port
 
 
-def test_the_releases_here_are_the_newest_three():
+def test_the_releases_here_are_the_newest_ones():
     released = re.findall(r"^\| \[([\d.]+)\]\S+ \| commit (\w+) \|$", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
-    assert released[0][1] == LAST_RELEASE
-    assert dict(released[1:3]) == RELEASES
+    assert dict(released[:2]) == COMPATIBLE
+    assert dict(released[2:4]) == RELEASES
 
 
 @pytest.mark.thorough

@@ -12,22 +12,26 @@ import pytest
 from cleancut import BlockingClient, Refused
 from protocol.version import OLDER_COORDINATOR, __version__
 from tests.e2e.deploys.rolling_fleets import COORDINATORS, WORKERS, DatabaseFleet, RaftFleet, shut_down
-from tests.e2e.deploys.two_releases import LAST_RELEASE, TwoReleases
+from tests.e2e.deploys.two_releases import COMPATIBLE, TwoReleases
 from tests.e2e.programs import rolling_shop
 from tests.e2e.programs.rolling_shop import ACCOUNTS, Credit, Parcel, Show, claim, read_lines
 from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.timeout(1200)
 
-OLD = "0.6.0"
 NEW = __version__
 CLAIMS = [f"claim-{number}" for number in range(6)]
 
 
 @pytest.fixture
-def site(tmp_path):
+def old_version():
+    return next(iter(COMPATIBLE))
+
+
+@pytest.fixture
+def site(old_version, tmp_path):
     with ExitStack() as cleanup:
-        yield TwoReleases(LAST_RELEASE, tmp_path, cleanup)
+        yield TwoReleases(COMPATIBLE[old_version], tmp_path, cleanup)
 
 
 @pytest.fixture(params=[DatabaseFleet, RaftFleet], ids=["database", "raft-mqtt"])
@@ -105,8 +109,9 @@ def verify_all_epochs(site, fleet):
         site.run(code, rolling_shop.__file__, "verify", json.dumps(commands))
 
 
-@pytest.mark.thorough(but=["database"])
-def test_an_upgrade_and_its_rollback_fail_no_call_and_keep_the_books(site, fleet):
+@pytest.mark.thorough(but=["database-0.7.0"])
+@pytest.mark.parametrize("old_version", COMPATIBLE)
+def test_an_upgrade_and_its_rollback_fail_no_call_and_keep_the_books(site, fleet, old_version):
     """The middle worker and coordinator are killed instead of stopped, so each release recovers the other's log.
 
     Each workflow begins a wait under one release and ends it under the other. Coordinators are replaced first in both
@@ -126,11 +131,11 @@ def test_an_upgrade_and_its_rollback_fail_no_call_and_keep_the_books(site, fleet
     questions = client.questions()
 
     roll_out(fleet, load, site.old, killed=("c2", "w2"))
-    assert load.wait_for_progress() == {OLD}
+    assert load.wait_for_progress() == {old_version}
     for question in questions:
         client.answer(question.token, True)
     for run in runs:
-        assert run.result(timeout=60) == [OLD, NEW, OLD]
+        assert run.result(timeout=60) == [old_version, NEW, old_version]
 
     check_books(site, client, load.finish())
     assert fleet.command(site.old, "status")["incarnation"] == 1
@@ -160,6 +165,7 @@ def refusal(fleet, words):
 
 
 @pytest.mark.thorough
+@pytest.mark.parametrize("old_version", ["0.6.0"])
 def test_new_options_are_refused_until_no_old_process_is_left(site):
     """The options meet an old leader first, then new coordinators with old workers, and finally only new processes."""
     fleet = RaftFleet(site)

@@ -9,8 +9,8 @@ from tests.support.clusters.cli_cluster import ENVIRONMENT, ROOT
 from tests.support.prerequisites import program
 from tests.support.waiting import block_until
 
-LAST_RELEASE = "de40adf"
-"""Version 0.6.0, which has the same data format and protocol as this version."""
+COMPATIBLE = {"0.7.0": "61cb000", "0.6.0": "de40adf"}
+"""The releases that have the same data format and protocol as this version, newest first."""
 
 
 def extract(commit, folder):
