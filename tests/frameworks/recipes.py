@@ -15,6 +15,9 @@ from tests.frameworks.rig import ROOT, Rig
 
 RECIPES = ROOT / "examples/recipes"
 ROUNDS = (("tea", "milk"), ("jam",))
+PROGRAMS = "tests.frameworks.programs.recipe_programs"
+ORDER = "Buy tea and milk, and then jam."
+FOLLOW_UP = "What have you bought?"
 NO_TELEMETRY = {
     **dict.fromkeys(("OTEL_SDK_DISABLED", "CREWAI_DISABLE_TELEMETRY", "CREWAI_DISABLE_TRACKING"), "true"),
     **dict.fromkeys(("CREWAI_DISABLE_VERSION_CHECK", "HF_HUB_OFFLINE", "HF_HUB_DISABLE_TELEMETRY"), "true"),
@@ -28,9 +31,13 @@ def bought(call):
     return [what for things in ROUNDS for what in things if f"did buy {what}" in json.dumps(call.body)]
 
 
+def was_declined(call):
+    return "This tool call is rejected" in json.dumps(call.body)  # ADK's words
+
+
 def script(call):
     for things in ROUNDS:
-        if things[0] not in bought(call):
+        if things[0] not in bought(call) and not was_declined(call):
             return [("buy", {"what": what}) for what in things]
     text = f"Bought: {', '.join(bought(call))}"
     return [("final_answer", {"answer": text})] if "final_answer" in call.tools else text
@@ -44,7 +51,11 @@ def gemini(answer):
 
 class RecipeRig(Rig):
     def label(self, call):
-        return call.said if call in self.world.calls else f"model after {len(bought(call))} purchases"
+        if call in self.world.calls:
+            return call.said
+        if FOLLOW_UP in json.dumps(call.body):
+            return "model after the follow-up"
+        return f"model after {len(bought(call))} purchases" + " and a refusal" * was_declined(call)
 
 
 def environment(folder, name):
@@ -66,31 +77,42 @@ def environment(folder, name):
     return str(python)
 
 
-def works(name, python):
+def works(name, python, runs, *, replies, calls):
+    """Run programs of `recipe_programs` in one folder. Each of `calls` calls must be cut once and answered once."""
     with tempfile.TemporaryDirectory() as folder, RecipeRig(folder, python) as rig:
         rig.model.script = script
         try:
-            reply = rig.run_with_kills(
-                "tests.frameworks.programs.recipe_programs:main", "Buy tea and milk, and then jam."
-            )
+            came = [rig.run_with_kills(f"{PROGRAMS}:{function}", *arguments) for function, *arguments in runs]
         except AssertionError as error:
-            reply = str(error)
+            came = [str(error)]
         answered = rig.model_calls() + rig.tool_calls()
         cut = rig.model_calls("cut") + rig.tool_calls("cut")
     print(
         f"{name}: {rig.kills} kills cut {cut.total()} calls; answered: {rig.model_calls().total()} model calls, "
-        f"{rig.tool_calls().total()} tool calls; twice: {[label for label in answered if answered[label] > 1]}; "
-        f"reply: {reply}",
+        f"{rig.tool_calls().total()} others; twice: {[label for label in answered if answered[label] > 1]}; "
+        f"replies: {came}",
         flush=True,
     )
-    return reply == "Bought: tea, milk, jam" and answered == cut and list(answered.values()) == [1] * 6
+    return came == replies and answered == cut and list(answered.values()) == [1] * calls
+
+
+def check(name, python):
+    everything = "Bought: tea, milk, jam"
+    if name != "adk":
+        return works(name, python, [("main", ORDER)], replies=[everything], calls=6)
+    # A new process gets the second message. If it had lost the conversation or the answer, it would buy again.
+    results = []
+    for approves, reply, calls in [(True, everything, 8), (False, "Bought: tea, milk", 7)]:
+        runs = [("with_person", ORDER, approves), ("with_person", FOLLOW_UP, approves)]
+        results.append(works(name, python, runs, replies=[reply, reply], calls=calls))
+    return all(results)
 
 
 def main(folder, *names):
     os.environ.update(NO_TELEMETRY)
     model_formats.FORMATS["gemini-2.5-flash:generateContent"] = gemini
     names = names or sorted(file.parent.name for file in RECIPES.glob("*/recipe.py"))
-    return not all([works(name, environment(Path(folder).absolute(), name)) for name in names])  # noqa: C419 - all run
+    return not all([check(name, environment(Path(folder).absolute(), name)) for name in names])  # noqa: C419 - all run
 
 
 if __name__ == "__main__":

@@ -1,12 +1,14 @@
 """Runs the recipe for which this interpreter's environment was made, with the rig's world as its shop."""
 
+import asyncio
 import importlib
 import os
 import sys
-import uuid
 from pathlib import Path
 
-from tests.frameworks.rig import act_blocking
+from cleancut import Client, current
+from tests.frameworks.rig import act, act_blocking
+from tests.support.waiting import until
 
 NAME = Path(sys.prefix).name
 LATE_IMPORTS = {
@@ -30,7 +32,7 @@ for module in LATE_IMPORTS.get(NAME, ("openai.resources.chat",)):
     importlib.import_module(module)
 recipe = importlib.import_module(f"examples.recipes.{NAME}.recipe")
 instructions = recipe.instructions
-recipe.instructions = lambda: f"{instructions()} This is run {uuid.uuid4()}."
+recipe.instructions = lambda: f"{instructions()} This is run {current().uuid()}."
 recipe.order = lambda what: act_blocking(f"buy {what}")
 
 
@@ -38,3 +40,20 @@ async def main(folder, text):
     url = os.environ["OPENAI_BASE_URL"]
     os.environ.update(OPENAI_API_BASE=url, GOOGLE_GEMINI_BASE_URL=url, GOOGLE_API_KEY="stand-in")
     return await recipe.main(folder, text)
+
+
+async def with_person(folder, text, answer):
+    """Like `main`. The person's look at a question is a call of the rig, so the process is killed while it is open."""
+
+    async def person():
+        async with Client(folder=folder) as team:
+            while True:
+                question, *_ = await until(lambda: team.questions("buyer/ann"), seconds=600)
+                await act(f"consider {question.question['arguments']['what']}")
+                await team.answer(question.token, answer)
+
+    answering = asyncio.create_task(person())
+    try:
+        return await main(folder, text)
+    finally:
+        answering.cancel()
