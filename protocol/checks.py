@@ -509,7 +509,7 @@ HOOK_ERROR: Final = Check(
     "hook-error",
     Action.REFUSES_REQUEST,
     finds="A hook or a guardrail [raises an error](frameworks.md#errors-of-a-run) that is no outage.",
-    remedy='If it means "no", name it in `kind(rejects=...)`. If it is a bug, fix it and send the message again.',
+    remedy='If it means "no", name it in `kind(rejects=...)`. If it is a bug, fix it and retry with the same token.',
     otherwise="The turn is retried, so the hook is asked again. The log warns.",
     level=2,
 )

@@ -21,6 +21,9 @@ is parked, or loses its host               does nothing, since the same turn wil
 An exchange that fails loses its final answer, since a guardrail has blocked it or has not seen it. So does a stopped
 one that does not stream.
 
+A retry may fail earlier than the attempt before it, as when a prompt function is still broken. Its transcript then
+lacks calls that were made, so the exchange closes the one that got furthest.
+
 A commit and the failure that follows it are not atomic. After a crash between them the handler starts again, so each
 such commit stores enough to raise the same failure without running the framework.
 
@@ -35,7 +38,7 @@ import asyncio
 import copy
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import ClassVar, TypeAlias
+from typing import TYPE_CHECKING, ClassVar, Final, TypeAlias, cast
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -52,6 +55,7 @@ from cleancut.adapters.following import LineDetails, RunningExchange
 from cleancut.adapters.late_results import TOOL_RUNS, ToolRun, collect
 from cleancut.adapters.messages import Attachment, DeleteChat, History, Line, Say
 from cleancut.adapters.origins import may_mean_no
+from cleancut.adapters.started_calls import started_calls
 from cleancut.adapters.stored_lines import StoredLines
 from cleancut.adapters.transcript import Answer, Transcript, wake_followers, writing_into
 from cleancut.adapters.turns import raise_swallowed_mistake, setting, take_mistake
@@ -71,8 +75,13 @@ from protocol.calls import CHAT_PREFIX
 from protocol.errors import FencedError, NoHost, describe
 from protocol.following import item_id
 
+if TYPE_CHECKING:
+    from participant.runtime.execution.replay.run import HandlerRun
+
 Remember: TypeAlias = Callable[[list[Answer] | None], Awaitable[None]]
 """Updates the framework's memory from `Transcript.closed`. With None, it must drop the message."""
+_FURTHEST: Final = "_furthest_attempt"
+"""The agent's attribute for a `_FailedAttempt`. It is not state, so it outlasts the rollback."""
 
 
 class _Unfinished(Struct):
@@ -98,6 +107,14 @@ class _Failed(Struct):
     """As in `_Unfinished`."""
 
 
+class _FailedAttempt(Struct):
+    """An attempt whose tool calls are not committed."""
+
+    message: str
+    transcript: Transcript
+    remember: Remember
+
+
 class Conversation(Agent, sleeps_while_waiting=True):
     """Subclass this, and run the framework inside `exchange`. It handles `History`."""
 
@@ -105,6 +122,8 @@ class Conversation(Agent, sleeps_while_waiting=True):
     __cleancut_retry_points__ = True
     _streams: ClassVar[bool] = True
     """Whether followers see the model's text before it is saved."""
+    _remembers_later: ClassVar[bool] = False
+    """Whether an attempt's `Remember` still works during the next attempt."""
 
     lines = value(list[Line], default=[])
     """The append-only transcript. A subclass may declare it as ``keyed(int, Line)``."""
@@ -193,6 +212,7 @@ class _Exchange:
         self._remember = remember
         self._writer = _LineWriter(agent, ctx)
         self._message_id = ctx.message_id.hex()
+        self._furthest: _FailedAttempt | None = vars(agent).pop(_FURTHEST, None)
         self._earlier_failure = agent.failed_messages.get(self._message_id)
         self.transcript = Transcript()
         self.tool_runs: list[ToolRun] | None = None
@@ -283,7 +303,9 @@ class _Exchange:
 
     async def fail(self, error: Exception) -> None:
         """The run has raised. The caller raises the error again."""
-        if (mistake := take_mistake()) is not None:
+        mistake = take_mistake()
+        await self._recall_earlier_attempts(error)
+        if mistake is not None:
             # A mistake under `strict` forbids every commit, but the model must still learn what its tools have done.
             await self._protect_uncommitted_calls(mistake)
             raise _turn_context(self._ctx).fail_turn(str(mistake)) from error
@@ -292,6 +314,21 @@ class _Exchange:
             await self._reject(error)
         else:
             await self._protect_uncommitted_calls(error)
+
+    async def _recall_earlier_attempts(self, error: Exception) -> None:
+        """Make the transcript cover the tool calls that this attempt has not replayed."""
+        furthest = self._furthest
+        # An earlier attempt's transcript may have what a guardrail has blocked in this one.
+        is_blocked = may_mean_no(error) or (isinstance(error, Rejected) and not is_repairable(error))
+        if furthest is not None and furthest.message == self._message_id and not is_blocked:
+            is_behind = _progress_of(self.transcript) < _progress_of(furthest.transcript)
+            if is_behind:
+                self.transcript = furthest.transcript
+                self._remember = furthest.remember
+        run = cast("HandlerRun | None", _turn_context(self._ctx).run)
+        is_replay = run is not None and run.records.exist
+        if is_replay and self.transcript.open_calls():
+            self.transcript.catch_up(await started_calls())
 
     async def _reject(self, rejection: Rejected) -> None:
         self.transcript.withdraw()
@@ -314,6 +351,9 @@ class _Exchange:
             skips_retries = isinstance(error, Rejected | StrictError)
             if self._ctx.attempt < policy.attempts and not skips_retries:
                 self._override_policy(replace(policy, order="agent"))
+                if self._agent._remembers_later:  # noqa: SLF001 - of this module
+                    attempt = _FailedAttempt(self._message_id, self.transcript, self._remember)
+                    vars(self._agent)[_FURTHEST] = attempt
                 return
             policy = policy.then
         # The remaining policy stops the agent, which holds later messages anyway.
@@ -443,6 +483,12 @@ class _LineWriter:
         self.append_last([])
         for line in lines:
             self._agent.line_details.pop(line.id, None)
+
+
+def _progress_of(transcript: Transcript) -> tuple[int, int]:
+    """How many tool calls a run has started, and how many of them have finished."""
+    started = transcript.done()
+    return len(started), sum(call.result is not None for call in started)
 
 
 def _first_other_effect(agent: Conversation, ctx: Context) -> str:

@@ -13,11 +13,11 @@ model outage                                           retry
 a permanent error of the framework                     reject
 another outage, such as a node's broken connection     retry
 any other error of a hook, at ``strict=2``             reject
-anything else, such as a bug                           reject if it recurs and a caller waits
+anything else, as of a node or a prompt function       reject if it recurs and a caller waits
 =====================================================  ==========================================
 
 Only `Rejected` and ``rejects=`` discard a message that no caller awaits. The other rows make it a dead letter.
-After the last row, the caller can retry with the same idempotency key (`participant.agents.calls.retry_point`).
+After the last two rows, the caller can retry with the same idempotency key (`participant.agents.calls.retry_point`).
 """
 
 from __future__ import annotations
@@ -103,13 +103,14 @@ def verdict(
     # A framework's own error may be a guardrail's, too. A limit that ends a loop of tool calls has blocked nothing.
     if is_from_hook and (has_unaccepted_answer or not is_permanent):
         current_transcript().mark_blocked()
-    if is_from_hook and not is_permanent:
-        is_permanent = _is_hook_error_final(error)
-    has_recurred = ctx.attempt > 1 and ctx.is_call and failure_of(error, of_model=False).sort != "outage"
-    turn = ctx.host.turn
-    if has_recurred and not is_permanent and turn is not None:
-        turn.unclassified_error = error
-    return repairable(describe(error), error=type(error).__name__) if is_permanent or has_recurred else None
+    if not is_permanent:
+        skips_retry = is_from_hook and _is_hook_error_final(error)
+        has_recurred = ctx.attempt > 1 and ctx.is_call and failure_of(error, of_model=False).sort != "outage"
+        if not (skips_retry or has_recurred):
+            return None
+        if ctx.is_call and ctx.host.turn is not None:
+            ctx.host.turn.unclassified_error = error  # it may be transient, so the caller may retry
+    return repairable(describe(error), error=type(error).__name__)
 
 
 def _is_hook_error_final(error: BaseException) -> bool:

@@ -5,7 +5,7 @@ The innermost part that an error leaves is its origin. The note is recorded with
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Final, Literal, TypeAlias
 
@@ -14,8 +14,9 @@ from participant import Rejected
 from participant.agents.failures.retry_after import errors_in
 from protocol.errors import SnapshotError
 
-Origin: TypeAlias = Literal["model", "tool", "node", "hook"]
-"""``hook`` is any other code that a framework calls: guardrails, validators, middleware and instructions."""
+Origin: TypeAlias = Literal["model", "tool", "node", "prompt", "hook"]
+"""``prompt`` is a function that builds a prompt. ``hook`` is any other code that a framework calls, and that may say
+"no": guardrails, validators and middleware."""
 _NOTE: Final = "cleancut_origin"
 
 
@@ -37,8 +38,22 @@ def raised_by(origin: Origin) -> Iterator[None]:
         raise
 
 
+async def building_prompt(original: Callable[..., Awaitable[object]], *given: object, **named: object) -> object:
+    """Replaces a framework's method that calls the program's prompt function."""
+    with raised_by("prompt"):
+        return await original(*given, **named)
+
+
 def _origins_of(error: BaseException) -> set[Origin]:
     return {vars(cause)[_NOTE] for cause in errors_in(error) if _NOTE in vars(cause)}
+
+
+def is_worth_retrying(error: BaseException) -> bool:
+    """Whether a run has ended with an error of a prompt function, or with an outage of a service that it uses."""
+    origins = _origins_of(error)
+    if not origins or may_mean_no(error):
+        return False
+    return "prompt" in origins or failure_of(error, of_model=False).sort == "outage"
 
 
 def may_mean_no(error: BaseException) -> bool:

@@ -1,8 +1,11 @@
 """Resumes a tool that was interrupted during a nested agent run, if that cannot repeat a side effect (P7, P14).
 
-A tool's own code is not recorded. `tool_code` finds how many agent runs finish before its first side effect. Two empty
-steps mark this safe section: one before the tool starts, and one before the last of those runs returns. The tool is
-called again only if just the first marker is recorded. So the code that actually ran decides, even after a deploy.
+A tool's own code is not recorded. `tool_code` finds how many agent runs finish before its first side effect. The
+tool's claim records that it begins with such a safe section. An empty step ends the section, before the last of those
+runs returns. Until that is recorded, the tool is called again (`participant.agents.steps.interrupted`).
+
+Another empty step marks the start of the section. It is read where no claim can decide: by release 0.7.0, after a
+deploy has changed the tool, and after a drain has moved the turn to another effect ledger.
 """
 
 from __future__ import annotations
@@ -12,13 +15,18 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Final
 
+from cleancut.adapters.models import noted_failure
+from cleancut.adapters.origins import is_worth_retrying
 from cleancut.adapters.tool_code import Analysis
 from cleancut.adapters.turns import awaited, setting
-from participant import InDoubt, current
+from participant import InDoubt, Rejected, current
+from participant.agents.failures.retry_after import errors_in
 from participant.agents.steps.interrupted import HARMLESS, MAY_ACT, has_run_an_agent, is_resumable
 from participant.agents.steps.nested import InnerContext
 from participant.agents.steps.rules import INNER
 
+RESUMES: Final = "cleancut_resumes"
+"""Marks an error with which a nested run has ended inside the safe section, so that a retry continues the tool."""
 _SAFE_SECTION: Final[ContextVar[SafeSection | None]] = ContextVar("cleancut harmless stretch of a tool", default=None)
 
 
@@ -33,6 +41,11 @@ class SafeSection:
         self._context: object = None
         self._has_opened = self.is_open = False
         self._is_running = False
+
+    @property
+    def begins_safely(self) -> bool:
+        """Whether the tool runs an agent before it acts by itself."""
+        return self._reading.is_resumable
 
     def again(self, steps: list[str]) -> bool | InDoubt:
         """Decide from its recorded steps whether the tool may be called again. Implements `WithSteps.again`."""
@@ -61,12 +74,18 @@ class SafeSection:
         try:
             with setting(_SAFE_SECTION, self):
                 yield
+        except Exception as error:
+            # The mark is recorded with the error. A retry may replay it, or join this call, and not run the tool.
+            vars(error).pop(RESUMES, None)  # that of a tool inside this one
+            if self.is_open and _is_failure_of_run(error):
+                vars(error)[RESUMES] = True
+            raise
         finally:
             self._is_running = False
 
     def first_step(self) -> str:
         """Return the name of the marker step to record before the function, or ""."""
-        if self._reading.is_resumable:
+        if self.begins_safely:
             self._has_opened = self.is_open = True
             return HARMLESS
         return self.step_after_run(recorded=False)  # an earlier code version may have opened the section
@@ -80,6 +99,13 @@ class SafeSection:
             return ""
         self.is_open = False
         return MAY_ACT
+
+
+def _is_failure_of_run(error: Exception) -> bool:
+    """Whether a nested run has failed in a way that says nothing about the tool around it."""
+    if isinstance(error, Rejected):
+        return False
+    return any(map(noted_failure, errors_in(error))) or is_worth_retrying(error)
 
 
 async def _nothing() -> None:

@@ -27,9 +27,9 @@ from cleancut.adapters.identity.scope import current_scope
 from cleancut.adapters.late_results import OPEN_CALL, TOOL_RUNS, tracked
 from cleancut.adapters.limits import tool_limit
 from cleancut.adapters.messages import Say
-from cleancut.adapters.models import noted_failure
 from cleancut.adapters.origins import raised_by
-from cleancut.adapters.resumable_tools import SafeSection, record, record_blocking
+from cleancut.adapters.resumable_tools import RESUMES, SafeSection, record, record_blocking
+from cleancut.adapters.started_calls import described, started_calls
 from cleancut.adapters.tool_code import Analysis, read
 from cleancut.adapters.tool_errors import HANDLED_ERRORS, FailedCommand, allows_another_call
 from cleancut.adapters.tool_spec import ToolSpec, tool_spec_of
@@ -143,19 +143,23 @@ def runs_in_steps(rules: ToolRules) -> AbstractContextManager[None]:
     return setting(_RULES, rules)
 
 
-def load_adapters() -> None:
-    """Import the adapter of each framework that is in use, since the program may not have."""
+def load_adapters() -> bool:
+    """Import the adapter of each framework that is in use, since the program may not have. False: one has failed."""
+    has_all = True
     for framework, adapter in _ADAPTERS.items():
         if framework in sys.modules:
-            _load(adapter)
+            has_all &= _load(adapter)
+    return has_all
 
 
 @functools.cache
-def _load(adapter: str) -> None:
+def _load(adapter: str) -> bool:
     try:
         import_module(f"cleancut.{adapter}")
     except ImportError as error:
         log.warning("a run of that framework inside a tool is not made of steps: %s", error)
+        return False
+    return True
 
 
 def step_name_of(tool: str) -> str:
@@ -166,8 +170,11 @@ def step_name_of(tool: str) -> str:
 def step_options(name: str, cut_off: CutOff, unknown: object, codec: Codec | None) -> dict[str, Any]:
     """Return the options of `Context.step` for a tool with this rule."""
 
-    async def tell(_token: str) -> object:
-        return unknown
+    async def tell(token: str) -> object:
+        if not (callable(unknown) or unknown == UNKNOWN):
+            return unknown
+        text = described(await started_calls(token), UNKNOWN)
+        return unknown(text) if callable(unknown) else text
 
     rules: dict[str, dict[str, Any]] = {"doubt": {}, "tell": {"resolve": tell}, "repeat": {"repeatable": True}}
     return {"name": step_name_of(name), "codec": codec, "timeout": None, **rules[checked_rule(cut_off)]}
@@ -205,11 +212,14 @@ class _Call(Work):
         self._is_in_chat = TOOL_RUNS.get() is not None
         if (call := OPEN_CALL.get()) is not None:
             entry, self._read_result = call
+            self.spec.tool_call_id = entry.id
             has_rule = not isinstance(cut_off, _DefaultRule)
             self._is_declared_effect = has_rule or entry.needed_approval or bool(ANSWERS.get())
             self.spec.is_failure = self._has_failed
         self._stretch = SafeSection(name, getattr(cut_off, "reading", None))
-        load_adapters()
+        # The tools of a run that is not recorded would act without a trace.
+        records_all_runs = load_adapters()
+        self.spec.only_runs_agents = records_all_runs and self._stretch.begins_safely
 
     def earlier_result(self, arguments: object) -> str | None:
         """In a retried dead letter, return the text that replaces this call, as an operator's result would."""
@@ -262,9 +272,7 @@ class _Call(Work):
         except (NotDone, Rejected, FencedError, StoreError):
             raise
         except Exception as error:
-            # If the nested agent's model failed, a retry can resume the tool, as after a crash.
-            can_resume = self._stretch.is_open and any(map(noted_failure, errors_in(error)))
-            if self._cut_off == "doubt" and not can_resume:
+            if self._cut_off == "doubt" and RESUMES not in vars(error):
                 error.add_note(_RAISED_BY + self._name)
             raise
 
@@ -313,7 +321,8 @@ async def tool_step(
         arguments: The model's arguments, as plain data. Operators see them if the step is in doubt.
         run: Calls the tool.
         cut_off: The result of `ToolRules.of`.
-        unknown: The result under the rule ``tell``: `UNKNOWN` in the form that `run` returns.
+        unknown: The result under the rule ``tell``: `UNKNOWN` in the form that `run` returns. Or a function that gives
+            a text this form. That text also lists the calls that were made inside the tool.
         codec: Encodes a result that cannot be saved directly.
         rules: The rules for runs nested in the tool. See `rules_around`.
         in_thread: `run` calls a plain function with ``asyncio.to_thread``. The step is then claimed only once a thread

@@ -28,6 +28,7 @@ from cleancut.adapters.following import LineDetails
 from cleancut.adapters.late_results import OPEN_CALL, ReadResult
 from cleancut.adapters.messages import Attachment, Line, Say
 from cleancut.adapters.results import ToolResult, result_of
+from cleancut.adapters.started_calls import MADE, StartedCall, with_inner_calls
 from cleancut.adapters.tools import UNKNOWN
 from cleancut.adapters.turns import setting
 from participant import Context, NotDone, Restarted, Words, current
@@ -90,9 +91,25 @@ class Call(Struct):
             return self.result
         nested = self.inner.done() if self.inner else []
         inside = [f"{call.tool}({_short(call.arguments)}): {_short(call.outcome())}" for call in nested]
-        if inside:
-            return "\n".join([UNKNOWN, "Inside it, these calls were made:", *inside])
-        return UNKNOWN if self.begun else NOT_MADE
+        return with_inner_calls(UNKNOWN, inside) if self.acted else NOT_MADE
+
+    def catch_up(self, started: StartedCall) -> None:
+        """Add what earlier runs did in this call, and what this run has not reached."""
+        self.begun = True
+        if self.result is None and started.has_returned:
+            self.result = MADE
+        if self.result is not None:
+            return
+        self.inner = self.inner or Transcript()
+        reached = self.inner.done()
+        for recorded in started.inner:
+            call = next((call for call in reached if (call.id, call.tool) == (recorded.id, recorded.tool)), None)
+            if call is None:
+                call = Call(recorded.id, recorded.tool, recorded.arguments)
+                self.inner.entries.append(Answer("", [call]))
+            else:
+                reached.remove(call)
+            call.catch_up(recorded)
 
 
 class Answer(Struct):
@@ -313,6 +330,18 @@ class Transcript(Struct):
             note_blocked(call.tool)
             call.result = replacement
             call.shown = None
+
+    def open_calls(self) -> list[Call]:
+        """The calls that have no result."""
+        return [call for answer in self._answers() for call in answer.calls if call.result is None]
+
+    def catch_up(self, started: list[StartedCall]) -> None:
+        """Complete the open calls from the records of earlier runs."""
+        # Some models reuse their ids in each response, so a finished record may be that of an earlier call.
+        interrupted = {(call.id, call.tool): call for call in started if not call.has_returned}
+        for call in self.open_calls():
+            if (recorded := interrupted.get((call.id, call.tool))) is not None:
+                call.catch_up(recorded)
 
     def output_tools(self) -> set[str]:
         """The names of the tools through which the model has given a structured answer."""

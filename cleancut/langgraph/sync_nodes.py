@@ -15,6 +15,7 @@ import inspect
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
 from contextvars import ContextVar
+from types import MethodType
 from typing import Any, Final, Literal, TypeAlias
 from weakref import WeakKeyDictionary
 
@@ -34,6 +35,8 @@ _HOOK_NODES: Final = (".before_agent", ".before_model", ".after_model", ".after_
 _MISSING_WRAPPERS: Final = {"AgentMiddleware.awrap_model_call", "AgentMiddleware.awrap_tool_call"}
 _MISSING_SYNC_WRAPPERS: Final = {"AgentMiddleware.wrap_model_call", "AgentMiddleware.wrap_tool_call"}
 _AGENT_FACTORY: Final = "langchain.agents.factory"
+_MIDDLEWARE_PACKAGES: Final = ("langchain.", "langchain_anthropic.", "deepagents.")
+_DYNAMIC_PROMPT: Final = "dynamic_prompt.<locals>."
 _PLAIN_PROMPT: Final = "async_wrapped_from_sync"
 """What ``@dynamic_prompt`` makes of a plain function. It calls that on the event loop."""
 _WRONG_THREAD: Final = ("no running event loop", "no current event loop", "in that same thread", "in main thread")
@@ -118,6 +121,21 @@ def runs_hooks(task: Any) -> bool:
     return getattr(getattr(node, "func", None), "__module__", "") == _AGENT_FACTORY
 
 
+def only_builds_prompt(task: Any) -> bool:
+    """Whether a task's node has a ``@dynamic_prompt``, and no other wrapper that could be the program's guardrail."""
+    node = pinned.callable_of(task)
+    if node is None or isinstance(node, ToolNode):
+        return False
+    wrappers = [method for function in _functions_of(node) for method in _middleware_of(function)]
+    others = [method for method in wrappers if not method.__qualname__.startswith(_DYNAMIC_PROMPT)]
+    return len(others) < len(wrappers) and all(map(_is_built_in, others))
+
+
+def _is_built_in(method: MethodType) -> bool:
+    # LangChain's decorators, such as `@wrap_model_call`, make local functions around the program's own.
+    return method.__module__.startswith(_MIDDLEWARE_PACKAGES) and "<locals>" not in method.__qualname__
+
+
 def move_to_thread_if_possible() -> None:
     """The running node is about to block the event loop with a model or a tool. Restart it in a thread, if it can."""
     if _MAY_MOVE.get():
@@ -151,8 +169,12 @@ def _place_of(node: Any) -> _Place:
 
 
 def _middleware_methods(function: object) -> set[str]:
-    """The qualified names of the methods that ``create_agent`` has composed. It keeps them only in closures."""
-    names = set()
+    return {method.__qualname__ for method in _middleware_of(function)}
+
+
+def _middleware_of(function: object) -> list[MethodType]:
+    """The methods that ``create_agent`` has composed. It keeps them only in closures."""
+    methods = []
     seen = set()
     pending = [function]
     while pending:
@@ -161,11 +183,11 @@ def _middleware_methods(function: object) -> set[str]:
             continue
         seen.add(id(value))
         if inspect.ismethod(value):
-            names.add(value.__qualname__)
+            methods.append(value)
         elif inspect.isfunction(value) and hasattr(value, "__wrapped__"):
             pending.append(value.__wrapped__)
         elif inspect.isfunction(value) and value.__module__ == _AGENT_FACTORY:
             pending += closure_of(value)
         elif type(value) in {list, tuple}:
             pending += value  # type: ignore[arg-type]
-    return names
+    return methods

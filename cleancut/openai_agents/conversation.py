@@ -185,6 +185,7 @@ def kind(
         """The encoded attributes of the SDK context that runs have changed."""
         configured = keyed(str, str)
         """With ``configure=``: the digests of the attributes of the last message's context, before any change."""
+        _remembers_later = True
 
         def __cleancut_program__(self) -> tuple[object, ...]:
             return type(self), *program_of(agent)

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
+from cleancut.adapters.origins import building_prompt
 from cleancut.adapters.patches import patch
 from cleancut.adapters.tool_errors import note_handled
 from cleancut.adapters.versions import Framework
@@ -31,6 +32,8 @@ FRAMEWORK: Final = Framework(
     extra="openai-agents",
     hooks={
         "agents:FunctionTool": ("_is_agent_tool", "_agent_instance"),
+        "agents:Agent.get_prompt": (),
+        "agents:Agent.get_system_prompt": (),
         "agents:Handoff._agent_ref": (),
         "agents.run:AgentRunner.run": ("starting_agent", "input"),
         "agents.run:AgentRunner.run_streamed": ("starting_agent", "input"),
@@ -92,6 +95,8 @@ def install(
     """Wrap the runner's functions. Each argument is a wrapper for `patch`."""
     patch(AgentRunner, "run", run)
     patch(AgentRunner, "run_streamed", run_streamed)
+    patch(agents.Agent, "get_prompt", building_prompt)
+    patch(agents.Agent, "get_system_prompt", building_prompt)
     patch(run_loop, "get_model", get_model)
     patch(tool_execution, _INVOKE, function_tool)
     patch(tool_execution, _CHECK_CALL, check_call)

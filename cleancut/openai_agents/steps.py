@@ -27,14 +27,14 @@ import msgspec
 from openai.types.responses import Response
 
 from cleancut import adapters
-from cleancut.adapters import UNKNOWN, Line, Shown, ToolRules, current_transcript, in_turn
+from cleancut.adapters import Line, Shown, ToolRules, current_transcript, in_turn
 from cleancut.adapters.browser_tools import ask_browser
 from cleancut.adapters.identity.scope import inherit, restore_changes
 from cleancut.adapters.inputs import Input, Naming
 from cleancut.adapters.limits import model_limit
 from cleancut.adapters.models import can_stream, in_client
 from cleancut.adapters.nested import nested_runs, own_transcript
-from cleancut.adapters.origins import raised_by
+from cleancut.adapters.origins import may_mean_no, raised_by
 from cleancut.adapters.pinned import input_options
 from cleancut.adapters.recorded_calls import progress_of
 from cleancut.adapters.recording.shown import asked
@@ -44,6 +44,7 @@ from cleancut.adapters.results import ToolResult, finish_of, result_of, unchecke
 from cleancut.adapters.resumable_tools import run_has_ended
 from cleancut.adapters.tool_errors import note_exit_codes
 from cleancut.adapters.tools import RUN_NAME, is_plain
+from cleancut.adapters.transcript import RESULT_WITHHELD
 from cleancut.adapters.turns import setting
 from cleancut.adapters.unrecorded import check_plain_call, report_unrecorded
 from cleancut.adapters.values import Changes, packed, stay_awake, unpacked
@@ -52,7 +53,8 @@ from cleancut.openai_agents.approvals import APPROVALS, caller_handles_approvals
 from cleancut.openai_agents.items import call_of, dumped, events_of, reasoning_in, text_of, waits
 from cleancut.openai_agents.offered_tools import describe_called, restore_called
 from cleancut.openai_agents.pages import PageTool, is_editable, with_edits
-from participant import current
+from participant import Rejected, current
+from participant.agents.failures.retry_after import errors_in
 from protocol.history.records import without_type
 
 _SUPPORTED_TOOLS: Final = (
@@ -247,8 +249,13 @@ async def _runner(original: Any, runner: Any, starting_agent: Any, input: Any, *
         if run is None:
             await run_has_ended(recorded=False)
         while True:
-            with raised_by("hook"):
-                result = await original(runner, agent, run_input, **options)
+            try:
+                with raised_by("hook"):
+                    result = await original(runner, agent, run_input, **options)
+            except Exception as error:
+                if run is not None and _sees_results(options.get("hooks"), *(each.hooks for each in team(agent))):
+                    _withhold_unread_results(run, error)
+                raise
             if run is None:
                 return result
             await run.record_outputs(dumped(item.raw_item) for item in result.new_items if run.open)
@@ -268,6 +275,20 @@ async def _runner(original: Any, runner: Any, starting_agent: Any, input: Any, *
                     current_transcript().declined(call.call_id or "")
                     run_input.reject(call, rejection_message=answer.result().reason or None)
             options.pop("context", None)  # the state has it, with the approvals
+
+
+def _sees_results(*hooks: object) -> bool:
+    """Whether one of these hooks of a run or an agent looks at the results of tools."""
+    defaults = (agents.RunHooks.on_tool_end, agents.AgentHooks.on_tool_end)
+    return any(getattr(type(each), "on_tool_end", defaults[0]) not in defaults for each in hooks)
+
+
+def _withhold_unread_results(run: Run, error: Exception) -> None:
+    """A hook may have ended the run because of a result that the model has not got yet."""
+    is_limit = isinstance(error, agents.MaxTurnsExceeded)
+    if not is_limit and any(isinstance(cause, Rejected) or may_mean_no(cause) for cause in errors_in(error)):
+        for call_id in run.open:
+            current_transcript().withhold_result(call_id)
 
 
 def _streamed(original: Any, runner: Any, starting_agent: Any, input: Any, **options: Any) -> Any:  # noqa: A002
@@ -505,8 +526,10 @@ async def _tool_step(
 
     rule = run.rules.of(tool.name, getattr(tool, "__wrapped__", None), hints=getattr(tool, "mcp_annotations", None))
     in_thread = in_thread or is_plain(getattr(tool, "__wrapped__", None))
-    unknown = Outcome(packed(UNKNOWN) or b"", failed=True, changes={})
     is_guarded = bool(getattr(tool, "tool_output_guardrails", None))
+
+    def unknown(text: str) -> Outcome:
+        return Outcome(packed(text) or b"", failed=True, changes={})
 
     def read(outcome: object) -> ToolResult | None:
         return unchecked(_result_in(outcome)) if is_guarded else _result_in(outcome)
@@ -519,6 +542,7 @@ async def _tool_step(
     restore_changes(outcome.changes if isinstance(outcome, Outcome) else {}, context, replayed=not made)
     if is_guarded:
         run.guarded[call_id] = str(output), _result_in(outcome)
+        call.result = RESULT_WITHHELD  # the tool has finished, even if its guardrail ends the run
     else:
         current_transcript().show_result(call_id, _result_in(outcome))
         call.result = str(output)  # until the runner has made its item
@@ -600,6 +624,7 @@ async def _function(original: Any, *positional: Any, **keywords: Any) -> Any:
         return result
     if function_tool.tool_output_guardrails:
         run.guarded[call_id] = str(result.output), result_of(result.output)
+        call.result = RESULT_WITHHELD
     else:
         call.result = str(result.output)
     return result

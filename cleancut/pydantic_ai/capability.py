@@ -51,7 +51,7 @@ from cleancut.adapters import (
 )
 from cleancut.adapters.inputs import Input, Naming
 from cleancut.adapters.nested import own_transcript
-from cleancut.adapters.origins import may_mean_no, note_origin, raised_by
+from cleancut.adapters.origins import building_prompt, may_mean_no, note_origin, raised_by
 from cleancut.adapters.pinned import input_options
 from cleancut.adapters.recorded_calls import progress_of
 from cleancut.adapters.refusals import REFUSED, final_result, record_refusal, was_refused
@@ -507,6 +507,12 @@ def _is_durable(capability: object) -> bool:
     return any(isinstance(inner, BaseDurabilityCapability) for inner in pinned.capabilities_in(capability))
 
 
+def _is_ours(capability: object) -> bool:
+    if not isinstance(capability, AbstractCapability):
+        return False
+    return any(isinstance(inner, Cleancut) for inner in pinned.capabilities_in(capability))
+
+
 @functools.cache
 def _also_rejected(cls: type) -> Any:
     return type(f"Rejected{cls.__name__}", (Rejected, cls), {})
@@ -532,6 +538,8 @@ async def _prepare_inner_run(original: Any, agent: Agent[Any, Any], *prompt: Any
     is_durable = any(map(_is_durable, (agent.root_capability, *others)))
     if rules is None and not is_durable:
         check_plain_call("an agent of pydantic-ai", "Pass capabilities=[cleancut.pydantic_ai.Cleancut()]")
+    if is_durable and not any(map(_is_ours, (agent.root_capability, *others))):
+        await run_has_ended(recorded=False)  # another engine's run takes no steps
     if rules is not None and not is_durable:
         ours = Cleancut(stream=False)
         ours._rules = rules  # noqa: SLF001
@@ -565,5 +573,6 @@ async def _run(original: Any, *given: Any, **named: Any) -> Any:
 
 
 pinned.wrap_run(_run)
+pinned.wrap_prompt_functions(building_prompt)
 pinned.wrap_tool_hooks(validate=_validate_call, execute=_execute_call)
 pinned.wrap_run_start(_prepare_inner_run)

@@ -167,6 +167,7 @@ def kind(
         configured = keyed(str, str)
         """With ``configure=``: the digests of the parts of the last message's ``deps``, before any change."""
         _streams = (own or durability[0])._streams  # noqa: SLF001 - this adapter's class
+        _remembers_later = True
         _memory: Memory | None = None
         """A cache of the decoded `messages`, kept between turns."""
 

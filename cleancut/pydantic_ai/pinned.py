@@ -29,6 +29,7 @@ FRAMEWORK: Final = Framework(
         "pydantic_ai:Agent._infer_name": ("function_frame",),
         "pydantic_ai.tool_manager:ToolManager.execute_tool_call": ("validated",),
         "pydantic_ai.tool_manager:ToolManager.validate_tool_call": (),
+        "pydantic_ai._system_prompt:SystemPromptRunner.run": (),
         "pydantic_ai.direct:_prepare_model": (),
         "pydantic_ai.durable_exec._capability_operation:collect_capability_operations": (),
         f"{_BASE}._bind_capability_operations": ("agent",),
@@ -42,6 +43,7 @@ FRAMEWORK: Final = Framework(
 
 with FRAMEWORK.importing():
     from pydantic_ai import Agent, ToolDefinition, UserError, direct
+    from pydantic_ai._system_prompt import SystemPromptRunner
     from pydantic_ai.agent import AbstractAgent, WrapperAgent
     from pydantic_ai.capabilities import AbstractCapability, WrapperCapability
     from pydantic_ai.capabilities.abstract import leaf_capabilities
@@ -104,6 +106,11 @@ def wrap_tool_hooks(*, validate: Callable[..., Any], execute: Callable[..., Any]
     """Patch the methods around all hooks of a call. A durable capability is innermost, so it misses outer ones."""
     patch(ToolManager, "validate_tool_call", validate)
     patch(ToolManager, "execute_tool_call", execute)
+
+
+def wrap_prompt_functions(wrapper: Callable[..., Any]) -> None:
+    """Patch the method that calls each function for instructions or a system prompt."""
+    patch(SystemPromptRunner, "run", wrapper)
 
 
 def watch_tool_errors() -> None:

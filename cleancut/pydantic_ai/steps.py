@@ -30,7 +30,6 @@ from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.wrapper import WrapperModel
 
 from cleancut.adapters import (
-    UNKNOWN,
     Shown,
     ToolRules,
     aside,
@@ -388,7 +387,6 @@ async def _tool(run: Run | None, params: Any, body: Callable[[], Awaitable[Any]]
     if function is offered_tools.missing_tool:
         function = None  # the stand-in is harmless, but the interrupted call may not have been
     rule = rules.of(call.tool_name, function, hints=pinned.hints_of(definition))
-    unknown = [{"kind": "tool_return", "result": UNKNOWN}, {}]
     try:
         with setting(RUN_NAME, ctx.run_id or ""):
             outcome = await tool_step(
@@ -397,7 +395,7 @@ async def _tool(run: Run | None, params: Any, body: Callable[[], Awaitable[Any]]
                 call.args_as_dict(),
                 recorded,
                 cut_off=rule,
-                unknown=unknown,
+                unknown=lambda text: [{"kind": "tool_return", "result": text}, {}],
                 rules=rules,
                 in_thread=is_plain(function),
             )

@@ -151,6 +151,10 @@ class Steps(Protocol):
         """Return the effect ledger's entry with this step id, if any."""
         ...
 
+    async def entries_of_turn(self, agent: str, turn_id: bytes) -> list[Entry]:
+        """Return the effect ledger's entries of an open turn, oldest first."""
+        ...
+
     def ledger_id(self) -> str:
         """Identify the effect ledger among those of all clusters."""
         ...

@@ -1,4 +1,4 @@
-"""Runs the comparison suite on the oldest and the newest installable versions of the three frameworks.
+"""Runs the comparison suite and `outages` on the oldest and the newest installable versions of the three frameworks.
 
 The oldest are the lower bounds of the extras in pyproject.toml. Each version gets its own environment, because old
 frameworks need different releases of the OpenAI client. The result depends on the package index, so CI skips this.
@@ -14,6 +14,7 @@ from pathlib import Path
 from packaging.requirements import Requirement
 
 from tests.frameworks.compare import programs_of
+from tests.frameworks.outages import TRIALS
 from tests.support.runner.lowest import ROOT, at_lower_bound
 
 FRAMEWORKS = ("langgraph", "pydantic-ai", "openai-agents")
@@ -69,12 +70,18 @@ def compare(folder: Path, age: str, framework: str, kills: str) -> bool:
     return subprocess.run(command, cwd=ROOT, check=False).returncode == 0
 
 
+def survives_outages(folder: Path, framework: str, trials: int) -> bool:
+    command = [folder / "bin/python", "-m", "tests.frameworks.outages", framework.replace("-", "_"), str(trials)]
+    return subprocess.run(command, cwd=ROOT, check=False).returncode == 0
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("folder", type=Path, help="for the environments")
     parser.add_argument("--age", choices=AGES, action="append", help="default: both")
     parser.add_argument("--framework", choices=FRAMEWORKS, action="append", help="default: all")
     parser.add_argument("--kills", choices=("each", "last", "none"), default="each", help="which calls get a kill")
+    parser.add_argument("--outages", type=int, default=TRIALS, help="trials of a supervisor during a short outage")
     parser.add_argument("--reuse", action="store_true", help="keep the environments of an earlier run")
     parser.add_argument("--with-uv", action="store_true", help="install with uv, which ignores pip's settings")
     options = parser.parse_args()
@@ -86,6 +93,8 @@ def main() -> int:
                 install(folder, age, framework, with_uv=options.with_uv)
             if not compare(folder, age, framework, options.kills):
                 failed.append(f"{age} {framework}")
+            if not survives_outages(folder, framework, options.outages):
+                failed.append(f"{age} {framework} in outages")
     print(f"Failed: {', '.join(failed)}" if failed else "No differences.")
     return int(bool(failed))
 

@@ -199,6 +199,8 @@ class _Node:
     def _note_failure(self, error: Exception) -> None:
         """Note the error's origin. If middleware has raised it after a tool call, withhold that call's result."""
         runs_hooks = sync_nodes.runs_hooks(self._task)
+        if runs_hooks and not self._part.responses and sync_nodes.only_builds_prompt(self._task):
+            note_origin(error, "prompt")
         note_origin(error, "hook" if runs_hooks else "node")
         may_have_blocked = runs_hooks and (isinstance(error, Rejected) or may_mean_no(error))
         if not may_have_blocked:

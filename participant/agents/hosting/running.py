@@ -56,7 +56,8 @@ def current() -> Context:
         LocalProtocolError: No turn runs here, or the turn is over.
     """
     # Background tasks that a non-repeatable step left behind keep running, but cannot take steps.
-    if (inner := INNER.get()) is not None and (not inner.closed or inner.repeats):
+    # Those of an unfinished one get an error. They would act without records, and its next call would act again.
+    if (inner := INNER.get()) is not None and (not inner.closed or inner.repeats or inner.is_unfinished):
         inner.check_open()
         return cast("Context", inner)
     context = TURN_CONTEXT.get()

@@ -9,6 +9,8 @@ Rules:
       there until an operator decides.
     * If an awaited task has failed or timed out, the waits on which no later call depends are dropped. Another wait
       for a task is no such call.
+    * If a node or a tool is interrupted just after it got an error, that error is dropped. Otherwise two parallel ones
+      take turns: one replays its error, and so interrupts the other, which has just got a new one.
 """
 
 from __future__ import annotations
@@ -59,8 +61,15 @@ class Attempt:
             return
         if step.has_steps or not (step.harmless or isinstance(error, NotDone)):
             self.pin(number)
-        if step.idempotent or step.resolve is not None or isinstance(error, NotDone):
+        if step.idempotent or step.resolve is not None or step.only_runs_agents or isinstance(error, NotDone):
             self._may_retry.add(position)
+
+    def unanswered_errors(self, history: ReplayHistory, calls: int) -> set[Position]:
+        """Return the steps that may be retried, and after whose errors the run has started none of its `calls`."""
+        if history.ahead:
+            return set()  # an earlier run has gone on
+        errors = (event for event in history.events if event.error and event.begun >= calls)
+        return {event.of for event in errors if event.of in self._may_retry}
 
     def fatal_events(self, error: BaseException, history: ReplayHistory) -> set[Position]:
         """Return the calls and the timeout that have caused the error which ends the attempt."""

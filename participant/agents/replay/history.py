@@ -114,6 +114,10 @@ class Traits(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaul
     """Releases up to 0.7.0 record none."""
     line: tuple[int, ...] = ()
     """Under ``strict=3``: the number of a step's line in the script, and that line's ``draws``."""
+    tool_call_id: str = ""
+    """For an adapter's tool: the call's id in the transcript. Releases up to 0.7.0 record none."""
+    only_runs_agents: bool = False
+    """The tool may be called again, until it takes the step `participant.agents.steps.interrupted.MAY_ACT`."""
 
 
 class RecordedCall(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -6,6 +6,9 @@ A crash interrupts a nested step and all steps around it. Each that may have act
 answer about a tool's own code says nothing about the payment inside it, nor the other way round. The outer function
 restarts only after all of these decisions (`undecided_inside`). Otherwise it would stop at the inner step, and be in
 doubt a second time.
+
+A tool that only runs agents says so on its own claim, so it needs no inner record to be called again. It may have been
+interrupted before its first inner step. It withdraws that permission with the step `MAY_ACT`, before it acts by itself.
 """
 
 from __future__ import annotations
@@ -33,16 +36,24 @@ def has_run_an_agent(inner_steps: list[str]) -> bool:
 
 
 def is_resumable(inner_steps: list[str]) -> bool:
-    """Whether an interrupted tool that has begun these steps is called again."""
+    """Whether a tool's inner steps alone show that it is called again. A claim of release 0.7.0 does not say."""
     return HARMLESS in inner_steps and MAY_ACT not in inner_steps and has_run_an_agent(inner_steps)
 
 
-def resumable_tools(step_names: Iterable[str]) -> set[str]:
+def claim_permits_resuming(claim: Entry, inner_steps: list[str]) -> bool:
+    """Whether an interrupted tool's claim lets it be called again, after it has begun these steps."""
+    if claim.state is not State.CLAIMED or not claim.traits:
+        return False
+    return decode_traits(claim.traits).only_runs_agents and MAY_ACT not in inner_steps
+
+
+def resumable_tools(step_names: Iterable[str], entries: Iterable[Entry] = ()) -> set[str]:
     """The tokens of the tools that are called again, given the full names of all steps that their turns have begun."""
     inside: dict[str, list[str]] = {}
     for name in step_names:
         inside.setdefault(step_around(name), []).append(plain_name(name))
-    return {token for token, names in inside.items() if is_resumable(names)}
+    by_claim = {entry.token for entry in entries if claim_permits_resuming(entry, inside.get(entry.token, []))}
+    return by_claim | {token for token, names in inside.items() if is_resumable(names)}
 
 
 def retries_by_itself(entry: Entry, resumable: set[str]) -> bool:

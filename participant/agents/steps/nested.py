@@ -67,6 +67,7 @@ class InnerContext(Context):
         "before",
         "held",
         "input_scope",
+        "is_unfinished",
         "outer",
         "permit",
         "pool",
@@ -106,6 +107,8 @@ class InnerContext(Context):
         """Serves ``asyncio.to_thread`` for an async step that has reserved a thread."""
         self.repeats = True
         """False: the step must not be repeated."""
+        self.is_unfinished = False
+        """The function has ended early and may be called again, so its threads and tasks must stop."""
         self.before: EarlierNestedCalls | None = None
         """None: the function has not taken steps before."""
 

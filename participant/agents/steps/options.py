@@ -239,6 +239,8 @@ def step_call(
         owner="" if is_named else signature.owner,
         named_function=_function_behind(spec, signature) if is_named else "",
         undo_identity=undo_identity,
+        tool_call_id=spec.tool_call_id,
+        only_runs_agents=spec.only_runs_agents,
         has_distinct_arguments=is_distinct,
         matches_by_input=settings.repeatable and spec.by_input,
         # What a replay does if it differs from its record.

@@ -130,7 +130,7 @@ def effects_page(
             newer = view.newest_steps(None, agent, MARKS_SEARCHED) if before else []
             marks = Marks([*entries, *newer])
             errors = errors_of_doubts(view.recent.values())
-            resumable = resumable_tools(entry.name for entry in view.recent.values())
+            resumable = resumable_tools((entry.name for entry in view.recent.values()), view.recent.values())
         for entry in entries:
             if entry.kind is not Kind.STEP or (agent and entry.agent != agent):
                 continue

@@ -319,7 +319,7 @@ class _OpenTurns:
 
     def _steps(self, turn: bytes) -> list[Step]:
         entries = self._entries.get(turn, [])
-        resumable = resumable_tools(entry.name for entry in entries)
+        resumable = resumable_tools((entry.name for entry in entries), entries)
         steps = {(entry.kind.value, entry.name, entry.ordinal, entry.key): _step(entry, resumable) for entry in entries}
         for position, entry in self._journals.get(turn, {}).items():
             if entry.kind == CALL and entry.state == "open" and entry.key in self._answers:

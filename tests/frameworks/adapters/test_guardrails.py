@@ -302,7 +302,7 @@ async def test_clearing_the_models_memory_withdraws_no_answer(hosting):
 
 @pytest.mark.parametrize(
     ("error", "strict", "rejects"),
-    [(Blocked, 2, ()), (PermissionError, 2, ()), (ConnectionError, False, (ConnectionError,))],
+    [(Blocked, 2, (Blocked,)), (Rejected, 2, ()), (ConnectionError, False, (ConnectionError,))],
 )
 @pytest.mark.parametrize("form", ON_CALLS)
 async def test_a_no_is_not_asked_again_even_with_the_same_token(rig, hosting, form, error, strict, rejects):
@@ -311,6 +311,18 @@ async def test_a_no_is_not_asked_again_even_with_the_same_token(rig, hosting, fo
         for _ in range(2):
             with pytest.raises(Rejected, match="declined"):
                 await team.call(ANN, "pay", token="1")
+        assert await team.call(ANN, History()) == []
+    assert reviewer.asked == 1
+    assert not rig.tool_calls()
+
+
+@pytest.mark.parametrize("error", [Blocked, PermissionError])
+@pytest.mark.parametrize("form", ON_CALLS)
+async def test_an_undeclared_error_is_not_retried_unless_the_caller_asks(rig, hosting, form, error):
+    reviewer = Reviewer(error("declined"))
+    async with hosting(desk(form, reviewer), strict=2) as team:
+        with pytest.raises(Rejected, match="declined"):
+            await team.call(ANN, "pay", token="1")
         assert await team.call(ANN, History()) == []
     assert reviewer.asked == 1
     assert not rig.tool_calls()

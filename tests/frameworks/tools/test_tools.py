@@ -144,7 +144,7 @@ async def test_an_explicit_rule_applies_to_a_tool_with_a_nested_run(tmp_path, ca
     doubted = Research(cut_off={"research": "doubt"})
     await told.cut(tmp_path / "told")
     async with desk(tmp_path / "told", told.turn) as (_, reply):
-        assert await reply == UNKNOWN
+        assert await reply == f"{UNKNOWN}\nInside it, these calls were made:\npay({{}}): {UNKNOWN}"
     await doubted.cut(tmp_path / "doubted")
     async with desk(tmp_path / "doubted", doubted.turn) as (host, _):
         await in_doubt(host, caplog)

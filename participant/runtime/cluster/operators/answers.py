@@ -275,7 +275,7 @@ class OperatorAnswers:
         }
         if stopped - parked.keys():
             entries = await read()
-        resumable = resumable_tools(self._steps_begun(entries))
+        resumable = resumable_tools(self._steps_begun(entries), entries)
         marks = Marks([*entries, *newest])
 
         def rows() -> Iterator[dict[str, Any]]:

@@ -266,6 +266,12 @@ class HandlerRun(RunState):
         else:
             self.workflow.drop_events(forget.selects, permanent=permanent)
 
+    def interrupted(self) -> None:
+        """Drop the errors that a step's function was about to pass on, as `failed` would have done."""
+        history = self.sequencer.history
+        if history is not None and (errors := self.attempt.unanswered_errors(history, self.sequencer.calls_started)):
+            history.failed(lambda event: event.of in errors)
+
     def close(self) -> None:
         """End the run, and interrupt its unfinished calls and nested runs."""
         # Record the interruptions first, because a closed run records nothing (`keeps_history`).

@@ -10,8 +10,9 @@ import asyncio
 from typing import TYPE_CHECKING, Any, Self
 
 from participant.agents.replay.earlier import LAST_CALL, read_earlier
-from participant.agents.steps.interrupted import is_resumable, undecided_inside
+from participant.agents.steps.interrupted import claim_permits_resuming, is_resumable, undecided_inside
 from participant.agents.steps.nested import InnerContext
+from participant.agents.steps.spec import spec_of
 from participant.agents.steps.table import COPYING
 from participant.agents.steps.usage import notes_with_usage
 from participant.effects.entries import Kind, State, step_around
@@ -71,6 +72,8 @@ class InnerSteps:
         """End the context. Parking and interruption propagate even if the function has swallowed them."""
         context = self.context
         calls = self.context.calls
+        if error is not None and self.used and (self._call.only_runs_agents or not isinstance(error, Exception)):
+            context.is_unfinished = True
         if context.before is not None and error is None and not self._interrupted:
             note_skipped_inside(context)
         if calls is None and not self._interrupted:
@@ -88,6 +91,8 @@ class InnerSteps:
                 calls.check_over(context.self_id, run_of(context).executor.count_abandoned())
             elif calls is not None and isinstance(error, Exception):
                 run_of(context).failed(error, permanent=False)
+            elif calls is not None:
+                self._drop_errors_in_flight()
         finally:
             self._end()
 
@@ -109,17 +114,24 @@ class InnerSteps:
 
     def interrupt(self) -> None:
         """Interrupt the function, because its turn or enclosing step has ended."""
-        self._interrupted = True
+        self._interrupted = self.context.is_unfinished = True
+        self._drop_errors_in_flight()
         self._end()
         if self._task is not None:
             self._task.cancel()
+
+    def _drop_errors_in_flight(self) -> None:
+        # An error takes a while to leave a framework. Other functions may have caught theirs, and acted on it.
+        is_adapter_step = spec_of(self._call.function).catches_up
+        if is_adapter_step and self.used and not (self.context.closed or self.context.cancelled):
+            run_of(self.context).interrupted()
 
     def _begin(self) -> None:
         outer = self.context.outer
         # A cancellation stops steps that have nested steps. Others must not start any during the turn's cleanup.
         unwanted = outer.cancelled and not run_of(outer).waits_for(self._call)
         if outer.closed or outer.turn_id != self._call.turn_id or unwanted:
-            self._interrupted = self.context.closed = True
+            self._interrupted = self.context.is_unfinished = self.context.closed = True
             raise asyncio.CancelledError
         self.used = self._call.has_steps = True
         self._slots.release(self._call)
@@ -159,7 +171,11 @@ async def first_undecided_inside(
         return None
     entries = await ledger.ask(lambda: ledger.backend.entries((State.CLAIMED, State.RELEASED)))
     steps = [entry for entry in entries if entry.kind is Kind.STEP and entry.message_id == context.turn_id]
-    resumable = {entry.token for entry in steps if is_resumable(nested.begun_inside(entry.token, steps))}
+    resumable = set()
+    for entry in steps:
+        begun = nested.begun_inside(entry.token, steps)
+        if claim_permits_resuming(entry, begun) or is_resumable(begun):
+            resumable.add(entry.token)
     unfinished = [
         entry
         for entry in steps

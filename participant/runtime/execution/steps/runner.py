@@ -59,6 +59,7 @@ from participant.runtime.execution.steps.step_slots import StepSlots
 from participant.runtime.execution.steps.token_lookup import TokenLookup
 from participant.runtime.execution.steps.undone_watch import UndoneWatch
 from participant.runtime.execution.transactions.registry import TABLES, erase_records, expire_records
+from participant.runtime.persistence.ledgers.view import Selection
 from participant.state.encoding.untyped_enums import enum_values
 from protocol import checks
 from protocol.epochs.course import SETTLED, Course
@@ -622,6 +623,13 @@ class StepRunner(Part):
         """Entries of the ledger in these states."""
         entries = await self._ledger.ask(lambda: self.backend.entries(states))
         return [entry for entry in entries if entry.kind is not Kind.REPLAY_HISTORY]
+
+    async def entries_of_turn(self, agent: str, turn_id: bytes) -> list[Entry]:
+        entries = await self.search(
+            lambda view: [entry for entry in view.not_closed_before(None) if entry.message_id == turn_id],
+            Selection(agent),
+        )
+        return sorted(entries, key=lambda entry: entry.claimed_at)
 
     async def open_entries(self) -> list[Entry]:
         """Open questions, and steps in doubt or in progress.
