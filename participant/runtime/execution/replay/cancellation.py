@@ -224,6 +224,10 @@ class RunCancelling:
             and call.with_steps.again(self._records.nested.begun_inside(call.position_id)) is True
         )
 
+    def awaits(self, operation: Operation) -> bool:
+        """Whether a pending cancellation waits for this step to replay its nested steps."""
+        return self._catches_up(operation.call)
+
     def is_cancelled_in(self, operation: Operation) -> bool:
         """Whether a finished step must be replayed, because the history has the cancellation instead of its outcome."""
         return (

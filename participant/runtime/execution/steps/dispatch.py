@@ -308,7 +308,8 @@ class Dispatcher:
                 facts.error = run.records.error_of(operation)
                 facts.shares_position = run.records.may_share_key(operation)
                 facts.has_ended = run.renames.has_ended(operation)
-                facts.passes_steps = run.overtaking(state.call) is not None
+                # The steps of a cleanup follow the cancellation, which itself waits for a step that catches up.
+                facts.passes_steps = run.overtaking(state.call) is not None and not run.cancelling.awaits(operation)
                 facts.renamed = run.renames.is_renamed(operation)
         return facts
 
