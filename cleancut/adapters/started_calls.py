@@ -35,7 +35,10 @@ class StartedCall(Struct):
     tool: str
     arguments: str
     """As operators see them."""
+    is_open: bool
+    """It has no outcome."""
     has_returned: bool
+    """If neither holds, it has failed or may have stopped for an approval."""
     inner: list[StartedCall]
 
 
@@ -77,7 +80,7 @@ def _calls_in(step_id: str, by_parent: defaultdict[str, list[Entry]]) -> Iterato
             call_id = decode_traits(entry.traits).tool_call_id if entry.traits else ""
             has_returned = took_effect(entry) and not _may_have_asked(entry, entries[index + 1 :])
             arguments = entry.shown.removeprefix("(").removesuffix(")")
-            yield StartedCall(call_id, name.removeprefix(_TOOL), arguments, has_returned, inner)
+            yield StartedCall(call_id, name.removeprefix(_TOOL), arguments, not entry.ended, has_returned, inner)
 
 
 def _may_have_asked(tool: Entry, later: list[Entry]) -> bool:

@@ -338,7 +338,7 @@ class Transcript(Struct):
     def catch_up(self, started: list[StartedCall]) -> None:
         """Complete the open calls from the records of earlier runs."""
         # Some models reuse their ids in each response, so a finished record may be that of an earlier call.
-        interrupted = {(call.id, call.tool): call for call in started if not call.has_returned}
+        interrupted = {(call.id, call.tool): call for call in started if call.is_open}
         for call in self.open_calls():
             if (recorded := interrupted.get((call.id, call.tool))) is not None:
                 call.catch_up(recorded)

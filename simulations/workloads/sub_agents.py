@@ -10,11 +10,12 @@ from __future__ import annotations
 import asyncio
 from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from participant import DidNotHappen, current
 from participant.agents.steps.rules import StepUndecided, WithSteps
 from participant.agents.steps.spec import StepSpec
+from participant.state.fields import TURN_CONTEXT
 from protocol.errors import SnapshotError
 from simulations.oracles.delivery.cancels import Booking
 from simulations.workloads.cancels import Cancels
@@ -49,16 +50,10 @@ class Part:
         await self._inside()
 
 
-async def _call_again(_token: str) -> DidNotHappen:
-    """Resolve a tool whose effect ledger was lost, as an operator would: it has no effect of its own, so rerun it."""
-    return DidNotHappen()
+class Delegate(Part):
+    """The body of a ``tool``. Its claim says that it only runs agents."""
 
-
-_HOW: dict[str, Any] = {
-    "node": {"repeatable": True},
-    "tool": {"resolve": WithSteps(lambda _: True, _call_again)},
-    "act": {"resolve": WithSteps(lambda _: False)},
-}
+    __cleancut_step__ = StepSpec(catches_up=True, only_runs_agents=True)
 
 
 class SubAgents(Cancels):
@@ -68,6 +63,17 @@ class SubAgents(Cancels):
         super().connected(cluster)
         self._acting: dict[str, str] = {}
         """Agent -> the job whose latest execution has an unfinished ``insure`` step inside an ``act``."""
+        self._how: dict[str, Any] = {
+            "node": {"repeatable": True},
+            "tool": {"resolve": WithSteps(lambda _: True, self._call_again)},
+            "act": {"resolve": WithSteps(lambda _: False)},
+        }
+
+    async def _call_again(self, token: str) -> DidNotHappen:
+        """Resolve a tool whose records are lost, as an operator would: it has no effect of its own, so rerun it."""
+        ledgers_lost = bool(cast("Context", TURN_CONTEXT.get()).host.unreachable_ledgers)
+        self.oracle.expect(ledgers_lost, f"tool {token} has only run agents, but it needs a decision to continue")
+        return DidNotHappen()
 
     def parked(self, process: ParticipantProcess, turn: Parked) -> None:
         if turn.cause != "in-doubt":
@@ -114,7 +120,7 @@ class SubAgents(Cancels):
     async def _wrapped_act(self, part: Part, job: str) -> None:
         """Run an ``act`` directly inside another. Parking here would put the outer one in doubt a second time."""
         try:
-            await current().step(part.run, job, name="wrapped act", timeout=None, **_HOW["act"])
+            await current().step(part.run, job, name="wrapped act", timeout=None, **self._how["act"])
         except StepUndecided as undecided:
             # Doubt that comes from a lost effect ledger cannot be known before the step is reached.
             was_interrupted = undecided.why.startswith("`wrapped act` was started")
@@ -128,12 +134,14 @@ class SubAgents(Cancels):
                 return
             # If records may have been lost, a tool is not rerun either. The model is told that its outcome is unknown.
             run.in_doubt |= names[0] == "act" or (names[0] == "tool" and bool(ctx.host.unreachable_ledgers))
-            part = Part(lambda: inside(names[1:], lane, innermost))
+            wrapper = Delegate if names[0] == "tool" else Part
+            part = wrapper(lambda: inside(names[1:], lane, innermost))
             if names[0] == "act" and ctx.message_id[8] % 2:
                 part = Part(partial(self._wrapped_act, part, f"{work.name} {lane}"))
             try:
                 with current().lane(lane):
-                    await current().step(part.run, f"{work.name} {lane}", name=names[0], timeout=None, **_HOW[names[0]])
+                    how = self._how[names[0]]
+                    await current().step(part.run, f"{work.name} {lane}", name=names[0], timeout=None, **how)
             except ConnectionError:
                 ended(lane)
                 raise
@@ -179,7 +187,9 @@ class SubAgents(Cancels):
             first = (*first[:-1], "tool")
         await inside(("node",) if ctx.message_id[5] % 3 == 0 else (), "both", tools)
         if ctx.message_id[7] % 2:
-            await ctx.step(Part(slow_start).run, work.name, name="slow", timeout=None, **_HOW["tool"])
+            # It has no nested records, so only its claim lets it continue.
+            resolve = WithSteps(lambda _: False, self._call_again)
+            await ctx.step(Delegate(slow_start).run, work.name, name="slow", timeout=None, resolve=resolve)
 
 
 async def _side_by_side(*calls: Callable[[], Awaitable[None]]) -> None:

@@ -44,6 +44,8 @@ def claim_permits_resuming(claim: Entry, inner_steps: list[str]) -> bool:
     """Whether an interrupted tool's claim lets it be called again, after it has begun these steps."""
     if claim.state is not State.CLAIMED or not claim.traits:
         return False
+    if claim.reason or claim.blocking_gaps:
+        return False  # it may have run without records
     return decode_traits(claim.traits).only_runs_agents and MAY_ACT not in inner_steps
 
 

@@ -24,7 +24,7 @@ from participant.runtime.execution.replay import nested_records
 from participant.runtime.execution.replay.cancellation import RunCancelling
 from participant.runtime.execution.replay.run import HandlerRun
 from participant.runtime.execution.scheduling.cancelling import Canceller
-from participant.runtime.execution.steps import parking_delay
+from participant.runtime.execution.steps import attempts, parking_delay
 from participant.runtime.execution.steps.questions import Questions
 from participant.runtime.execution.steps.running import RunningSteps
 from protocol.calls import CALL
@@ -155,6 +155,12 @@ def model_runs_on(patcher: Patcher) -> None:
 def no_catching_up(patcher: Patcher) -> None:
     """A turn is cancelled before its sub-agents have finished replaying."""
     patcher.method(RunCancelling, "nested_runs", lambda _: lambda self: NestedRuns.CAUGHT_UP)
+
+
+@mutant("claim-lets-no-tool-resume", caught_by="I47", **setups.SUB_AGENTS)
+def claim_lets_no_tool_resume(patcher: Patcher) -> None:
+    """A tool that only runs agents needs a decision if it is interrupted before its first nested step."""
+    patcher.method(attempts, "claim_permits_resuming", lambda _: lambda claim, inner_steps: False)
 
 
 @mutant("ended-step-hides-its-steps", caught_by="I47", **setups.SUB_AGENTS)

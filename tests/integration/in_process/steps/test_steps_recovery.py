@@ -28,6 +28,7 @@ from participant import (
 )
 from participant.agents.failures.policies import Backoff
 from participant.agents.steps.rules import WithSteps
+from participant.agents.steps.spec import StepSpec
 from participant.effects.backend import MemoryEffects
 from participant.effects.entries import Entry, State
 from participant.effects.ledger import Claimed, Known
@@ -674,6 +675,20 @@ async def test_steps_outside_the_local_ledgers_coverage_are_resolved_or_in_doubt
 async def test_a_step_with_inner_steps_is_not_repeated_where_their_records_may_be_missing(tmp_path: Path):
     """Its own rule would repeat it, but that rule would see none of the steps that it began at the former host."""
     Shop.how = {"resolve": WithSteps(lambda _: True)}
+    async with ledgers_of_their_own(tmp_path) as cluster:
+        await gone_elsewhere(cluster, tmp_path, "moved")
+        await in_doubt(cluster)
+
+
+async def test_a_tool_that_only_runs_agents_is_not_resumed_where_its_records_may_be_missing(tmp_path: Path):
+    """The claim that its new host makes must not pass for that of an interrupted call."""
+
+    async def charge(order_id: str, cents: int) -> str:
+        return await Bank.charge(order_id, cents, token=order_id)
+
+    vars(charge)["__cleancut_step__"] = StepSpec(only_runs_agents=True)
+    Shop.charge = staticmethod(charge)
+    Shop.how = {"resolve": WithSteps(lambda _: False)}
     async with ledgers_of_their_own(tmp_path) as cluster:
         await gone_elsewhere(cluster, tmp_path, "moved")
         await in_doubt(cluster)
