@@ -117,10 +117,10 @@ compat: $(STAMP) ## check the API, programs and data of every release (about 19 
 SWEEP := $(VENV)/bin/cleancut simulate sweep --workload all
 
 # Seeds derive from a digest of the source, so every change gets new seeds and reruns are reproducible.
-SOURCE_SEEDS ?= 30
-MIXED_SEEDS ?= 15
+SOURCE_SEEDS ?= 170
+MIXED_SEEDS ?= 30
 .PHONY: source-seeds
-source-seeds: $(STAMP) ## simulate the seeds that CI runs for this source (about a minute)
+source-seeds: $(STAMP) ## simulate the 200 seeds that CI runs for this source (about a minute)
 	@first=$$($(PY) -c 'from simulations.build import build_digest; print(int(build_digest()[:10], 16) * 1000)'); \
 	echo "$(SOURCE_SEEDS) seeds of this source and $(MIXED_SEEDS) of the mixed workload, starting at $$first"; \
 	$(SWEEP) --seeds $$first..$$(( first + $(SOURCE_SEEDS) - 1 )) --jobs 2; \

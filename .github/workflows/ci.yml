@@ -56,7 +56,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-      - run: env -u CI make venv test PYTEST_ARGS="--no-thorough tests/integration/in_process tests/documentation tests/property tests/simulation/unit tests/simulation/short_programs"
+      - run: env -u CI make venv test PYTEST_ARGS="--no-thorough tests/integration/in_process tests/documentation tests/property tests/simulation/unit tests/simulation/short_programs tests/simulation/test_sim_mutants.py"
       - run: make source-seeds
 
   nightly:
