@@ -362,7 +362,11 @@ class TurnHistory:
             if not process.alive or process.driver is None or lineage.cut_by.get(kept) is not process:
                 continue
             owes = any(event.process is process for event in lineage.events[: lineage.cuts[kept]])
-            if owes and INCOMPLETE_HISTORY not in process.driver.alerts.collect().totals:
+            if not owes:
+                continue
+            with process.loop.entered():  # collecting may start a read of the effect ledger
+                totals = process.driver.alerts.collect().totals
+            if INCOMPLETE_HISTORY not in totals:
                 raise Violation("I55", f"the store lacks the records of {process.name}, and no alert says so")
 
     def _is_committed(self, epoch: int) -> bool:
