@@ -59,6 +59,16 @@ jobs:
       - run: env -u CI make venv test PYTEST_ARGS="--no-thorough tests/integration/in_process tests/documentation tests/property tests/simulation/unit tests/simulation/short_programs tests/simulation/test_sim_mutants.py"
       - run: make source-seeds
 
+  frameworks:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: env -u CI make venv test PYTEST_ARGS="--no-thorough tests/frameworks/adapters tests/frameworks/graphs tests/frameworks/tools"
+
   nightly:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     name: nightly (${{ matrix.name }})
