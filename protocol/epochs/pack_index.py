@@ -13,7 +13,7 @@ from protocol.epochs.digests import DIGEST_PREFIX
 from protocol.ids import Digest
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Container, Iterator
 
 ENTRY: Final = struct.Struct(">32sQIIB")
 STORED: Final = 0
@@ -90,6 +90,10 @@ class PackIndex(_Rows):
     def total_bytes(self) -> int:
         """The uncompressed size of all chunks."""
         return sum([size for _, _, _, size, _ in ENTRY.iter_unpack(self._rows)])
+
+    def bytes_of(self, raw_digests: Container[bytes]) -> int:
+        """The uncompressed size of those of these chunks that the pack has."""
+        return sum([size for raw, _, _, size, _ in ENTRY.iter_unpack(self._rows) if raw in raw_digests])
 
     def hints(self) -> PackHints:
         rows = bytearray(_HINT.size * len(self))

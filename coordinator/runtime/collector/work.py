@@ -20,6 +20,7 @@ from coordinator.leader.collector_jobs import Delete, Done, Failed, Garbage, Lis
 from coordinator.retention import possibly_retained, wanted
 from coordinator.runtime.collector.erasures import due_reminders
 from protocol.epochs.digests import (
+    DIGEST_PREFIX,
     EPOCHS_PREFIX,
     FENCES_PREFIX,
     HISTORY_PREFIX,
@@ -41,7 +42,7 @@ from protocol.epochs.tombstones import TOMBSTONE_BYTES_MAX, TOMBSTONES_KEPT, dec
 from protocol.epochs.walk import Seen, walk_epoch, walk_snapshot
 from protocol.errors import ObjectCorrupt, ObjectMissing, SnapshotError, UnsupportedVersion
 from protocol.history.compaction import CompactionJob, compact
-from protocol.limits import MIB, PACK_OBJECT_BYTES_MAX, REPACK_BYTES_MIN, ROLLBACKS_REMEMBERED_MAX
+from protocol.limits import KIB, MIB, PACK_OBJECT_BYTES_MAX, REPACK_BYTES_MIN, ROLLBACKS_REMEMBERED_MAX
 from protocol.offline.erased_agents import REMINDER_KEY, REMINDERS_PREFIX
 from protocol.offline.open_work import read_open_work
 from protocol.storage.listing import list_sizes
@@ -67,6 +68,7 @@ _NAMED_MAX: Final = 20
 _LISTED_AT_ONCE: Final = 16
 _MARKED_AT_ONCE: Final = 256
 _CACHED_BYTES_MAX: Final = 64 * MIB
+_DIGEST_BYTES: Final = 32
 
 
 class _HasLeftovers(Protocol):
@@ -198,17 +200,18 @@ class StoreWork:
         repacks = []
         dense = {}
         sparse = {}
-        for pack, live in marks.chunks.items():
+        for pack, marked in marks.chunks.items():
             size = job.listed.get(pack_key(pack), -1)
             if size < (0 if job.thorough else self._repack_bytes_min):
                 continue
+            live = marked.raw()
             use = len(live), marks.filed[pack]
             if job.thorough or self._dense.get(pack) != use:
                 yield
                 try:
                     reader = PackReader.open(self._store, pack)
                     if pack not in marks.filed:
-                        if repacking := _repacking(job, pack, reader.entries, live):
+                        if repacking := _repacking(job, pack, reader.entries, marked.names()):
                             repacks.append(repacking)
                             continue
                     elif _may_be_sparse(reader, live, marks.filed[pack]):
@@ -220,7 +223,9 @@ class StoreWork:
         yield from marks.add_filed(sparse.keys())
         for pack, use in sparse.items():
             yield
-            if repacking := _repacking(job, pack, PackReader.open(self._store, pack).entries, marks.chunks[pack]):
+            if repacking := _repacking(
+                job, pack, PackReader.open(self._store, pack).entries, marks.chunks[pack].names()
+            ):
                 repacks.append(repacking)
             else:
                 dense[pack] = use
@@ -246,10 +251,9 @@ class StoreWork:
         self._store.replace(key, data)
 
 
-def _may_be_sparse(reader: PackReader, live: set[str], filed_bytes: int) -> bool:
-    """Whether less than half of a pack with sleeping agents is in use. This decodes no entry of theirs."""
-    named = filed_bytes + sum(entry.bytes for entry in map(reader.entry, live) if entry is not None)
-    return 2 * named < reader.index.total_bytes()
+def _may_be_sparse(reader: PackReader, live: set[bytes], filed_bytes: int) -> bool:
+    """Whether less than half of a pack with sleeping agents is in use. This decodes no entry."""
+    return 2 * (filed_bytes + reader.index.bytes_of(live)) < reader.index.total_bytes()
 
 
 def _repacking(job: Mark, pack: str, entries: tuple[PackEntry, ...], live: set[str]) -> Repack | None:
@@ -293,6 +297,34 @@ class _CachedReads:
         return self._objects[key]
 
 
+class _Digests:
+    """The marked chunks of one pack, as raw digests in a row.
+
+    The retained epochs may name millions of chunks. Sets of strings would take six times the memory, and Python's
+    garbage collector would visit each string.
+    """
+
+    __slots__ = ("_compacted_bytes", "_row")
+
+    def __init__(self) -> None:
+        self._row = bytearray()
+        self._compacted_bytes = 0
+
+    def add(self, name: str) -> None:
+        self._row += bytes.fromhex(name[len(DIGEST_PREFIX) :])
+        # An unchanged chunk is marked again for each epoch in which its agent has changed.
+        if len(self._row) > 2 * self._compacted_bytes + KIB:
+            self._row = bytearray().join(self.raw())
+            self._compacted_bytes = len(self._row)
+
+    def raw(self) -> set[bytes]:
+        row = bytes(self._row)
+        return {row[start : start + _DIGEST_BYTES] for start in range(0, len(row), _DIGEST_BYTES)}
+
+    def names(self) -> set[str]:
+        return {DIGEST_PREFIX + raw.hex() for raw in self.raw()}
+
+
 class _Marks:
     """The objects and chunks that are reachable from retained epochs.
 
@@ -303,7 +335,7 @@ class _Marks:
         self._uncached = store
         self.store = cast("ObjectStore", _CachedReads(store))
         self.keys: set[str] = set()
-        self.chunks: defaultdict[str, set[str]] = defaultdict(set)
+        self.chunks: defaultdict[str, _Digests] = defaultdict(_Digests)
         """By pack. For a pack in `filed` they are complete only after `add_filed`."""
         self.filed: Counter[str] = Counter()
         """Pack -> the bytes of it that sleeper files name, some of them more than once."""
@@ -314,7 +346,7 @@ class _Marks:
         if ref.chunks not in self._files:
             for pack, size in stored_view(ChunkReader(self._uncached), ref).file.packs().items():
                 self.keys.add(pack_key(pack))
-                self.chunks.setdefault(pack, set())
+                self.chunks.setdefault(pack, _Digests())
                 self.filed[pack] += size
             self._files[ref.chunks] = ref
 

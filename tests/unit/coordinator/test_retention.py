@@ -6,7 +6,8 @@ import pytest
 
 from coordinator.leader.events import CollectRequested
 from coordinator.retention import DEFAULT, KEEP_ALL, Retention, expiries, wanted
-from protocol.epochs.digests import fence_key, manifest_key, snapshot_key
+from coordinator.runtime.collector import work
+from protocol.epochs.digests import digest, fence_key, manifest_key, snapshot_key
 from protocol.epochs.packs import PackReader
 from protocol.epochs.tombstones import tombstone
 from protocol.errors import ConfigError
@@ -205,3 +206,12 @@ def test_predicted_expiries_are_when_the_rules_release_each_epoch():
         for epoch, expiry in predicted.items():
             is_due = newest - 199 >= expiry.after_epochs and times[newest] >= expiry.not_before_ms * 10**6
             assert (epoch not in times) == is_due, (epoch, newest)
+
+
+def test_marking_chunks_again_keeps_all_of_them_in_bounded_memory():
+    names = {digest(b"%d" % number) for number in range(200)}
+    marked = work._Digests()
+    for name in sorted(names) * 50:
+        marked.add(name)
+    assert marked.names() == names
+    assert len(marked._row) < 3 * 32 * len(names)
