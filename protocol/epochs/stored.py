@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from protocol.epochs import documents, layers
 from protocol.epochs.digests import manifest_key, snapshot_key
+from protocol.epochs.manifest import AgentSnapshot
 from protocol.epochs.outlines import decode_rows
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.sleeper_files import entries, is_tombstone, stored_view, with_sleepers
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from protocol.epochs.heads import HeadDecoder
-    from protocol.epochs.manifest import AgentSnapshot, LocalSnapshot, Manifest, ManifestMember
+    from protocol.epochs.manifest import LocalSnapshot, Manifest, ManifestMember
     from protocol.epochs.sleeper_files import FiledAgent, View
     from protocol.ports import ObjectStore
 
@@ -132,8 +133,12 @@ def records_of(objects: Sequence[SnapshotObject]) -> dict[str, bytes]:
     return records
 
 
-def snapshot_of(objects: Sequence[SnapshotObject]) -> LocalSnapshot:
-    """Assemble a local snapshot from its objects, without reading its sleeper files."""
+def snapshot_of(objects: Sequence[SnapshotObject], *, only_work: bool = False) -> LocalSnapshot:
+    """Assemble a local snapshot from its objects, without reading its sleeper files.
+
+    With `only_work`, the record of an agent without messages, timers or questions may have nothing but its id.
+    """
+    decode = _decode_if_busy if only_work else layers.decode_record
     key, data, head = objects[0]
     if not data.startswith(layers.MAGIC):
         return head.snapshot
@@ -145,11 +150,17 @@ def snapshot_of(objects: Sequence[SnapshotObject]) -> LocalSnapshot:
     sleepers = records.pop(layers.SLEEPERS, b"")
     snapshot = replace(
         head.snapshot,
-        agents=tuple(layers.decode_record(agent, records[agent], key) for agent in sorted(records)),
+        agents=tuple(decode(agent, records[agent], key) for agent in sorted(records)),
         input_tokens=tokens or msgspec.UNSET,
         sleepers=layers.decode_sleepers(sleepers, key) if sleepers else msgspec.UNSET,
     )
     return documents.checked_snapshot(snapshot, key)
+
+
+def _decode_if_busy(agent: str, record: bytes, key: str) -> AgentSnapshot:
+    # Defaults are omitted from a record, so that of an idle agent has none of these keys.
+    may_have_work = b"_count" in record or b"running" in record or b"waits" in record
+    return layers.decode_record(agent, record, key) if may_have_work else AgentSnapshot(id=agent)
 
 
 def at_cut(snapshot: LocalSnapshot, manifest: Manifest) -> LocalSnapshot:
@@ -167,9 +178,13 @@ class StoredEpoch:
         store: Where the epoch is.
         manifest: The epoch's manifest, or the outline.
         sleepers: See `read_snapshot`.
+        only_work: See `snapshot_of`.
     """
 
-    def __init__(self, store: ObjectStore, manifest: Manifest, *, sleepers: bool = True) -> None:
+    def __init__(
+        self, store: ObjectStore, manifest: Manifest, *, sleepers: bool = True, only_work: bool = False
+    ) -> None:
+        self._only_work = only_work
         self._sleepers = sleepers
         self._store = store
         self.outline = with_members(store, manifest)
@@ -206,7 +221,7 @@ class StoredEpoch:
     def without_sleepers(self, participant: str) -> LocalSnapshot:
         """Like `snapshot`, but without the agents in sleeper files."""
         if participant not in self._bare:
-            snapshot = snapshot_of(self._read(participant))
+            snapshot = snapshot_of(self._read(participant), only_work=self._only_work)
             self._bare[participant] = snapshot if self.rows[participant].left else at_cut(snapshot, self.outline)
         return self._bare[participant]
 

@@ -28,7 +28,7 @@ class Work(NamedTuple):
 
 def work_in(store: ObjectStore, outline: Manifest, *, timers: bool) -> Work:
     """Find the pending work in an epoch. With `timers`, timers that are not yet due count too. Blocks."""
-    stored = StoredEpoch(store, outline, sleepers=timers)
+    stored = StoredEpoch(store, outline, sleepers=timers, only_work=True)
     left = list(islice(_pending_work(stored, EpochReader(store, outline), timers=timers), WORK_NAMED_MAX))
     inputs = sum(stored.without_sleepers(name).input_position or 0 for name in stored.rows)
     return Work(outline.epoch, left, inputs)

@@ -5,6 +5,7 @@ Every agent passes through it, whether it is declared, created on demand, woken,
 
 from __future__ import annotations
 
+from itertools import filterfalse
 from typing import TYPE_CHECKING
 
 from participant.agents.admission.backlog import Backlog
@@ -76,7 +77,7 @@ class Roster:
         if len(hosts) == 1:
             self.hosts.remove(hosts[0])
         else:
-            self.hosts[:] = [host for host in self.hosts if host.id in self.by_id]
+            self.hosts[:] = [*filterfalse(set(hosts).__contains__, self.hosts)]
         for part in self._parts:
             part.removed(hosts)
 

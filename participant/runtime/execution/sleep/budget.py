@@ -15,6 +15,7 @@ from participant.agents.admission.residents import WEIGHT_MAX, Churn, Residents
 from participant.machine.events import EpochWanted
 from participant.snapshots.sleepers import is_quiet
 from protocol.sources import READER_KIND_PREFIX
+from protocol.system.python_gc import collect_less, restore_threshold
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -67,6 +68,7 @@ class MemoryBudget:
         self._ask_timer: Cancellable | None = None
         self._repeats_round = False
         self._churn = Churn()
+        self._replaced_threshold: int | None = None
 
     @property
     def limit(self) -> int:
@@ -110,6 +112,8 @@ class MemoryBudget:
             self._round_timer.cancel()
         self._round_timer = None
         self._repeats_round = False
+        restore_threshold(self._replaced_threshold)
+        self._replaced_threshold = None
 
     # --- asking for an epoch ------------------------------------------------------------------------------------------
 
@@ -180,6 +184,8 @@ class MemoryBudget:
             yield True
         if evicted:
             self._churn.evicted(self._core.clock.now())
+            # Otherwise Python would visit all agents in memory whenever a quarter of them has been replaced.
+            self._replaced_threshold = collect_less() or self._replaced_threshold
         else:
             self._stuck_weight = residents.weight
 
