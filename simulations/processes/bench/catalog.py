@@ -18,6 +18,7 @@ NAMES: Final = (
     *("stream", "stream-keys", "stream-buckets", "stream-sink", "stream-delay"),
     *("capture-stall", "capture-memory", "incremental", "idle-epoch", "restart-bytes", "epoch-bulk"),
     *("age", "idle-agents", "find", "total", "counts"),
+    *("population", "cold-call", "resident"),
     *("kill-to-work", "recover-all", "recover-one", "width"),
 )
 PEERS_OF: Final = {
@@ -29,6 +30,7 @@ PEERS_OF: Final = {
     "stream": ("Bytewax",),
     "stream-keys": ("Bytewax",),
     "stream-buckets": ("Bytewax",),
+    "cold-call": ("Restate",),
     "batch": ("DBOS",),
     "batch-chat": ("DBOS",),
     "workflow": ("DBOS",),

@@ -56,6 +56,7 @@ class Systems:
         self._root.chmod(0o711)  # PostgreSQL may run as another user
         self._variables: dict[str, str] = {}
         self._disk = mmap.mmap(-1, _DISK.size)
+        self._server_pids: list[int] = []
 
     async def control_syncs(self) -> bool:
         """Preload the fsync delay library into programs started from now on. If unsupported, warn and return False."""
@@ -94,6 +95,10 @@ class Systems:
         timings = json.loads(await caller.line())
         return len(timings["took"]) / float(timings["seconds"])
 
+    def cpu_seconds(self) -> float:
+        """The CPU time so far of the processes that serve calls over HTTP, without their callers."""
+        return sum(map(_cpu_of_tree, self._server_pids))
+
     def folder(self) -> Path:
         """A new folder."""
         return Path(tempfile.mkdtemp(dir=self._root))
@@ -113,16 +118,23 @@ class Systems:
         await cluster.start_coordinators()
         return cluster
 
-    async def cleancut(self, durability: str) -> Program:
-        """A cluster with the default policy, one host, and a caller that goes straight to that host."""
+    async def cleancut(self, durability: str, *, sleepers: int = 0, caller: str = "http_caller") -> Program:
+        """A cluster with the default policy, one host, and a caller that goes straight to that host.
+
+        With `sleepers`, the host first creates so many counters.
+        """
         cluster = await self.cluster({"durability": durability})
-        program = await self.start(python_program("counter", "counter", cluster.folder, durability))
+        if sleepers:
+            program = await self.start(python_program("cold_host", cluster.folder, sleepers))
+        else:
+            program = await self.start(python_program("counter", "counter", cluster.folder, durability))
+        self._server_pids += [program.process.pid, *(each.child.pid for each in cluster.coordinators if each.child)]
         await self.median_ms(program, 0)  # after its first reply, it is known to host the counters
         (host,) = (await cluster.call("GET", "/v1/hosts?agent=counter/k0"))["hosts"]
         port = host["url"].rpartition(":")[2]
-        return await self.start(python_program("http_caller", "cleancut", port, cluster.keys.token("participant")))
+        return await self.start(python_program(caller, "cleancut", port, cluster.keys.token("participant")))
 
-    async def restate(self, peer: Peer) -> Program:
+    async def restate(self, peer: Peer, *, caller: str = "http_caller") -> Program:
         """Restate's server, the service, and a caller over HTTP."""
         node, admin, ingress, service = free_ports(4)
         folder = self.folder()
@@ -132,7 +144,7 @@ class Systems:
         await _until(server, partial(_request, "GET", f"{admin}/health"))
         await _until(program, partial(_request, "POST", f"{admin}/deployments", {"uri": f"http://127.0.0.1:{service}"}))
         await _until(server, partial(_request, "POST", f"{ingress}/counter/first/add", 0))
-        return await self.start(python_program("http_caller", "restate", ingress, ""))
+        return await self.start(python_program(caller, "restate", ingress, ""))
 
     async def temporal(self, peer: Peer, keys: int) -> Program:
         """Temporal's development server, a worker, and a caller over HTTP."""
@@ -172,7 +184,9 @@ class Systems:
         return self._stack.enter_context(cluster).servers
 
     async def _server(self, command: Sequence[object], folder: Path, **variables: str) -> Program:
-        return await self._stack.enter_async_context(running(command, folder, variables, server=True))
+        server = await self._stack.enter_async_context(running(command, folder, variables, server=True))
+        self._server_pids.append(server.process.pid)
+        return server
 
 
 @asynccontextmanager
@@ -180,6 +194,14 @@ async def systems() -> AsyncIterator[Systems]:
     """Yield a `Systems`. On exit, stop its processes and delete their folders."""
     async with AsyncExitStack() as stack:
         yield Systems(stack)
+
+
+def _cpu_of_tree(pid: int) -> float:
+    """The CPU seconds of a process and its descendants. npm's ``restate-server`` only starts the real server."""
+    fields = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8").rpartition(")")[2].split()
+    own = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    children = Path(f"/proc/{pid}/task/{pid}/children").read_text(encoding="ascii").split()
+    return own + sum(_cpu_of_tree(int(child)) for child in children)
 
 
 async def _until(server: Program, attempt: Callable[[], Awaitable[object]]) -> None:

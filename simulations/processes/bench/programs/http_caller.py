@@ -28,16 +28,16 @@ async def post(key: str, path: str, document: object, header: str) -> Any:  # no
     return json.loads(answer)
 
 
-async def cleancut(key: str, steps: int, token: str) -> int:
+async def cleancut(key: str, steps: int, token: str, connection: str = "") -> int:
     """Call an agent."""
     path = f"/v1/agents/counter/{key}/messages?wait=60s"
-    message = {"type": "Add", "body": {"steps": steps}}
-    return int((await post(key, path, {**message, "token": token}, f"authorization: Bearer {BEARER}"))["reply"])
+    message = {"type": "Add", "body": {"steps": steps}, "token": token}
+    return int((await post(connection or key, path, message, f"authorization: Bearer {BEARER}"))["reply"])
 
 
-async def restate(key: str, steps: int, token: str) -> int:
+async def restate(key: str, steps: int, token: str, connection: str = "") -> int:
     """Call a virtual object."""
-    return int(await post(key, f"/counter/{key}/add", steps, f"idempotency-key: {token}"))
+    return int(await post(connection or key, f"/counter/{key}/add", steps, f"idempotency-key: {token}"))
 
 
 async def temporal(key: str, steps: int, token: str) -> int:
