@@ -105,6 +105,13 @@ class Lineage:
                 incarnations.append(Named(record.incarnation, 0 if base is None else base.incarnation, record.renames))
         return tuple(incarnations)
 
+    def renamed_since(self, incarnation: int, agents: Iterable[str]) -> dict[str, str]:
+        """Map those agents of another incarnation whose names differ now to their present names."""
+        ancestry = Ancestry(incarnation=self._state.incarnation, named=self._renames_by_incarnation())
+        if not ancestry.named:
+            return {}
+        return {agent: name for agent in agents if (name := ancestry.current_name(agent, incarnation)) != agent}
+
     def elsewhere(self, participant: str) -> dict[str, tuple[str, ...]]:
         """Map former hosts to the participant's agents that have run there since this incarnation's base epoch.
 

@@ -36,7 +36,7 @@ from coordinator.ledger.results import Result, no, yes
 from coordinator.ledger.shards import reassign
 from protocol.limits import LEFT_OUT_KEPT_MAX, ROLLBACKS_REMEMBERED_MAX
 from protocol.restore.ancestry import LeftOut
-from protocol.restore.former_hosts import record_stays
+from protocol.restore.former_hosts import follow_renames, record_stays
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -114,6 +114,7 @@ class Rollbacks:
         if ran:
             placed = hosts if command.deferred else _hosts_in(members)
             record_stays(state.stays, hosts, placed, command.renames, state.incarnation)
+        ended = state.incarnation
         state.incarnation = command.incarnation
         state.leap = None
         state.base = command.epoch
@@ -143,6 +144,8 @@ class Rollbacks:
             waited_ns=command.waited_ns,
             started_at=command.at,
         )
+        if not command.deferred:
+            follow_renames(state.stays, hosts, _hosts_in(members), self._lineage.renamed_since(ended, hosts), ended)
         for incarnation in sorted(state.rollbacks)[: max(0, len(state.rollbacks) - ROLLBACKS_REMEMBERED_MAX)]:
             del state.rollbacks[incarnation]
         return yes(

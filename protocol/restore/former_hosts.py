@@ -48,6 +48,27 @@ def record_stays(
             stays[new] = merged
 
 
+def follow_renames(
+    stays: Stays, before: Mapping[str, str], after: Mapping[str, str], names: Mapping[str, str], incarnation: int
+) -> None:
+    """Let the stays of renamed agents follow them, also from an incarnation that has never begun.
+
+    Args:
+        stays: Changed in place.
+        before: Agent -> host in the incarnation that ends.
+        after: The same in the next one.
+        names: Name in the incarnation that ends -> name in the next one.
+        incarnation: The one that ends.
+    """
+    # An agent without stays has never moved, so it has run only where it is.
+    hosts = {old: dict(stays.get(old) or {before[old]: incarnation}) for old in names}
+    for old, new in names.items():
+        if old in stays or after.get(new, before[old]) != before[old]:
+            known = stays.setdefault(new, {})
+            for host, last in hosts[old].items():
+                known[host] = max(last, known.get(host, 0))
+
+
 def elsewhere(stays: Stays, agents: Iterable[str], host: str, since: int) -> dict[str, tuple[str, ...]]:
     """Other hosts on which these agents ran after the epoch's incarnation: host -> agents.
 

@@ -2,7 +2,7 @@
 
 from itertools import pairwise
 
-from protocol.restore.former_hosts import elsewhere, record_stays
+from protocol.restore.former_hosts import elsewhere, follow_renames, record_stays
 
 
 def through(*incarnations, renames=()):
@@ -58,3 +58,18 @@ def test_agents_that_swap_names_share_their_former_hosts():
     stays = through({"w/x": "a", "w/y": "b"}, {"w/x": "b", "w/y": "b"}, {"w/x": "b", "w/y": "a"}, renames=swap)
     assert elsewhere(stays, ("w/y",), "a", 1) == {"b": ("w/y",)}
     assert elsewhere(stays, ("w/x",), "b", 0) == {"a": ("w/x",)}
+
+
+def test_a_swap_remembers_the_hosts_of_agents_that_had_never_moved():
+    hosts = {"w/a": "a", "w/b": "b"}
+    stays = {}
+    follow_renames(stays, hosts, hosts, {"w/a": "w/b", "w/b": "w/a"}, 2)
+    assert elsewhere(stays, ("w/a",), "a", 0) == {"b": ("w/a",)}
+    assert elsewhere(stays, ("w/b",), "b", 0) == {"a": ("w/b",)}
+
+
+def test_a_rename_on_the_same_host_keeps_earlier_stays_and_adds_none():
+    stays = {"w/moved": {"b": 1}}
+    names = {"w/moved": "w/x", "w/still": "w/y"}
+    follow_renames(stays, dict.fromkeys(names, "a"), dict.fromkeys(names.values(), "a"), names, 3)
+    assert elsewhere(stays, ("w/x", "w/y"), "a", 0) == {"b": ("w/x",)}
