@@ -72,6 +72,7 @@ from participant.state.in_step import STEP_WATCH
 from participant.state.strict import StrictError
 from participant.state.warn_once import warn_once
 from protocol import checks
+from protocol.calls import UNDO_PREFIX
 from protocol.control.tasks import TaskStatus
 from protocol.envelope import BY_HANDLER, BY_START, OUTSIDE, START_TYPE, Envelope, Timer, priority_of
 from protocol.errors import LocalProtocolError
@@ -1066,6 +1067,11 @@ class Context(WorkflowHints):
     def is_conversation(self) -> bool:
         """Internal: whether a framework adapter runs this turn."""
         return hasattr(self, "transcript")
+
+    @property
+    def has_script(self) -> bool:
+        """Internal: whether ``strict=3`` compares its replays. Nested steps, chats and undo have their own rules."""
+        return not (self.within or self.is_conversation or self._message.type.startswith(UNDO_PREFIX))
 
     @property
     def keeps_repairable(self) -> bool:

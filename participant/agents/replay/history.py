@@ -405,10 +405,15 @@ class ReplayHistory:
         """Whether the event at which an earlier run gave this step up may still be ahead."""
         return bool(self.ahead) and step not in self.ahead and _ABANDONED + encode(step) in self.reads
 
+    def next_expiry(self, timeouts: Iterable[RecordedTimeout]) -> ReplayEvent | None:
+        """Return the first expiry of one of these timeouts that is yet to be replayed."""
+        ahead = {timeout.position for timeout in timeouts if timeout.position in self.ahead}
+        return next((event for event in self.events[self.at :] if event.of in ahead), None) if ahead else None
+
     def has_expiry_before(self, call_number: int, timeouts: Iterable[RecordedTimeout]) -> bool:
         """Whether one of these timeouts is yet to be replayed, and has expired before a run made this many calls."""
-        ahead = {timeout.position for timeout in timeouts if timeout.position in self.ahead}
-        return bool(ahead) and any(event.of in ahead and event.begun < call_number for event in self.events[self.at :])
+        expiry = self.next_expiry(timeouts)
+        return expiry is not None and expiry.begun < call_number
 
     def record_patch(self, name: str, answer: PatchAnswer) -> None:
         """Record an answer of `Context.patched`."""
@@ -494,6 +499,18 @@ class ReplayHistory:
             self.events = self._before_skips
             self.at = 0
             self._changed(0)
+
+    def restore_lanes(self) -> None:
+        """Move the records back to the lanes in which this run has found them, because its code does not fit them.
+
+        A call with another date finds its record only by its place in its lane.
+        """
+        found = {call.position: call.traits.lane for call in reversed(self.calls)}
+        latest = {call.position: call for call in self.calls}
+        for position, call in latest.items():
+            if call.traits.lane != found[position]:
+                traits = msgspec.structs.replace(call.traits, lane=found[position])
+                self.calls.append(msgspec.structs.replace(call, traits=traits))
 
     def _leave(self, event: ReplayEvent) -> None:
         self.ahead[event.of] -= 1

@@ -28,7 +28,7 @@ from itertools import takewhile
 from typing import TYPE_CHECKING, Final, assert_never
 
 from participant.agents.hosting.cancelling import CANCELLATION
-from participant.agents.replay.binding import Moment, Sort
+from participant.agents.replay.binding import Moment
 from participant.agents.replay.catch_up import blocking_pauses, lanes_behind
 from participant.agents.replay.events import (
     Abandoned,
@@ -72,7 +72,6 @@ from protocol.limits import PAUSES_RECORDED_MAX, REPLAY_EVENTS_MAX
 if TYPE_CHECKING:
     from participant.agents.replay.events import CancelledTurn, Effect, Effects, Event, Wait
     from participant.agents.replay.history import ReplayHistory
-    from participant.agents.replay.lines import Line
     from participant.agents.replay.unreached import Unreached
     from protocol.epochs.journal import Position
 
@@ -398,7 +397,9 @@ class ReplayMachine:
         departure = None
         match event:
             case Requested(line, is_ordered):
-                departure = script.request(line, is_ordered=is_ordered, is_prevented=self._is_prevented(line))
+                timeouts = self.timeouts
+                expiry = None if timeouts is None else self._history.next_expiry(timeouts.around(line.lane))
+                departure = script.request(line, is_ordered=is_ordered, expiry=expiry, calls_before=self.calls_started)
             case Replied(position, checksum):
                 script.reply(position, checksum)
             case Proceeding():
@@ -407,12 +408,6 @@ class ReplayMachine:
             case Accepted(wanted):
                 script.accept(wanted)
         return () if departure is None else (Halt(departure),)
-
-    def _is_prevented(self, line: Line) -> bool:
-        """Whether an earlier run has seen a timeout around this call expire before it could make the call."""
-        if line.sort in {Sort.SEND, Sort.READING} or self.timeouts is None:
-            return False
-        return self._history.has_expiry_before(self.calls_started + 1, self.timeouts.around(line.lane))
 
     # --- the end of a run ---------------------------------------------------------------------------------------------
 

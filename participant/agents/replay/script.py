@@ -7,7 +7,8 @@ Rules:
     * A request must equal the next line of its lane. ``intent=`` says what is compared, a ``repeatable`` step has no
       line, and ``ctx.patched`` keeps an open turn on its old lines.
     * Tasks may start in any order, as over a set. So those that have asked for the same so far may swap their lanes.
-    * A call that a recorded timeout prevents has no line. Only a replay that is faster than its first run makes one.
+    * A faster replay may make a call that its first run has not made before a timeout expired. Such an *early* call
+      waits for that expiry, and counts only if it survives it.
     * Nothing new starts, and the turn does not end, before the run has reached all lines.
     * The table says which lines bind (`participant.agents.replay.binding`). The others are dropped.
     * A line binds only as long as what has led to it. Another state, another reply or a forgotten error ends the script
@@ -19,18 +20,20 @@ A sequential handler writes no page of its history. So a step's claim names its 
 from __future__ import annotations
 
 from collections import defaultdict, deque
+from itertools import takewhile
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from participant.agents.hosting.cancelling import CLEANUP_SUFFIX
 from participant.agents.replay.binding import Facts, Moment, Sort, binds
-from participant.agents.replay.history import PAUSE
+from participant.agents.replay.history import LIMIT, PAUSE
 from participant.agents.replay.lines import Line, Origin
 from participant.agents.steps.identity import Match, compare_values, decode_identity
 from participant.effects.entries import Kind
 
 if TYPE_CHECKING:
+    from participant.agents.replay.history import ReplayEvent
     from participant.agents.replay.unreached import Unreached
     from protocol.checks import Check
     from protocol.epochs.journal import Position
@@ -77,6 +80,10 @@ class Script:
         self._reached: dict[Line, None] = {}
         self._pending: list[Line] = []
         """New lines of a run that may still be held or parked. Its code may be the wrong one, so they are not kept."""
+        self._early: dict[Line, Position] = {}
+        """The early calls, each with the timeout that it waits for."""
+        self._is_complete = False
+        """Whether each call that an earlier run has started has a line."""
         self._recorded_replies: dict[Position, int] = {}
         self._causes: set[Position] = set()
         """The events that have led to recorded lines."""
@@ -98,6 +105,7 @@ class Script:
         origin = history.script_origin
         if origin is None:
             return
+        self._is_complete = True
         self._facts |= {
             "failed_attempt": origin.failed_attempts != history.failures,
             "edited": is_edited or origin.code_version != self._origin.code_version,
@@ -116,6 +124,7 @@ class Script:
         """Append the lines of the steps since the last page. Return whether other code has made one of them."""
         history = self._history
         is_edited = False
+        expiries = self._expiries_after_lines() if self._past.earlier.only_claimed else ()
         for record in sorted(self._past.earlier.only_claimed, key=lambda claim: claim.traits.line):
             traits = record.traits
             identity = decode_identity(traits.identity)
@@ -127,9 +136,17 @@ class Script:
                 history.script_origin = origin
                 name = step_name(record.position[1])
                 draws = ids, random_numbers
-                history.lines.append(Line(traits.lane, Sort.STEP, name, identity.arguments, 0, draws, record.position))
+                line = Line(traits.lane, Sort.STEP, name, identity.arguments, 0, draws, record.position, expiries)
+                history.lines.append(line)
+                expiries = ()
                 is_edited = is_edited or not self._past.is_current(traits)
         return is_edited
+
+    def _expiries_after_lines(self) -> tuple[Position, ...]:
+        """Return the recorded timeouts that have expired after the last line."""
+        history = self._history
+        earlier = {event for line in history.lines for event in line.after}
+        return tuple(event.of for event in history.events if event.of[0] == LIMIT and event.of not in earlier)
 
     def _keep_binding(self, unreached: list[Line], *, is_cancelled: bool) -> None:
         """Of the recorded lines that the run has not reached, keep these as far as they bind, and drop all others."""
@@ -154,6 +171,7 @@ class Script:
         self.lines_left = len(binding)
         kept = {*binding, *self._reached}
         if len(kept) < len(self._history.lines):
+            self._is_complete &= not any(self._has_started(line) for line in self._history.lines if line not in kept)
             self._history.replace_lines([line for line in self._history.lines if line in kept])
 
     def _has_started(self, line: Line) -> bool:
@@ -177,19 +195,25 @@ class Script:
 
     # --- what the run does --------------------------------------------------------------------------------------------
 
-    def request(self, line: Line, *, is_ordered: bool, is_prevented: bool = False) -> Departure | None:
-        """Compare a request with the script, or append it.
+    def request(
+        self, line: Line, *, is_ordered: bool, expiry: ReplayEvent | None = None, calls_before: int = 0
+    ) -> Departure | None:
+        """Compare a request with the script, or append it. An early call is passed again if it survives its timeout.
 
         Args:
             line: The request.
             is_ordered: False for threads, which make theirs in any order.
-            is_prevented: A recorded timeout is about to cancel it, so it counts only if it has a line already.
+            expiry: The next recorded expiry of a timeout that is open around the request.
+            calls_before: How many calls the run has made.
         """
         history = self._history
-        line.lane += self._suffix
+        has_survived = bool(self._early) and self._early.pop(line, None) is not None
+        if not has_survived:
+            line.lane += self._suffix
         if self.lines_left and is_ordered and line.lane != self._suffix:
             self._find_lane(line)
-        if is_prevented and not self._has_line(line, is_ordered=is_ordered):
+        if expiry and not has_survived and self._is_early(line, expiry, calls_before, is_ordered=is_ordered):
+            self._early[line] = expiry.of
             return None
         if self._events_seen != history.at:
             events = history.events[self._events_seen : history.at]
@@ -210,6 +234,29 @@ class Script:
         self._pending.append(line)
         self.keep_pending()
         return None
+
+    def _is_early(self, line: Line, expiry: ReplayEvent, calls_before: int, *, is_ordered: bool) -> bool:
+        """Whether the recorded run has seen this expiry before it could make this request."""
+        if line.sort in {Sort.SEND, Sort.READING}:
+            return False
+        if line.sort is Sort.WAIT and self._has_line(line, is_ordered=is_ordered):
+            return False  # not every wait can be put off and passed again
+        lines = self._history.lines
+        before = set(takewhile(lambda recorded: expiry.of not in recorded.after, lines))
+        own = [recorded for recorded in self._by_lane[line.lane] if recorded in before]
+        if any(is_ordered or _is_same(recorded, line) for recorded in own):
+            return False
+        covers_expiry = self._is_complete or len(before) < len(lines)
+        # Otherwise the line may have been dropped, and only the number of calls can tell.
+        return covers_expiry or calls_before >= expiry.begun
+
+    def is_early(self, line: Line) -> bool:
+        """Whether a call has been put off, and must be passed to `request` again before it starts."""
+        return line in self._early
+
+    def awaits_expiry(self, line: Line) -> bool:
+        """Whether the timeout of an early call is yet to expire."""
+        return self._early.get(line) in self._history.ahead
 
     def _has_line(self, line: Line, *, is_ordered: bool) -> bool:
         lines = self._by_lane[line.lane]

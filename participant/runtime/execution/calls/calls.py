@@ -192,8 +192,24 @@ class CallRunner:
     def _start(
         self, caller: CallingTurn, run: HandlerRun, call: OutgoingCall, settings: CallSettings
     ) -> Coroutine[Any, Any, Any]:
+        if run.exact is None:
+            return self._begin(caller, run, call, settings, line=None)
+        exact = run.exact
+        line = _request_line(exact, call, settings)
+        if not exact.is_early(line):
+            return self._begin(caller, run, call, settings, line=line)
+
+        async def after_expiry() -> object:
+            # Until then it must not take the id of a record, which may belong to the fallback of its timeout.
+            await exact.request_after_expiry(line, operation=None)
+            return await self._begin(caller, run, call, settings, line=line)
+
+        return after_expiry()
+
+    def _begin(
+        self, caller: CallingTurn, run: HandlerRun, call: OutgoingCall, settings: CallSettings, *, line: Line | None
+    ) -> Coroutine[Any, Any, Any]:
         context = run.context
-        line = None if run.exact is None else _request_line(run.exact, call, settings)
         request_id = call.assign_id()
         headers = context.outgoing_headers()
         if settings.is_compensation and CLEANUP not in headers:

@@ -185,7 +185,7 @@ class RunCancelling:
         """Whether the turn is cancelled, and the code that makes this call does not know that."""
         if self.event is None and not self._context.within:
             return False
-        if self._catches_up(operation.call):
+        if self.catches_up(operation.call):
             return False
         if self.event is not None:
             return self.event.is_unaware(operation)
@@ -213,7 +213,7 @@ class RunCancelling:
             return False
         return spec_of(call.function).catches_up or call.position_id in self._records.nested.undone_callers
 
-    def _catches_up(self, call: Call | None) -> bool:
+    def catches_up(self, call: Call | None) -> bool:
         """Whether a step is called again before a pending cancellation, to replay the results of its nested steps."""
         if not self._stands_for_handler(call) or call.position_id not in self._records.nested.parent_ids:
             return False
@@ -233,7 +233,7 @@ class RunCancelling:
         return (
             CANCELLATION in self._records.history.ahead
             and operation.position not in self._records.history.ahead
-            and self._catches_up(operation.call)
+            and self.catches_up(operation.call)
         )
 
     def nested_runs(self) -> NestedRuns:
@@ -241,7 +241,7 @@ class RunCancelling:
         for owner, operation in self._open_calls():
             if owner._records.exist and self._is_being_sent(operation):
                 return NestedRuns.WAITING  # for the effect ledger
-            if self._catches_up(operation.call):
+            if self.catches_up(operation.call):
                 step = next((inner for inner in owner._inner() if inner._state.step is operation.call), None)
                 progress = NestedRuns.REPLAYING if step is None else step._progress()
                 if progress is not NestedRuns.CAUGHT_UP:
@@ -297,7 +297,7 @@ class RunCancelling:
         cancellation = self._top.event
         if cancellation is None or cancellation.seen or not self._context.within:
             return False
-        return not (self.holds(operation) or self._renames.has_ended(operation) or self._catches_up(operation.call))
+        return not (self.holds(operation) or self._renames.has_ended(operation) or self.catches_up(operation.call))
 
     async def hold(self, operation: Operation) -> None:
         """Wait until the call is cancelled, or until the handler cannot continue without it."""

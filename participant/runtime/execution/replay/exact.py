@@ -1,6 +1,7 @@
 """Reports a handler's requests to its script, and holds the turn if the machine says so.
 
-`participant.agents.replay.script` has the rules. Steps inside a step have no script, and neither has an adapter's chat.
+`participant.agents.replay.script` has the rules. Steps inside a step have no script, and neither has an adapter's chat,
+or an undo command, whose code is Cleancut's own.
 """
 
 from __future__ import annotations
@@ -90,16 +91,36 @@ class ExactReplay:
 
     def in_order(self, line: Line, operation: Operation, work: Work) -> Work:
         """Return the work of a request. If that is new, it first waits until the run has reached all lines."""
-        if self.script is not None and not self.script.lines_left:
+        operation.is_early = self.is_early(line)
+        if self.script is not None and not self.script.lines_left and not operation.is_early:
             return work
 
         async def after_replay() -> object:
             assert self.script is not None, "no work starts before the records are loaded"
+            if self.script.is_early(line):
+                operation.is_early = True  # the records may have loaded only now
+                await self.request_after_expiry(line, operation)
+                operation.is_early = False
             if self.script.must_wait(line):
                 await self.before(f"continue with {line.name}", operation)
             return await work()
 
         return after_replay
+
+    def is_early(self, line: Line) -> bool:
+        """Whether a faster replay has made this request before a timeout that its first run saw first."""
+        return self.script is not None and self.script.is_early(line)
+
+    async def request_after_expiry(self, line: Line, operation: Operation | None) -> None:
+        """Wait for the timeout that an early call has overtaken, which usually cancels it. If not, report it again."""
+        run = self._run
+        script = self.script
+        assert script is not None, "it has found the call early"
+        await run.stall(operation, lambda: not script.awaits_expiry(line), is_idle=True)
+        run.cancel_if_over()
+        self._report(Requested(line, is_ordered=not run.has_threads))
+        if self._is_held:
+            raise asyncio.CancelledError
 
     @property
     def is_behind(self) -> bool:

@@ -22,6 +22,8 @@ class Operation(Waiter):
     """If the operation raises this, its run's attempt ends, and the handler never sees the error."""
     compensation: Compensation | None = None
     """Set if it is a step that counts as one."""
+    is_early = False
+    """Whether it waits for a recorded timeout that will probably cancel it (`participant.agents.replay.script`)."""
 
     def __init__(self, of: Position, call: Call | None) -> None:
         super().__init__(of)

@@ -116,7 +116,7 @@ class HandlerRun(RunState):
 
         self.exact: ExactReplay | None = None
         """Under ``strict=3``, compares the handler's requests with its script."""
-        if checks.EXACT_REPLAY in context.enabled_checks and not (context.within or context.is_conversation):
+        if checks.EXACT_REPLAY in context.enabled_checks and context.has_script:
             self.exact = ExactReplay(self)
 
         self.restarted: RestartedHandler | None = None
@@ -395,6 +395,8 @@ class HandlerRun(RunState):
         """
         if call.may_overtake or call.position in self.records.earlier.ranks:
             return None
+        if self.cancelling.catches_up(call):
+            return None  # its nested records show that it has begun, even if its own claim has been released since
         run = self
         while not run.is_overtaken_by(call):
             if run.step is None or run.step.repeatable or not run.step.harmless:

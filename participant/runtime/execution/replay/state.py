@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self, cast
 
 from participant.agents.replay.lanes import OF_A_TASK
+from participant.agents.steps.rules import StepDiverged
 from participant.runtime.execution.replay.supervision import end_parked
 
 if TYPE_CHECKING:
@@ -117,6 +118,8 @@ class RunState:
         if calls.parking is None:
             calls.parking = parking
             self.history.parked()
+            if isinstance(parking, StepDiverged):
+                self.history.restore_lanes()
             self.sequencer.close()
             end_parked(self.context, self.handler_task())
 
