@@ -122,6 +122,7 @@ class SoloParticipant:
             secret=SECRET,
             control=self.control,
             wire=MemoryTransport("solo", MemoryHub()),
+            strict=3,
         )
 
     async def __aenter__(self) -> Self:

@@ -159,6 +159,7 @@ async def run(spec: Spec) -> int:
             rules=[bank.money] if spec.checks_money else [],
             local=spec.local or None,
             durability="turn" if spec.durability == "turn" else "epoch",
+            strict=3,
         ) as participant,
         asyncio.TaskGroup() as group,
     ):

@@ -1,8 +1,8 @@
-"""A worker with default settings. The first argument of `serve` is on standard input, the others on the command line.
+"""A worker at level 3. The first argument of `serve` is on standard input, the others on the command line.
 
 The new release adds a kind, a handler, a message field and a state field. It also edits the cart's handler, whose turns
-are open at each deploy: an argument gets a field, harmless steps are added, removed and moved, and `ctx.patched` adds a
-payment. No payment is repeatable or has a resolver.
+are open at each deploy, as ``strict=3`` allows: an argument gets a field, ``repeatable`` steps are added, removed and
+moved, and `ctx.patched` adds a payment. No payment is repeatable or has a resolver.
 """
 
 from __future__ import annotations
@@ -139,7 +139,7 @@ class Cart(ShopAgent, kind="cart"):
     async def _make_payments(self, ctx: Context, order: Order) -> bool:
         """Return whether the payments included a premium."""
         await ctx.step(self._look_up, "rates", repeatable=True)
-        await ctx.step(self._look_up, "stock", idempotent=True)
+        await ctx.step(self._look_up, "stock", repeatable=True)
         await ctx.step(self._charge, Charge(f"{order.name}/deposit", order.step_seconds[0]))
         await self._pay_rest(ctx, order)
         return False
@@ -175,7 +175,7 @@ class NewCart(Cart, kind="cart"):
         pays_premium = order.insured and ctx.patched("premium")
         if pays_premium:
             await ctx.step(self._pay, f"{order.name}/premium", 1, 0.0)
-        await ctx.step(self._look_up, "fraud", idempotent=True)
+        await ctx.step(self._look_up, "fraud", repeatable=True)
         await ctx.step(self._charge, _ChargeWithNote(f"{order.name}/deposit", order.step_seconds[0]))
         await ctx.step(self._look_up, "rates", repeatable=True)
         await self._pay_rest(ctx, order)
@@ -238,7 +238,7 @@ async def serve(settings: dict[str, Any], bank: str, release: str, style: str) -
     """
     hosts: dict[type[Agent], Any] = {cls: partial(cls, bank=Path(bank)) for cls in _RELEASES[release]}
     hosts.update((kind, kind) for kind in release_of(Path(bank), is_new=release == "new").kinds)
-    worker = Participant(hosts=hosts, **settings)
+    worker = Participant(hosts=hosts, strict=3, **settings)
     async with worker:
         await worker.wait_member()
         sys.stdout.write(f"{worker.id}\n")

@@ -2,7 +2,7 @@
 
 The new release rewords a mail and a question, adds a ``key=``, and adds a payment under `ctx.patched`. It removes a
 field from the start message, which is also an argument of a payment, and from a child's result. It adds one to an
-answer and to a received message.
+answer and to a received message. ``intent=`` declares the edited arguments, as ``strict=3`` requires.
 """
 
 from __future__ import annotations
@@ -72,13 +72,15 @@ def release_of(bank: Path, *, is_new: bool) -> Release:
 
     @workflow(kind="claim")
     async def settle_claim(ctx: WorkflowContext, claim: Claim) -> bool:
-        await ctx.step(mail, claim.name, "Your label is attached." if is_new else "Here is your label.")
-        await ctx.step(pay_postage, claim)
+        await ctx.step(
+            mail, claim.name, "Your label is attached." if is_new else "Here is your label.", intent=claim.name
+        )
+        await ctx.step(pay_postage, claim, intent=claim.name)
         if is_new:
             await ctx.step(pay, f"{claim.name}/handling", 1, key=claim.name)
         else:
             await ctx.step(pay, f"{claim.name}/handling", 1)
-        approval = await ctx.ask("What may we refund?" if is_new else "How much?", answer=Approval)
+        approval = await ctx.ask("What may we refund?" if is_new else "How much?", answer=Approval, intent=claim.name)
         grade = await ctx.call_workflow(inspection, claim.name)
         pays_premium = is_new and claim.insured and ctx.patched("premium")
         if pays_premium:
