@@ -307,7 +307,10 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     brisk: bool = False
     """With `database`: the leader behaves as if its ledger were in that database (`Leader`'s `in_database`)."""
     exact: Literal["", "always", "mixed"] = ""
-    """Which processes have ``strict=3`` in place of the workload's level. ``mixed``: the others have level 2."""
+    """Which processes have ``strict=3`` in place of the workload's level. ``mixed``: the others have level 2.
+
+    Most runs have it (`simulations.faults.exact.draw_level`).
+    """
     exits: bool = False
     """With `exact`: the operator of `edits` ends or accepts held turns, instead of waiting for a rollback."""
     mutant: str = ""

@@ -14,10 +14,12 @@ import msgspec
 
 from participant import Agent, Backoff, CallDeadlock, CallFailed, CallTimeout, Context, Retry, handler, keyed
 from participant.agents.failures.policies import DeadLettered
+from protocol.control.operator_requests import DecideTurns, ListTurns
 from protocol.errors import SnapshotError
 from simulations.oracles.delivery.calls import CallOracle
 from simulations.oracles.delivery.streams import StreamOracle
 from simulations.workloads.awaited import WorkloadWithoutTotal
+from simulations.workloads.edits.exits import request
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.names import first_of
 from simulations.world.prng import stream
@@ -27,6 +29,7 @@ from simulations.world.violations import Violation
 if TYPE_CHECKING:
     import participant
     from participant.agents.failures.policies import Stopped
+    from participant.agents.hosting.host import AgentHost
     from participant.machine.events import DeadLetter
     from participant.runtime.lifecycle.driver import Driver
     from participant.sinks.base import Sink
@@ -40,6 +43,7 @@ _REFUSED: Final = "this draw is refused"
 _STREAMED: Final = "aloud"
 """Suffix of request names for which the handler also streams `_PIECES` items."""
 _PIECES: Final = 6
+_OPERATOR_SECONDS: Final = 0.2
 
 
 class Draw(msgspec.Struct, frozen=True):
@@ -100,12 +104,17 @@ class Client(Counter, kind="client"):
 
     @handler
     async def on_round(self, ctx: Context, due: Round) -> None:
-        """Call two counters concurrently, and then sometimes another client."""
+        """Call two counters concurrently, and sometimes another client."""
         entropy = ctx.message_id
+        calls_client = bool(entropy[4] % 3)
+        # At level 3 a turn can leave a cycle only if its call is the first thing that it does.
+        calls_client_first = bool(self._workload.options.exact)
+        if calls_client and calls_client_first:
+            await self._draw(ctx, 2, "client")
         await asyncio.gather(
             self._draw(ctx, 0, "counter", refused=entropy[3] % 6 == 0), self._draw(ctx, 1, "counter", seconds=0.08)
         )
-        if entropy[4] % 3:
+        if calls_client and not calls_client_first:
             await self._draw(ctx, 2, "client")
         if entropy[5] % 4 == 0 and ctx.attempt == 1:
             raise ConnectionError("the turn fails after its calls")
@@ -285,6 +294,24 @@ class Calls(WorkloadWithoutTotal):
         """
         if not isinstance(letter, DeadLettered) or _REFUSED not in letter.reason:
             raise Violation("I44", f"unexpected dead letter or stopped agent on {process.name}: {letter.reason}")
+
+    def replay_held(self, process: ParticipantProcess, host: AgentHost) -> None:
+        """A rename edits the callers, which name their targets. An operator accepts the turns that this holds.
+
+        Raises:
+            Violation: I103, if no agent was renamed.
+        """
+        if not self.names.has_renames:
+            super().replay_held(process, host)
+        # A task that began here would belong to the held turn, and end with it.
+        process.later(MS, lambda: process.run(self._accept(process, host), name="operator"))
+
+    async def _accept(self, process: ParticipantProcess, host: AgentHost) -> None:
+        while host.hold_reason and host in process.hosts:
+            page = await request(process, ListTurns(kind=Client.kind, causes=("held",), limit=self.options.nodes))
+            if held := {turn["agent"]: turn["id"] for turn in page.get("turns", ())}:
+                await request(process, DecideTurns(action="accept", turns=held, why="renamed", by="operator"))
+            await asyncio.sleep(_OPERATOR_SECONDS)
 
     def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
         self.oracle.check_epoch(cluster, reader)

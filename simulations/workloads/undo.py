@@ -150,13 +150,14 @@ class Undoing(WorkloadWithoutTotal):
         others = [f"desk/{name}{suffix}" for name in names_of(self.options) for suffix in ("", "-aide", "-aide")]
         route = tuple(desk for desk in dict.fromkeys(random.pick(others) for _ in range(2)) if desk != agent)
         token += ALARM * bool(random.chance(1, 4))
+        calls = bool(random.chance(2, 3))
+        commits = self._oracle.cancels or bool(random.chance(1, 3))
+        if self.options.exact and calls:
+            # At level 3, a cycle of turns that have acted waits for a person. Calls in one direction form none.
+            route = tuple(sorted(desk for desk in route if desk > agent))
         submitted.append(token)
         self._oracle.routes[token] = agent, *route
-        return (
-            agent,
-            Job(token, route, bool(random.chance(2, 3)), self._oracle.cancels or bool(random.chance(1, 3))),
-            token,
-        )
+        return agent, Job(token, route, calls, commits), token
 
     def check_liveness(self, cluster: SimulatedCluster) -> None:
         """Wait for all turns and timers to finish, then check the final state. Raises `Violation`."""

@@ -8,6 +8,7 @@ A *zombie* is a process that was declared lost but is still running.
 from __future__ import annotations
 
 import asyncio
+import re
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 
@@ -38,6 +39,7 @@ from simulations.world.prng import log_uniform
 if TYPE_CHECKING:
     from participant import Question
     from participant.sinks.base import Sink
+    from protocol.control.alerts import Alert
     from protocol.offline.reader import EpochReader
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantProcess
@@ -80,6 +82,7 @@ class Case(Agent, kind="case", sleeps_while_waiting=True):
     def __init__(self, name: str, workload: Waiters) -> None:
         super().__init__(name)
         self._oracle = workload.oracle
+        self._is_exact = bool(workload.options.exact)
 
     @handler
     async def on_job(self, ctx: Context, job: Job) -> str:
@@ -89,7 +92,9 @@ class Case(Agent, kind="case", sleeps_while_waiting=True):
         if not ctx.committed:
             self._oracle.require(job.name not in self.ends, f"{self.id} handles {job.name} twice")
             self.ends[job.name] = ""
-            if ctx.message_id[0] % 3:
+            # At level 3, a handler that only calls its caller would withdraw that call at every attempt.
+            must_act = job.way == "back" and self._is_exact
+            if must_act or ctx.message_id[0] % 3:
                 await self._pay(ctx, f"before {job.name}")
             if job.way == "commit":
                 await ctx.commit()
@@ -221,6 +226,8 @@ class Waiters(Customers):
         now = process.cluster.world.now
         if now < self.options.faults_ns and process.machine.router.is_here(case := random.pick(CASES)):
             process.run(self._use(process, case), name="user")
+        for alert in process.scheduler.calls.deadlocks.withdrawals.alerts():
+            process.run(self._end_deadlock(process, alert), name="operator")
         for asked in process.participant.questions():
             due = self._due.setdefault(asked.question, now + random.below(3 * SECOND))
             wanted = not asked.question.startswith("nobody") and not self.oracle.has_answer(process, asked.token)
@@ -245,6 +252,15 @@ class Waiters(Customers):
                 job = Job(f"j{self._jobs}", self._random.pick(WAYS))
                 await process.driver.input.take(case, job, job.name)
                 self.oracle.given.add(job.name)
+
+    async def _end_deadlock(self, process: ParticipantProcess, alert: Alert) -> None:
+        """At level 3, a circle of turns that have acted waits for a person. Cancel the job that has begun it."""
+        assert process.driver is not None, "it is a member"
+        (name,) = set(re.findall(r"case/for-(j\d+)", alert.detail))
+        self.oracle.cancelled.add(name)
+        with suppress(SnapshotError):  # the alert lasts, so the next visit retries
+            await process.driver.input.cancel(alert.agent, "")
+            process.cluster.probes.hit("waiting.deadlock_ended")
 
     async def _answer(self, process: ParticipantProcess, asked: Question, answering: set[str]) -> None:
         self._answers += 1

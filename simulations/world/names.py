@@ -42,6 +42,11 @@ class Names:
             (first for first, current in self._by_incarnation.get(incarnation, {}).items() if current == name), name
         )
 
+    @property
+    def has_renames(self) -> bool:
+        """Whether any incarnation has renamed an agent."""
+        return any(self._by_incarnation.values())
+
     def was_renamed(self, name: str) -> bool:
         """Whether any incarnation has renamed an agent from or to this name."""
         return any(name in mapping or name in mapping.values() for mapping in self._by_incarnation.values())

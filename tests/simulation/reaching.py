@@ -1,13 +1,17 @@
 """Runs only as many seeds as it takes to reach some rare states. Sweeps run more."""
 
-from simulations.sweeps.seeds import run_seed
+from simulations.run import run
+from simulations.sweeps.seeds import generate_at_own_level
 
 
 def run_until_reached(workload, wanted, *, seeds):
-    """Run seeds, which must pass, until all `wanted` probes were hit and all `wanted` kinds of fault have fired."""
+    """Run seeds, which must pass, until all `wanted` probes were hit and all `wanted` kinds of fault have fired.
+
+    Many probes exist only at the level of ``strict`` that their workload chooses, so the runs keep that.
+    """
     unreached = set(wanted)
     for seed in seeds:
-        outcome = run_seed(seed, workload=workload)
+        outcome = run(generate_at_own_level(seed, workload=workload))
         assert outcome.ok, f"seed {seed}: {outcome.text}"
         unreached.difference_update(outcome.probes, outcome.fired)
         if not unreached:

@@ -140,6 +140,7 @@ class Seller(OrderTaker):
         if not services.plan.books_last:
             self.book(order)
         services.reach(order, "decided")
+        services.audit.begins_to_pay(order)
         try:
             await self._pay(ctx, order)
         except NotDone:

@@ -43,6 +43,8 @@ class Audit:
         self.violations: list[str] = []
         self._decisions: dict[str, tuple[frozenset[str], int]] = {}
         """For each order's latest decision to pay: the payments in its state, and its incarnation."""
+        self._begun_by: dict[str, list[frozenset[str]]] = {}
+        """For each order: the payments in each state by which it has begun to pay."""
         self._excused: set[str] = set()
         """The payments that a state has lacked for an accepted reason."""
         self._is_reported = False
@@ -57,6 +59,10 @@ class Audit:
     def decided(self, order: Order, booked: Collection[str]) -> None:
         """Record that a handler has decided to pay, by a state that has these payments."""
         self._decisions[order.name] = frozenset(booked), self._incarnation()
+
+    def begins_to_pay(self, order: Order) -> None:
+        """Record that the handler acts on its latest decision."""
+        self._begun_by.setdefault(order.name, []).append(self._decisions[order.name][0])
 
     def _incarnation(self) -> int:
         acting = self._cluster.acting
@@ -83,7 +89,9 @@ class Audit:
             self.payments[order.name] = 0
             return
         booked, incarnation = self._decisions[order.name]
-        for missing in self._unexcused(booked):
+        # A rollback may interrupt a payment. Its replay only completes what a state with all payments has decided.
+        was_informed = any(self.payments.keys() <= earlier for earlier in self._begun_by[order.name])
+        for missing in () if was_informed else self._unexcused(booked):
             self.violations.append(f"{order.agent} pays {order.name} by a state that lacks {missing}")
         self.payments[order.name] = incarnation
 

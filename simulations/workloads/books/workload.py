@@ -55,7 +55,9 @@ class Books(WorkloadWithoutTotal):
         self._cluster = cluster
         self.forms = UnreadForms()
         self.strict = random.pick((False, True, 2, 2))
-        if self.options.seed % 6 == 4:  # by the seed, so that the other levels keep their runs
+        if self.options.exact == "mixed":
+            self.strict = 2  # what every process guarantees
+        elif self.options.exact or self.options.seed % 6 == 4:  # by the seed, so that the other levels keep their runs
             self.strict = 3
         self.idle_after = random.pick((None, None, 0.3))
         plans = generate_plans(random, level=self.strict, last_fault_ms=self.options.faults_ns // MS - 500)

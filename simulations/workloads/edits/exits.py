@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 async def take_exits(process: ParticipantProcess, orders: Mapping[str, Order]) -> None:
     """Decide about each held turn of a participant. Only an edit that moves no money is accepted."""
-    page = await _request(process, ListTurns(kind="buyer", causes=("held",), limit=len(orders) + 1))
+    page = await request(process, ListTurns(kind="buyer", causes=("held",), limit=len(orders) + 1))
     for turn in page.get("turns", ()):
         order = orders[turn["agent"].partition("/")[2]]
         if order.requests.exit == "end":
@@ -35,14 +35,13 @@ async def take_exits(process: ParticipantProcess, orders: Mapping[str, Order]) -
             order.requests.release_past()
         else:
             order.needs_decision = True
-        result = await _request(
-            process, DecideTurns(action=action, turns={turn["agent"]: turn["id"]}, why="", by="ann")
-        )
+        result = await request(process, DecideTurns(action=action, turns={turn["agent"]: turn["id"]}, why="", by="ann"))
         if result.get("turns") and result["durable"]:
             process.cluster.probes.hit(f"exact.exit_{action}")
             order.requests.exit = action
 
 
-async def _request(process: ParticipantProcess, request: ListTurns | DecideTurns) -> dict[str, Any]:
-    response = await process.consult(ListLetters(instead=request))
+async def request(process: ParticipantProcess, wanted: ListTurns | DecideTurns) -> dict[str, Any]:
+    """Make an operator's request about blocked turns. Return its answer, or nothing if it is refused."""
+    response = await process.consult(ListLetters(instead=wanted))
     return {} if response.code else dict(json.loads(response.body))

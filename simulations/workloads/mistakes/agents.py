@@ -83,7 +83,12 @@ class Shop(Agent, kind="shop"):
         self.bank = bank
         self.mistake = mistake
         self.is_corrected = is_corrected
-        self.cached_notes: dict[int, list[str]] = {}
+        self._cached_notes: dict[int, list[str]] = {}
+
+    @property
+    def cached_notes(self) -> dict[int, list[str]]:
+        """References into the state. From level 2 on, only a private attribute may keep them."""
+        return self._cached_notes
 
     def __cleancut_program__(self) -> tuple[object, ...]:
         # Both releases share this class, so its code cannot tell them apart.
@@ -150,7 +155,7 @@ async def _assign_in_step(shop: Shop, ctx: Context, order: Order) -> None:
 
 async def _change_kept_reference(shop: Shop, ctx: Context, order: Order) -> None:
     if shop.is_corrected or not shop.cached_notes:
-        shop.cached_notes = {number: shop.notes(number) for number in range(ORDERS_PER_SHOP)}
+        shop.cached_notes.update({number: shop.notes(number) for number in range(ORDERS_PER_SHOP)})
     receipt = await ctx.step(shop.pay, order, idempotent=True)
     shop.cached_notes[order.number].append(receipt)
     await _use_unreliable_service(ctx, order)
