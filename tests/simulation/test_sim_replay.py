@@ -11,6 +11,7 @@ from simulations.faults.replay import generate_replay
 from simulations.faults.swarm import generate_swarm_run
 from simulations.oracles.delivery.replay import ReplayOracle
 from simulations.run import run
+from simulations.sweeps.seeds import run_seed
 from simulations.workloads.replay.trees import FORMS, LEAVES, TWINS
 from simulations.world.event_queue import World
 from simulations.world.probes import Probes
@@ -59,7 +60,7 @@ def test_handlers_replay_deterministically_despite_different_delays(seed):
 def test_the_workload_is_opt_in(capsys):
     assert all(generate_swarm_run(seed).options.workload != "same-way" for seed in range(300))
     assert cleancut(["simulate", "sweep", "--workload", "same-way", "--seeds", "3..3", "--json"]) == 0
-    assert json.loads(capsys.readouterr().out)["digest"] == run(generate_replay(3)).digest
+    assert json.loads(capsys.readouterr().out)["digest"] == run_seed(3, workload="same-way").digest
 
 
 class ObservedJob:

@@ -304,6 +304,8 @@ class Script:
         self._reached[recorded] = None
         self.lines_left -= 1
         line.position = recorded.position
+        # Another lane may have been the first to follow an expiry this time. This line still does not precede it.
+        line.after += tuple(event for event in recorded.after if event[0] == LIMIT and event not in line.after)
         # A crash loses events, and an edit may add or remove a repeatable step.
         if (recorded.after, recorded.replies) != (line.after, line.replies):
             recorded.after, recorded.replies = line.after, line.replies
