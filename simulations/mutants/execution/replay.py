@@ -65,7 +65,7 @@ def matched_by_number(patcher: Patcher) -> None:
 @mutant("guessed-place-kept", caught_by="P11", blind=False, workload="sooner")
 def guessed_place_kept(patcher: Patcher) -> None:
     """An abandoned step keeps the recorded position of its fallback."""
-    patcher.method(Matcher, "release_guess", lambda _: lambda self, call, has_begun, is_early: None)
+    patcher.method(Matcher, "release_guess", lambda _: lambda self, call, **_facts: None)
 
 
 @mutant("any-pause-ends", caught_by="P11", blind=False, workload="sooner")
