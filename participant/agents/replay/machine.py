@@ -199,8 +199,15 @@ class ReplayMachine:
         if self.ready:
             return self._deliver_next(idle)
         if idle.has_stalled:
-            return self._unless_stuck(idle) or (ReleaseStalled(),)
+            return self._unless_stuck(idle, expects=self._expects_lost_event()) or (ReleaseStalled(),)
         return _HOLD
+
+    def _expects_lost_event(self) -> bool:
+        """Whether the script continues after an open sleep or agent call, although a crash has lost that event."""
+        script = self._script
+        if script is None or not script.lines_left:
+            return False
+        return any(wait.racy and not wait.parks for wait in self.calls.values()) and script.has_lines_after_wait()
 
     def _deliver_at_once(self, wait: Wait) -> Effects:
         """Spare a sequential handler the wait for `Idle`, unless another event must come first."""

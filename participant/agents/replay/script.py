@@ -186,6 +186,11 @@ class Script:
         """Whether other code has written the script."""
         return self._facts["edited"]
 
+    def has_lines_after_wait(self) -> bool:
+        """Whether a lane's latest request is a wait or a call that an earlier run has got past."""
+        latest = {line.lane: line.sort for line in self._reached}
+        return any(lines and latest.get(lane) in {Sort.WAIT, Sort.CALL} for lane, lines in self._by_lane.items())
+
     def next_line(self, lane: str | None = None) -> Line | None:
         """Return the first line that the run has yet to reach, in one lane or in any."""
         if lane is not None:
