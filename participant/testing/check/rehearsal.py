@@ -11,6 +11,7 @@ import contextvars
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, cast
 
+from participant.agents.hosting.cancelling import later_turns
 from participant.agents.messaging.messages import RESERVED_PREFIX
 from participant.agents.replay.binding import Moment
 from participant.agents.replay.earlier import read_earlier
@@ -53,6 +54,7 @@ if TYPE_CHECKING:
     from protocol.epochs.manifest import Manifest
     from protocol.restore.ancestry import Ancestry
 
+UNDONE_AFTER_COMMIT: Final = "what its open turn did after its next commit, before a rollback"
 _POLL_SECONDS: Final = 0.01
 _IDLE_POLLS: Final = 5
 """A turn that is idle for this many consecutive polls is considered blocked."""
@@ -284,7 +286,9 @@ class Rehearsal:
         behind = (
             "an open turn that comes after this one" if any(message.id in self._attempts for message in others) else ""
         )
-        return behind if host.in_lifecycle_turn else self._unseen_records(host, host.turn.context) or behind
+        if host.in_lifecycle_turn:
+            return behind
+        return self._unseen_records(host, host.turn.context) or _undone_after_commit(host, host.turn.envelope) or behind
 
     def _unseen_records(self, host: AgentHost, context: Context) -> str:
         run = existing_run(context)
@@ -443,6 +447,13 @@ def _has_later_state(host: AgentHost) -> bool:
         if recorded and host.history_digest not in recorded:
             return True
     return False
+
+
+def _undone_after_commit(host: AgentHost, message: Envelope) -> str:
+    """Describe the records that a message has made after a later ``ctx.commit()``, before a rollback. "" if none."""
+    undone = host.undone_effects
+    has_records = undone is not None and any(undone.of_turn(turn_id) for turn_id in later_turns(host, message))
+    return UNDONE_AFTER_COMMIT if has_records else ""
 
 
 def _has_skipped_saved_step(host: AgentHost) -> bool:

@@ -116,6 +116,7 @@ class Edits(WorkloadWithoutTotal):
 
     def _check_release(self, stopped: ParticipantProcess, process: ParticipantProcess) -> None:
         # Imported here, because few workloads need the command's code.
+        from participant.testing.check.rehearsal import UNDONE_AFTER_COMMIT
         from simulations.workloads.edits.payrolls.predictions import run_check
 
         bank = Bank(process.cluster)
@@ -133,6 +134,8 @@ class Edits(WorkloadWithoutTotal):
             verdict, text = findings.get(f"buyer/{name}", ("passed", ""))
             process.cluster.trace.note(process.cluster.world.now, "check", verdict, f"{name} {text}")
             process.cluster.probes.hit(f"exact.edits.check_{verdict}")
+            if verdict == "untried" and text.startswith(UNDONE_AFTER_COMMIT):
+                continue  # it cannot get past the turn's wait, and says so
             # After a new step, the command can announce a hold only for the result that it has assumed.
             order.predicted("problem" if verdict == "untried" and is_exact_hold(text) else verdict)
 
