@@ -77,7 +77,7 @@ def release(version: int) -> type[Customer]:
         return staticmethod(migration(old)(migrate))
 
     migrations = {f"_from_{old}": from_version(old) for old in range(1, version)}
-    return type("Customer", (Customer,), migrations, kind="customer", state_version=version)
+    return type(f"CustomerV{version}", (Customer,), migrations, kind="customer", state_version=version)
 
 
 def main(name: str, keys: str, disk: str, database: str, bank: str, version: str) -> None:

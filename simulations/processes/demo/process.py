@@ -160,6 +160,7 @@ async def run(spec: Spec) -> int:
             local=spec.local or None,
             durability="turn" if spec.durability == "turn" else "epoch",
             strict=3,
+            new_kinds=bank.KINDS,  # each host has other stages, which would look like renamed kinds
         ) as participant,
         asyncio.TaskGroup() as group,
     ):

@@ -196,7 +196,7 @@ class CallRunner:
             return self._begin(caller, run, call, settings, line=None)
         exact = run.exact
         line = _request_line(exact, call, settings)
-        if not exact.is_early(line):
+        if line is None or not exact.is_early(line):
             return self._begin(caller, run, call, settings, line=line)
 
         async def after_expiry() -> object:

@@ -81,10 +81,10 @@ class Claimants:
             agent = f"{INSURED if insured else 'claim/plain-'}{len(self._names)}"
             name = agent.partition("/")[2]
             self._names.append(name)
-            claim = self._old.claim(name, insured, random.pick(("", "", "spring")))
+            claim = self._old.claim(name, insured)
             await self._client.ingest(agent, claim, token=agent, timeout=STALLED_SECONDS)
             await asyncio.sleep(random.between(*_SHIPPING_MS) / 1000)
-            parcel = self._new.parcel(1, random.pick(("", "", "post")))
+            parcel = self._old.parcel(1)  # receivers are deployed first
             await self._client.ingest(agent, parcel, token=f"parcel-{name}", timeout=STALLED_SECONDS)
 
     async def _keep_answering(self) -> None:

@@ -2,7 +2,9 @@
 
 The new release rewords a mail and a question, adds a ``key=``, and adds a payment under `ctx.patched`. It removes a
 field from the start message, which is also an argument of a payment, and from a child's result. It adds one to an
-answer and to a received message. ``intent=`` declares the edited arguments, as ``strict=3`` requires.
+answer and to a received message.
+
+As ``strict=3`` requires, ``intent=`` declares the rewordings, and nobody sets a field that one release lacks.
 """
 
 from __future__ import annotations
@@ -68,14 +70,14 @@ def release_of(bank: Path, *, is_new: bool) -> Release:
     @workflow
     async def inspection(ctx: WorkflowContext) -> Grade:
         await ctx.sleep(1)
-        return Grade(10) if is_new else Grade(10, "ann")
+        return Grade(10)
 
     @workflow(kind="claim")
     async def settle_claim(ctx: WorkflowContext, claim: Claim) -> bool:
         await ctx.step(
             mail, claim.name, "Your label is attached." if is_new else "Here is your label.", intent=claim.name
         )
-        await ctx.step(pay_postage, claim, intent=claim.name)
+        await ctx.step(pay_postage, claim)
         if is_new:
             await ctx.step(pay, f"{claim.name}/handling", 1, key=claim.name)
         else:
