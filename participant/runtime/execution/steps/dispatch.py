@@ -952,5 +952,7 @@ def _is_new_action(run: HandlerRun, call: Call) -> bool:
 
 
 def _is_new_side_effect(run: HandlerRun, call: Call) -> bool:
-    was_started = call.position in run.records.earlier.ranks or call.position in run.records.step_ids
+    records = run.records
+    former = None if call.traits is None else call.traits.former_position  # a deploy has added or removed its key
+    was_started = any(place in records.earlier.ranks or place in records.step_ids for place in (call.position, former))
     return isinstance(call, StepCall) and not (call.may_overtake or was_started)
