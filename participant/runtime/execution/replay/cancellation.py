@@ -226,7 +226,7 @@ class RunCancelling:
 
     def awaits(self, operation: Operation) -> bool:
         """Whether a pending cancellation waits for this step to replay its nested steps."""
-        return self._catches_up(operation.call)
+        return self.catches_up(operation.call)
 
     def is_cancelled_in(self, operation: Operation) -> bool:
         """Whether a finished step must be replayed, because the history has the cancellation instead of its outcome."""
