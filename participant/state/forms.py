@@ -18,7 +18,14 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, cast
 import msgspec
 
 from participant.state.encoding.schema import ENCODER, Kind, Schema, check_size, type_name
-from participant.state.encoding.serializers import PickleAllowed, check_pickler, pickle_bytes, unpickle, unpickle_own
+from participant.state.encoding.serializers import (
+    PickleAllowed,
+    check_pickler,
+    is_script_class,
+    pickle_bytes,
+    unpickle,
+    unpickle_own,
+)
 from participant.state.long.blocks import BLOCK_BYTES, BLOCK_ITEMS, NO_BLOCKS, Blocks, joined_blocks, size_of
 from participant.state.long.blocks import container_header as container_header  # noqa: PLC0414 - for all that write msgpack by hand
 from participant.state.long.edits import Edit, edited, edits_between
@@ -281,10 +288,13 @@ class PickleForm:
         self._cls = declared if isinstance(declared, type) and declared not in {Any, float} else object
 
     def save(self, value: Any, agent: str, path: str) -> bytes:  # noqa: ANN401 - of the declared type
+        is_of_script = is_script_class(self._cls)
+        if is_of_script and type(value) is not self._cls and _is_copy_of(type(value), self._cls):
+            value.__class__ = self._cls  # a stored pickle has brought its own copy of the class
         if not isinstance(value, self._cls):
             raise Unsavable(agent, path, type_name(value), f"the declared type is {self._cls.__qualname__}")
         try:
-            data = pickle_bytes(value)
+            data = pickle_bytes(value, names_script_classes=is_of_script)
         except Exception as error:  # noqa: BLE001 - a user's __reduce__ may raise anything
             raise Unsavable(agent, path, type_name(value), f"cloudpickle cannot serialize it: {error}") from None
         return check_size(data, len(data), agent, path)
@@ -329,6 +339,11 @@ class PickleForm:
 
     def check(self, stored: bytes) -> None:
         """Do nothing, since validating a pickle would run its code."""
+
+
+def _is_copy_of(cls: type, declared: type) -> bool:
+    has_same_name = (cls.__module__, cls.__qualname__) == (declared.__module__, declared.__qualname__)
+    return has_same_name and cls.__dictoffset__ == declared.__dictoffset__ != 0
 
 
 def encoding_of(value: Any, named: Callable[[Any], Any]) -> bytes | None:  # noqa: ANN401 - anything

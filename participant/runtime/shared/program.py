@@ -41,6 +41,11 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.participant")
 
+_NEEDS_PICKLE: Final = (
+    "keeps its state with cloudpickle, which runs code when it is loaded. "
+    "Pass allow_cloudpickle=True to the Participant, or --allow-cloudpickle to `cleancut check`"
+)
+
 RENAMED_KIND_REMEDY: Final = (
     "A kind is part of its agents' ids, so keep the old name: as kind= of the class or workflow, or as the first "
     "argument of an adapter's kind(). If the agents are meant to start empty, list their kind in "
@@ -95,9 +100,7 @@ class Program:
         hosted: dict[str, Callable[[str], Agent]] = {}
         for cls, factory in on_demand.items():
             if cls.serializer == "cloudpickle" and not allow_cloudpickle:
-                raise ConfigError(
-                    "allow_cloudpickle", f"{cls.__name__} keeps its state with cloudpickle; allow it explicitly"
-                )
+                raise ConfigError("allow_cloudpickle", f"{cls.__name__} {_NEEDS_PICKLE}")
             hosted |= {old: partial(_create_with_kind, factory, old) for old in cls.__cleancut_kinds__} | {
                 cls.kind: factory
             }
@@ -310,7 +313,7 @@ def check_agents(agents: Sequence[object], *, allow_cloudpickle: bool) -> None:
         if agent.serializer == "cloudpickle" and not allow_cloudpickle:
             raise ConfigError(
                 "allow_cloudpickle",
-                f"agent {name or repr(agent)} keeps its state with cloudpickle; allow it explicitly",
+                f"agent {name or repr(agent)} {_NEEDS_PICKLE}",
             )
 
 

@@ -68,7 +68,8 @@ _FIXMAP: Final = 0x80
 _FIXMAP_ENTRIES_MAX: Final = 15
 
 PICKLE_ADVICE: Final = (
-    'an agent\'s state can hold such objects with serializer="cloudpickle" on its class and allow_cloudpickle=True'
+    'an agent\'s state can hold such objects with serializer="cloudpickle" on its class, and '
+    "Participant(allow_cloudpickle=True)"
 )
 
 

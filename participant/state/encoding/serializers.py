@@ -11,6 +11,10 @@ Two processes may pickle equal values to different bytes, so pickled chunks are 
 
 from __future__ import annotations
 
+import io
+import sys
+from contextlib import suppress
+from functools import cache
 from typing import TYPE_CHECKING, Any, Final, Literal, cast
 
 from protocol.epochs.documents import decode_manifest, verify_signature
@@ -125,11 +129,44 @@ def check_pickler(data: bytes, what: str) -> None:
         raise RecoveryError(f"{what} cannot be loaded: {problem}")
 
 
-def pickle_bytes(value: object) -> bytes:
-    """Pickle a value and append the version trailer. Propagates pickling errors."""
+def pickle_bytes(value: object, *, names_script_classes: bool = False) -> bytes:
+    """Pickle a value and append the version trailer. Propagates pickling errors.
+
+    cloudpickle copies a class of the main script, so another process loads a second class of that name. With
+    `names_script_classes`, or if such a copy is impossible, the pickle only names it, like the class of any module.
+    """
     import cloudpickle
 
-    return cast("bytes", cloudpickle.dumps(value)) + _TRAILER + pickler().encode()
+    data = None
+    if not names_script_classes:
+        with suppress(TypeError):  # such as a dataclass, in which msgspec keeps a cache
+            data = cloudpickle.dumps(value)
+    if data is None:
+        buffer = io.BytesIO()
+        _naming_pickler()(buffer).dump(value)
+        data = buffer.getvalue()
+    return cast("bytes", data) + _TRAILER + pickler().encode()
+
+
+def is_script_class(value: object) -> bool:
+    """Whether this is a class that the main script has under its own name."""
+    if not isinstance(value, type) or value.__module__ != "__main__":
+        return False
+    found: object = sys.modules["__main__"]
+    for name in value.__qualname__.split("."):
+        found = getattr(found, name, None)
+    return found is value
+
+
+@cache
+def _naming_pickler() -> Any:  # noqa: ANN401 - cloudpickle is imported late, and has no types
+    import cloudpickle
+
+    class NamingPickler(cloudpickle.Pickler):  # type: ignore[misc]
+        def reducer_override(self, value: object) -> object:
+            return NotImplemented if is_script_class(value) else super().reducer_override(value)
+
+    return NamingPickler
 
 
 def unpickle(data: bytes, allowed: PickleAllowed, what: str = "state") -> Any:  # noqa: ANN401 - any value
