@@ -50,7 +50,7 @@ def last_turns(recorder: TurnRecorder, work: WorkLog, limit: int = TURNS_MAX) ->
     for number, turn in enumerate(chosen, 1):
         head, *rest = _describe(turn, lineage)
         head += f"  (not in epoch {epoch})" if turn in later else ""
-        shown.append(ShownTurn(turn.participant, turn.at, f"{number} {turn.record.message.type}", head))
+        shown.append(ShownTurn(turn.participant, turn.at, number, turn.record.message.type, head))
         entries.append((turn.at, [f"{_ms(turn.at)} {number:>3}  {head}", *(_INDENT + line for line in rest)]))
     for open_turn in unfinished:
         entries += _unfinished(open_turn, work.cluster.probes.steps, lineage)

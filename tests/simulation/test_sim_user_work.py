@@ -203,7 +203,8 @@ def test_the_message_and_the_picture_show_the_late_bid_with_its_fault(tmp_path, 
         after_the_fault = text.partition("FAULT pause p3")[2]
         assert f'changed state["offers"]: appended [{int(job) - 1}]' in after_the_fault
         assert f'changed bids["contractor/bert"]: unset -> {price}' in after_the_fault.partition(late_bid)[2]
-    assert re.search(r"^\d+ Bid$", picture, re.MULTILINE), "the turn is marked on its line"
+    number = re.search(rf"(\d+)  {re.escape(late_bid)}", picture)[1]
+    assert re.search(rf"^(\d+, )*{number}(, \d+)* Bid$", picture, re.MULTILINE), "the turn is marked on its line"
 
 
 def test_a_failure_without_a_cut_lists_the_last_turns_and_says_how_many_it_leaves_out():

@@ -27,6 +27,7 @@ ARROWS_MAX: Final = 400
 BEFORE_END_NS: Final = 200 * MS
 """Time that is shown before a violation that names no epoch."""
 _SHOWN_OTHERWISE: Final = ("crash", "crash-at", "crash-coordinator", "crash-leader", "crash-coordinators", "pause")
+_LABELS_PER_LINE: Final = 12
 _RANKS: Final = {"orphan": 0, "flight": 1, "marker": 2, "order": 3, "message": 4, "other": 4}
 
 
@@ -39,7 +40,8 @@ class ShownTurn(NamedTuple):
 
     participant: str
     at: int
-    label: str
+    number: int
+    message_type: str
     title: str
 
 
@@ -377,10 +379,25 @@ class _SceneBuilder:
         return marks
 
     def _turn_marks(self) -> list[Mark]:
+        """Mark each turn. Turns of one type that are close together share a label, since a line has room for four."""
+        groups: list[list[ShownTurn]] = []
+        latest: dict[tuple[str, str], list[ShownTurn]] = {}
+        for turn in (turn for turn in self.stretch.turns if self.begin <= turn.at <= self.end):
+            group = latest.get((turn.participant, turn.message_type))
+            if group is None or abs(turn.at - group[0].at) > (self.end - self.begin) // _LABELS_PER_LINE:
+                group = latest[turn.participant, turn.message_type] = []
+                groups.append(group)
+            group.append(turn)
         return [
-            Mark(who=turn.participant, at=turn.at, kind="turn", title=f"{turn.title}\n{_ms(turn.at)}", label=turn.label)
-            for turn in self.stretch.turns
-            if self.begin <= turn.at <= self.end
+            Mark(
+                who=turn.participant,
+                at=turn.at,
+                kind="turn",
+                title=f"{turn.title}\n{_ms(turn.at)}",
+                label=_label_of(group) if turn is group[0] else "",
+            )
+            for group in groups
+            for turn in group
         ]
 
     def _log_marks(self) -> list[Mark]:
@@ -472,6 +489,10 @@ def _times(put: int, arrived: int | None, otherwise: str = "the run had") -> str
 def _fault_label(fault: Fault) -> str:
     ends = " → ".join(name for name in (fault.who, fault.other) if name)
     return " ".join(word for word in (fault.kind, ends, fault.point) if word)
+
+
+def _label_of(turns: list[ShownTurn]) -> str:
+    return f"{', '.join(str(turn.number) for turn in turns)} {turns[0].message_type}"
 
 
 def _ms(at: int) -> str:
