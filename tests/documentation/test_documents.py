@@ -144,7 +144,7 @@ def test_every_document_that_a_comment_names_is_there() -> None:
 
 def test_every_invariant_and_scenario_that_a_comment_names_is_explained() -> None:
     """``(I22)`` beside a line of code means the row I22 of docs/design/invariants.md."""
-    known = rows("docs/design/invariants.md") | rows("tests/README.md")
+    known = rows("docs/design/invariants.md") | rows("tests/SCENARIOS.md")
     assert [problem for name in tracked(".py") for problem in unknown(name, IDENTIFIER, known.__contains__)] == []
 
 
