@@ -16,6 +16,8 @@ import logging
 from collections import Counter
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, assert_never
 
+from msgspec.structs import replace
+
 from participant.agents.hosting import saved_state
 from participant.machine.outbox import (
     BATCH_OUTPUTS_MAX,
@@ -69,7 +71,7 @@ if TYPE_CHECKING:
     from participant.runtime.shared.roster import Roster
     from participant.sinks.base import Sink
     from protocol.control.rules import Clearance
-    from protocol.ids import ClusterIdentity
+    from protocol.ids import AgentId, ClusterIdentity
     from protocol.outputs.output import Output
     from protocol.restore.ancestry import Ancestry
 
@@ -145,6 +147,8 @@ class OutputDelivery(Part):
         # An old output may never have been sent, so it may be put in doubt only if it can be retried.
         if keeps_all_refused:
             self._expiring = {sink.name: sink for sink in sinks if getattr(sink, "forgets_keys", False)}
+        self._present_names: dict[bytes, AgentId] = {}
+        """By id, for the restored outputs whose agents have been renamed since."""
         self._restored_ids: set[bytes] = set()
         """Outputs for those sinks that an earlier process may have sent, and this one has not."""
         self._has_room = has_room
@@ -288,6 +292,7 @@ class OutputDelivery(Part):
         self.check(hosts)
         self._step(OutboxReset())
         self._restored_ids.clear()
+        self._present_names.clear()
         self.release(hosts, epoch=epoch)
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
@@ -302,6 +307,7 @@ class OutputDelivery(Part):
                 continue
             held = tuple(host.outputs.values())
             host.outputs = {}
+            self._present_names.update((output.id, host.id) for output in held if output.agent != host.id)
             self._restored_ids.update(output.id for output in held if output.at and output.sink in self._expiring)
             self._step(OutputsRestored(agent=host.id, outputs=held, through=epoch))
 
@@ -374,7 +380,7 @@ class OutputDelivery(Part):
             case ReportDiverged():
                 self._report_diverged(effect)
             case PutOutputAside() if effect.output.is_doubtful:
-                self._keep_refused(effect.output, effect.reason)
+                self._keep_as_dead_letter(effect.output, effect.reason)
             case PutOutputAside():
                 self._put_aside(effect)
             case ReportSinkFailing():
@@ -427,10 +433,14 @@ class OutputDelivery(Part):
         output = effect.output
         log.error("agent %s: sink %s refuses output %s: %s", output.agent, output.sink, output.id.hex(), effect.reason)
         if effect.must_be_kept or self._keeps_all_refused:
-            self._keep_refused(output, effect.reason)
+            self._keep_as_dead_letter(output, effect.reason)
         if effect.reason.startswith(IN_DOUBT):
             self._record_doubt(output, effect.reason)
         self._listener.output_refused(output, effect.reason)
+
+    def _keep_as_dead_letter(self, output: Output, reason: str) -> None:
+        agent = self._present_names.get(output.id, output.agent)
+        self._keep_refused(replace(output, agent=agent), reason)
 
     def _on_timer(self) -> None:
         self._timer = None
