@@ -192,6 +192,8 @@ class UndoneEffects:
         """By message, the positions to remove from `_assigned` when its turn ends."""
         self._reassigned: set[str] = set()
         """Step ids that are assigned to a position other than their own."""
+        self._continued: set[str] = set()
+        """The ids of the undone entries that open turns have been given, at any position."""
         self._unclear: set[str] = set()
         """Positions about which an operator has to decide."""
 
@@ -322,6 +324,7 @@ class UndoneEffects:
         else:
             step_id = entry.token
             self._consume(entry)
+            self._continued.add(step_id)
         self._assigned[position_id] = step_id
         if unclear:
             self._unclear.add(position_id)
@@ -453,7 +456,7 @@ class UndoneEffects:
             self._loaded_turns.discard(message_id)
         self._unreached.pop(message_id, None)
         for position_id in self._assigned_in_turn.pop(message_id, ()):
-            del self._assigned[position_id]
+            self._continued.discard(self._assigned.pop(position_id))
 
     # --- queries ------------------------------------------------------------------------------------------------------
 
@@ -466,8 +469,8 @@ class UndoneEffects:
         return entry.token in self._unassigned.by_id
 
     def was_given(self, step_id: str) -> bool:
-        """Whether a step continues under an id that another position has had."""
-        return step_id in self._reassigned
+        """Whether a step continues an undone entry, or has an id of another position. The entry may be coming back."""
+        return step_id in self._reassigned or step_id in self._continued
 
     def may_run_again(self, message_id: bytes) -> bool:
         """Whether a turn has entries from an earlier run, and has not ended since."""

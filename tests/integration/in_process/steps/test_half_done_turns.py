@@ -552,3 +552,40 @@ async def test_a_join_whose_halves_swap_is_not_delayed(cluster_of):
         await cluster.advance("1.1s")
         assert cluster[ANN].halves == 2
     assert WORLD.paid == 100
+
+
+async def test_a_payment_that_returns_to_its_first_turn_is_not_made_again(cluster_of):
+    """The second message pays the bonus. Two rollbacks change which one that is, while another payment is undone."""
+    order_of_arrival = ["x", "y", "own"]
+
+    class Sender(Agent, kind="sender"):
+        @handler
+        async def on_withdraw(self, ctx: Context, order: Withdraw) -> None:
+            ctx.after(1 + order_of_arrival.index(order.payee), Later(order))
+
+        @handler
+        def on_later(self, ctx: Context, later: Later) -> None:
+            ctx.send(ANN, later.order)
+
+    class Counter(Agent, kind="account"):
+        seen = value(int, default=0)
+
+        @handler
+        async def on_withdraw(self, ctx: Context, order: Withdraw) -> None:
+            self.seen += 1
+            if order.payee == "own":
+                await ctx.step(pay, "own", 1, name="own")
+            if self.seen == 2:
+                await ctx.step(pay, "bonus", 100)
+
+    async with cluster_of(Counter, Sender, strict=3, durability="epoch") as cluster:
+        epoch = await cluster.epoch()
+        for payee in order_of_arrival:
+            await cluster.send(f"sender/{payee}", Withdraw(payee))
+        for _ in range(2):
+            await cluster.advance("4s")
+            order_of_arrival[:2] = order_of_arrival[1::-1]
+            await roll_back(cluster, epoch)
+        await cluster.advance("20s")
+        assert cluster[ANN].seen == 3
+    assert WORLD.paid == 101
