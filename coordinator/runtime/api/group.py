@@ -46,7 +46,9 @@ class Group:
         return self._listed()
 
     async def add(self, request: web.Request) -> web.Response:
-        """[Add a coordinator](docs/reference/coordinators.md). It is ``joining`` until it has caught up. Idempotent.
+        """[Add a coordinator](docs/reference/clusters.md#adding-and-removing-coordinators). Idempotent.
+
+        It is ``joining`` until it has caught up.
 
         Body:
             raft: ``host:port`` where the other coordinators reach it. Required.
@@ -73,9 +75,9 @@ class Group:
         return await self._change(request, Seat(raft=str(raft), http=str(http)))
 
     async def remove(self, request: web.Request) -> web.Response:
-        """[Remove a coordinator](docs/reference/coordinators.md). It is briefly ``leaving``. Idempotent.
+        """[Remove a coordinator](docs/reference/clusters.md#adding-and-removing-coordinators). Idempotent.
 
-        If it is the leader, it steps down and responds 503. Repeat the request in that case.
+        It is briefly ``leaving``. If it is the leader, it steps down and responds 503. Repeat the request in that case.
 
         Returns:
             As ``GET /v1/coordinators``.

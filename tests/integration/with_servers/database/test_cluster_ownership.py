@@ -159,7 +159,7 @@ def cleancut(*words):
 @pytest.mark.thorough
 @pytest.mark.parametrize("declared", [False, True])
 async def test_a_programs_folder_becomes_a_fleet_whose_workers_have_other_ids(tmp_path, log_url, declared):
-    """The steps of "Take your state along" in docs/reference/raft-fleet.md."""
+    """The steps of "Migrate existing state" in docs/reference/clusters.md."""
     team = tmp_path / "team"
     grown = tmp_path / "cluster"
     keys = tmp_path / "keys"
