@@ -154,6 +154,14 @@ CHANGED_REQUEST_ID: Final = Check(
     remedy="It gets a new answer, and not that of another order. Take a random id from `ctx.uuid()`.",
     otherwise="It gets the recorded answer.",
 )
+SUB_AGENT_ERROR: Final = Check(
+    "sub-agent-error",
+    Action.SAVES,
+    finds="The OpenAI Agents SDK's default error function gets [a sub-agent's error](frameworks.md#errors-of-a-run).",
+    remedy="None is needed: an outage is retried. After another error, the model reads which calls were made.",
+    otherwise="The model reads only that the tool has failed, and may repeat its work. The log warns.",
+    level=3,
+)
 LONG_QUEUE: Final = Check(
     "long-queue",
     Action.SAVES,

@@ -108,6 +108,12 @@ def _is_failure_of_run(error: Exception) -> bool:
     return any(map(noted_failure, errors_in(error))) or is_worth_retrying(error)
 
 
+def is_in_safe_section() -> bool:
+    """Whether the running tool has only run agents so far, so that a retry would continue it."""
+    section = _SAFE_SECTION.get()
+    return section is not None and section.is_open
+
+
 async def _nothing() -> None:
     pass
 

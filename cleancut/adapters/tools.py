@@ -293,6 +293,12 @@ def tool_failure(error: BaseException) -> Rejected | None:
     return None
 
 
+def is_tool_failure(error: BaseException) -> bool:
+    """Whether `tool_failure` would reject the message for this error."""
+    notes = (note for cause in errors_in(error) for note in getattr(cause, "__notes__", ()))
+    return any(note.startswith(_RAISED_BY) for note in notes)
+
+
 def is_plain(function: object) -> bool:
     """Whether a tool's function is known and not async, so that its framework calls it in a thread."""
     return callable(function) and not is_async(function)

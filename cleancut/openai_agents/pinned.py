@@ -10,7 +10,6 @@ from typing import Any, Final
 
 from cleancut.adapters.origins import building_prompt
 from cleancut.adapters.patches import patch
-from cleancut.adapters.tool_errors import note_handled
 from cleancut.adapters.versions import Framework
 
 _ACTIONS: Final = {
@@ -43,7 +42,8 @@ FRAMEWORK: Final = Framework(
         f"agents.run_internal.tool_execution:{_CHECK_CALL}": ("tool_context",),
         f"agents.run_internal.tool_execution:{_CHECK_RESULT}": ("tool_context", "tool_output_guardrail_results"),
         "agents.run_internal.tool_execution:format_shell_error": (),
-        f"agents.tool:{_FORMAT_FAILURE}": ("error",),
+        f"agents.tool:{_FORMAT_FAILURE}": ("function_tool", "context", "error"),
+        "agents.tool:resolve_function_tool_failure_error_function": (),
         "agents.tool:_FunctionToolInvocationResult": ("output", "is_sdk_generated_error"),
         "openai._models:construct_type": ("type_", "value"),
         **{f"agents.run_internal.tool_actions:{action}.execute": ("call", "context_wrapper") for action in _ACTIONS},
@@ -76,9 +76,9 @@ def agent_behind(target: object) -> Any:
     return target if isinstance(target, agents.Agent) else None
 
 
-def _note_failure(original: Callable[..., Any], *more: Any, error: BaseException, **named: Any) -> Any:
-    note_handled(error)
-    return original(*more, error=error, **named)
+def has_default_error_function(tool: agents.FunctionTool) -> bool:
+    """Whether the program has left it to the SDK what the model reads about this tool's errors."""
+    return agents.tool.resolve_function_tool_failure_error_function(tool) is agents.default_tool_error_function
 
 
 def install(
@@ -90,6 +90,7 @@ def install(
     check_call: Callable[..., Any],
     check_result: Callable[..., Any],
     tool_failure: Callable[..., Any],
+    tool_error: Callable[..., Any],
     built_in_tool: Callable[..., Any],
 ) -> None:
     """Wrap the runner's functions. Each argument is a wrapper for `patch`."""
@@ -102,6 +103,6 @@ def install(
     patch(tool_execution, _CHECK_CALL, check_call)
     patch(tool_execution, _CHECK_RESULT, check_result)
     patch(tool_execution, _FORMAT_FAILURE, tool_failure)
-    patch(agents.tool, _FORMAT_FAILURE, _note_failure)
+    patch(agents.tool, _FORMAT_FAILURE, tool_error)
     for action, field in _ACTIONS.items():
         patch(getattr(tool_actions, action), "execute", partial(built_in_tool, field))

@@ -28,6 +28,7 @@ from openai.types.responses import Response
 
 from cleancut import adapters
 from cleancut.adapters import Line, Shown, ToolRules, current_transcript, in_turn
+from cleancut.adapters.blocked import note_blocked
 from cleancut.adapters.browser_tools import ask_browser
 from cleancut.adapters.identity.scope import inherit, restore_changes
 from cleancut.adapters.inputs import Input, Naming
@@ -53,6 +54,7 @@ from cleancut.openai_agents.approvals import APPROVALS, caller_handles_approvals
 from cleancut.openai_agents.items import call_of, dumped, events_of, reasoning_in, text_of, waits
 from cleancut.openai_agents.offered_tools import describe_called, restore_called
 from cleancut.openai_agents.pages import PageTool, is_editable, with_edits
+from cleancut.openai_agents.tool_errors import text_for_error
 from participant import Rejected, current
 from participant.agents.failures.retry_after import errors_in
 from protocol.history.records import without_type
@@ -255,6 +257,8 @@ async def _runner(original: Any, runner: Any, starting_agent: Any, input: Any, *
             except Exception as error:
                 if run is not None and _sees_results(options.get("hooks"), *(each.hooks for each in team(agent))):
                     _withhold_unread_results(run, error)
+                if run is not None and not run.top:
+                    _note_tripwire(run, error)
                 raise
             if run is None:
                 return result
@@ -289,6 +293,15 @@ def _withhold_unread_results(run: Run, error: Exception) -> None:
     if not is_limit and any(isinstance(cause, Rejected) or may_mean_no(cause) for cause in errors_in(error)):
         for call_id in run.open:
             current_transcript().withhold_result(call_id)
+
+
+def _note_tripwire(run: Run, error: Exception) -> None:
+    """Hide from operators what a sub-agent's guardrail has blocked. Its error may never reach the conversation."""
+    if isinstance(error, agents.OutputGuardrailTripwireTriggered):
+        note_blocked()
+    elif isinstance(error, agents.ToolOutputGuardrailTripwireTriggered):
+        for call_id in run.guarded.keys() & run.open.keys():
+            note_blocked(run.open[call_id])
 
 
 def _streamed(original: Any, runner: Any, starting_agent: Any, input: Any, **options: Any) -> Any:  # noqa: A002
@@ -635,6 +648,13 @@ async def _cancelled(original: Any, *positional: Any, **given: Any) -> Any:
     return None if RUN.get() else await original(*positional, **given)
 
 
+async def _tool_error(original: Any, **given: Any) -> str | None:
+    """The SDK calls this inside a tool that has raised an error."""
+    run = _run()
+    is_recorded = run is not None and bool(run.around)
+    return await text_for_error(original, current_transcript() if is_recorded else None, **given)
+
+
 async def _native(field: str, original: Any, *, call: Any, **rest: Any) -> Any:
     """Runs a shell, patch or custom tool. Its approval and its hooks stay outside of the step."""
     if (run := _run()) is None:
@@ -681,5 +701,6 @@ pinned.install(
     check_call=_check_call,
     check_result=_check_result,
     tool_failure=_cancelled,
+    tool_error=_tool_error,
     built_in_tool=_native,
 )
