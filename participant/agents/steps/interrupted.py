@@ -19,7 +19,7 @@ from participant.agents.replay.history import decode_traits
 from participant.effects.entries import Kind, State, plain_name, step_around
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from participant.effects.entries import Entry
 
@@ -56,6 +56,27 @@ def resumable_tools(step_names: Iterable[str], entries: Iterable[Entry] = ()) ->
         inside.setdefault(step_around(name), []).append(plain_name(name))
     by_claim = {entry.token for entry in entries if claim_permits_resuming(entry, inside.get(entry.token, []))}
     return by_claim | {token for token, names in inside.items() if is_resumable(names)}
+
+
+def is_abandoned_tool(entry: Entry) -> bool:
+    """Whether a turn has ended without the outcome of a tool that began by running agents, as after a cancellation."""
+    return entry.closed_after >= 0 and claim_permits_resuming(entry, [])
+
+
+def needing_no_decision(abandoned: list[Entry], entries_of: Callable[[str], Iterable[Entry]]) -> set[str]:
+    """The tokens of the abandoned tools that never acted by themselves. Each step inside them answers for itself.
+
+    Args:
+        abandoned: Entries for which `is_abandoned_tool` holds.
+        entries_of: Returns all entries of an agent.
+    """
+    inside: dict[str, set[str]] = {tool.token: set() for tool in abandoned}
+    for agent in {tool.agent for tool in abandoned}:
+        for entry in entries_of(agent):
+            if (names := inside.get(step_around(entry.name))) is not None:
+                names.add(plain_name(entry.name))
+    # Without `HARMLESS`, the inner records are missing, and `MAY_ACT` may be among them.
+    return {token for token, names in inside.items() if HARMLESS in names and MAY_ACT not in names}
 
 
 def retries_by_itself(entry: Entry, resumable: set[str]) -> bool:

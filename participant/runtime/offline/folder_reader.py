@@ -15,7 +15,12 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar, cast
 from participant.agents.hosting.host import decode_envelope
 from participant.agents.replay.history import is_dormant
 from participant.agents.steps.courses import errors_of_doubts
-from participant.agents.steps.interrupted import resumable_tools, retries_by_itself
+from participant.agents.steps.interrupted import (
+    is_abandoned_tool,
+    needing_no_decision,
+    resumable_tools,
+    retries_by_itself,
+)
 from participant.effects.documents import MARKS_SEARCHED, Marks, cursor, shown_effect, shown_question, standing
 from participant.effects.entries import Kind, State, plain_name
 from participant.effects.ledger import EffectLedger, decode_changes
@@ -131,10 +136,12 @@ def effects_page(
             marks = Marks([*entries, *newer])
             errors = errors_of_doubts(view.recent.values())
             resumable = resumable_tools((entry.name for entry in view.recent.values()), view.recent.values())
+            harmless = needing_no_decision([*filter(is_abandoned_tool, entries)], view.of_agent)
         for entry in entries:
             if entry.kind is not Kind.STEP or (agent and entry.agent != agent):
                 continue
-            status = "" if is_dormant(entry) else standing(entry, entry.participant, (), {})
+            needs_no_end = is_dormant(entry) or entry.token in harmless
+            status = "" if needs_no_end else standing(entry, entry.participant, (), {})
             if retries_by_itself(entry, resumable):
                 status = RETRYING
             if (in_doubt and status != IN_DOUBT) or (oldest is not None and cursor(entry) >= oldest):

@@ -275,6 +275,7 @@ class OperatorAnswers:
         }
         if stopped - parked.keys():
             entries = await read()
+        harmless = await steps.tools_needing_no_decision(entries)
         resumable = resumable_tools(self._steps_begun(entries), entries)
         marks = Marks([*entries, *newest])
 
@@ -288,7 +289,8 @@ class OperatorAnswers:
                 status = standing(entry, self._participant, steps.running, parked)
                 if status == IN_DOUBT and entry.token not in stopped and entry.token not in parked:
                     status = UNDER_WAY
-                status = "" if entry.token not in parked and steps.needs_no_end(entry) else status
+                if entry.token not in parked and (entry.token in harmless or steps.needs_no_end(entry)):
+                    status = ""
                 if status in {IN_DOUBT, CLAIMED} and entry.token not in parked and retries_by_itself(entry, resumable):
                     status = RETRYING
                 if query.in_doubt and status not in {IN_DOUBT, DIVERGED, CLAIMED}:

@@ -76,10 +76,12 @@ class DoubtWatch:
         began = self._ledger.now()
         try:
             entries = await self._ledger.ask(lambda: self._ledger.backend.entries((State.CLAIMED,)))
+            steps = [entry for entry in entries if _needs_person(entry) and self._is_interrupted(entry)]
+            harmless = await self._ledger.tools_needing_no_decision(steps)
         finally:
             self._is_reading = False
         self._not_before = began + min(_PAUSE_FACTOR * (self._ledger.now() - began), 30 * _WHILE_LISTED_NS)
-        steps = [entry for entry in entries if _needs_person(entry) and self._is_interrupted(entry)]
+        steps = [step for step in steps if step.token not in harmless]
         failing = self._failing_turns() if steps else ()
         # Any other open turn is parked on its step, or is about to be.
         self._alerts = {

@@ -5,18 +5,20 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+from functools import partial
 from time import time_ns
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from participant.agents.failures.policies import Backoff
 from participant.agents.replay.history import encode
+from participant.agents.steps.interrupted import is_abandoned_tool, needing_no_decision
 from participant.effects.entries import Entry, Kind, Place, State
 from participant.runtime.persistence.ledgers.backend_extras import BackendExtras
 from participant.runtime.persistence.ledgers.view import LedgerView, Selection
 from protocol.errors import ConfigError, FencedError, Refused, SnapshotError, StoreError, Unreachable
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine
+    from collections.abc import Awaitable, Callable, Coroutine, Iterable
 
     from participant.agents.context import Context
     from participant.agents.replay.history import ReplayHistory
@@ -125,6 +127,16 @@ class LedgerClient:
             return await asyncio.to_thread(query, view)
 
         return await self.ask(answer)
+
+    async def tools_needing_no_decision(self, entries: Iterable[Entry]) -> set[str]:
+        """Of these entries, return the tokens of tools that only ran agents in a turn that has ended."""
+        by_agent: dict[str, list[Entry]] = {}
+        for entry in filter(is_abandoned_tool, entries):
+            by_agent.setdefault(entry.agent, []).append(entry)
+        tokens: set[str] = set()
+        for agent, tools in by_agent.items():
+            tokens |= await self.search(partial(_needing_no_decision, tools), Selection(agent))
+        return tokens
 
     async def steps_after(self, epoch: int, limit: int) -> tuple[list[Entry], int]:
         """See `LedgerView.steps_after`. Raises the same errors as `ask`."""
@@ -237,3 +249,7 @@ class LedgerClient:
             ended_at=now,
             after=self._epoch(),
         )
+
+
+def _needing_no_decision(tools: list[Entry], view: LedgerView) -> set[str]:
+    return needing_no_decision(tools, view.of_agent)

@@ -624,6 +624,18 @@ class StepRunner(Part):
         entries = await self._ledger.ask(lambda: self.backend.entries(states))
         return [entry for entry in entries if entry.kind is not Kind.REPLAY_HISTORY]
 
+    async def tools_needing_no_decision(self, entries: Iterable[Entry]) -> set[str]:
+        """See `LedgerClient.tools_needing_no_decision`."""
+        return await self._ledger.tools_needing_no_decision(
+            entry for entry in entries if entry.token not in self.running
+        )
+
+    async def _unfinished(self, is_wanted: Callable[[Entry], bool] = bool) -> list[Entry]:
+        """The claimed entries that still need an outcome."""
+        entries = [entry for entry in await self.entries() if is_wanted(entry) and not self.needs_no_end(entry)]
+        harmless = await self.tools_needing_no_decision(entries)
+        return [entry for entry in entries if entry.token not in harmless]
+
     async def entries_of_turn(self, agent: str, turn_id: bytes) -> list[Entry]:
         entries = await self.search(
             lambda view: [entry for entry in view.not_closed_before(None) if entry.message_id == turn_id],
@@ -636,7 +648,7 @@ class StepRunner(Part):
 
         A step whose outcome is known is included as long as one of its calls still runs.
         """
-        entries = [entry for entry in await self.entries() if not self.needs_no_end(entry)]
+        entries = await self._unfinished()
         known = {entry.token for entry in entries}
         for token in dict.fromkeys(step.token for step in self._running.hanging):
             entry = None if token in known else await self.entry(token)
@@ -665,11 +677,8 @@ class StepRunner(Part):
     async def in_doubt(self, agents: Collection[str]) -> tuple[DoubtfulStep, ...]:
         return tuple(
             DoubtfulStep(step=entry.name, ordinal=entry.ordinal, token=entry.token, shown=entry.shown)
-            for entry in await self.entries()
-            if entry.kind is Kind.STEP
-            and entry.agent in agents
-            and entry.token not in self.running
-            and not self.needs_no_end(entry)
+            for entry in await self._unfinished(lambda entry: entry.agent in agents)
+            if entry.kind is Kind.STEP and entry.token not in self.running
         )
 
     async def entry(self, token: str) -> Entry | None:
