@@ -55,6 +55,7 @@ from cleancut.openai_agents.items import call_of, dumped, events_of, reasoning_i
 from cleancut.openai_agents.offered_tools import describe_called, restore_called
 from cleancut.openai_agents.pages import PageTool, is_editable, with_edits
 from cleancut.openai_agents.tool_errors import text_for_error
+from cleancut.openai_agents.tool_tasks import awaiting_step, note_tool_task
 from participant import Rejected, current
 from participant.agents.failures.retry_after import errors_in
 from protocol.history.records import without_type
@@ -404,7 +405,7 @@ class _Model:
             run.naming = None
         identity = run.name + ascii((self._agent.name, given["system_instructions"], given["input"][-1:]))
         # Name the lane (the task's identity on replay). The runner's task order changes if a deploy adds a tool.
-        with current().lane(f"model of {self._agent.name}{run.name}"):
+        with current().lane(f"model of {self._agent.name}{run.name}"), awaiting_step():
             record = await adapters.model_step(
                 recorded,
                 about=hashlib.sha256(identity.encode()).hexdigest(),
@@ -547,7 +548,7 @@ async def _tool_step(
     def read(outcome: object) -> ToolResult | None:
         return unchecked(_result_in(outcome)) if is_guarded else _result_in(outcome)
 
-    with adapters.calling(call_id, tool.name, arguments, read) as call, setting(RUN_NAME, run.name):
+    with adapters.calling(call_id, tool.name, arguments, read) as call, setting(RUN_NAME, run.name), awaiting_step():
         outcome = await adapters.tool_step(
             tool.name, call_id, arguments, recorded, cut_off=rule, unknown=unknown, rules=run.rules, in_thread=in_thread
         )
@@ -567,6 +568,7 @@ async def _check_call(original: Any, *positional: Any, **keywords: Any) -> str |
     reply: str | None = await original(*positional, **keywords)
     if (run := _run()) is None:
         return reply
+    note_tool_task()
     subject = run.subject_of(keywords["tool_context"].tool_call_id)
     if reply is not None:
         return await record_refusal(subject, reply)

@@ -77,6 +77,8 @@ class Lanes:
 
 OF_A_TASK: Final = "cleancut_of_a_task"
 """An attribute that marks a future which one of the turn's tasks completes. Awaiting it is not work in itself."""
+OPEN_CALLS_BELOW: Final = "cleancut_open_calls_below"
+"""An attribute of a task: how many calls are open in the tasks that it awaits. While any is, it waits for no I/O."""
 NO_LANE: Final = Lane("none")
 """The lane of the runtime's own code while it executes a step, question or call."""
 LANE: Final[ContextVar[Lane | None]] = ContextVar("cleancut lane", default=None)

@@ -6,8 +6,8 @@ import pytest
 from cleancut import Rejected
 from cleancut.adapters.started_calls import MADE
 from tests.frameworks.adapters.test_guardrails import step_records
-from tests.frameworks.programs.supervisor_programs import ANN, Office, agent_of, kind_of, script
-from tests.frameworks.tools.test_supervisors import hosting
+from tests.frameworks.programs.supervisor_programs import ANN, FOREVER, Office, agent_of, kind_of, script
+from tests.frameworks.tools.test_supervisors import Attempts, hosting
 
 each_form = pytest.mark.parametrize("form", ["as_tool", "function_tool"])
 SDK_TEXT = "An error occurred while running the tool."
@@ -107,3 +107,25 @@ async def test_without_an_error_function_a_sub_agents_tripwire_rejects_the_messa
     async with hosting(rig, kind) as host:
         with pytest.raises(Rejected):
             await host.call(ANN, "mail ann", timeout=30)
+
+
+async def test_a_replay_with_edited_prompts_does_not_wait_for_its_timeout(rig, monkeypatch):
+    monkeypatch.setattr("participant.agents.replay.stuck.REPLAY_TIMEOUT_SECONDS", FOREVER)
+    office = Office("openai_agents")
+    statuses = [503]
+
+    def answer(call):
+        if "send" in call.tools:
+            return script(call)
+        if not call.results:
+            return [("delegate", {"input": "ann"}), ("delegate", {"input": "bob"})]
+        return statuses.pop() if statuses else "done"
+
+    def edit_prompt():
+        office.writer.instructions = "Write politely."
+
+    rig.model.script = answer
+    boss = agent_of("openai_agents", []).clone(tools=[office.writer.as_tool("delegate", "Has a mail written.")])
+    async with hosting(rig, kind_of("openai_agents", boss), Attempts(edit_prompt)) as host:
+        assert await host.call(ANN, "mail ann bob", timeout=30) == "done"
+    assert sorted(office.sent) == ["ann", "bob"]

@@ -35,6 +35,7 @@ from participant.agents.replay.events import (
     Wait,
 )
 from participant.agents.replay.history import PAUSE
+from participant.agents.replay.lanes import OPEN_CALLS_BELOW
 from participant.agents.replay.machine import ReplayMachine
 from participant.runtime.base.asyncio_internals import awaited_future
 from participant.runtime.execution.replay.children import Children, waits_for_io
@@ -171,8 +172,8 @@ class Sequencer:
         return any(map(waits_for_io, list(self.tasks)))
 
     def any_waits_for_io(self) -> bool:
-        """Like `waits_outside`, but a thread that is itself in a call does not count."""
-        return self.children.any_waits_for_io(list(self.tasks))
+        """Like `waits_outside`, but a thread that is itself in a call does not count, nor a task that awaits one."""
+        return self.children.any_waits_for_io([task for task in self.tasks if not getattr(task, OPEN_CALLS_BELOW, 0)])
 
     def has_cleanup_call(self) -> bool:
         """Whether a task that has received the cancellation is in a call."""
