@@ -20,8 +20,12 @@ def running_exchange() -> RunningExchange | None:
 
 def note_blocked(tool: str = "") -> None:
     """A guardrail has blocked an answer, or something in a call of `tool`. Steps and threads may call this."""
-    if (live := running_exchange()) is not None:
-        live.pending_marks.add(MARK + (step_name_of(tool) if tool else ANSWERS))
+    if (live := running_exchange()) is None:
+        return
+    live.pending_marks.add(MARK + (step_name_of(tool) if tool else ANSWERS))
+    if tool and live.transcript is not None:
+        # The blocked result may quote that of any call inside the tool.
+        live.pending_marks.update(MARK + step_name_of(inner) for inner in live.transcript.tools_inside(tool))
 
 
 async def record_marks() -> None:

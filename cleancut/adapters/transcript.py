@@ -351,6 +351,17 @@ class Transcript(Struct):
         """The calls that may have had an effect."""
         return [call for answer in self._answers() for call in answer.calls if call.acted]
 
+    def tools_inside(self, tool: str) -> set[str]:
+        """The names of the tools that nested runs have called inside any call of this tool, at any depth."""
+        outer = (call.inner for call in self._done_at_any_depth() if call.tool == tool and call.inner)
+        return {call.tool for inner in outer for call in inner._done_at_any_depth()}  # noqa: SLF001 - same class
+
+    def _done_at_any_depth(self) -> Iterator[Call]:
+        for call in self.done():
+            yield call
+            if call.inner:
+                yield from call.inner._done_at_any_depth()  # noqa: SLF001 - same class
+
     @property
     def led_to_something(self) -> bool:
         """Whether a tool may have acted, or a listener may have seen an answer."""
