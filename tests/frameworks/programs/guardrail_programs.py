@@ -250,7 +250,7 @@ async def talk(folder, form, text, decision):
         return decision == "refuse"
 
     chosen = refusing_one_of_two(lambda: act("judge")) if decision == "refuse one" else judge
-    async with Participant(hosts=[desk(form, chosen)], folder=folder, strict=2) as host:
+    async with Participant(hosts=[desk(form, chosen, rejects=(Blocked,))], folder=folder, strict=2) as host:
         try:
             reply = await host.call("desk/ann", text, token="1", timeout=60)
         except Rejected as error:
