@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 import httpx
 import pydantic_ai
 import pytest
-from click.testing import CliRunner
 from langchain_core.messages import AIMessage, RemoveMessage
 from langgraph.graph import START, MessagesState, StateGraph
 from pydantic_ai.capabilities import AbstractCapability
@@ -18,7 +17,7 @@ import cleancut.langgraph
 import cleancut.pydantic_ai
 from cleancut import Backoff, CallCancelled, History, Participant, Rejected, Restarted, Retry, Say, chat
 from cleancut.langgraph import GetState
-from coordinator.cli.root import root
+from tests.frameworks.operator_views import command, step_records
 from tests.frameworks.programs.guardrail_programs import (
     CARD,
     MODEL,
@@ -95,18 +94,6 @@ async def readable(team):
     update = await anext(updates)
     await updates.aclose()
     return repr([await team.call(ANN, History()), update.added])
-
-
-async def command(rig, words):
-    """The JSON that an operator's command prints."""
-    arguments = [*words.split(), "--json", "--dir", str(rig.folder / "data")]
-    done = await asyncio.to_thread(CliRunner().invoke, root, arguments)
-    assert done.exit_code == 0, done.output
-    return json.loads(done.stdout)
-
-
-async def step_records(rig):
-    return str([await command(rig, f"agent history {ANN}"), await command(rig, "steps list")])
 
 
 async def next_request(team, rig):

@@ -3,9 +3,9 @@
 import pytest
 
 from cleancut import Rejected
-from tests.frameworks.adapters.test_guardrails import step_records
+from tests.frameworks.operator_views import step_records
 from tests.frameworks.programs.supervisor_programs import ANN, agent_of, kind_of, runner_of, script
-from tests.frameworks.tools.test_supervisors import each_framework, hosting
+from tests.frameworks.supervising import each_framework, hosting
 
 SECRET = "secret"
 

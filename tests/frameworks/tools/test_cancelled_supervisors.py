@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from cleancut import CallCancelled
-from tests.frameworks.adapters.test_guardrails import command
+from tests.frameworks.operator_views import command
 from tests.frameworks.programs.supervisor_programs import ANN, Office, agent_of, kind_of, script
-from tests.frameworks.tools.test_supervisors import each_framework, hosting
+from tests.frameworks.supervising import each_framework, hosting
 from tests.support.waiting import until
 
 

@@ -5,9 +5,9 @@ import pytest
 
 from cleancut import Rejected
 from cleancut.adapters.started_calls import MADE
-from tests.frameworks.adapters.test_guardrails import step_records
+from tests.frameworks.operator_views import step_records
 from tests.frameworks.programs.supervisor_programs import ANN, FOREVER, Office, agent_of, kind_of, script
-from tests.frameworks.tools.test_supervisors import Attempts, hosting
+from tests.frameworks.supervising import Attempts, hosting
 
 each_form = pytest.mark.parametrize("form", ["as_tool", "function_tool"])
 SDK_TEXT = "An error occurred while running the tool."

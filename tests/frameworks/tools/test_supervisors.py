@@ -2,53 +2,27 @@
 
 import asyncio
 import threading
-from contextlib import asynccontextmanager, contextmanager
 
 import pytest
 from langchain_core.callbacks import BaseCallbackHandler
 
-from cleancut import Participant, Rejected
+from cleancut import Rejected
 from cleancut.adapters import UNKNOWN
 from cleancut.adapters.started_calls import MADE
 from tests.frameworks.programs.supervisor_programs import (
     ANN,
     FOREVER,
-    FRAMEWORKS,
     Office,
     agent_of,
     kind_of,
     runner_of,
     script,
 )
+from tests.frameworks.supervising import Attempts, each_framework, hosting
 from tests.support.waiting import block_until, until
 
 ORDERS = [("ann", "bob"), ("bob", "ann")]
 each_order = pytest.mark.parametrize(("failing", "other"), ORDERS)
-each_framework = pytest.mark.parametrize("framework", FRAMEWORKS)
-
-
-class Attempts:
-    """A hook that counts the failed attempts of turns, and reacts to each."""
-
-    def __init__(self, on_failure=lambda: None):
-        self.failed = 0
-        self._on_failure = on_failure
-
-    @contextmanager
-    def turn(self, _turn):
-        try:
-            yield
-        except Exception:
-            self.failed += 1
-            self._on_failure()
-            raise
-
-
-@asynccontextmanager
-async def hosting(rig, kind, attempts=None, strict=3):
-    hooks = [attempts] if attempts else []
-    async with Participant(hosts=[kind], folder=rig.folder / "data", strict=strict, hooks=hooks) as host:
-        yield host
 
 
 def fail_after_mail(rig, failing, when=lambda: True, statuses=(503,)):

@@ -1,0 +1,34 @@
+"""Hosts a supervisor, and counts its failed attempts."""
+
+from contextlib import asynccontextmanager, contextmanager
+
+import pytest
+
+from cleancut import Participant
+from tests.frameworks.programs.supervisor_programs import FRAMEWORKS
+
+each_framework = pytest.mark.parametrize("framework", FRAMEWORKS)
+
+
+class Attempts:
+    """A hook that counts the failed attempts of turns, and reacts to each."""
+
+    def __init__(self, on_failure=lambda: None):
+        self.failed = 0
+        self._on_failure = on_failure
+
+    @contextmanager
+    def turn(self, _turn):
+        try:
+            yield
+        except Exception:
+            self.failed += 1
+            self._on_failure()
+            raise
+
+
+@asynccontextmanager
+async def hosting(rig, kind, attempts=None, strict=3):
+    hooks = [attempts] if attempts else []
+    async with Participant(hosts=[kind], folder=rig.folder / "data", strict=strict, hooks=hooks) as host:
+        yield host
