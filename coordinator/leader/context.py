@@ -38,6 +38,8 @@ class LeaderContext:
         self.wall_offset = 0
         """The wall clock minus the clock of limits. Stored usage needs times that mean the same after a reboot."""
         self.out: list[Effect] = []
+        self.is_adopting: Callable[[], bool] = lambda: False
+        """Whether agents are being placed for a rollback, whose target epoch must then stay the same."""
         self.before_abort: Callable[[], None] = lambda: None
         """Proposes buffered reports. Called before any command that may abort an epoch, so its record has them."""
 

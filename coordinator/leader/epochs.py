@@ -440,6 +440,8 @@ class Epochs:
             return
         if context.proposals.busy("seal", str(record.epoch)) or context.proposals.busy("abort", str(record.epoch)):
             return
+        if context.is_adopting():
+            return
         reports = notes.reports.for_seal(record)
         if reports is None:
             return

@@ -90,6 +90,7 @@ class Rollbacks:
     def __init__(self, context: LeaderContext, fences: tuple[str, ...], recovery_workers: RecoveryWorkers) -> None:
         self._recovery_workers = recovery_workers
         self._context = context
+        context.is_adopting = self._is_adopting
         self._fences = fences
         self.waiting = ""
         self.points = RestorePoints(context)
@@ -277,7 +278,11 @@ class Rollbacks:
         """Read the manifest, place the agents, propose the rollback: as many of these steps as are possible now."""
         context = self._context
         ledger = self._ledger
-        if context.proposals.busy("rollback") or any(record.state == SEALED for record in ledger.epochs.open()):
+        sealing = (
+            record.state == SEALED or context.proposals.busy("seal", str(record.epoch))
+            for record in ledger.epochs.open()
+        )
+        if context.proposals.busy("rollback") or any(sealing):
             return  # a sealed epoch cannot be aborted, and may become the target
         if gone := self._not_kept(self.asked_for):
             self._refuse_request(*gone)  # the epoch was retired after the request arrived
@@ -329,6 +334,14 @@ class Rollbacks:
         # Step 3: the proposal.
         self.waiting = ""
         self._propose(epoch, cause, now, renames=renames, dropped=dropped)
+
+    def _is_adopting(self) -> bool:
+        """A newer epoch may lack an adopted agent, which would then start from scratch and repeat its message ids."""
+        state = self._ledger.state
+        proposals = self._context.proposals
+        if state.adoptions:
+            return bool(self._need()) or proposals.busy("rollback")
+        return self._need_since is not None and any(proposals.busy("adopt", name) for name in state.participants)
 
     def _reason_to_wait(self, now: Instant) -> str:
         """Return why a rollback would be premature, or "" if it is not."""
