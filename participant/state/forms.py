@@ -12,6 +12,7 @@ so the secret never reaches the turn log either, and the next turn sees what a r
 
 from __future__ import annotations
 
+from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, cast
 
@@ -290,7 +291,8 @@ class PickleForm:
     def save(self, value: Any, agent: str, path: str) -> bytes:  # noqa: ANN401 - of the declared type
         is_of_script = is_script_class(self._cls)
         if is_of_script and type(value) is not self._cls and _is_copy_of(type(value), self._cls):
-            value.__class__ = self._cls  # a stored pickle has brought its own copy of the class
+            with suppress(TypeError):  # their layouts differ
+                value.__class__ = self._cls  # a stored pickle has brought its own copy of the class
         if not isinstance(value, self._cls):
             raise Unsavable(agent, path, type_name(value), f"the declared type is {self._cls.__qualname__}")
         try:
@@ -342,8 +344,7 @@ class PickleForm:
 
 
 def _is_copy_of(cls: type, declared: type) -> bool:
-    has_same_name = (cls.__module__, cls.__qualname__) == (declared.__module__, declared.__qualname__)
-    return has_same_name and cls.__dictoffset__ == declared.__dictoffset__ != 0
+    return (cls.__module__, cls.__qualname__) == (declared.__module__, declared.__qualname__)
 
 
 def encoding_of(value: Any, named: Callable[[Any], Any]) -> bytes | None:  # noqa: ANN401 - anything

@@ -8,6 +8,9 @@ same code held the loop at both ends.
 from __future__ import annotations
 
 import gc
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from time import process_time
 from typing import NamedTuple
 
@@ -58,10 +61,17 @@ class _Collections:
             cls.times = total + process_time() - began, None
 
 
-def time_collections() -> None:
-    """Make `cpu_without_collections` leave out the collections from now on."""
-    if _Collections.on_collection not in gc.callbacks:
-        gc.callbacks.append(_Collections.on_collection)
+def time_collections() -> Callable[[], None]:
+    """Make `cpu_without_collections` leave out the collections, until the returned function is called."""
+    # With several hooks, the first one at the end of a collection counts it.
+    hook = partial(_Collections.on_collection)
+    gc.callbacks.append(hook)
+
+    def stop() -> None:
+        with suppress(ValueError):  # the application has cleared the list
+            gc.callbacks.remove(hook)
+
+    return stop
 
 
 def cpu_without_collections() -> float:

@@ -104,10 +104,11 @@ class LoopWatch:
         self._blocked_seconds: dict[str, float] = {}
         """How long each function was seen blocking the loop, since the loop was last on time."""
         self._logged_at: dict[str, float] = {}
+        self._stop_timing: Callable[[], None] = lambda: None
 
     def start(self) -> None:
         """Begin to watch."""
-        time_collections()
+        self._stop_timing = time_collections()
         self._pulse()
         MONITOR.add(self._check)
 
@@ -118,6 +119,7 @@ class LoopWatch:
             self._timer = None
             self._late_at = float("inf")
             MONITOR.remove(self._check)
+            self._stop_timing()
 
     def in_cooldown(self) -> bool:
         """Whether new turns must wait for the cooldown."""

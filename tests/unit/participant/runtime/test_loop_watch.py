@@ -42,7 +42,7 @@ async def test_only_code_that_blocks_is_reported(intervals, agents, warns, monke
     assert ("Doc.on_text holds the event loop" in caplog.text) == warns
 
 
-def test_the_time_of_a_full_collection_is_not_charged_to_the_running_code(monkeypatch):
+def test_the_time_of_a_full_collection_is_not_charged_to_the_running_code(request, monkeypatch):
     cpu = [100.0]
     monkeypatch.setattr(blocked_time, "process_time", lambda: cpu[0])
     seen_meanwhile = []
@@ -52,7 +52,7 @@ def test_the_time_of_a_full_collection_is_not_charged_to_the_running_code(monkey
             cpu[0] += 1
             seen_meanwhile.append(blocked_time.cpu_without_collections())
 
-    blocked_time.time_collections()
+    request.addfinalizer(blocked_time.time_collections())
     with python_gc.collector_off():
         before = blocked_time.cpu_without_collections()
         gc.callbacks.append(take_a_second)
