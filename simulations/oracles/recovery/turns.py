@@ -168,6 +168,8 @@ class Turns:
         """Participant -> lineage that its newest process has read from a log, and the last record."""
         self._bases: dict[str, TurnBase | None] = {}
         """Participant -> the base that its newest process found on its disk."""
+        self._without_epoch: set[tuple[str, int, int]] = set()
+        """Lineages whose epoch was damaged when a process read their base. That process has discarded the base."""
         self._declared: dict[str, tuple[str, ...]] = {}
         """Participant -> agents that its newest registration declares."""
         self._adopting: dict[str, None] = {}
@@ -286,6 +288,8 @@ class Turns:
         self._recovered_from.pop(name, None)
         self._bases[name] = stored_base
         if base is None:
+            if stored_base is not None and self._base_is_gone(name):
+                self._without_epoch.add((name, stored_base.incarnation, stored_base.line))
             return
         key = (name, base.incarnation, base.line)
         lineage = self._lineages.get(key)
@@ -577,6 +581,7 @@ class Turns:
             and not lineage.over
             and self._was_seen(lineage)
             and not self._base_is_gone(name)
+            and before not in self._without_epoch
         ):
             raise Violation(
                 "I31",
