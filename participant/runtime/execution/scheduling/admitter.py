@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Final
 from participant.agents.admission.breaker import PROBE_NS
 
 if TYPE_CHECKING:
+    from collections.abc import Sized
+
     from participant.agents.admission.fair_queue import Flow
     from participant.agents.admission.turn_queue import TurnQueue
     from participant.runtime.base.clock import Cancellable, Clock
@@ -40,7 +42,10 @@ class Admitter:
         batch: CommitBatch,
         loader: AgentLoader,
         listener: TurnListener,
+        postponed: Sized,
     ) -> None:
+        self._postponed = postponed
+        """The turns that wait for the effect ledger to load. They will all ask for a step at once."""
         self._clock = clock
         self._admission = admission
         self._queue = queue
@@ -99,7 +104,8 @@ class Admitter:
 
     def may_admit(self) -> bool:
         """Whether an agent waits for admission, and there is capacity to load it."""
-        return self._admission.is_ready and self._loader.loading_count() < self._flows.max_steps
+        on_their_way = self._loader.loading_count() + len(self._postponed)
+        return self._admission.is_ready and on_their_way < self._flows.max_steps
 
     def admit(self, held: Shards) -> None:
         """Move a few agents from the admission queue to the ready queue, except those in `held` shards."""

@@ -162,6 +162,7 @@ class TurnScheduler(Part):
             batch=self._batch,
             loader=loader,
             listener=listener,
+            postponed=self.blocker.loads,
         )
         self._throttler = Throttler(clock, self, loader, self._batch)
         self._failures = FailedTurns(
