@@ -316,6 +316,7 @@ class HandlerRun(RunState):
         self._host.history_digest = self.records.digest_after_commit()
         successor = self.context.run = HandlerRun(self.context)
         successor.follows_commit = True
+        successor.follows_cleanup = self.cancelled
         successor.restarted = self.restarted
         successor.has_threads = self.has_threads
         # The handler's tasks and timers outlive the commit, so their sequencer moves to the successor. This run keeps

@@ -50,6 +50,8 @@ class RunState:
 
         self.follows_commit = False
         """Whether this run continues from a commit, rather than from the start of the handler."""
+        self.follows_cleanup = False
+        """Whether the handler had received its cancellation before that commit."""
         self.has_threads = False
         """Whether calls also come from threads, whose order differs between runs."""
         self.sender: Sender | None = None
