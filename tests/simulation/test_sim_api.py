@@ -15,7 +15,7 @@ pytestmark = pytest.mark.simulation
 
 def test_calls_and_streams_use_both_routes_deterministically_over_failing_connections():
     connector = aiohttp.TCPConnector
-    world = generate_run(990)
+    world = generate_run(1004)
     world.options.api = world.options.listens = True
     outcome = run(world)
     assert outcome.ok, outcome.text

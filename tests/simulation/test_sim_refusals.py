@@ -62,10 +62,17 @@ def asking(point, at_ns=SECOND, seed=1):
     return run(decode_run(encode_run(what)))
 
 
-@pytest.mark.parametrize(("point", "at_ns"), [("seal.before_propose", SECOND), ("entry.topology.proposed", 0)])
-def test_a_restore_that_another_entry_overtakes_is_done(point, at_ns):
+@pytest.mark.parametrize("seed", range(3))
+def test_a_restore_waits_for_a_seal_that_is_being_proposed(seed):
+    outcome = asking("seal.before_propose", seed=seed)
+    assert outcome.ok, outcome.text
+    assert outcome.fired["ask"] == outcome.probes["request.done"] == 1
+    assert "operator.overtaken" not in outcome.probes
+
+
+def test_a_restore_that_another_entry_overtakes_is_done():
     for seed in range(10):  # the seed says which of the two entries reaches the log first
-        outcome = asking(point, at_ns, seed)
+        outcome = asking("entry.topology.proposed", 0, seed)
         assert outcome.ok, outcome.text
         assert outcome.fired["ask"] == 1
         assert outcome.probes["request.done"] == 1
