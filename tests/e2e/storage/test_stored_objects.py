@@ -21,6 +21,7 @@ from protocol.keys import ClusterKeys, read_secret
 from protocol.offline.verify import verify_epoch
 from protocol.storage import open_store
 from tests.e2e.real_cluster import cleancut, real_cluster
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.timeout(180), pytest.mark.asyncio(loop_scope="module")]
 
@@ -28,7 +29,7 @@ CORRUPT = 4
 
 
 class Stored:
-    """Two committed epochs of a cluster that has ended, and those of another cluster."""
+    """The last two committed epochs of a cluster that has ended, and those of another cluster."""
 
     def __init__(self, root: Path, secret: Path, epochs: list[int], manifest: object, other: Path) -> None:
         self.root = root
@@ -38,19 +39,34 @@ class Stored:
         self.other = other
 
 
+async def commit_until_changed(cluster):
+    """Return the first manifest with a new pack and a new snapshot. Epochs with no turn between them share both."""
+    manifests = []
+
+    async def changed():
+        manifests.append(read_manifest(cluster.open_store(), (await cluster.commit_one())["epoch"]))
+        if len(manifests) < 2:
+            return False
+        before, newest = manifests[-2:]
+        return set(newest.packs) - set(before.packs) and newest.members[0].snapshot != before.members[0].snapshot
+
+    await until(changed, "an epoch has new objects")
+    return manifests[-1]
+
+
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def stored(tmp_path_factory):
     """Made once; each test damages a copy."""
-    folders = [tmp_path_factory.mktemp(name) for name in ("stored", "other")]
-    numbers = []
-    for folder in folders:
-        async with real_cluster(folder, participants=2) as made:
-            numbers.append([(await made.commit_one())["epoch"] for _ in range(2)])
-            await made.check_invariants()
-    assert numbers[0] == numbers[1]
-    one, other = folders
-    manifest = read_manifest(open_store(str(one / "store"), cluster_name("demo")), numbers[0][-1])
-    return Stored(one / "store", one / "cluster.secret", numbers[0], manifest, other / "store")
+    one, other = (tmp_path_factory.mktemp(name) for name in ("stored", "other"))
+    async with real_cluster(one, participants=2) as made:
+        manifest = await commit_until_changed(made)
+        await made.check_invariants()
+    async with real_cluster(other, participants=2) as made:
+        for _ in range(manifest.epoch):
+            await made.commit_one()
+        await made.check_invariants()
+    epochs = [manifest.epoch - 1, manifest.epoch]
+    return Stored(one / "store", one / "cluster.secret", epochs, manifest, other / "store")
 
 
 @pytest.fixture
