@@ -409,6 +409,8 @@ class ProcessRecord:
                     out.get(host, _UNREACHABLE) if host is not None and host not in leaving else _UNHOSTED
                 )
         self._enter_shards(topology)
+        if self.superseded:
+            return  # its successor holds the same unrouted messages, and shares its streams
         unrouted = self.unrouted
         self.unrouted = []
         self._waited = [data for _, data in unrouted]
