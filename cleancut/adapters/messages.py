@@ -152,7 +152,7 @@ class Line:
     tool: str = ""
     """The tool's name, for a call and a result."""
     id: str = field(default="", compare=False, repr=False, kw_only=True)
-    """Stable, and unique in the conversation. This field and the next ones are empty in lines saved before 0.4.0."""
+    """Stable, and unique in the conversation. This field and the next ones are empty in the earliest saved lines."""
     input: str = field(default="", compare=False, repr=False, kw_only=True)
     """The token of the input that caused it, as ``undo`` and ``copy`` take it."""
     call_id: str = field(default="", compare=False, repr=False, kw_only=True)

@@ -1,4 +1,4 @@
-"""Batches of documents and a chat that share one model quota: cleancut dev service:agents --dir data."""
+"""Batches of documents and a chat that share one model quota: cleancut dev service:agents --dir data --strict 3."""
 
 import asyncio
 from dataclasses import dataclass
