@@ -1,6 +1,6 @@
 """All processes of a cluster speak one protocol version. The first message of each connection names it.
 
-So no message needs a flag for what its sender understands. Raise the number when a release changes what any message
+Within one version, a release may add fields that older ones ignore. Raise the number when it changes what any message
 means. Stored data has a number of its own (`protocol.data_format`), and a release raises both or neither: workers of a
 database tell each other's release by the one, and all other processes by the other.
 """
