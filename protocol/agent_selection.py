@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import fnmatch
 import re
-from os.path import commonprefix
 from typing import TYPE_CHECKING
 
 from protocol.errors import IllegalName, Refused
 from protocol.ids import agent_id
+from protocol.prefixes import common_prefix
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -38,7 +38,7 @@ class AgentNames:
 
     def __init__(self, agents: Iterable[str]) -> None:
         self.ids = frozenset(agents)
-        self.prefix = commonprefix(list(self.ids))  # noqa: RUF071 - ids are not paths
+        self.prefix = common_prefix(self.ids)
 
     def __contains__(self, agent: str) -> bool:
         return agent in self.ids

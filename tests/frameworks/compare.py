@@ -34,6 +34,7 @@ from pathlib import Path
 
 from cleancut import CallFailed, DidNotHappen, Participant, Rejected, Say
 from cleancut.testing import ModelCall, StandInModel
+from protocol.prefixes import common_prefix
 from tests.frameworks.rig import Rig, act_blocking, follow_plan
 from tests.support.waiting import block_until
 
@@ -410,7 +411,7 @@ def _short(text):
 
 
 def _first_difference(one, two):
-    start = max(0, len(os.path.commonprefix([one, two])) - 80)  # noqa: RUF071 - of texts, not of paths
+    start = max(0, len(common_prefix([one, two])) - 80)
     return f"alone `{one[start : start + 300]}`, here `{two[start : start + 300]}`"
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from os.path import commonprefix
 from types import UnionType
 from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, Union, get_args, get_origin
 
@@ -11,6 +10,7 @@ import msgspec.inspect as shape
 from participant.state.encoding.exact import LEAVES, Choice, record_class, step_into
 from participant.state.encoding.model_fields import TYPE, VALUE
 from participant.state.encoding.models import MARKS, aliases_of, class_in, computed_names, is_pydantic, rewrites_input
+from protocol.prefixes import common_prefix
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -66,7 +66,7 @@ def _is_misspelling(given: str, name: str) -> bool:
     left, right = (text.casefold().replace("_", "").replace("-", "") for text in (given, name))
     longer = max(len(left), len(right))
     for _ in ("beginning", "end"):
-        same = len(commonprefix([left, right]))  # noqa: RUF071 - of names, not of paths
+        same = len(common_prefix([left, right]))
         left = left[same:][::-1]
         right = right[same:][::-1]
     if len(left) == len(right) == 2:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, Final
 
@@ -14,6 +13,7 @@ from coordinator.cli.arguments.settings import pass_session
 from coordinator.cli.display.output import note, plural, print_json, say
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.sources.stored_epoch import open_epoch, reads_a_store
+from protocol.prefixes import common_prefix
 
 if TYPE_CHECKING:
     from coordinator.cli.arguments.settings import Session
@@ -101,7 +101,7 @@ def _line(change: dict[str, Any]) -> str:
     texts = list(map(_text, values))
     if len(texts) == 2 and texts[0] == texts[1]:
         texts[1] = "other content"
-    elif len(texts) == 2 and (same := len(os.path.commonprefix(texts))) > _CHARACTERS // 2:  # noqa: RUF071 - no paths
+    elif len(texts) == 2 and (same := len(common_prefix(texts))) > _CHARACTERS // 2:
         texts = [f"...{text[same - _CHARACTERS // 4 :]}" for text in texts]
     path = head + "".join(f"[{_cut(_text(key))}]" for key in keys)
     return f"{_SIGNS[change['change']]} {path}: {' -> '.join(map(_cut, texts))}"
