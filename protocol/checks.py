@@ -125,6 +125,14 @@ KNOWN_OUTCOME: Final = Check(
     otherwise="The handler may catch the error. A call times out after 15 minutes.",
     level=3,
 )
+CANCELLED_DEAD_LETTER: Final = Check(
+    "cancelled-dead-letter",
+    Action.SAVES,
+    finds="A task that has only dead letters left is [cancelled](tasks.md#cancellations).",
+    remedy="The cancellation stands. Retry the dead letters to have them clean up, or drop them.",
+    otherwise="The cancellation does nothing, so a later retry continues the task.",
+    level=3,
+)
 ACTED_FIRST: Final = Check(
     "acted-first",
     Action.SAVES,

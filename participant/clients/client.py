@@ -427,6 +427,7 @@ class Client(UndoMethods):
     ) -> BulkResult:
         """Cancel the unfinished tasks that match all filters, as in `tasks`, or those with these `tokens`.
 
+        With ``strict=3``, that includes tasks with dead letters.
         With `dry_run` it only reports them. It raises `ConfigError` if there is neither a filter nor `tokens`.
         Timers with ``task=True`` and schedules survive a cancellation by `labels`, and ``left_timers`` names them.
         """

@@ -67,6 +67,8 @@ class TaskReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     tasks: dict[str, LocalWork] = {}
     undoable_kinds: list[str] = []
     """The kinds that have ``undo=``."""
+    cancels_dead_letters: bool = False
+    """A task that has only dead letters can be cancelled, by the check ``cancelled-dead-letter``."""
     sending: bool = False
     """Messages of any task may be in flight from this participant."""
     settled: bool = False

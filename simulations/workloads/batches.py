@@ -2,6 +2,7 @@
 
 Each item has its own agent. Its parent reaches it by a send, a call or a timer, in the same task or in a child task.
 All items share a limit. The operator retries once, and `simulations.oracles.delivery.batches` checks the result.
+At level 3, the operator of every fourth seed first cancels the root's task, if that has failed.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from simulations.world.event_queue import MS, SECOND
 from simulations.world.violations import LivenessViolation
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
     from participant.sinks.base import Sink
     from protocol.offline.reader import EpochReader
@@ -127,6 +128,11 @@ async def _ask_model(*, is_known: bool) -> None:
         raise NotDone("there is no such model")
 
 
+def _side_effects(items: Iterable[Item]) -> list[str]:
+    verbs = {True: ("reserve", "publish"), False: ("publish",)}
+    return [f"{verb} {item.name}" for item in items for verb in verbs[item.reserves]]
+
+
 class Batches(Customers):
     """The workload: one generated tree, and its operator."""
 
@@ -209,9 +215,7 @@ class Batches(Customers):
         process.run(self._repair(process, states), name="operator")
         if not cluster.world.run(cluster.world.now + _DONE_NS, until=lambda: bool(states)):
             raise LivenessViolation("I150", "the batch does not finish")
-        items = list(self._root.walk())
-        reservations = [f"reserve {item.name}" for item in items if item.reserves]
-        self._oracle.check_done(states, reservations + [f"publish {item.name}" for item in items])
+        self._oracle.check_done(states, _side_effects(self._root.walk()))
 
     async def _repair(self, process: ParticipantProcess, states: list[str]) -> None:
         assert process.driver is not None, "it is a member"
@@ -224,7 +228,9 @@ class Batches(Customers):
             return [(await requests.send(token, "wait", None, exists=True)).state for token in unawaited]
 
         await self._submit(process)
-        await wait_for_all()
+        root_state, *_ = await wait_for_all()
+        if root_state == "failed" and self.options.exact == "always" and self.options.seed % 4 == 0:
+            await self._cancel_root(process)
         self._oracle.corrected = True
         selection = (
             TaskSelection(labels=_TENANT, state="failed") if self.options.history else TaskSelection(tokens=tokens)
@@ -232,6 +238,17 @@ class Batches(Customers):
         if (await requests.send_bulk("retry", selection)).retried:
             process.cluster.probes.hit("batch.retried")
         states += await wait_for_all()
+
+    async def _cancel_root(self, process: ParticipantProcess) -> None:
+        assert process.driver is not None, "it is a member"
+        requests = process.driver.local_tasks().requests
+        task = self._root.task
+        if self._random.chance(1, 2):
+            await requests.send(task, "cancel", None)
+        else:
+            await requests.send_bulk("cancel", TaskSelection(tokens=[task]))
+        self._oracle.cancelled(_side_effects(item for item in self._root.walk() if item.task == task))
+        process.cluster.probes.hit("batch.cancelled_after_failing")
 
     def check_final_state(self, cluster: SimulatedCluster) -> None:
         self._oracle.raise_deferred()

@@ -127,7 +127,7 @@ class TaskService:
                 was_seen = first.exists and first.answers.incarnation == view.answers.incarnation
                 if not (exists or was_seen):
                     self._require_task(view)
-            elif action in _MODES and (not view.finished or token in self._ledger.state.tasks):
+            elif action in _MODES and self._applies(_MODES[action], view):
                 await self._set_mode(token, _MODES[action], by, agent)
                 view = await self._progress(token, view.verdict)
             elif authorize is not None and has_pending(view.answers, token):
@@ -260,6 +260,12 @@ class TaskService:
 
     # --- controlling --------------------------------------------------------------------------------------------------
 
+    def _applies(self, mode: TaskMode, view: TaskView) -> bool:
+        """Whether a pause, resume or cancellation has any effect on this task."""
+        if not view.finished or view.token in self._ledger.state.tasks:
+            return True
+        return mode == CANCELLED and view.has_dead_letters_to_cancel
+
     async def _has_work(self, token: str) -> bool:
         return has_pending(await probe(self._coordinator, ProbeTasks(tokens=(token,))), token)
 
@@ -271,7 +277,8 @@ class TaskService:
     async def _retry(self, token: str, by: str, *, confirmed: bool) -> TaskStatus:
         control = self._ledger.state.tasks.get(token)
         if control is not None and control.cancels_all:
-            raise Refused("task-cancelled", f"task {token!a} is cancelled; start it again with a new token")
+            remedy = "start it again with a new token. `cleancut dead-letters retry` lets its dead letters clean up"
+            raise Refused("task-cancelled", f"task {token!a} is cancelled; {remedy}")
         result = BulkResult()
         await self.bulk.wait_for_handovers()
         await self.bulk.retry((token,), by, result, confirmed=confirmed)

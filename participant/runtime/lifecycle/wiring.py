@@ -306,6 +306,7 @@ class Wiring(ABC):
                 self.core,
                 requests=requests,
                 undoable_kinds=[cls.kind for cls in self.program.classes if cls.__cleancut_undo__],
+                cancels_dead_letters=checks.CANCELLED_DEAD_LETTER in self.program.mistakes.enabled,
                 waits=TaskWaits(self.core, requests, self.scheduler.calls),
                 scheduler=self.scheduler,
                 sleepers=self.sleepers,

@@ -40,3 +40,12 @@ def _replaces_labels(patcher: Patcher) -> None:
     from participant.agents.messaging import outgoing
 
     patcher.method(outgoing, "with_added", lambda _: lambda _inherited, added: added)
+
+
+@mutant("failed-task-not-cancelled", caught_by="I96", blind=False, workload="batches", world={"exact": "always"})
+def _ignores_cancellation(patcher: Patcher) -> None:
+    """The cancellation of a task that has only dead letters does nothing."""
+    from coordinator.runtime.tasks import bulk, view
+
+    for module in (bulk, view):
+        patcher.method(module, "cancels_dead_letters", lambda _: lambda _answers: False)

@@ -1,6 +1,7 @@
 """The oracle of batches.
 
 I150: after wrong settings are corrected and one retry, every accepted item is done once.
+I96: if the operator has cancelled a failed task first, that retry starts none of its side effects.
 I151: each turn has the task, labels and priority that its program implies.
 """
 
@@ -18,6 +19,8 @@ class BatchOracle:
         self.corrected = False
         self.step_ids: defaultdict[str, set[str]] = defaultdict(set)
         """The ids under which each side effect was requested. Each id takes effect once."""
+        self.cancelled_effects: set[str] | None = None
+        """After a cancellation: the side effects of that task which had not happened."""
         self._violations: list[Violation] = []
 
     def check_inherited(self, item: str, actual: object, expected: object) -> None:
@@ -25,9 +28,17 @@ class BatchOracle:
         if actual != expected:
             self._violations.append(Violation("I151", f"{item} runs with {actual} instead of {expected}"))
 
+    def cancelled(self, effects: list[str]) -> None:
+        """Record that the task with these side effects was cancelled."""
+        self.cancelled_effects = {effect for effect in effects if not self.step_ids[effect]}
+
     def check_done(self, states: list[str], effects: list[str]) -> None:
         """Check the tasks' final states, and all side effects that the program has."""
         self.raise_deferred()
+        if self.cancelled_effects is not None:
+            if late := sorted(effect for effect in self.cancelled_effects if self.step_ids[effect]):
+                raise Violation("I96", f"'{late[0]}' has happened after its failed task was cancelled")
+            return
         for effect in effects:
             if len(self.step_ids[effect]) != 1:
                 raise Violation("I150", f"after the retry, '{effect}' has happened {len(self.step_ids[effect])} times")

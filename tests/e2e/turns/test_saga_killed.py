@@ -22,6 +22,19 @@ def test_a_killed_saga_compensates_once_and_waits_for_a_confirmation(tmp_path):
     ]
 
 
+def test_a_block_that_is_cancelled_as_a_dead_letter_is_only_compensated_after_a_kill(tmp_path):
+    def run(*arguments):
+        command = [sys.executable, "-m", *arguments]
+        return subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+
+    environment = {**ENVIRONMENT, "PYTHONPATH": str(ROOT)}
+    cancelled = run("tests.support.programs.cancelled_saga_program", "cancel")
+    assert cancelled.returncode == -signal.SIGKILL, cancelled.stderr
+    retried = run("tests.support.programs.cancelled_saga_program", "retry")
+    assert retried.stdout == "0 retried; cancelled\n", retried.stderr
+    assert (tmp_path / "book").read_text().splitlines() == ["seats", "undo payment", "undo seats"]
+
+
 @pytest.mark.thorough(but=["handler"])
 @pytest.mark.parametrize("form", ["workflow", "handler"])
 def test_a_block_that_is_killed_in_each_compensation_makes_each_once_and_in_order(tmp_path, form):

@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 import sqlalchemy
 
-from cleancut import Backoff, NotDone, Rejected, Retry, StepFailed, WorkflowContext, transaction, workflow
+from cleancut import Backoff, NotDone, Refused, Rejected, Retry, StepFailed, WorkflowContext, transaction, workflow
 from tests.integration.in_process.sagas.agency import agency, book, booking, cancel, reservation, running
 from tests.support.accounts import alerts_of
 from tests.support.waiting import until
@@ -257,6 +257,59 @@ async def test_a_dead_letter_keeps_its_block_open_until_it_is_retried_and_cancel
         await trip.task.cancel()
         await trip.cluster.advance(5)
     assert agency.log == [*BOOKED, "cancel flight", *UNDONE]
+
+
+async def fail_for_good(trip):
+    """Make a dead letter of an open block. The outage is over afterwards, so a retry could complete the block."""
+    agency.errors["book flight"] = NotDone("busy")
+    await trip.cluster.advance("1h")
+    assert (await trip.task.wait()).state == "failed"
+    agency.errors.clear()
+
+
+@pytest.mark.parametrize("in_bulk", [False, True])
+@pytest.mark.parametrize("crashes", [False, True])
+async def test_no_retry_completes_a_block_that_was_cancelled_as_a_dead_letter(tmp_path, in_bulk, crashes):
+    async with running(holiday, "workflow", tmp_path) as trip:
+        team = trip.cluster.client
+        await fail_for_good(trip)
+        if in_bulk:
+            assert (await team.cancel_tasks(state="failed")).tasks == [trip.task.token]
+        else:
+            assert (await trip.task.cancel()).state == "cancelled"
+        if crashes:
+            await trip.crash()
+
+        with pytest.raises(Refused, match="dead-letters retry"):
+            await trip.task.retry_failed()
+        assert (await team.retry_tasks(tokens=[trip.task.token])).retried == 0
+        await trip.cluster.retry_dead_letters(agent=trip.agent)
+        await trip.cluster.advance(5)
+        assert trip.cluster["budget/it"].reserved == 0
+        assert not trip.failure
+    assert agency.log == [*BOOKED, "cancel flight", *UNDONE]
+    assert agency.outcomes == ["cancelled"]
+
+
+@pytest.mark.parametrize("strict", [0, 1, 2])
+async def test_below_level_3_a_retry_completes_a_block_that_was_cancelled_as_a_dead_letter(tmp_path, strict):
+    async with running(holiday, "workflow", tmp_path, strict=strict) as trip:
+        await fail_for_good(trip)
+        assert (await trip.task.cancel()).state == "failed"
+        assert (await trip.cluster.client.cancel_tasks(state="failed")).tasks == []
+        await trip.retry()
+    assert agency.log == [*BOOKED, "book flight"]
+
+
+async def test_a_pause_leaves_a_dead_letter_retryable_and_a_cancellation_leaves_a_finished_block(tmp_path):
+    async with running(holiday, "workflow", tmp_path) as trip:
+        await fail_for_good(trip)
+        assert (await trip.task.pause()).state == "failed"
+        await trip.retry()
+        assert (await trip.task.wait()).state == "done"
+        assert (await trip.task.cancel()).state == "done"
+        assert (await trip.cluster.client.cancel_tasks(tokens=[trip.task.token])).tasks == []
+    assert agency.log == [*BOOKED, "book flight"]
 
 
 async def test_a_rollback_during_the_compensation_repeats_no_step(form, tmp_path):
