@@ -123,7 +123,8 @@ async def _handle_command(participant: Participant, line: bytes, meter: StallMet
     match command["do"]:
         case "ingest":
             target, amount = command["send"]
-            await participant.ingest(command["agent"], tokens.Send(target, amount))
+            # A script's hosts have no input log, and none of them crashes.
+            participant.ingest_nowait(command["agent"], tokens.Send(target, amount))
             _answer({"ok": True})
         case "statistics":
             _answer({"statistics": participant.statistics(), "stall": meter.result()})

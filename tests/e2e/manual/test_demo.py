@@ -149,7 +149,7 @@ def test_a_killed_demo_leaves_no_process_behind(tmp_path):
     block_until(lambda: processes_naming(str(tmp_path)) == [], "children end with their parent", 10)
 
 
-@pytest.mark.thorough(but=["2nodes-simple"])
+@pytest.mark.thorough(but=["ring"])
 @pytest.mark.parametrize("case", ["ring", *OTHERS])
 def test_a_script_runs_on_real_processes_and_every_cut_conserves_its_tokens(case, tmp_path):
     top = script_file(OTHERS[case][0] if case in OTHERS else f"{case}.top")
