@@ -70,7 +70,7 @@ def test_the_commands_of_a_page_do_what_it_shows(page, tmp_path, monkeypatch, re
         for block in blocks(page, "console"):
             for command in commands(block):
                 if block.marker == NOT_RUN:
-                    check_options(command.text, monkeypatch)
+                    check_options(command.text, monkeypatch, folder=tmp_path)
                 else:
                     shell.carry_out(command)
     finally:
@@ -84,15 +84,15 @@ def test_no_block_is_skipped(page):
     assert 2 * len(blocks(page)) == len(fences)
 
 
-def check_options(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Have the command's own parser read a line that is not carried out; of `make`, its targets."""
+def check_options(text: str, monkeypatch: pytest.MonkeyPatch, folder: Path = ROOT) -> None:
+    """Check a command without running it: its options, its make targets, or its script, which may be in `folder`."""
     words = shlex.split(re.sub(r"\\\n|\$\(.*?\)", " ", text).partition(" #")[0])
     if words[0] == "cleancut":
         with monkeypatch.context() as patch:
             patch.setattr(click.Command, "invoke", lambda _command, _context: None)
             root.main(args=words[1:], prog_name="cleancut", standalone_mode=False)
     elif words[0] == "python" and words[1] != "-m":
-        assert (ROOT / words[1]).exists(), text
+        assert (ROOT / words[1]).exists() or (folder / words[1]).exists(), text
     elif words[0] == "make":
         targets = re.findall(r"^([a-z-]+):.*##", (ROOT / "Makefile").read_text(), re.MULTILINE)
         assert {word for word in words[1:] if "=" not in word} <= set(targets), text

@@ -124,7 +124,8 @@ def test_a_step_in_doubt_or_that_has_diverged_is_settled(shop, tab):
 
     shop.give("payments/main", "Paid", "tip", order="tip", cents=100)
     diverged = tab.item("Steps in doubt", "diverged")
-    tab.expect(diverged.get_by_role("button")).to_have_text(["Run the new step", "Take the recorded result"])
+    choices = ["Run the new step", "Take the recorded result", "End without cleanup"]
+    tab.expect(diverged.get_by_role("button")).to_have_text(choices)
     tab.press("Take the recorded result")
     tab.confirm("Take it")
     block_until(lambda: shop.api("inputs/tip?wait=5s")["reply"] == "ch_tip_100")
@@ -134,7 +135,7 @@ def test_a_step_in_doubt_or_that_has_diverged_is_settled(shop, tab):
 def test_a_diverged_step_without_an_outcome_is_settled_like_one_in_doubt(shop, tab):
     shop.give("payments/main", "Pickup", "pickup")
     diverged = tab.item("Steps in doubt", "may or may not have happened with (True,)")
-    tab.expect(diverged.get_by_role("button")).to_have_text(["It happened", "It did not happen"])
+    tab.expect(diverged.get_by_role("button")).to_have_text(["It happened", "It did not happen", "End without cleanup"])
     tab.press("It did not happen", diverged)
     tab.confirm("Call it")
     block_until(lambda: shop.api("inputs/pickup?wait=5s")["reply"] == "parcel-pickup")
