@@ -106,6 +106,8 @@ def test_a_step_in_doubt_or_that_has_diverged_is_settled(shop, tab):
     shop.place(4702, "lamp", express=True)
     tab.shows("1 step in doubt", tab.card("Health"))
     doubt = tab.item("Steps in doubt", "book_courier('4702', True)")
+    # The step is listed before its turn parks. The form is then replaced, which closes an open dialog.
+    tab.shows("End without cleanup", doubt)
     (before,) = shop.api("effects?in_doubt=1")["effects"]
     tab.press("It did not happen", doubt)
     tab.confirm("Call it")
