@@ -54,6 +54,8 @@ class Shop(CliCluster):
         self.command(f"coordinators add {place}")
         self.start(name)
         self.command(f"coordinators add {place} --wait")
+        # It votes a moment before it answers requests.
+        block_until(lambda: "leads in term" in (self.folder / f"{name}.log").read_text())
 
     def lose_coordinators(self):
         self.close()
