@@ -183,7 +183,7 @@ MUTANTS = {
         True,
         "paid twice",
     ),
-    "no tool resumes": (resumable_tools, "is_resumable", lambda _: False, True, "asked for nothing"),
+    "no tool resumes": (resumable_tools.SafeSection, "begins_safely", False, True, "asked for nothing"),
     "a message overtakes a failed one": (_Exchange, "_protect_uncommitted_calls", nothing, False, "is forgotten"),
     "a refused message is left out": (Transcript, "led_to_something", False, False, "is forgotten"),
     "a refusal counts as an outage": (edge, "rejection_for", lambda *_: None, False, "made again"),

@@ -77,6 +77,8 @@ async def test_all_views_of_all_coordinators_name_a_lost_participant_and_a_lost_
 async def test_frequent_elections_are_a_problem_though_a_leader_is_there(tmp_path):
     async with cluster(tmp_path, 3) as made:
         leader = await made.leader()
+        # A coordinator does not log the elections from before it has caught up.
+        await until(lambda: all("leads in term" in coordinator.text() for coordinator in made.coordinators))
         assert "elections" not in await problems(made, leader)
         for _ in range(4):
             leader = await freeze_until_replaced(made, leader)
