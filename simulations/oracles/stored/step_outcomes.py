@@ -139,7 +139,11 @@ class StepOutcomes:
         }
         if not reasons.get(step.how or ""):
             return f"that is not how it came about: {truth}"
-        own_calls = sum(turn_id == turn_key[1] for _, turn_id in truth.calls[: truth.before_end[step.ended_ms or 0]])
+        earlier_calls = truth.calls[: truth.before_end[step.ended_ms or 0]]
+        if self._cluster.options.own_ledgers:
+            # A partitioned host continues in its old incarnation, and cannot see the ledger of its successor.
+            earlier_calls = [(made_in, turn_id) for made_in, turn_id in earlier_calls if made_in <= turn.incarnation]
+        own_calls = sum(turn_id == turn_key[1] for _, turn_id in earlier_calls)
         if step.runs > len(truth.calls) or (step.runs_exact and step.runs < own_calls):
             return f"its function was called {len(truth.calls)} times: {truth}"
         return ""
