@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from cleancut import Agent, Context, WorkflowContext, handler, value, workflow
+from cleancut import Agent, Context, TakeRecorded, WorkflowContext, handler, value, workflow
 from cleancut.sinks import MemorySink
 from cleancut.streams import Batch, Chunk, Cursor, MemorySource, Record, legacy
 from cleancut.streams.plans import Plan
@@ -48,8 +48,8 @@ class BulkAccount(Agent, kind="account"):
             ctx.emit("receipts", number)
 
 
-def shop(source, account=BulkAccount):
-    return Cluster(hosts=[account], sources=[source], sinks=[MemorySink("receipts")], strict=True)
+def shop(source, account=BulkAccount, *, strict=True):
+    return Cluster(hosts=[account], sources=[source], sinks=[MemorySink("receipts")], strict=strict)
 
 
 async def append_in_threes(cluster, source, count):
@@ -97,9 +97,10 @@ async def test_restore_past_deleted_records_repeats_nothing(trimmed, removed, bo
         assert cluster["account/ann"].numbers == [*booked, 12]
 
 
-async def test_retry_delivers_the_remains_of_a_batch_without_repeating_it():
+@pytest.mark.parametrize("strict", [1, 3])
+async def test_retry_delivers_the_remains_of_a_batch_without_repeating_it(strict):
     source = CompactedSource()
-    async with shop(source, Account) as cluster:
+    async with shop(source, Account, strict=strict) as cluster:
         saved = await cluster.epoch()
         await append_in_threes(cluster, source, 6)
         source.removed.add(0)
@@ -191,7 +192,7 @@ def forwarding(how):
     return Forwarder
 
 
-@pytest.mark.parametrize("strict", [False, True])
+@pytest.mark.parametrize("strict", [0, 1, 3])
 @pytest.mark.parametrize("how", ["emit", "send", "task", "one clerk", "timer", "workflow"])
 async def test_no_output_of_the_remains_is_lost_or_repeated_if_the_sink_had_a_part(how, strict):
     source = CompactedSource()
@@ -287,3 +288,18 @@ def test_plan_of_data_format_6_covers_its_span():
     chunk = Chunk(records, Cursor("id-13", 13))
     assert plan.count_in(chunk) == (2, True)
     assert legacy.upgraded([(7, [0, 2])], chunk, 2) == ([(7, ["id-10", "id-12"])], Cursor("id-12", 12))
+
+
+async def test_at_level_3_a_step_for_the_whole_batch_waits_for_a_decision_and_is_not_repeated():
+    source = CompactedSource()
+    async with shop(source, strict=3) as cluster:
+        saved = await cluster.epoch()
+        await append_in_threes(cluster, source, 3)
+        source.removed.add(0)
+        await restore_and_continue(cluster, saved)
+        assert await cluster.retry_dead_letters() == 1
+        (turn,) = await until(lambda: cluster.participant_of("account/ann").parked)
+        assert turn.cause == "diverged"
+        await cluster.settle(turn.token, TakeRecorded())
+        await until(lambda: cluster["account/ann"].numbers == [1, 2])
+        assert PAID == [0, 1, 2]

@@ -1,7 +1,8 @@
 """Reports a handler's requests to its script, and holds the turn if the machine says so.
 
 `participant.agents.replay.script` has the rules. Steps inside a step have no script, and neither has an adapter's chat,
-or an undo command, whose code is Cleancut's own.
+or an undo command, whose code is Cleancut's own. Nor has a turn whose message has changed, because its batch has lost
+records.
 """
 
 from __future__ import annotations
