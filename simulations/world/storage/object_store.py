@@ -398,7 +398,8 @@ class SimulatedStore:
         else:
             self._disk.spoil(f"{self._cluster}/{key}", wrong)
         family = {EPOCHS_PREFIX: "manifest", SNAPSHOTS_PREFIX: "snapshot", PACKS_PREFIX: "pack", "history/": "history"}
-        self._probes.hit(f"store.rotten_{family[key[: key.index('/') + 1]]}")
+        prefix = key[: key.index("/") + 1]
+        self._probes.hit(f"store.rotten_{family.get(prefix, 'other')}")  # such as the object of a health check
         return True
 
     def died(self, who: str) -> None:
