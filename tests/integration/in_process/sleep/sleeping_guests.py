@@ -93,6 +93,9 @@ class Inn(Cluster):
 
     async def restart(self, *, epoch=False):
         saved = await self.epoch() if epoch or self._durability == "epoch" else None
+        if self._durability == "turn":
+            # A thread writes the log's base. From an older base, the restart would replay turns and so wake agents.
+            await self.host._running().turn_log.covered_by(0)
         await self.crash("p1")
         await (self.restore(saved) if self._durability == "epoch" else self.resume())
         await self.idle()
