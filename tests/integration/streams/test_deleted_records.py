@@ -303,3 +303,36 @@ async def test_at_level_3_a_step_for_the_whole_batch_waits_for_a_decision_and_is
         await cluster.settle(turn.token, TakeRecorded())
         await until(lambda: cluster["account/ann"].numbers == [1, 2])
         assert PAID == [0, 1, 2]
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+async def test_at_level_3_a_workflow_started_by_the_remains_is_held_only_if_edited(is_edited):
+    reads_clock = False
+
+    @workflow
+    async def booking(ctx: WorkflowContext, deposit: Deposit) -> None:
+        if reads_clock:
+            ctx.now()  # only level 3 holds a turn for this edit
+        await ctx.sleep(1000)
+        await ctx.step(pay, deposit.number)
+
+    source = CompactedSource()
+    async with Cluster(hosts=[forwarding("workflow"), booking], sources=[source], strict=3) as cluster:
+        saved = await cluster.epoch()
+        for number in range(3):
+            source.append(number)
+        await cluster.advance(5)
+        source.removed.add(0)
+        await cluster.restore(saved)
+        await cluster.advance(5)
+        assert await cluster.retry_dead_letters() == 1
+        await cluster.advance(5)
+        waiting = await cluster.epoch()
+        reads_clock = is_edited
+        await cluster.restore(waiting)
+        await cluster.advance(1000)
+        assert sorted(PAID) == ([] if is_edited else [1, 2])
+        reads_clock = False
+        await cluster.restore(waiting)
+        await cluster.advance(1000)
+        assert sorted(PAID) == [1, 2]
