@@ -35,7 +35,8 @@ async def request(agent: str) -> None:
         raise ConnectionError("refused")
 
 
-@limited(Limit("one-at-a-time", concurrency=1, fair_by="tenant"))
+# A rate makes the steps wait on the cluster's clock. Otherwise the threads that load agents would set their order.
+@limited(Limit("quota", rate="40/s", fair_by="tenant"))
 async def limited_request() -> None:
     pass
 
@@ -162,4 +163,4 @@ async def test_sleeping_agents_that_are_due_together_alternate_by_tenant(wait: s
         await put_all_to_sleep(cluster, seconds=8)
         await advance(cluster, 5)
         assert len(service.done) == 2 * COUNT
-        assert 14 <= sum("south" in agent for agent in service.done[:40]) <= 26
+        assert 17 <= sum("south" in agent for agent in service.done[:40]) <= 23
