@@ -26,11 +26,19 @@ LOAD_MAX: Final = 0.75
 """Above this load, long queues arise by chance alone, so commits are required only while agents are idle."""
 _CLOCK_READS: Final = 6
 """Clock reads between receiving a frame and sending the next (a turn or two). Each costs `Options.turn_ns`."""
+_SYNCS: Final = 2
+"""Syncs of a turn log that an acknowledgement waits for: the one in progress, and the next, which has the frame."""
+
+
+def _write_ns(options: Options) -> int:
+    """Average time of a put or a sync. The occasional slow one doubles it."""
+    return 2 * options.store_ns
 
 
 def round_trip_ns(options: Options) -> int:
     """Time from a frame to the next one, which must wait for its acknowledgement."""
-    return 2 * (options.latency_ns + options.jitter_ns + _CLOCK_READS * options.turn_ns)
+    logging_ns = _SYNCS * _write_ns(options) if options.turns else 0
+    return 2 * (options.latency_ns + options.jitter_ns + _CLOCK_READS * options.turn_ns) + logging_ns
 
 
 def frame_trip_ns(options: Options) -> float:
@@ -71,8 +79,5 @@ def captured_ns(options: Options, messages: int) -> int:
     size = messages * kind_of(options).item_bytes
     pieces = min(messages, size // options.piece_bytes)
     packs = min(pieces, size // options.pack_bytes)
-    # A put takes twice `store_ns` on average, and a slow one holds up those behind it.
-    return (
-        pieces * options.turn_ns * (options.slice_steps + _CLOCK_READS) // options.slice_steps
-        + packs * 2 * options.store_ns
-    )
+    encoding_ns = pieces * options.turn_ns * (options.slice_steps + _CLOCK_READS) // options.slice_steps
+    return encoding_ns + packs * _write_ns(options)  # a slow put holds up those behind it

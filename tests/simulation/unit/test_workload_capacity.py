@@ -7,6 +7,8 @@ from protocol.limits import CHANNEL_WINDOW_BYTES, MIB
 from simulations.cluster.cluster import SimulatedCluster
 from simulations.faults.swarm import generate_options, generate_swarm_run
 from simulations.options import Options
+from simulations.run import run
+from simulations.sweeps.seeds import generate_run
 from simulations.workloads.capacity import (
     GENERATED_LOAD_MAX,
     LOAD_MAX,
@@ -77,6 +79,25 @@ def test_a_window_of_one_frame_carries_at_least_what_is_computed(turn_ns, jitter
     assert given > brought + 100, "there is a queue all the time"
     assert brought * frame_trip_ns(options) > 0.9 * 6 * SECOND
     assert brought * frame_trip_ns(options) < 2.5 * 6 * SECOND
+
+
+@pytest.mark.thorough(but=["20000000"])
+@pytest.mark.parametrize("store_ns", [MS, 5 * MS, 20 * MS])
+def test_the_estimate_includes_the_syncs_that_an_acknowledgement_waits_for(store_ns):
+    narrow = {"nodes": 2, "window_bytes": 1, "frame_bytes": 64, "tick_ns": 20 * MS, "burst": 8}
+    options = options_of(turns=True, recovery=True, store_ns=store_ns, **narrow)
+    given, brought = played(options, 6)
+    assert given > brought + 100, "there is a queue all the time"
+    assert 0.9 * 6 * SECOND < brought * frame_trip_ns(options) < 2.5 * 6 * SECOND
+
+
+def test_epochs_commit_in_a_generated_star_with_turn_logs_and_a_window_of_one_frame():
+    spec = generate_run(1083291623211154)
+    options = spec.options
+    assert (options.topology, options.turns, options.window_bytes) == ("star", True, 1)
+    assert load(options) <= LOAD_MAX, "otherwise no commit would be required under load"
+    outcome = run(spec)
+    assert outcome.ok, outcome.text
 
 
 def test_slower_agents_match_the_load_of_generated_worlds():
