@@ -26,7 +26,6 @@ from blake3 import blake3
 
 from participant.agents.blocking import BlockingContext, SendOptions
 from participant.agents.failures import doubtful_outputs
-from participant.agents.failures.doubtful_outputs import is_renumbered
 from participant.agents.failures.misuse import WorkflowHints
 from participant.agents.failures.policies import Retry
 from participant.agents.messaging import outgoing
@@ -1072,7 +1071,7 @@ class Context(WorkflowHints):
     @property
     def has_script(self) -> bool:
         """Internal: whether ``strict=3`` compares its replays. Nested steps, chats and undo have their own rules."""
-        if is_renumbered(self._message.headers) and not self.is_workflow:
+        if doubtful_outputs.is_renumbered(self._message.headers) and not self.is_workflow:
             return False  # its batch has lost records, so the earlier runs of this turn had another message
         return not (self.within or self.is_conversation or self._message.type.startswith(UNDO_PREFIX))
 
