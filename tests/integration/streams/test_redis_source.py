@@ -1,13 +1,18 @@
 """`RedisSource` on a real server."""
 
-from contextlib import ExitStack
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack, contextmanager
 
 import pytest
 from redis import Redis
 
+from cleancut import Client
 from cleancut.streams import RedisSource
 from simulations.processes.demo.ports import free_ports
 from tests.integration.streams.source_cli import cleancut
+from tests.support.clusters.cli_cluster import ROOT
 from tests.support.prerequisites import program
 from tests.support.programs.stream_shop import PAID, route, skip_deleted, splits_of, until_booked, until_state, worker
 from tests.support.servers.brokers import Server
@@ -53,6 +58,45 @@ async def test_restore_after_xdel_and_trimming_repeats_no_batch(redis_server, re
         assert "cleancut.output 7 sink receipts may already have" in await cleancut("dead-letters", "list", *where)
         assert (await shop.drop_dead_letters()).count == 2
     assert list(range(13)) == PAID
+
+
+@contextmanager
+def batch_process(folder, url):
+    command = [sys.executable, "-m", "tests.support.programs.batch_program", folder, url]
+    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stdout.readline() == "ready\n"
+            yield process
+        finally:
+            process.kill()
+
+
+async def test_at_level_3_a_kill_in_the_remains_of_a_batch_holds_and_repeats_nothing(redis_server, redis, tmp_path):
+    where = ("--dir", tmp_path / "shop")
+
+    async def has_dead_letter():
+        return "deleted 1 of the records" in await cleancut("dead-letters", "list", *where)
+
+    add(redis, 0)
+    with batch_process(tmp_path, redis_server.url) as process:
+        async with Client(folder=tmp_path / "shop") as client:
+            await until_booked(client, [0])
+            await cleancut("epoch", "trigger", "--name", "before", *where)
+            with redis.pipeline() as atomic:
+                add(atomic, 1, 2, 3)
+                ids = atomic.execute()
+            await until_booked(client, [0, 1, 2, 3])
+        redis.xdel("shop:orders", ids[0])
+        await cleancut("epoch", "restore", "before", "--yes", *where)
+        await until(has_dead_letter)
+        (tmp_path / "crash").touch()
+        await cleancut("dead-letters", "retry", "--all", *where)
+        assert await until(process.poll) == -signal.SIGKILL
+    with batch_process(tmp_path, redis_server.url):
+        await cleancut("dead-letters", "retry", "--all", *where)  # the kill may have come before the retry was logged
+        async with Client(folder=tmp_path / "shop") as client:
+            await until_booked(client, [0, 2, 3])
+    assert (tmp_path / "paid").read_text().split() == ["0", "1", "2", "3"]
 
 
 async def test_only_the_loss_of_unread_entries_stops_a_stream(redis_server, redis, tmp_path):
