@@ -33,6 +33,8 @@ READ_ONLY_COMMAND = re.compile(
     r"cleancut (status|participants|topology|doctor|\S+ (list|show|state|why|verify|history))\b|(cat|tail|ls|curl -s) "
 )
 """Commands that change nothing. They are run again until they show what the page shows."""
+INFO_LINE = re.compile(r"\d{4}-\S+Z info ")
+"""A server logs from several threads, so such a line can come before the one that says that it is ready."""
 PORT = re.compile(r"(?:(?<=:)|(?<=--port ))7[4-7]\d\d\b")
 """Ports of the pages; each stands for a free one."""
 KILL_PROGRAM = re.compile(r"kill (-9 )?\$\(cat \w+/cleancut\.lock\)( +#.*)?")
@@ -137,7 +139,7 @@ class Shell:
             )
         self._background.append(process)
         deadline = time.monotonic() + START_PATIENCE
-        while (values := same_shape([*command.shown, "..."], log.read_text().splitlines())) is None:
+        while (values := same_shape([*command.shown, "..."], _without_info_lines(log.read_text()))) is None:
             if process.poll() is not None or time.monotonic() > deadline:
                 raise AssertionError(_difference(command, text, process.returncode, log.read_text()))
             time.sleep(POLL_SECONDS)
@@ -157,6 +159,10 @@ class Shell:
         if shown not in self._ports:
             self._ports[shown] = str(free_ports(1)[0])
         return self._ports[shown]
+
+
+def _without_info_lines(output: str) -> list[str]:
+    return [line for line in output.splitlines() if not INFO_LINE.match(line)]
 
 
 def _is_identifier(shown: str) -> bool:
