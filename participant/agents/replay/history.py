@@ -12,6 +12,8 @@ Rules:
     * The effect ledger gets a page before the next external effect, but only if the turn has observed something
       nondeterministic. So a sequential handler writes none.
     * A run that cannot reach an event skips it. The history then becomes what this run observed.
+    * Under ``strict=3``, a run can be held as long as its script has lines left. Meanwhile the history is
+      *frozen*: its pages keep the events and lines that the run has loaded.
     * For display only, it also records failures (``failed_calls``): steps, questions and calls that raised, or whose
       wait was cancelled. The journal has no outcome for these, and replay ignores them.
 
@@ -21,6 +23,7 @@ A *lane* is the handler or one of its asyncio tasks, with a name that stays the 
 from __future__ import annotations
 
 from collections import Counter
+from copy import copy
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
@@ -209,6 +212,14 @@ class _Written:
         """The failures that have not been written yet."""
 
 
+class _Frozen(msgspec.Struct):
+    """What the pages of a frozen history contain."""
+
+    events: list[ReplayEvent]
+    lines: list[Line]
+    pages_before: int
+
+
 encode: Final = msgspec.msgpack.Encoder().encode
 decode_page: Final = msgspec.msgpack.Decoder(Page).decode
 decode_traits: Final = msgspec.msgpack.Decoder(Traits).decode
@@ -286,6 +297,7 @@ class ReplayHistory:
         self._journal_pages = 0
         self._before_skips: list[ReplayEvent] | None = None
         """The events as they were before any was skipped."""
+        self._frozen: _Frozen | None = None
         if in_journal or in_ledger:
             self._read(in_journal, sorted(in_ledger, key=lambda page: page.number))
 
@@ -437,6 +449,20 @@ class ReplayHistory:
             self.due = True
         self.script_origin = origin
 
+    def freeze(self) -> None:
+        """Keep this run's changes to the events and lines out of the pages, because its code may be the wrong one."""
+        self._frozen = _Frozen(list(self.events), [copy(line) for line in self.lines], self.pages)
+
+    def unfreeze(self) -> None:
+        """Let the next pages have all that this run has changed."""
+        if self._frozen is None:
+            return
+        self.due = self.due or self.pages > self._frozen.pages_before
+        self._frozen = None
+        for written in (self._journal, self._ledger):
+            written.events = written.lines = 0
+            written.stale = True
+
     def drop_script(self) -> None:
         """Drop the script, because this run is below ``strict=3`` and may take another path."""
         self.replace_lines([])
@@ -464,6 +490,9 @@ class ReplayHistory:
 
     def failed(self, forget: Callable[[ReplayEvent], bool]) -> None:
         """Record a failed attempt, and drop the events that `forget` selects, so that the retry can succeed."""
+        if self._frozen is not None:
+            dropped = {event.of for event in self.events[: self.at] if forget(event)}
+            self._frozen.events = _without(self._frozen.events, lambda event: event.of in dropped)
         self.events[: self.at] = _without(self.events[: self.at], forget)
         self.at = 0
         self.failures = self.failures + 1
@@ -487,6 +516,7 @@ class ReplayHistory:
 
     def replace_last(self, position: Position) -> None:
         """Replace the last observed event, and any after it, with one at this position."""
+        self.unfreeze()  # the next run must see this event, or it would end in the same way
         self.at -= 1
         self.events[self.at :] = [ReplayEvent(position, self.events[self.at].begun, raced=True)]
         self._changed(self.at)
@@ -499,6 +529,11 @@ class ReplayHistory:
             self.events = self._before_skips
             self.at = 0
             self._changed(0)
+            # A line that follows a missing event would end the script.
+            positions = {event.of for event in self.events}
+            for line in self.lines:
+                line.after = tuple(position for position in line.after if position in positions)
+            self.replace_lines(self.lines, is_urgent=False)
 
     def restore_lanes(self) -> None:
         """Move the records back to the lanes in which this run has found them, because its code does not fit them.
@@ -529,7 +564,7 @@ class ReplayHistory:
         """Append a page to the turn's journal. A run's first page is complete, and replaces those of earlier runs."""
         written = self._journal
         lengths = written.events, written.calls, written.times, written.reads
-        if not written.stale and lengths == self._lengths() and written.lines == len(self.lines):
+        if not written.stale and lengths == self._lengths() and written.lines == len((self._frozen or self).lines):
             return
         if not self._journal_pages:
             for position in [position for position in journal if position[:2] == (REPLAY_HISTORY, self.name)]:
@@ -555,11 +590,12 @@ class ReplayHistory:
         self._ledger.failed_calls = {**self.failed_calls}
 
     def _lengths(self) -> tuple[int, int, int, int]:
-        return len(self.events), len(self.calls), len(self._timed), len(self.reads)
+        return len((self._frozen or self).events), len(self.calls), len(self._timed), len(self.reads)
 
     def _page(self, written: _Written) -> bytes:
+        stored = self._frozen or self
         first = written.events
-        new = self.events[first:], self.calls[written.calls :], self._timed[written.times :]
+        new = stored.events[first:], self.calls[written.calls :], self._timed[written.times :]
         reads = list(islice(self.reads.items(), written.reads, None))
         written.events, written.calls, written.times, written.reads = self._lengths()
         failed_calls = list(written.failed_calls.items())
@@ -570,8 +606,8 @@ class ReplayHistory:
         page = Page(self.pages, self.failures, self._past, first, *new, reads, failed_calls, self.patches, requests)
         if self.script_origin is None:
             return encode(page)
-        script = ScriptPage(self.script_origin, written.lines, self.lines[written.lines :])
-        written.lines = len(self.lines)
+        script = ScriptPage(self.script_origin, written.lines, stored.lines[written.lines :])
+        written.lines = len(stored.lines)
         return encode(msgspec.structs.replace(page, script=script))
 
 

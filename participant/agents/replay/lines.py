@@ -36,6 +36,7 @@ class Origin(msgspec.Struct, array_like=True, frozen=True, gc=False):
     history_digest: int
     failed_attempts: int
     code_version: int
+    """0 if it is only known that other code has made a step's claim."""
 
 
 class ScriptPage(msgspec.Struct, array_like=True, frozen=True):

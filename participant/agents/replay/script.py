@@ -10,6 +10,7 @@ Rules:
     * A faster replay may make a call that its first run has not made before a timeout expired. Such an *early* call
       waits for that expiry, and counts only if it survives it.
     * Nothing new starts, and the turn does not end, before the run has reached all lines.
+    * Until then it stores no change to the lines or the events. So a hold lasts, and the earlier code finds its past.
     * The table says which lines bind (`participant.agents.replay.binding`). The others are dropped.
     * A line binds only as long as what has led to it. Another state, another reply or a forgotten error ends the script
       there, and so does an operator's decision. The rules of the lower levels then still apply.
@@ -93,14 +94,16 @@ class Script:
         self._facts: Facts = {"failed_attempt": False, "edited": False, "restarted": is_restarted, "same_input": True}
         if history.lines or past.earlier.only_claimed:
             self._load()
-        if not self.lines_left:
+        if self.lines_left:
+            history.freeze()
+        else:
             history.set_script_origin(self._origin)
 
     # --- what binds ---------------------------------------------------------------------------------------------------
 
     def _load(self) -> None:
         history = self._history
-        is_edited = self._restore_claimed_lines()
+        self._restore_claimed_lines()
         history.loaded_lines = set(history.lines)
         origin = history.script_origin
         if origin is None:
@@ -108,7 +111,7 @@ class Script:
         self._is_complete = True
         self._facts |= {
             "failed_attempt": origin.failed_attempts != history.failures,
-            "edited": is_edited or origin.code_version != self._origin.code_version,
+            "edited": origin.code_version != self._origin.code_version,
             "same_input": origin.history_digest == self._origin.history_digest,
         }
         lines = []
@@ -120,10 +123,9 @@ class Script:
             self._recorded_replies.update(line.replies)
         self._keep_binding(lines, is_cancelled=False)
 
-    def _restore_claimed_lines(self) -> bool:
-        """Append the lines of the steps since the last page. Return whether other code has made one of them."""
+    def _restore_claimed_lines(self) -> None:
+        """Append the lines of the steps since the last page."""
         history = self._history
-        is_edited = False
         expiries = self._expiries_after_lines() if self._past.earlier.only_claimed else ()
         for record in sorted(self._past.earlier.only_claimed, key=lambda claim: claim.traits.line):
             traits = record.traits
@@ -133,14 +135,13 @@ class Script:
                 traits.history_digest, traits.failed_attempts, self._origin.code_version
             )
             if number == len(history.lines) and identity is not None and traits.history_digest == origin.history_digest:
-                history.script_origin = origin
+                is_current = self._past.is_current(traits)
+                history.script_origin = origin if is_current else msgspec.structs.replace(origin, code_version=0)
                 name = step_name(record.position[1])
                 draws = ids, random_numbers
                 line = Line(traits.lane, Sort.STEP, name, identity.arguments, 0, draws, record.position, expiries)
                 history.lines.append(line)
                 expiries = ()
-                is_edited = is_edited or not self._past.is_current(traits)
-        return is_edited
 
     def _expiries_after_lines(self) -> tuple[Position, ...]:
         """Return the recorded timeouts that have expired after the last line."""
@@ -169,6 +170,8 @@ class Script:
         for line in reversed(binding):
             self._by_lane[line.lane].append(line)
         self.lines_left = len(binding)
+        if not binding:
+            self._history.unfreeze()
         kept = {*binding, *self._reached}
         if len(kept) < len(self._history.lines):
             self._is_complete &= not any(self._has_started(line) for line in self._history.lines if line not in kept)
@@ -316,6 +319,7 @@ class Script:
             recorded.after, recorded.replies = line.after, line.replies
             self._history.replace_lines(self._history.lines, is_urgent=False)
         if not self.lines_left:
+            self._history.unfreeze()
             self._history.set_script_origin(self._origin)
             self.keep_pending()
 
@@ -347,7 +351,9 @@ class Script:
     def new_result(self, position: Position) -> None:
         """Note that a step has run, or a question was answered. It may have done so before, if its record is lost."""
         if self.lines_left and position in self._causes and position[0] in {Kind.STEP, Kind.QUESTION}:
-            self.end()
+            is_replaced = position in self._past.matcher.unmatched  # by a step with another name, which is an edit
+            if not is_replaced:
+                self.end()
 
     def cancel(self) -> None:
         """Note that the handler receives its cancellation. What it asks for from now on is its cleanup."""

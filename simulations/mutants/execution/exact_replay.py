@@ -93,7 +93,13 @@ def new_request_overtakes(patcher: Patcher) -> None:
 @mutant("claimed-lines-lost", caught_by="I100 I102 I103", **_runs_of("exact"))
 def claimed_lines_lost(patcher: Patcher) -> None:
     """A crash loses the lines of claims."""
-    _returning(patcher, Script, "_restore_claimed_lines", result=False)
+    _returning(patcher, Script, "_restore_claimed_lines")
+
+
+@mutant("held-run-stores-changes", caught_by="I100 I102 I103", **_runs_of("exact"))
+def held_run_stores_changes(patcher: Patcher) -> None:
+    """A run changes the stored history before it is held."""
+    _returning(patcher, ReplayHistory, "freeze")
 
 
 @mutant("edited-retry-unbound", caught_by="I100 I102 I103", **_runs_of("exact"))

@@ -8,6 +8,7 @@ Without an arrow, it must do nothing.
     deploy CODE    a crash, and new code
     setting CODE   a crash, and other behaviour under the same code version, as after a changed environment variable
     restart        a crash
+    restore        an epoch, a crash, and a restore of that epoch
     revert         a crash, and the first code
     level N        the level of ``strict`` from the next start on. It begins as 3
     says TEXT      the reason of the hold contains this
@@ -107,17 +108,29 @@ def vocabulary(ctx):
         if cancel:
             child.cancel()
 
+    async def do_bound(what):
+        async def settle(token: str) -> None:
+            await act(what, token=token)
+
+        await ctx.step(settle)
+
+    async def or_else(code, fallback):
+        try:
+            await run_code(ctx, code)
+        except NotDone:
+            await run_code(ctx, fallback)
+
     def send(what, text="", **options):
         ctx.send("desk/1", Notice(what, text), **options)
 
-    functions = (Signed, within, reject, fail_once, patched, on_attempt, committed, with_cleanup, start_child)
+    blocks = (within, patched, on_attempt, committed, with_cleanup, or_else)
     return {
-        **{function.__name__: function for function in functions},
+        **{function.__name__: function for function in (Signed, reject, fail_once, start_child, do_bound, *blocks)},
         "do": lambda what, *details, **options: ctx.step(act, what, *details, name=what, idempotent=True, **options),
         "do_as": lambda name, what: ctx.step(act, what, name=name, idempotent=True),
         "pay_to": lambda account: ctx.step(refuse, account, idempotent=True),
         "hang": lambda: ctx.step(hang, idempotent=True),
-        "read": lambda value=1: ctx.step(str, value, repeatable=True),
+        "read": lambda value=1, **options: ctx.step(str, value, repeatable=True, **options),
         "call": lambda what, text="": ctx.call("desk/1", Notice(what, text)),
         "ask": ctx.ask,
         "sleep": ctx.sleep,
@@ -183,6 +196,36 @@ async def test_each_edit_has_the_same_outcome_after_a_rollback(tmp_path, monkeyp
     await play_scenario(tmp_path, monkeypatch, form, lines, source)
 
 
+PASTS = {
+    "closures": ('do_bound("a"); do_bound("b")', "a b"),
+    "call": ('call("a"); do("b")', "a b"),
+    "caught error": ("""or_else('pay_to("wrong")', 'do("a")'); do("b")""", "a b"),
+    "tasks": ("""together('do_bound("a")', 'read(name="stock") & do("b")')""", "a b"),
+}
+HARMLESS_EDITS = {
+    "added": 'read(name="prices"); read(name="rates")',
+    "removed": "",
+    "replaced": 'read(name="prices")',
+}
+
+
+@pytest.mark.parametrize("source", ["log", "epoch", "ledger"])
+@pytest.mark.parametrize("form", ["agent", "workflow"])
+@pytest.mark.parametrize("edit", HARMLESS_EDITS)
+@pytest.mark.parametrize("past", PASTS)
+async def test_hold_lasts_although_its_run_has_passed_a_harmless_edit(tmp_path, monkeypatch, past, edit, form, source):
+    code, actions = PASTS[past]
+    lines = [
+        f'start read(name="rates"); {code}; sleep("5d"); do("last") -> {actions}',
+        f'deploy {HARMLESS_EDITS[edit]}; {code}; sleep("1d"); do("last") -> held',
+        "restart -> held",
+        "restart -> held",
+        "revert",
+        "advance 5d -> last ends",
+    ]
+    await play_scenario(tmp_path, monkeypatch, form, lines, source)
+
+
 async def play_scenario(tmp_path, monkeypatch, form, lines, source):
     vars(world).update(code="", version=1, done=[], tokens=set(), is_hanging=False)
     # A real deploy starts a new process, which computes its code version again.
@@ -198,7 +241,7 @@ async def play_scenario(tmp_path, monkeypatch, form, lines, source):
             world.code = code
             world.version = codes.index(code) + 1 if is_edit else world.version
 
-        async def deploy(code, **how):
+        async def deploy(code, source=source, **how):
             epoch = await cluster.epoch() if source == "epoch" else None
             await cluster.crash(cluster.participant_of(agent).id)
             load(code, **how)
@@ -227,6 +270,8 @@ async def play_scenario(tmp_path, monkeypatch, form, lines, source):
                     await deploy(argument, is_edit=verb == "deploy")
                 case "restart":
                     await deploy(codes[-1], is_edit=False)
+                case "restore":
+                    await deploy(codes[-1], source="epoch", is_edit=False)
                 case "revert":
                     await deploy(codes[0])
                 case "level":

@@ -4,6 +4,8 @@ import random
 
 import pytest
 
+from participant.agents.hosting.cancelling import CANCELLATION
+from participant.agents.replay.binding import Sort
 from participant.agents.replay.history import (
     ReplayEvent,
     ReplayHistory,
@@ -11,6 +13,7 @@ from participant.agents.replay.history import (
     failed_calls_in,
     next_history_digest,
 )
+from participant.agents.replay.lines import Line, Origin
 from protocol.envelope import Envelope
 from protocol.epochs.course import Course
 from protocol.history.records import Step
@@ -115,6 +118,78 @@ def test_replay_history_is_rebuilt_from_journal_and_ledger_despite_lost_pages(se
                 history, before = fresh(pages_of(journal), ledger), history
                 assert history.events == before.events
                 assert history.failures == before.failures
+
+
+def scripted(*events):
+    """Return a loaded history in which one line follows each event."""
+    first = fresh()
+    first.script_origin = Origin(0, 0, 1)
+    for observed in events:
+        first.add(observed)
+        first.lines.append(Line("", Sort.WAIT, "ctx.sleep", after=(observed.of,)))
+    history = fresh(in_ledger=[decode_page(first.for_ledger()[1])])
+    history.loaded_lines = set(history.lines)
+    return history
+
+
+def replace_first_event(history):
+    history.skip(history.batch())
+    history.add(event(9, raced=True))
+    history.lines[0].after = (event(9).of,)
+
+
+def events_and_causes(history):
+    return history.events, [cause[2] for line in history.lines for cause in line.after]
+
+
+def test_a_frozen_history_stores_its_changes_only_once_it_is_unfrozen():
+    history = scripted(event(0), event(1))
+    history.freeze()
+    replace_first_event(history)
+    journal = {}
+    ledger = [decode_page(history.for_ledger()[1])]
+    history.write(journal, MESSAGE)
+    for stored in (fresh(pages_of(journal)), fresh((), ledger)):
+        assert events_and_causes(stored) == ([event(0), event(1)], [0, 1])
+
+    history.unfreeze()
+    assert history.due
+    ledger.append(decode_page(history.for_ledger()[1]))
+    history.write(journal, MESSAGE)
+    for stored in (fresh(pages_of(journal)), fresh((), ledger)):
+        assert events_and_causes(stored) == ([event(9, raced=True), event(1)], [9, 1])
+
+
+def test_an_unchanged_replay_needs_no_page_for_having_been_frozen():
+    history = scripted(event(0))
+    history.freeze()
+    history.follow(*history.batch())
+    history.unfreeze()
+    assert not history.due
+
+
+def test_a_frozen_history_drops_the_error_of_a_failed_attempt_but_not_a_skipped_event():
+    history = scripted(event(0), event(1, error=b"down"), event(2))
+    history.freeze()
+    history.skip(history.batch())
+    history.follow(*history.batch())
+    history.failed(lambda observed: bool(observed.error))
+    assert fresh((), [decode_page(history.for_ledger()[1])]).events == [event(0), event(2)]
+
+
+def test_a_frozen_history_stores_a_cancellation_that_replaces_its_last_event():
+    history = scripted(event(0), event(1))
+    history.freeze()
+    history.follow(*history.batch())
+    history.replace_last(CANCELLATION)
+    assert list(fresh((), [decode_page(history.for_ledger()[1])]).ahead) == [CANCELLATION]
+
+
+def test_no_line_of_a_parked_turn_follows_an_event_that_it_has_taken_back():
+    history = scripted(event(0), event(1))
+    replace_first_event(history)
+    history.parked()
+    assert events_and_causes(history) == ([event(0), event(1)], [1])
 
 
 def after(history):

@@ -1,0 +1,43 @@
+"""A turn that its script has held stays held when its worker is killed, and continues on the earlier code."""
+
+import sys
+from contextlib import contextmanager
+
+import pytest
+
+from cleancut import BlockingClient
+from tests.e2e.web_ui.page_rig import process
+from tests.support.clusters.cli_cluster import ROOT
+from tests.support.waiting import block_until
+
+ORIGINAL = (ROOT / "tests/e2e/programs/monthly_payroll.py").read_text()
+PAYMENT = "await pay(ctx, payee)\n"
+OUTAGE = "        if ctx.attempt == 1:\n            raise ConnectionError('the accounts are unavailable')\n"
+
+
+@contextmanager
+def worker(tmp_path, source):
+    program = tmp_path / "payroll.py"
+    program.write_text(source)
+    with process(sys.executable, str(program), str(tmp_path / "data")) as child:
+        assert child.stdout.readline() == "ready\n"
+        with BlockingClient(folder=tmp_path / "data") as team:
+            yield team
+
+
+@pytest.mark.timeout(200)
+def test_a_payroll_without_its_first_payee_is_held_despite_a_failed_attempt_and_a_kill(tmp_path):
+    with worker(tmp_path, ORIGINAL) as team:
+        block_until(team.questions, "all are paid")
+
+    edited = ORIGINAL.replace('"ann", ', "").replace(PAYMENT, PAYMENT + OUTAGE)
+    for _ in range(2):
+        with worker(tmp_path, edited) as team:
+            (turn,) = block_until(team.blocked_turns, "the payroll is held")
+            assert "has recorded step transfer" in turn.reason
+
+    with worker(tmp_path, ORIGINAL) as team:
+        (question,) = block_until(team.questions, "it asks again")
+        team.answer(question.token, True)
+        assert team.task("payroll/may").wait(60).state == "done"
+    assert (tmp_path / "data.txt").read_text().split() == ["ann", "bob", "cat"]
