@@ -11,6 +11,8 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
 from participant.agents.hosting.host import WaitingQuestion
 from participant.agents.replay.late_answers import is_late, mark_late
 from participant.agents.steps.rules import PLAIN, check_given_enums, encode_given
@@ -283,6 +285,9 @@ class Questions:
             finished = await self._answer_of(host, context, calls, call, token)
             answers_other_text = finished.state is State.DONE and finished.payload != call.question
             if needs_own_text and answers_other_text:
+                # The next wording is this code's. So other code may take its answer, as after any deploy.
+                assert call.traits is not None, "it has been matched"
+                call.traits = replace(call.traits, code_version=run.records.code_version_of(call))
                 mark_late(run.history, token, call)
                 run.records.matcher.forget_lent(call.position)
             if finished.reason != WITHDRAWN and not is_late(run.history, token):
