@@ -65,7 +65,7 @@ class Facts(TypedDict, total=False):
     automatic_retry: bool
     """The run is a retry that no operator has asked for."""
     restarted: bool
-    """The handler has started from its top after a commit."""
+    """This run or the recorded one has started from the handler's top after a commit."""
     same_input: bool
     """It was made from this run's state, message and replies, or the new step resembles it."""
     follows_error: bool

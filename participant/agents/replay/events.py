@@ -43,6 +43,11 @@ class Wait:
         self.seconds = seconds
         """A timer's duration."""
 
+    @property
+    def is_simple_step(self) -> bool:
+        """Whether it is a step that has made no calls of its own, and so waits for no person."""
+        return False
+
 
 # --- facts that take time to find, and are read only if a decision needs them -----------------------------------------
 

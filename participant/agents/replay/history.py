@@ -116,7 +116,7 @@ class Traits(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaul
     timeouts: tuple[RecordedTimeout, ...] = ()
     """Releases up to 0.7.0 record none."""
     line: tuple[int, ...] = ()
-    """Under ``strict=3``: the number of a step's line in the script, and that line's ``draws``."""
+    """Under ``strict=3``: the number of a step's line, that line's ``draws``, and 1 if the handler has restarted."""
     tool_call_id: str = ""
     """For an adapter's tool: the call's id in the transcript. Releases up to 0.7.0 record none."""
     only_runs_agents: bool = False
@@ -491,8 +491,9 @@ class ReplayHistory:
     def failed(self, forget: Callable[[ReplayEvent], bool]) -> None:
         """Record a failed attempt, and drop the events that `forget` selects, so that the retry can succeed."""
         if self._frozen is not None:
-            dropped = {event.of for event in self.events[: self.at] if forget(event)}
-            self._frozen.events = _without(self._frozen.events, lambda event: event.of in dropped)
+            # A step that has taken another's place may have failed there. That leaves the recorded result valid.
+            dropped = {(event.of, event.error) for event in self.events[: self.at] if forget(event)}
+            self._frozen.events = _without(self._frozen.events, lambda event: (event.of, event.error) in dropped)
         self.events[: self.at] = _without(self.events[: self.at], forget)
         self.at = 0
         self.failures = self.failures + 1

@@ -37,6 +37,8 @@ class Origin(msgspec.Struct, array_like=True, frozen=True, gc=False):
     failed_attempts: int
     code_version: int
     """0 if it is only known that other code has made a step's claim."""
+    is_restarted: bool = False
+    """The handler had started from its top after a commit."""
 
 
 class ScriptPage(msgspec.Struct, array_like=True, frozen=True):

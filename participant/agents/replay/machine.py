@@ -14,6 +14,7 @@ Rules:
     5. A new timeout waits until the run has reached the records that bind it. Had it expired in an earlier run, the
        history would say so. One that was open around such a record waits longer (`participant.agents.replay.timeouts`).
     6. A cancellation comes after all recorded outcomes, and before any new one.
+       Under ``strict=3``, edited code first reaches its lines, even if that takes a new ``repeatable`` step.
     7. The calls of tasks that have not received the cancellation continue only if the cleanup waits for them.
     8. A run that is *stuck* stops waiting. It is stuck if it has nothing else to do, or after `REPLAY_TIMEOUT_SECONDS`
        of sleeps and of its own I/O. Recorded events that it has not reached are then dropped.
@@ -115,6 +116,11 @@ class ReplayMachine:
         """Whether timers have raced before the first call."""
         self._timers_since_call: dict[str, int] = {}
         """By lane."""
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether edited code has lines left. It may need a new ``repeatable`` step to reach them."""
+        return self._script is not None and self._script.is_edited and bool(self._script.lines_left)
 
     def step(self, event: Event, now: float) -> Effects:
         """Apply an event, and return what the driver must do, from left to right."""
@@ -337,7 +343,8 @@ class ReplayMachine:
 
     def _deliver_cancellation(self, idle: Idle) -> Effects:
         cancellation = [self.ready[CANCELLATION]]
-        if not (self._cancelled_turn.continued_after_commit() or self._unreached.precede_cancellation()):
+        has_records_left = self._cancelled_turn.continued_after_commit() or self._unreached.precede_cancellation()
+        if not (has_records_left or self.is_catching_up):
             return self._deliver_new(cancellation, idle)
         if others := [wait for wait in self.ready.values() if wait.position != CANCELLATION]:
             return self._deliver_new(others, idle)
@@ -348,6 +355,13 @@ class ReplayMachine:
             if not wait.parks
         )
         return self._unless_stuck(idle, expects=expects) or self._deliver_new(cancellation, idle)
+
+    def _cancellation_awaits_step(self) -> bool:
+        """Whether edited code is in a step that may lead to its lines, while a cancellation is pending."""
+        if CANCELLATION not in self.ready or not self.is_catching_up:
+            return False
+        open_calls = (wait for position, wait in self.calls.items() if position not in self.ready)
+        return any(wait.is_simple_step and not wait.parks for wait in open_calls)
 
     def _end_holding(self, idle: Idle) -> Effects:
         """Release the held calls if the handler is waiting for their tasks, for example through ``asyncio.shield``."""
@@ -375,6 +389,9 @@ class ReplayMachine:
             pauses: The sleeps that may end meanwhile. By default, all that the history lacks.
             is_for_held: It is the held calls that wait.
         """
+        if self._cancellation_awaits_step():
+            self._stuck.restart()  # the step has a time limit of its own
+            return _POLL
         if self._stuck.poll(self._now):
             # Held calls get a timeout of their own, or they would start during the cleanup.
             # That timeout stays expired, so that the later calls of their tasks do not each wait again.

@@ -25,6 +25,7 @@ from itertools import takewhile
 from typing import TYPE_CHECKING, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from participant.agents.hosting.cancelling import CLEANUP_SUFFIX
 from participant.agents.replay.binding import Facts, Moment, Sort, binds
@@ -74,7 +75,7 @@ class Script:
         self._past = past = unreached.past
         self._history = history = past.history
         self._enabled_checks = enabled_checks
-        self._origin = Origin(past.history_digest, history.failures, past.code_version)
+        self._origin = Origin(past.history_digest, history.failures, past.code_version, is_restarted)
         self._by_lane: defaultdict[str, deque[Line]] = defaultdict(deque)
         """The lines that this run has yet to reach."""
         self.lines_left = 0
@@ -112,6 +113,7 @@ class Script:
         self._facts |= {
             "failed_attempt": origin.failed_attempts != history.failures,
             "edited": origin.code_version != self._origin.code_version,
+            "restarted": origin.is_restarted or self._origin.is_restarted,
             "same_input": origin.history_digest == self._origin.history_digest,
         }
         lines = []
@@ -130,13 +132,13 @@ class Script:
         for record in sorted(self._past.earlier.only_claimed, key=lambda claim: claim.traits.line):
             traits = record.traits
             identity = decode_identity(traits.identity)
-            number, ids, random_numbers = traits.line
+            number, ids, random_numbers, *is_restarted = traits.line
             origin = history.script_origin or Origin(
                 traits.history_digest, traits.failed_attempts, self._origin.code_version
             )
             if number == len(history.lines) and identity is not None and traits.history_digest == origin.history_digest:
-                is_current = self._past.is_current(traits)
-                history.script_origin = origin if is_current else msgspec.structs.replace(origin, code_version=0)
+                version = origin.code_version if self._past.is_current(traits) else 0
+                history.script_origin = replace(origin, code_version=version, is_restarted=any(is_restarted))
                 name = step_name(record.position[1])
                 draws = ids, random_numbers
                 line = Line(traits.lane, Sort.STEP, name, identity.arguments, 0, draws, record.position, expiries)

@@ -46,6 +46,9 @@ class Past(Protocol):
     @property
     def code_version(self) -> int: ...
 
+    @property
+    def has_other_code(self) -> bool: ...
+
     def is_current(self, traits: Traits) -> bool: ...
 
     def is_harmless(self, record: RecordedCall) -> bool: ...
@@ -124,12 +127,23 @@ class Unreached:
         """Return the finished calls whose outcomes this run has not received."""
         history = self.past.history
         ended = self.past.earlier.ended
-        return ended and ended.difference(event.of for event in history.events[: history.at])
+        unseen = ended and ended.difference(event.of for event in history.events[: history.at])
+        return unseen and {position for position in unseen if not self._may_be_removed(position)}
+
+    def _may_be_removed(self, position: Position) -> bool:
+        """Whether an edit may have removed or renamed a step, as ``strict=3`` allows for a ``repeatable`` one."""
+        past = self.past
+        record = past.matcher.earlier.get(position)
+        if past.history.script_origin is None or record is None or not record.traits.repeatable:
+            return False
+        return past.is_harmless(record) and past.has_other_code
 
     def _step_binds(self, moment: Moment, record: RecordedCall, situation: Situation, new_step: Call | None) -> bool:
         past = self.past
         position = record.position
         traits = record.traits
+        if self._may_be_removed(position):
+            return False
         has_new_name = new_step is not None and differs_only_in_name(record, new_step)
         facts: Facts = {
             "failed_attempt": traits.failed_attempts != past.history.failures,

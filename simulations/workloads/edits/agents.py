@@ -77,6 +77,8 @@ class Order:
     """What its runs have asked for, before and after the commit."""
     is_past_commit: bool = False
     """Whether the latest run is."""
+    has_restarted: bool = False
+    """Whether any run has started from the top after the commit."""
     payments: list[int] = field(default_factory=lambda: [0, 0])
     """How many its own steps have made, before and after the commit."""
     lanes: dict[str, str] = field(default_factory=dict)
@@ -167,6 +169,7 @@ class Buyer(Agent, kind="buyer"):
         order = self._order
         self._deployment.begin_run(order)
         order.is_past_commit = self.status == "committed"
+        order.has_restarted |= order.is_past_commit
         order.requests.run_begins(ctx)
         order.lanes.clear()  # a step that outlives its run says nothing about this one
         if order.plan.edit in DATA_EDITS and (order.is_past_commit or ctx.attempt > 1):
@@ -223,6 +226,8 @@ class Buyer(Agent, kind="buyer"):
                 await ctx.commit()
                 self._order.is_past_commit = True
                 self._order.requests.run_begins(ctx)
+                if self._order.plan.edit in DATA_EDITS and self._order.has_restarted:
+                    self._order.requests.release_past()  # a restart may have read other data before the rollback
                 await asyncio.sleep(0.3)  # a restart now finds no record of what comes next
             case Gather():
                 requests.ask(TASKS, bound=repr(action))

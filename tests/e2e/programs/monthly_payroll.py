@@ -7,7 +7,7 @@ import asyncio
 import sys
 from pathlib import Path
 
-from cleancut import Participant, WorkflowContext, workflow
+from cleancut import Backoff, Participant, Retry, WorkflowContext, workflow
 
 FOLDER = sys.argv[1]
 
@@ -20,12 +20,16 @@ async def pay(ctx: WorkflowContext, payee: str) -> None:
     await ctx.step(transfer)
 
 
-@workflow
+@workflow(failure=Retry(attempts=200, backoff=Backoff(first=0.1, maximum=0.5)))
 async def payroll(ctx: WorkflowContext) -> None:
     for payee in ("ann", "bob", "cat"):
         await pay(ctx, payee)
         await ctx.sleep(0.01)
-    await ctx.ask("Close the month?")
+    try:
+        await ctx.ask("Close the month?")
+    finally:
+        if ctx.cancelled:
+            await pay(ctx, "recall")
 
 
 async def main() -> None:

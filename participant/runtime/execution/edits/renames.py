@@ -10,6 +10,7 @@ from participant.agents.steps.rules import (
 from participant.runtime.execution.replay.operation import Operation
 
 if TYPE_CHECKING:
+    from participant.agents.replay.history import RecordedCall
     from participant.agents.steps.rules import Call
     from participant.runtime.execution.replay.records import RunRecords
     from participant.runtime.execution.replay.state import RunState
@@ -39,7 +40,7 @@ class Renames:
             return
         candidates = records.matcher.former_names(call, records.is_current)
         old = next((record for record in candidates if record.position not in self._renamed), None)
-        if old is None:
+        if old is None or self._is_added_before(call, old):
             return
         follows = old.position in ahead and old.position not in records.earlier.failed
         # A new cancellation ends the turn at a renamed step, so that no operator has to decide about it.
@@ -51,6 +52,13 @@ class Renames:
             self._renamed[old.position] = None
         if not records.was_started(call.position) and not call.may_overtake:
             self._renamed[old.position] = operation
+
+    def _is_added_before(self, call: StepCall, old: RecordedCall) -> bool:
+        """Under ``strict=3``: whether a ``repeatable`` step cannot be this one, because other records come first."""
+        if not call.repeatable or self._records.history.script_origin is None:
+            return False
+        left = (record for record in self._records.matcher.unmatched.values() if record.position not in self._renamed)
+        return next((record.position for record in left if record.traits.lane == call.lane), None) != old.position
 
     def is_borrowed(self, position: Position) -> bool:
         """Whether a new step has taken this place in the delivery order."""

@@ -9,6 +9,9 @@ Blocking an unfinished step also hides its nested steps, but an adapter's cleanu
 So a step with `StepSpec.catches_up` is replayed too, if it is safe to call again.
 This also applies to a finished step if the handler received the cancellation instead of its outcome.
 
+Under ``strict=3``, a deploy may have put a new ``repeatable`` step before a payment. That step is not blocked, and its
+error is a failed attempt. Otherwise the cleanup would not see the payment.
+
 A rollback also erases the turn's requests, although their receivers may have paid, or be halfway through a refund. Only
 the request can start that turn again. So the requests are sent again before the handler is cancelled, each followed by
 its cancellation. A step that made such a request is replayed for this purpose.
@@ -127,6 +130,11 @@ class RunCancelling:
         """Whether the handler of this run has received a cancellation."""
         return self.event is not None and self.event.seen
 
+    @property
+    def awaits_script(self) -> bool:
+        """Whether the cancellation waits for edited code to reach its lines, which its cleanup must know."""
+        return self.event is not None and not self.event.seen and self._state.sequencer.is_catching_up
+
     def _open_calls(self) -> Iterator[tuple[RunCancelling, Operation]]:
         """Yield the calls in progress, including nested ones, each with the instance of its run."""
         for operation in self._state.sequencer.calls.values():
@@ -186,6 +194,8 @@ class RunCancelling:
         if self.event is None and not self._context.within:
             return False
         if self.catches_up(operation.call):
+            return False
+        if self.awaits_script and operation.call is not None and operation.call.repeatable:
             return False
         if self.event is not None:
             return self.event.is_unaware(operation)

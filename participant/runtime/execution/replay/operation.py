@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from participant.agents.steps.rules import StepCall
 from participant.runtime.execution.replay.sequencer import Waiter
 
 if TYPE_CHECKING:
@@ -39,3 +40,8 @@ class Operation(Waiter):
         """Where this question was asked before a deploy removed its key."""
         self.number = 0
         """The operation's sequence number within its run, from 1."""
+
+    @property
+    def is_simple_step(self) -> bool:
+        """Whether it is a step that has made no calls of its own."""
+        return isinstance(self.call, StepCall) and not self.call.has_steps

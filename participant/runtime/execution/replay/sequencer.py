@@ -143,6 +143,11 @@ class Sequencer:
         return self._machine.calls_started
 
     @property
+    def is_catching_up(self) -> bool:
+        """Whether edited code has yet to reach lines of its script."""
+        return self._machine.is_catching_up
+
+    @property
     def children(self) -> Children:
         """The handler's child tasks and threads. Created lazily, since most handlers have none."""
         if self._children is None:

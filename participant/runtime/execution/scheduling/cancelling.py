@@ -260,6 +260,8 @@ class Canceller:
         if cancellation is None or (error is None and cancellation.seen):
             return False
         parked = context.calls is not None and context.calls.parking is not None
+        if isinstance(error, Exception) and not parked and run.cancelling.awaits_script:
+            return False  # the retry may come to what the cleanup must undo
         # An earlier run may have started its cleanup, while this one is parked before the first cleanup call.
         cleaning_up = cancellation.is_cleaning_up or (
             parked and cancellation.was_seen and run.records.is_behind(run.sequencer.calls_started)

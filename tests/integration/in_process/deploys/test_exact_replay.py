@@ -11,6 +11,7 @@ Without an arrow, it must do nothing.
     restore        an epoch, a crash, and a restore of that epoch
     revert         a crash, and the first code
     level N        the level of ``strict`` from the next start on. It begins as 3
+    rates down|up  whether `look_up` fails from now on
     says TEXT      the reason of the hold contains this
     advance TIME, send MESSAGE, answer, cancel
 """
@@ -53,6 +54,11 @@ async def refuse(account: str, token: str) -> None:
     if account == "wrong":
         raise NotDone("no such account")
     await act(account, token=token)
+
+
+async def look_up() -> None:
+    if world.is_down:
+        raise ConnectionError("the rates are unavailable")
 
 
 async def hang(token: str) -> None:
@@ -131,6 +137,7 @@ def vocabulary(ctx):
         "pay_to": lambda account: ctx.step(refuse, account, idempotent=True),
         "hang": lambda: ctx.step(hang, idempotent=True),
         "read": lambda value=1, **options: ctx.step(str, value, repeatable=True, **options),
+        "rates": lambda name: ctx.step(look_up, name=name, repeatable=True),
         "call": lambda what, text="": ctx.call("desk/1", Notice(what, text)),
         "ask": ctx.ask,
         "sleep": ctx.sleep,
@@ -196,6 +203,17 @@ async def test_each_edit_has_the_same_outcome_after_a_rollback(tmp_path, monkeyp
     await play_scenario(tmp_path, monkeypatch, form, lines, source)
 
 
+async def test_a_setting_is_noticed_after_a_commit_that_a_rollback_repeats(tmp_path, monkeypatch):
+    lines = [
+        """start committed('do("order")'); sleep("5d"); do("pay") -> order""",
+        "restart",
+        """setting committed('do("order")'); sleep("1d"); do("pay") -> held""",
+        "revert",
+        "advance 5d -> pay ends",
+    ]
+    await play_scenario(tmp_path, monkeypatch, "agent", lines, "ledger")
+
+
 PASTS = {
     "closures": ('do_bound("a"); do_bound("b")', "a b"),
     "call": ('call("a"); do("b")', "a b"),
@@ -227,7 +245,7 @@ async def test_hold_lasts_although_its_run_has_passed_a_harmless_edit(tmp_path, 
 
 
 async def play_scenario(tmp_path, monkeypatch, form, lines, source):
-    vars(world).update(code="", version=1, done=[], tokens=set(), is_hanging=False)
+    vars(world).update(code="", version=1, done=[], tokens=set(), is_hanging=False, is_down=False)
     # A real deploy starts a new process, which computes its code version again.
     monkeypatch.setattr(records, "code_version", lambda *_: world.version)
     agent = {"workflow": "job/1", "agent": "clerk/1", "plain": "plain/1"}[form]
@@ -276,6 +294,9 @@ async def play_scenario(tmp_path, monkeypatch, form, lines, source):
                     await deploy(codes[0])
                 case "level":
                     cluster._strict = int(argument)
+                    continue
+                case "rates":
+                    world.is_down = argument == "down"
                     continue
                 case "says":
                     assert argument in host().hold_reason

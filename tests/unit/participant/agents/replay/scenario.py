@@ -6,9 +6,10 @@ A name that starts with ``sleep`` or ``timeout`` is a timer of one second, and a
 
 What earlier runs have left:
 
-    record NAME [FLAG...]     A step with a result. Flags: open, harmless, edited, failed-attempt, in:TIMEOUT.
+    record NAME [FLAG...]     A step with a result. Flags: open, harmless, repeatable, edited, failed-attempt,
+                              in:TIMEOUT.
     event NAME... after N     A batch of the replay history, delivered after N calls had started.
-    script NAME...            The lines of a turn under strict=3.
+    script NAME...            The lines of a turn under strict=3. With edited_script, other code has written them.
 
 What the driver reports:
 
@@ -73,6 +74,10 @@ def line_of(word):
     return Line(lane, Sort.READING if name == "now" else Sort.WAIT, name)
 
 
+class Step(events.Wait):
+    is_simple_step = True
+
+
 class Past:
     """The records of a scenario. Every run has the same input."""
 
@@ -87,6 +92,7 @@ class Past:
         self.matcher = Matcher(records, by_order=False)
         self.journal = {}
         self.waits_reached = set()
+        self.has_other_code = not all(self.is_current(record.traits) for record in records)
 
     def is_current(self, traits):
         return traits.code_version == self.code_version
@@ -122,6 +128,7 @@ class Scenario:
         self.records = []
         self.events = []
         self.lines = []
+        self.script_version = Past.code_version
         self.earlier = EarlierRuns()
         self.past = None
         self.attempt = Attempt()
@@ -137,7 +144,7 @@ class Scenario:
             script = None
             if self.lines:
                 self.past.history.lines = self.lines
-                self.past.history.script_origin = Origin(0, 0, self.past.code_version)
+                self.past.history.script_origin = Origin(0, 0, self.script_version)
                 script = Script(unreached, checks.enabled(strict=3), is_restarted=False)
             self.machine.step(events.Loaded(unreached, has_same_past=False, script=script), self.now)
         return self.machine.step(event, self.now)
@@ -148,11 +155,11 @@ class Scenario:
             b"",
             "",
             name.partition("@")[2],
-            repeatable=False,
+            repeatable="repeatable" in flags,
             failed_attempts=0 if "failed-attempt" in flags else self.failures,
             history_digest=0,
             input_digest=0,
-            harmless="harmless" in flags,
+            harmless="harmless" in flags or "repeatable" in flags,
             code_version=2 if "edited" in flags else 1,
             timeouts=tuple(RecordedTimeout(position_of(flag[3:]), 1.0) for flag in flags if flag.startswith("in:")),
         )
@@ -171,6 +178,10 @@ class Scenario:
     def script(self, *names):
         self.lines = [line_of(name) for name in names]
 
+    def edited_script(self, *names):
+        self.script(*names)
+        self.script_version += 1
+
     def request(self, name):
         return self.step(events.Requested(line_of(name)))
 
@@ -182,7 +193,9 @@ class Scenario:
 
     def start(self, *names):
         for name in names:
-            wait = self.waits[name] = events.Wait(position_of(name), 1.0)
+            wait = self.waits[name] = (events.Wait if name.startswith(("sleep", "timeout")) else Step)(
+                position_of(name), 1.0
+            )
             if wait.position[0] != "step":
                 self.step(events.TimerSet(wait))
                 continue
