@@ -54,6 +54,8 @@ class Payroll:
 
     # The latest run.
     release: int = 0
+    asked: set[str] = field(default_factory=set)
+    """The payees whose steps it has called."""
     receipts: dict[str, str | None] = field(default_factory=dict)
     has_ended: bool = False
     has_stopped: bool = False
@@ -115,6 +117,7 @@ class Payroll:
         """Record that the handler starts from the top."""
         self.trace(f"runs release {release}")
         self.release = release
+        self.asked = set()
         self.receipts = {}
         self.has_ended = self.has_stopped = False
         self.releases_seen.add(release)
@@ -124,6 +127,7 @@ class Payroll:
     def payment_begins(self, payee: str) -> None:
         """Record that the handler calls its step."""
         self.trace(f"asks to pay {payee}")
+        self.asked.add(payee)
         self.begun.add(payee)
         self.requests.ask(f"a payment of {self.plan.arguments(payee, self.release)}", bound=payee)
 
@@ -133,7 +137,8 @@ class Payroll:
         if payee in self.booked.values():
             self._report(f"{payee} is paid twice")
         self.booked[token] = payee
-        self.requests.act()
+        if payee in self.asked:  # a step that outlives its run says nothing about this one
+            self.requests.act()
         self.unused_notes.clear()
 
     def payment_ends(self, payee: str, receipt: str | None) -> None:
