@@ -9,6 +9,7 @@ Without an arrow, it must do nothing.
     setting CODE   a crash, and other behaviour under the same code version, as after a changed environment variable
     restart        a crash
     restore        an epoch, a crash, and a restore of that epoch
+    rollback       a crash, a restore of the newest epoch, and the first code
     revert         a crash, and the first code
     level N        the level of ``strict`` from the next start on. It begins as 3
     rates down|up  whether `look_up` fails from now on
@@ -214,6 +215,16 @@ async def test_a_setting_is_noticed_after_a_commit_that_a_rollback_repeats(tmp_p
     await play_scenario(tmp_path, monkeypatch, "agent", lines, "ledger")
 
 
+async def test_the_path_of_a_restart_does_not_bind_a_handler_that_repeats_its_commit(tmp_path, monkeypatch):
+    lines = [
+        """start committed('do("order")'); sleep("5d"); do("pay") -> order""",
+        """setting committed('do("order")'); sleep("1d"); do("pay")""",
+        "rollback",
+        "advance 5d -> pay ends",
+    ]
+    await play_scenario(tmp_path, monkeypatch, "agent", lines, "log")
+
+
 PASTS = {
     "closures": ('do_bound("a"); do_bound("b")', "a b"),
     "call": ('call("a"); do("b")', "a b"),
@@ -290,6 +301,8 @@ async def play_scenario(tmp_path, monkeypatch, form, lines, source):
                     await deploy(codes[-1], is_edit=False)
                 case "restore":
                     await deploy(codes[-1], source="epoch", is_edit=False)
+                case "rollback":
+                    await deploy(codes[0], source="ledger")
                 case "revert":
                     await deploy(codes[0])
                 case "level":
