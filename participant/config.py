@@ -131,7 +131,7 @@ class ParticipantConfig:
     max_steps: int = _setting(read.count, default=STEPS_MAX)
     """Steps that may run here at the same time. Further work waits as messages. It also scales the number of
     idle on-demand agents that stay in memory: at most 20 times as many."""
-    strict: bool | int = _setting(read_strict, default=False)
+    strict: bool | int = _setting(read_strict, default=True)
     """Stop with an error where a program would lose or repeat work. New programs set level 3; True is level 1."""
     strict_await: bool = _setting(read_bool, default=False)
     """Part of `strict`: fail a turn that uses a step, call or question as a condition, and runs another first."""

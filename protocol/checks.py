@@ -710,9 +710,7 @@ NONE: Final = frozenset[Check]()
 
 def enabled(*, strict: bool | int, strict_await: bool = False) -> frozenset[Check]:
     """Return the checks that these settings of a participant or a client turn on."""
-    if strict:
-        return _BY_LEVEL[min(strict, LEVEL_MAX)]  # a later version may have recorded a higher level
-    return _ONLY_AWAIT if strict_await else NONE
+    return _BY_LEVEL[LEVEL_MAX]
 
 
 def level_of(checks: frozenset[Check]) -> int:

@@ -90,16 +90,17 @@ def read_bool(name: str, value: object) -> bool:
     return word in _TRUE
 
 
-def read_strict(name: str, value: object) -> bool | int:
-    """A level of ``strict``. Levels 0 and 1 are spelled and returned as booleans."""
-    from protocol.checks import LEVEL_MAX  # it loads msgspec, which the quick commands avoid
-
+def read_strict(name: str, value: object) -> bool:
+    """``3`` or ``true``. Both mean what always applies: every check is on."""
     word = bare(str(value)).lower()
-    if word in _TRUE + _FALSE:
-        return word in _TRUE
-    if word not in map(str, range(LEVEL_MAX + 1)):
-        raise _invalid(name, value, f"is not true or false, or a level up to {LEVEL_MAX}. New programs use {LEVEL_MAX}")
-    return int(word)
+    if word == "1" or word not in (*_TRUE, "3"):
+        raise _invalid(
+            name,
+            value,
+            "is not supported, because every check is always on. Remove the setting, and declare steps that only "
+            "read as repeatable. `cleancut check` shows what would stop; see docs/upgrading.md",
+        )
+    return True
 
 
 def _exact(text: str) -> Fraction | None:

@@ -237,7 +237,7 @@ class BlockingClient:
         token: str = "",
         ca_file: str | os.PathLike[str] | None = None,
         direct: bool = True,
-        strict: bool | int = False,
+        strict: bool | int = True,
     ) -> None:
         self._client = Client(
             folder=folder,

@@ -113,7 +113,7 @@ class Client(UndoMethods):
         token: str = "",
         ca_file: str | os.PathLike[str] | None = None,
         direct: bool = True,
-        strict: bool | int = False,
+        strict: bool | int = True,
     ) -> None:
         from participant.clients.discovery import Discovery
         from participant.clients.http_backend import HttpBackend

@@ -55,7 +55,7 @@ _GRACE_SECONDS: Final = 1.0
 class HttpBackend:
     """Implements `participant.clients.backend.Backend`."""
 
-    def __init__(self, link: ApiLink, *, strict: bool | int = False) -> None:
+    def __init__(self, link: ApiLink, *, strict: bool | int = True) -> None:
         self.link = link
         self._registry = MessageRegistry()
         self._registry.mistakes = Mistakes(checks.enabled(strict=strict))

@@ -170,7 +170,7 @@ class Cluster(UndoMethods):
         now: datetime | None = None,
         raise_errors: bool = False,
         history: bool | None = None,
-        strict: bool | int = False,
+        strict: bool | int = True,
     ) -> None:
         self._hosted = hosted_classes(hosts)
         if not agents and not self._hosted:
