@@ -1,4 +1,4 @@
-"""A workflow and an agent whose bodies a test replaces, as a deploy does, in a `testing.Cluster` at ``strict=3``."""
+"""A workflow and an agent whose bodies a test replaces, as a deploy does, in a `testing.Cluster`."""
 
 import contextlib
 
@@ -94,15 +94,13 @@ class Shop:
 
 
 @contextlib.asynccontextmanager
-async def edited_shop(folder, body, *, durability="turn", strict=3, hosts=()):
+async def edited_shop(folder, body, *, durability="turn", hosts=()):
     DONE.clear()
     BODY[:] = [body]
     with pytest.MonkeyPatch.context() as patch:
         # A real deploy starts a new process, which computes its code version again.
         patch.setattr(records, "code_version", lambda *_: id(BODY[0]))
         kinds = [purchase, project, Buyer, *hosts]
-        async with Cluster(
-            hosts=kinds, local=str(folder), durability=durability, strict=strict, history=True
-        ) as cluster:
+        async with Cluster(hosts=kinds, local=str(folder), durability=durability, history=True) as cluster:
             await cluster.epoch()
             yield Shop(cluster, durability)

@@ -94,7 +94,7 @@ class OpenTurn:
 
 
 @contextlib.asynccontextmanager
-async def redeployed(folder, first, *later, durability="turn", strict=False, sinks=()):
+async def redeployed(folder, first, *later, durability="turn", sinks=()):
     """Start a turn that runs `first` and then waits for an answer. Deploy each of `later` in turn."""
     BOOK.clear()
     Clerk.body = first
@@ -102,7 +102,7 @@ async def redeployed(folder, first, *later, durability="turn", strict=False, sin
         # A real deploy starts a new process, which computes its code version again.
         patch.setattr(records, "code_version", lambda *_: id(Clerk.body))
         agents = [Clerk("main"), Bank("main")]
-        async with Cluster(agents, local=str(folder), durability=durability, strict=strict, sinks=sinks) as cluster:
+        async with Cluster(agents, local=str(folder), durability=durability, sinks=sinks) as cluster:
             await cluster.epoch()
             turn = OpenTurn(cluster, durability)
             await turn.participant.ingest("clerk/main", Say("go"), token="go", call=True)

@@ -1,4 +1,4 @@
-"""A worker at level 3 that pays for each record of a Redis stream. Its arguments are a folder and the server's URL.
+"""A worker that pays for each record of a Redis stream. Its arguments are a folder and the server's URL.
 
 Each payment is a line in ``paid`` in that folder. If ``crash`` exists there, the worker removes it and kills itself
 after the first record of a batch.
@@ -45,7 +45,7 @@ class Account(Agent, kind="account"):
 
 async def main() -> None:
     source = RedisSource("orders", sys.argv[2], streams=["shop:orders"], route=route, batch=True)
-    async with Participant(hosts=[Account], folder=FOLDER / "shop", sources=[source], strict=3) as worker:
+    async with Participant(hosts=[Account], folder=FOLDER / "shop", sources=[source]) as worker:
         print("ready", flush=True)
         await worker.run()
 

@@ -34,7 +34,7 @@ async def booking(ctx: WorkflowContext) -> None:
 
 
 async def main() -> None:
-    async with Participant(hosts=[booking], folder="data", strict=3) as participant:
+    async with Participant(hosts=[booking], folder="data") as participant:
         team = participant.client
         task = team.task("booking/7")
         if sys.argv[1] == "cancel":

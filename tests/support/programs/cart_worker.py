@@ -26,4 +26,4 @@ if __name__ == "__main__":
     settings = dict(argument.split("=", 1) for argument in sys.argv[1:])
     hosts = [] if settings["id"] == "web" else [Cart, Stock]
     print("starting", flush=True)
-    asyncio.run(Participant(hosts=hosts, strict=2, **settings).run())
+    asyncio.run(Participant(hosts=hosts, **settings).run())

@@ -50,7 +50,7 @@ class Account(Agent, kind="account"):
 
 
 async def main() -> None:
-    async with Participant(hosts=[Account], folder="data", strict=3) as host:
+    async with Participant(hosts=[Account], folder="data") as host:
         ann = host.call("account/ann", Bill("account/bob", pays=True), token="ann")
         bob = host.call("account/bob", Bill("account/ann", pays=False), token="bob")
         print(*await asyncio.gather(ann, bob))

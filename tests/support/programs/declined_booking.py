@@ -47,7 +47,7 @@ class Guest(Agent, kind="guest"):
 
 
 async def main() -> None:
-    async with Participant(hosts=[Hall, Guest], folder="data", strict=2) as host:
+    async with Participant(hosts=[Hall, Guest], folder="data") as host:
         booking = asyncio.ensure_future(host.call("guest/ann", Take(3), token="booking"))
         if sys.argv[-1] == "send":
             await until(lambda: any(alert.kind == "stopped" for alert in host._running().alerts.collect().listed))

@@ -50,7 +50,7 @@ async def order(ctx: WorkflowContext) -> None:
 
 
 async def main() -> None:
-    async with Participant(hosts=[order, shipment], folder="data", strict=True) as participant:
+    async with Participant(hosts=[order, shipment], folder="data") as participant:
         run = await participant.client.start(order, "7")
         while not participant.questions():  # noqa: ASYNC110 - nothing announces it
             await asyncio.sleep(0.05)

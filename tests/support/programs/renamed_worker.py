@@ -1,4 +1,4 @@
-"""A strict worker for `Workers`, whose setting ``names`` gives the class arguments of its one kind."""
+"""A worker for `Workers`, whose setting ``names`` gives the class arguments of its one kind."""
 
 import asyncio
 import json
@@ -13,4 +13,4 @@ if __name__ == "__main__":
     class Tally(Counter, **settings.pop("names")):
         pass
 
-    asyncio.run(serve(Participant(hosts=[Tally], strict=True, **settings), {"Add": Add}))
+    asyncio.run(serve(Participant(hosts=[Tally], **settings), {"Add": Add}))

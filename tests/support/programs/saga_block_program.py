@@ -72,7 +72,7 @@ class Buyer(Agent, kind="buyer"):
 
 
 async def main(form: str) -> None:
-    async with Participant(hosts=[purchase, Buyer, Budget], folder="data", strict=2) as participant:
+    async with Participant(hosts=[purchase, Buyer, Budget], folder="data") as participant:
         team = participant.client
         try:
             if form == "workflow":

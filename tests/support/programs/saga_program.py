@@ -68,7 +68,7 @@ async def trip(ctx: WorkflowContext) -> str:
 
 
 async def main() -> None:
-    async with Participant(hosts=[trip, hotel], folder="data", strict=True) as participant:
+    async with Participant(hosts=[trip, hotel], folder="data") as participant:
         run = await participant.client.start(trip, "ann")
         try:
             await run.result(60)

@@ -90,7 +90,6 @@ def worker(folder, source, sink=None, **settings):
         folder=folder,
         sources=[source],
         sinks=[sink or MemorySink("receipts")],
-        strict=True,
         **settings,
     )
 

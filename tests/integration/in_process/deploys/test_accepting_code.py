@@ -245,7 +245,7 @@ async def test_one_decision_also_releases_the_hold_of_an_edited_wait(tmp_path, s
         await ctx.step(pay, "desk")
         return "one wait"
 
-    async with edited_shop(tmp_path, two_waits, strict=strict) as shop:
+    async with edited_shop(tmp_path, two_waits) as shop:
         await shop.start("purchase/1")
         await shop.cluster.advance(2)
         await shop.deploy(one_wait)

@@ -205,7 +205,7 @@ async def test_a_payment_that_differs_only_in_a_uuid_is_parked(tmp_path, strict)
     first = str(uuid.uuid4())
     second = str(uuid.uuid4())
     versions = paying(SPELLINGS["partial"], first), paying(SPELLINGS["partial"], second, first)
-    async with redeployed(tmp_path, *versions, strict=strict) as turn:
+    async with redeployed(tmp_path, *versions) as turn:
         assert ("gave its result to another call" in turn.parked.reason) != strict
         await turn.settle(DidNotHappen())
         assert await turn.result() == [f"receipt {second}", f"receipt {first}"]
@@ -455,5 +455,5 @@ async def test_an_option_goes_to_keywords_also_under_strict(tmp_path, option):
 
     async with redeployed(tmp_path / "released", body) as turn:
         assert await turn.result() == [option]
-    async with redeployed(tmp_path / "strict", body, strict=True) as turn:
+    async with redeployed(tmp_path / "strict", body) as turn:
         assert await turn.result() == [option]

@@ -70,7 +70,7 @@ def paying(make, *amounts):
 
 @pytest.mark.parametrize("value", VALUES)
 async def test_reordered_payments_get_their_own_receipts(tmp_path, value):
-    async with redeployed(tmp_path, paying(VALUES[value], 5, 6), paying(VALUES[value], 6, 5), strict=True) as turn:
+    async with redeployed(tmp_path, paying(VALUES[value], 5, 6), paying(VALUES[value], 6, 5)) as turn:
         assert await turn.result() == {"5": 1, "6": 2}
 
 
@@ -104,7 +104,7 @@ def stamped(read):
 )
 async def test_library_data_may_hold_a_fresh_value(tmp_path, read, strict):
     body = paying(stamped(read), 5, 6)
-    async with redeployed(tmp_path, body, body, strict=strict) as turn:
+    async with redeployed(tmp_path, body, body) as turn:
         assert await turn.result() == {"5": 1, "6": 2}
 
 
@@ -114,7 +114,7 @@ async def test_library_data_may_hold_a_fresh_value(tmp_path, read, strict):
     ids=["amount", "due date", "uuid"],
 )
 async def test_other_changes_of_library_data_park_a_strict_turn(tmp_path, first, second, cents):
-    async with redeployed(tmp_path, paying(stamped(first), 5), paying(stamped(second), cents), strict=True) as turn:
+    async with redeployed(tmp_path, paying(stamped(first), 5), paying(stamped(second), cents)) as turn:
         await turn.settle(DidNotHappen())
         assert await turn.result() == {str(cents): 2}
 
@@ -130,7 +130,7 @@ def without_default(self, database, cents):
 @pytest.mark.parametrize("init", [with_new_parameter, without_default])
 async def test_an_edited_plain_class_needs_no_operator_forward_and_back(tmp_path, init):
     edited = type("ActiveRecord", (), {"__init__": init})
-    async with redeployed(tmp_path, paying(ActiveRecord, 5), paying(edited, 5, 6), strict=True) as turn:
+    async with redeployed(tmp_path, paying(ActiveRecord, 5), paying(edited, 5, 6)) as turn:
         await turn.deploy(paying(ActiveRecord, 5, 6))
         assert await turn.result() == {"5": 1, "6": 2}
 

@@ -58,7 +58,7 @@ async def test_an_edit_stops_the_turn_until_it_is_patched(tmp_path, old, new, du
     async def patched(ctx, agent):
         agent.status = await (new if ctx.patched("delegate") else old)(ctx, agent)
 
-    async with redeployed(tmp_path, old, new, strict=True, durability=durability) as turn:
+    async with redeployed(tmp_path, old, new, durability=durability) as turn:
         assert BOOK == ["ann"]
         assert "ctx.patched" in why_stopped(turn)
         await turn.deploy(patched)
@@ -77,14 +77,14 @@ async def test_a_retry_on_another_branch_stops_before_it_pays(tmp_path, first, s
             raise ConnectionError
         await second(ctx, agent)
 
-    async with redeployed(tmp_path, body, strict=True) as turn:
+    async with redeployed(tmp_path, body) as turn:
         await turn.cluster.advance(60)
         assert "in a step" in why_stopped(turn)
     assert BOOK == ["ann"]
 
 
 async def test_only_did_not_happen_lets_the_call_run(tmp_path):
-    async with redeployed(tmp_path, by_step, by_call, strict=True) as turn:
+    async with redeployed(tmp_path, by_step, by_call) as turn:
         await turn.settle(TakeRecorded())
         assert "cannot take its result" in why_stopped(turn)
         assert BOOK == ["ann"]
@@ -102,7 +102,7 @@ async def test_a_new_side_effect_waits_for_the_task_that_replays_the_old_one(tmp
     async def after(ctx, agent):
         await asyncio.gather(added(ctx, agent), old(ctx, agent))
 
-    async with redeployed(tmp_path, before, after, strict=True) as turn:
+    async with redeployed(tmp_path, before, after) as turn:
         await turn.result()
     assert BOOK == ["ann", "ann"]
 
@@ -118,7 +118,7 @@ async def test_a_program_without_strict_is_not_stopped(tmp_path, old, new):
 @pytest.mark.parametrize("new", [by_send, by_committed_send])
 @pytest.mark.parametrize("old", [by_step, by_call])
 async def test_a_message_does_not_leave_in_place_of_a_payment(tmp_path, old, new, durability):
-    async with redeployed(tmp_path, old, new, strict=True, durability=durability) as turn:
+    async with redeployed(tmp_path, old, new, durability=durability) as turn:
         if new is by_send:
             await turn.cluster.answer(turn.cluster.questions()[0].token, True)
         await turn.cluster.advance(10)
@@ -131,7 +131,7 @@ async def test_a_message_does_not_leave_in_place_of_a_payment(tmp_path, old, new
 
 
 async def test_a_message_leaves_once_the_removed_step_is_settled(tmp_path):
-    async with redeployed(tmp_path, by_step, by_committed_send, strict=True) as turn:
+    async with redeployed(tmp_path, by_step, by_committed_send) as turn:
         await turn.settle(DidNotHappen())
         await turn.result()
     assert BOOK == ["ann", "ann"]
@@ -143,7 +143,7 @@ async def test_an_output_does_not_leave_in_place_of_a_payment(tmp_path, old):
         ctx.emit("payments", "ann")
         await ctx.commit()
 
-    async with redeployed(tmp_path, old, by_output, strict=True, sinks=[MemorySink("payments")]) as turn:
+    async with redeployed(tmp_path, old, by_output, sinks=[MemorySink("payments")]) as turn:
         await turn.cluster.epoch()
         await turn.cluster.idle()
         assert turn.cluster.sinks["payments"].values == []

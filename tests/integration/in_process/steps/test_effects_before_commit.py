@@ -173,7 +173,7 @@ def loop(step):
 )
 async def test_a_loop_continues_with_its_next_step(tmp_path, strict, step):
     body = loop(step)
-    async with redeployed(tmp_path, body, body, strict=strict) as turn:
+    async with redeployed(tmp_path, body, body) as turn:
         await turn.result()
     assert BOOK == ["ann"] * 3
 
@@ -184,7 +184,7 @@ async def test_strict_stops_if_records_cannot_distinguish_a_loop_from_a_repetiti
         await ctx.commit()
         raise ConnectionError
 
-    async with redeployed(tmp_path, body, strict=True) as turn:
+    async with redeployed(tmp_path, body) as turn:
         assert "if not ctx.committed" in await turn.failure()
     assert BOOK == ["ann"]
 
@@ -215,7 +215,7 @@ async def test_a_question_that_is_asked_again_is_listed_before_the_one_that_it_b
         await ctx.step(pay, "ann")
         await ctx.commit()
 
-    async with redeployed(tmp_path, body, strict=True) as turn:
+    async with redeployed(tmp_path, body) as turn:
         cluster = turn.cluster
         await cluster.answer(cluster.questions()[0].token, True)
         await cluster.advance(1)

@@ -20,7 +20,7 @@ async def renamed(ctx, agent):
 
 @pytest.mark.parametrize(("new", "unmatched"), [(other_payee, False), (renamed, True)])
 async def test_the_cause_is_told_apart_and_the_choice_that_skips_a_call_comes_last(tmp_path, new, unmatched):
-    async with redeployed(tmp_path, old, new, strict=True) as turn:
+    async with redeployed(tmp_path, old, new) as turn:
         advice = turn.parked.reason
         assert advice.index("ctx.patched") < advice.index("--did-not-happen") < advice.index("--take-recorded")
         assert ('name="pay"' in advice) == unmatched
@@ -30,7 +30,7 @@ async def test_the_cause_is_told_apart_and_the_choice_that_skips_a_call_comes_la
 
 
 async def test_an_answer_is_refused_as_parked_and_accepted_once_the_code_is_back(tmp_path):
-    async with redeployed(tmp_path, old, strict=True) as turn:
+    async with redeployed(tmp_path, old) as turn:
         (question,) = turn.cluster.questions()
         await turn.deploy(other_payee)
         with pytest.raises(Refused, match="The turn is parked") as refusal:
