@@ -269,8 +269,7 @@ class SimulatedCluster:
                 self.api.apply(stack)
             if isinstance(forms := self.workload.forms, AwaitingForms):
                 self._watch_turns(stack, forms)
-            if self.options.exact or self.workload.strict == 3:
-                self._watch_holds(stack)
+            self._watch_holds(stack)
             stack.callback(self.unwind)
             yield
 

@@ -167,9 +167,7 @@ class ParticipantProcess(Process):
         self.folder: SimulatedFolder | None = kind(cluster.disk_of(name)) if needed else None
         if self.folder is not None and cluster.forked is not None and cluster.forked.fork.dry_run:
             self.folder.path = None  # outputs of a dry run are kept in memory
-        self.strict = cluster.workload.strict_at(self)
-        if options.exact:
-            cluster.trace.note(cluster.world.now, name, "Level", self.strict)
+        self.strict = 3
         sinks = cluster.workload.sinks(self)
         cluster.workload.connect(self, sinks)
         self.observer = ParticipantObserver(self)
@@ -185,9 +183,8 @@ class ParticipantProcess(Process):
             secret=secret_of(cluster, name),
             targets=cluster.targets[name],
             messages=cluster.workload.messages,
-            strict=self.strict,
             allow_cloudpickle=cluster.workload.allows_cloudpickle,
-            new_kinds=sorted(new_kinds) if self.strict else (),
+            new_kinds=sorted(new_kinds),
             takes={kind.kind: self._agent_factory(kind.kind) for kind in self.takes},
             hosts=hosted,
             idle_after=cluster.workload.idle_after,

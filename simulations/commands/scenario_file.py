@@ -10,7 +10,7 @@ import msgspec
 
 from coordinator.cli.arguments.user_code import load
 from coordinator.cli.exits import Exit, Failure
-from protocol.settings import decode_text
+from protocol.settings import decode_text, read_strict
 from simulations.options import UserTest
 from simulations.user_agents.on_demand import HostingPlan
 from simulations.user_agents.runs import generate_run
@@ -49,7 +49,7 @@ class _Document(msgspec.Struct, forbid_unknown_fields=True):
     durability: str = ANY
     patience: Annotated[float, msgspec.Meta(gt=0, le=1e9)] = PATIENCE
     seeds: Annotated[int, msgspec.Meta(ge=1)] = 5
-    strict: bool | int = False
+    strict: bool | int = True
 
 
 class ScenarioFile:
@@ -64,6 +64,7 @@ class ScenarioFile:
             raise click.UsageError(f"{file} is not a scenario: {error}") from None
         if not (document.agents or document.hosts):
             raise click.UsageError(f'{file} names no agents: add agents = "module:function" or hosts = "module:Class"')
+        read_strict("strict", document.strict)
         self.seeds = range(document.seeds)
         self._faults = [Fault(**msgspec.structs.asdict(table)) for table in document.faults]
         self.plan = _plan_of(document)
@@ -100,7 +101,6 @@ def _plan_of(document: _Document) -> UserPlan:
         "participants": document.participants,
         "durability": document.durability,
         "patience_ns": int(document.patience * SECOND),
-        "strict": document.strict,
         "messages": (),
         "after_loss": False,
     }

@@ -103,7 +103,6 @@ def simulate() -> None:
 @click.option("--seconds", type=click.FloatRange(1, 3600), help="Duration of the fault phase, in virtual seconds.")
 @click.option("--steps", type=click.IntRange(min=1000), help="Events after which the run counts as stuck.")
 @click.option("--mutant", default="", help="Inject this known bug (`cleancut simulate mutants` lists them).")
-@click.option("--runtimes", is_flag=True, expose_value=False, help="Has no effect: the real drivers always run.")
 @click.option("--trace", type=click.Path(dir_okay=False, path_type=Path), help="Write every event to this file.")
 @click.option("--save", type=click.Path(dir_okay=False, path_type=Path), help="Write options and faults to this file.")
 @click.option("--json", "as_json", is_flag=True, help="Print only a JSON document.")

@@ -118,7 +118,6 @@ class SeedRange(click.ParamType[range]):
     help="Run only this workload, which a default sweep never picks. "
     "With `all`, half of the seeds run one of these, and most others a default workload with recovery.",
 )
-@click.option("--runtimes", is_flag=True, expose_value=False, help="Has no effect: the real drivers always run.")
 @click.option("--probes/--no-probes", default=False, help="Fail, with 1, if a rare state was not reached.")
 @click.option("--json", "as_json", is_flag=True, help="Print a single JSON document.")
 def sweep_command(

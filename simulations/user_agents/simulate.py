@@ -67,7 +67,7 @@ from simulations.user_agents.report import ReportedRun
 from simulations.user_agents.runs import aim_faults, generate_run
 from simulations.user_agents.scenario import Fault
 from simulations.user_agents.step_rotation import StepRotation
-from simulations.user_agents.work import AIMING_LEVEL, WorkLog
+from simulations.user_agents.work import WorkLog
 from simulations.user_agents.workload import Cut, UserPlan
 from simulations.world.event_queue import SECOND
 
@@ -147,7 +147,7 @@ def simulate(
     settle: Callable[[Parked], object] | None = None,
     reset: Callable[[], object] | None = None,
     durability: Literal["any", "epoch", "turn"] = "any",
-    strict: bool | int = False,
+    strict: bool | int = True,
 ) -> Simulated:
     """Run agents under seeded failures.
 
@@ -211,7 +211,7 @@ def simulate(
         ConfigError: The arguments do not describe a valid cluster.
     """
     __tracebackhide__ = True  # pytest shows the user's own line
-    strict = read_strict("strict", strict)
+    read_strict("strict", strict)
     make_plan: Callable[..., UserPlan] = UserPlan
     if hosts or sources:
         make_plan = partial(HostingPlan, hosts=hosts, sources=sources, idle_after=idle_after)
@@ -235,7 +235,6 @@ def simulate(
         settle=synchronous("settle", settle),
         reset=synchronous("reset", reset),
         durability=durability,
-        strict=strict,
         participants=participants,
         topology=topology,
         messages=tuple(messages),
@@ -257,7 +256,7 @@ def simulate(
     def drawn(seed: int) -> Run:
         share = None if points is None else _share(points, all_seeds, seed)
         run = generate_run(seed, plan, kinds=kinds, points=share, steps=steps, user=test_info, chosen=scenario)
-        return aim_faults(plan, run) if strict >= AIMING_LEVEL else run
+        return aim_faults(plan, run)
 
     runs = map(drawn, chosen) if stored is None else iter([stored])
     if replay is not None and stored is None:
@@ -283,7 +282,7 @@ def simulate(
     for sentence in rotation.warnings.values():
         warnings.warn(f"simulate: {sentence}", RuntimeWarning, stacklevel=2)
     result.only_failed = plan.handlers.only_failed()
-    if strict and result.only_failed and only is None and stored is None and replay is None:
+    if result.only_failed and only is None and stored is None and replay is None:
         failures = "; ".join(result.only_failed.values())
         raise ConfigError("strict", f"{failures}. Correct the handler, or add a message to start= that it can handle")
     for sentence in result.only_failed.values():
@@ -297,24 +296,22 @@ def simulate(
             "none with all agents present and no state lost; use more seeds, fewer kinds of faults, or after_loss=True"
         )
     if kinds and chosen and only is None and stored is None and replay is None:
-        _report_untested(kinds, scheduled_kinds, result, strict=strict)
+        _report_untested(kinds, scheduled_kinds, result)
     if missed is not None and not result.faults_met_work and only is None and stored is None and replay is None:
-        advice = _how_to_meet_work(missed, has_chosen=bool(scenario), strict=strict)
+        advice = _how_to_meet_work(missed, has_chosen=bool(scenario))
         warnings.warn(
             f"simulate: no fault met work, so all hit an idle cluster. {advice}", RuntimeWarning, stacklevel=2
         )
     return result
 
 
-def _how_to_meet_work(work: WorkLog, *, has_chosen: bool, strict: bool | int) -> str:
+def _how_to_meet_work(work: WorkLog, *, has_chosen: bool) -> str:
     """Say when the agents worked in a run whose faults missed them, and what to change."""
     span = work.span()
     if span is None:
         return "The agents had no turn: give them messages in start="
     if has_chosen:
         remedy = "give the Fault an at= in that time or a when=, or give the agents more work"
-    elif strict < AIMING_LEVEL:
-        remedy = f"pass strict={AIMING_LEVEL}, which aims random faults at the work"
     else:
         remedy = 'use more seeds, add "crash" to faults=, or give the agents more work'
     return (
@@ -323,8 +320,8 @@ def _how_to_meet_work(work: WorkLog, *, has_chosen: bool, strict: bool | int) ->
     )
 
 
-def _report_untested(kinds: list[str], scheduled: set[str], result: Simulated, *, strict: bool | int) -> None:
-    """Name the kinds of fault that happened in no seed. Without `strict` it only warns, so existing tests pass."""
+def _report_untested(kinds: list[str], scheduled: set[str], result: Simulated) -> None:
+    """Refuse the kinds of fault that happened in no seed."""
     problems = []
     for kind in kinds:
         if kind not in scheduled:
@@ -332,10 +329,8 @@ def _report_untested(kinds: list[str], scheduled: set[str], result: Simulated, *
             problems.append(f"the fault {kind} cannot apply to the cluster of any of these seeds: {remedy}")
         elif not any(kind in outcome.fired for outcome in result.outcomes):
             problems.append(f"the fault {kind} took effect in no seed: use more seeds, or choose a Fault")
-    if problems and strict:
+    if problems:
         raise ConfigError("faults", "; ".join(problems))
-    for problem in problems:
-        warnings.warn(f"simulate: {problem}", RuntimeWarning, stacklevel=3)
 
 
 # --- argument parsing -------------------------------------------------------------------------------------------------

@@ -34,8 +34,6 @@ if TYPE_CHECKING:
     from simulations.options import Fault, Run
     from simulations.world.patcher import Patcher
 
-AIMING_LEVEL: Final = 3
-"""The level of ``strict`` from which faults are aimed. Below it, a test keeps the runs that its seeds always had."""
 _AIMED_MAX: Final = 3
 """More faults at once would only postpone the work until all of them have ended."""
 

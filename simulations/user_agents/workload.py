@@ -141,7 +141,6 @@ class UserPlan:
         settle: Callable[[Parked], object] | None = None,
         reset: Callable[[], object] | None = None,
         durability: str = ANY,
-        strict: bool | int = False,
     ) -> None:
         """Check the agents.
 
@@ -156,7 +155,6 @@ class UserPlan:
         self.settle = settle
         self.reset = reset
         self.after_loss = after_loss
-        self.strict = strict
         if durability not in (ANY, "epoch", "turn"):
             raise ConfigError("durability", f"unknown value {durability!r}; choose from any, epoch, turn")
         self.durability = durability
@@ -286,7 +284,6 @@ class UserWorkload(Workload):
         super().__init__(options, targets)
         self._plan = plan
         self.messages = plan.registry.types()  # type: ignore[misc]  # of this run
-        self.strict = plan.strict
         self.forms = AwaitingForms()
         self._awaited: Violation | None = None
         """Why the test's `eventually` does not hold so far; None: it is not awaited."""

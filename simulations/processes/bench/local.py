@@ -60,7 +60,6 @@ class LocalParticipants:
             messages=self._messages,
             control=LocalControl(self.coordinator),
             wire=None if self._hub is None else MemoryTransport(name, self._hub),
-            strict=3,
         )
 
     async def remove(self, participant: Participant) -> None:

@@ -122,7 +122,6 @@ class SoloParticipant:
             secret=SECRET,
             control=self.control,
             wire=MemoryTransport("solo", MemoryHub()),
-            strict=3,
         )
 
     async def __aenter__(self) -> Self:

@@ -68,7 +68,6 @@ async def run(spec: Spec) -> None:
         coordinators=spec.coordinators,
         store=spec.store,
         secret_file=spec.secret_file,
-        strict=3,
     ) as participant:
         await participant.wait_member()
         _answer({"ready": spec.id})

@@ -246,7 +246,6 @@ class WideCluster(AsyncExitStack):
             control=_CountedControl(self.coordinator),
             wire=MemoryTransport(name, self._hub),
             clock=self._clock,
-            strict=3,
         )
         self.hosts[name] = await self.enter_async_context(host)
         self.push_async_callback(host.abort)

@@ -92,7 +92,6 @@ def main(name: str, keys: str, disk: str, database: str, bank: str, version: str
     worker = Participant(
         hosts={kind: lambda customer: kind(customer, client), Wallet: lambda wallet: Wallet(wallet, payouts)},
         idle_after="10s",
-        strict=3,
         **settings,
     )
     asyncio.run(worker.run())

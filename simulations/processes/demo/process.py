@@ -160,7 +160,6 @@ async def run(spec: Spec) -> int:
             rules=[bank.money] if spec.checks_money else [],
             local=spec.local or None,
             durability="turn" if spec.durability == "turn" else "epoch",
-            strict=3,
             new_kinds=bank.KINDS,  # each host has other stages, which would look like renamed kinds
         ) as participant,
         asyncio.TaskGroup() as group,

@@ -74,7 +74,6 @@ async def run(settings: Settings) -> list[Row]:
                     folder=cluster.folder,
                     durability="turn",
                     idle_after=0.1,
-                    strict=3,
                 )
                 team.members.append(await stack.enter_async_context(member))
                 stack.push_async_callback(member.abort)  # nobody needs a last epoch

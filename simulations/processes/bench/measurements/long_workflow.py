@@ -60,7 +60,7 @@ async def _measure(rounds: int) -> tuple[float, float]:
         replayed.set_result(None)
         await ctx.receive(Add)
 
-    async with Cluster(hosts=[poll], strict=3) as cluster:
+    async with Cluster(hosts=[poll]) as cluster:
         # Keep the benchmark's own objects out of the garbage collector's work.
         gc.collect()
         gc.freeze()

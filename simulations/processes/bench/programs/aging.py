@@ -50,7 +50,7 @@ def page_ms(store: ObjectStore) -> float:
 
 async def main(folder: str, count: int) -> None:
     """Do the work, and shut down gracefully."""
-    async with Participant(hosts=[Counter], folder=folder, strict=3) as host:
+    async with Participant(hosts=[Counter], folder=folder) as host:
         await host.wait_member()
         if count:
             await make_calls(host, count)

@@ -37,7 +37,7 @@ async def main(url: str) -> None:
         report_waiting(ctx.name)
         return (await ctx.receive(Approval)).name
 
-    async with Participant(hosts=[settle], database=url, strict=3) as host:
+    async with Participant(hosts=[settle], database=url) as host:
         team = host.client
 
         async def approve(name: str, run: WorkflowHandle[str]) -> str:

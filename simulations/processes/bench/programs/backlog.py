@@ -58,7 +58,7 @@ async def next_commit(host: Participant) -> None:
 
 async def main(folder: str, count: int) -> None:
     """Build the backlog, and check that epochs and calls still work."""
-    async with Participant(hosts=[Document, Chat], folder=folder, strict=3) as host:
+    async with Participant(hosts=[Document, Chat], folder=folder) as host:
         for first in range(0, count, BATCH):
             numbers = range(first, min(count, first + BATCH))
             await asyncio.gather(*(host.ingest(f"document/{number}", Add(0)) for number in numbers))

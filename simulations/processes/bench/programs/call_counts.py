@@ -94,7 +94,7 @@ def _loaded() -> dict[str, int]:
 async def main() -> None:
     """Count in two folders under the working directory."""
     calls = {}
-    async with Participant(Shelf("one"), Clerk("one"), folder="logged", strict=3) as team:
+    async with Participant(Shelf("one"), Clerk("one"), folder="logged") as team:
         await team.wait_idle()
         loaded = _loaded()
         for case, messages, function in (
@@ -107,7 +107,7 @@ async def main() -> None:
                 for message in messages:
                     await team.call("clerk/one", message)
             calls[case] = len(shortest_round(names, function))
-    async with Participant(Shelf("one"), folder="unlogged", durability="epoch", strict=3) as team:
+    async with Participant(Shelf("one"), folder="unlogged", durability="epoch") as team:
         await team.wait_idle()
         with traced_calls() as names:
             for number in range(_REPEATS):

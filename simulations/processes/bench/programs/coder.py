@@ -87,7 +87,7 @@ def stored() -> dict[Path, int]:
 async def main(count: int, size: int, rounds: int, with_git: int, is_repository: int) -> dict[str, Any]:
     """Measure each round. The first one only saves the initial files."""
     results: dict[str, Any] = {"step": [], "turn": [], "epoch": [], "stored": [], "git": []}
-    async with Participant(hosts=[Coder], folder="data", strict=3) as host:
+    async with Participant(hosts=[Coder], folder="data") as host:
         api = Session(given=ConnectionFlags(folder=Path("data"), timeout=600)).client
         await asyncio.to_thread(api.call, "PUT", "policy", body={"kind": "manual", "pause_ms": 0})
         await host.call("coder/one", Edit(()), answer=float)

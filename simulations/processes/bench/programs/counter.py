@@ -64,9 +64,7 @@ async def main(kind: str, folder: str, durability: str, log: str = "") -> None:
     settings: dict[str, Any] = {"id": kind, "folder": folder, "log": log}
     if not folder:
         settings = {"id": f"{kind}-{os.getpid()}", "database": log}
-    async with Participant(
-        hosts=[hosted], durability="turn" if durability == "turn" else "epoch", strict=3, **settings
-    ) as host:
+    async with Participant(hosts=[hosted], durability="turn" if durability == "turn" else "epoch", **settings) as host:
         await host.wait_member()
         await serve(lambda key, steps, token: host.call(f"{kind}/{key}", Add(steps), token=token, answer=int))
 

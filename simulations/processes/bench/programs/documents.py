@@ -63,7 +63,7 @@ class Chat(Agent, kind="chat", priority=1):
 
 async def main(url: str) -> None:
     """Run until the input ends."""
-    async with Participant(hosts=[Batch, Document, Chat], database=url, strict=3) as worker:
+    async with Participant(hosts=[Batch, Document, Chat], database=url) as worker:
 
         async def batch(tenant: str, names: list[str]) -> None:
             await worker.ingest(f"batch/{tenant}", Submit(names), token=tenant, labels={"tenant": tenant})

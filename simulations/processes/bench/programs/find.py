@@ -47,7 +47,7 @@ class Subscription(Agent, kind="subscription"):
 
 async def fill(count: int) -> None:
     """Create the agents. After a restart they all sleep."""
-    async with Participant(hosts=[Subscription], folder=FOLDER, strict=3) as host:
+    async with Participant(hosts=[Subscription], folder=FOLDER) as host:
         if await asyncio.to_thread(_command, "policy", "set", "--keep-all"):
             raise RuntimeError("the store's collector cannot be turned off")
         for first in range(0, count, BATCH):
@@ -92,7 +92,7 @@ async def measure(way: str, count: int) -> None:
             stalls.append(time.perf_counter() - began - TICK_SECONDS)
             cpu_stalls.append(time.process_time() - cpu_began)
 
-    async with Participant(hosts=[Subscription], folder=FOLDER, strict=3) as host:
+    async with Participant(hosts=[Subscription], folder=FOLDER) as host:
         await host.wait_member()
         ticking = asyncio.create_task(tick())
         memory_before = _reset_peak()

@@ -53,7 +53,7 @@ async def main() -> float:
     """Ingest the messages that are due every millisecond. Return the start time."""
     shelves = [Shelf(str(key)) for key in range(KEYS)]
     names = [shelf.id for shelf in shelves]
-    async with Participant(*shelves, folder="folder", durability="epoch", strict=3) as participant:
+    async with Participant(*shelves, folder="folder", durability="epoch") as participant:
         recorder = asyncio.create_task(note_epochs(participant))
         began = time.perf_counter()
         cpu = time.process_time()

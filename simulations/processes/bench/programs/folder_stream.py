@@ -110,7 +110,7 @@ async def report_memory() -> None:
         return route(record)
 
     source = KafkaSource("orders", SERVERS, topic=TOPIC, route=watched_route)
-    async with Participant(hosts=[Stalled], sources=[source], folder="folder", strict=3):
+    async with Participant(hosts=[Stalled], sources=[source], folder="folder"):
         await progressed.wait()
         while progressed.is_set():
             progressed.clear()
@@ -128,7 +128,7 @@ async def report_cpu() -> None:
         settings["sources"] = [KafkaSource("orders", SERVERS, topic=TOPIC, route=route_to_bucket, batch=True)]
     elif MODE != "ingest":
         settings["sources"] = [KafkaSource("orders", SERVERS, topic=TOPIC, route=route, batch=MODE == "batch")]
-    async with Participant(hosts=[Account, Bucket], folder="folder", strict=3, **settings) as host:
+    async with Participant(hosts=[Account, Bucket], folder="folder", **settings) as host:
         meter = Meter(int(COUNT))
         if MODE == "ingest":
             await ingest_all(host)

@@ -66,9 +66,7 @@ async def create_agents(host: Participant, count: int) -> None:
 async def main(agents: int, busy: int, seconds: float) -> None:
     """Measure both figures."""
     source = MemorySource("orders", route=lambda record: (f"account/{int(record.value or b'')}", Deposit(1)))
-    async with Participant(
-        hosts=[Account, Clerk], sources=[source], folder="folder", max_steps=MAX_STEPS, strict=3
-    ) as host:
+    async with Participant(hosts=[Account, Clerk], sources=[source], folder="folder", max_steps=MAX_STEPS) as host:
         await create_agents(host, agents)
         began = time.process_time()
         await asyncio.sleep(seconds)

@@ -37,7 +37,7 @@ class Writer(Agent, kind="writer"):
 
 async def main(folder: str, count: int) -> None:
     """Call, shut down gracefully, and print the figures."""
-    async with Participant(hosts=[Writer], folder=folder, strict=3) as host:
+    async with Participant(hosts=[Writer], folder=folder) as host:
 
         async def client(first: int) -> None:
             for number in range(first, count, CLIENTS):

@@ -52,7 +52,7 @@ async def main() -> None:
     source = KafkaSource("orders", SERVERS, topic=INPUT, route=route, batch=MODE != "single")
     sink = MemorySink("copies") if MODE == "memory" else KafkaSink("copies", SERVERS, topic=OUTPUT)
     async with Participant(
-        id=WORKER, hosts=[Account], sources=[source], sinks=[sink], folder=FOLDER, durability="turn", strict=3
+        id=WORKER, hosts=[Account], sources=[source], sinks=[sink], folder=FOLDER, durability="turn"
     ) as worker:
         await worker.wait_member()
         reported = None

@@ -18,7 +18,7 @@ BATCH = 2_000
 
 async def main(folder: str, count: int) -> int:
     """Returns the count of the first counter."""
-    async with Participant(hosts=[Counter], folder=folder, strict=3) as host:
+    async with Participant(hosts=[Counter], folder=folder) as host:
         for first in range(0, count, BATCH):
             for number in range(first, min(count, first + BATCH)):
                 host.ingest_nowait(f"counter/{number}", Add(0))

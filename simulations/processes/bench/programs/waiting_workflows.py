@@ -22,7 +22,7 @@ async def waiter(ctx: WorkflowContext, _start: Add) -> None:
 
 async def main(kind: str, count: int) -> None:
     """Let each batch fall asleep before the next starts, as work does that arrives over hours."""
-    async with Participant(hosts=[waiter, Counter], folder="data", idle_after=0.1, strict=3) as host:
+    async with Participant(hosts=[waiter, Counter], folder="data", idle_after=0.1) as host:
         for first in range(0, count, BATCH):
             names = [f"{kind}/{number}" for number in range(first, min(count, first + BATCH))]
             await asyncio.gather(*(host.ingest(name, Add(0), token=name) for name in names))

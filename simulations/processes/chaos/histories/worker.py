@@ -41,7 +41,7 @@ async def _block_now_and_then(switch: Path) -> None:
 async def main(folder: Path, settings: dict[str, Any]) -> None:
     """Print a line once the worker has joined, and run until SIGTERM."""
     name = settings["id"]
-    async with Participant(hosts=[Items, auction], strict=3, **settings) as worker, asyncio.TaskGroup() as group:
+    async with Participant(hosts=[Items, auction], **settings) as worker, asyncio.TaskGroup() as group:
         await worker.wait_member()
         sys.stdout.write("joined\n")
         requests = group.create_task(_make_requests(name, worker.client, folder))

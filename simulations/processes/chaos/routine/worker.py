@@ -1,7 +1,7 @@
-"""A worker at level 3. The first argument of `serve` is on standard input, the others on the command line.
+"""A worker. The first argument of `serve` is on standard input, the others on the command line.
 
 The new release adds a kind, a handler, a message field and a state field. It also edits the cart's handler, whose turns
-are open at each deploy, as ``strict=3`` allows: an argument gets a field, ``repeatable`` steps are added, removed and
+are open at each deploy, in ways that hold no turn: an argument gets a field, ``repeatable`` steps are added, removed and
 moved, and `ctx.patched` adds a payment. No payment is repeatable or has a resolver.
 """
 
@@ -238,7 +238,7 @@ async def serve(settings: dict[str, Any], bank: str, release: str, style: str) -
     """
     hosts: dict[type[Agent], Any] = {cls: partial(cls, bank=Path(bank)) for cls in _RELEASES[release]}
     hosts.update((kind, kind) for kind in release_of(Path(bank), is_new=release == "new").kinds)
-    worker = Participant(hosts=hosts, strict=3, **settings)
+    worker = Participant(hosts=hosts, **settings)
     async with worker:
         await worker.wait_member()
         sys.stdout.write(f"{worker.id}\n")

@@ -4,7 +4,7 @@ The new release rewords a mail and a question, adds a ``key=``, and adds a payme
 field from the start message, which is also an argument of a payment, and from a child's result. It adds one to an
 answer and to a received message.
 
-As ``strict=3`` requires, ``intent=`` declares the rewordings, and nobody sets a field that one release lacks.
+So that no run is held, ``intent=`` declares the rewordings, and nobody sets a field that one release lacks.
 """
 
 from __future__ import annotations
