@@ -3,7 +3,7 @@
 It differs from a production worker in three ways. A message becomes a dead letter at its first failure, which gives the
 error to its caller. Dead letters are retried at each start. And a shutdown waits for an open debugger.
 
-Usage: ``python -m cleancut.dev_worker MODULE:AGENTS FOLDER HTTP STRICT PIPE``. It shuts down when the pipe closes.
+Usage: ``python -m cleancut.dev_worker MODULE:AGENTS FOLDER HTTP PIPE``. It shuts down when the pipe closes.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ def _flatten(app: object) -> Iterator[tuple[Any, Any]]:
         yield app, app
 
 
-def participant_for(app: object, folder: str, http: str, strict: int = 0) -> Participant:
+def participant_for(app: object, folder: str, http: str) -> Participant:
     """Create the participant for what ``MODULE:AGENTS`` names. This changes the agent classes' failure policies."""
     agents = []
     hosts = {}
@@ -117,8 +117,6 @@ def participant_for(app: object, folder: str, http: str, strict: int = 0) -> Par
         folder=folder,
         database="",
         http=http,
-        strict=strict,
-        strict_await=True,
     )
     program = participant._program  # noqa: SLF001 - internal API
     program.has_all_kinds = True
@@ -186,12 +184,12 @@ def _print_import_error(error: BaseException) -> None:
     summary.print()
 
 
-async def _serve(app: object, folder: str, http: str, strict: int, shutdown: _Shutdown) -> None:
+async def _serve(app: object, folder: str, http: str, shutdown: _Shutdown) -> None:
     task = asyncio.current_task()
     assert task is not None, "`asyncio.run` creates one"
     # Cancelling also ends a start that is waiting for code that can load the saved state.
     shutdown.begin = lambda: task.get_loop().call_soon_threadsafe(task.cancel)
-    async with participant_for(app, folder, http, strict=strict) as participant:
+    async with participant_for(app, folder, http) as participant:
         for agent in participant.stopped:
             await participant.resume_agent(agent)
         api = f", API at http://{participant.http_address}" if http else ""
@@ -201,7 +199,7 @@ async def _serve(app: object, folder: str, http: str, strict: int, shutdown: _Sh
             pass  # the iteration raises if the participant fails
 
 
-def main(spec: str, folder: str, http: str, strict: str, pipe: str) -> int:
+def main(spec: str, folder: str, http: str, pipe: str) -> int:
     """Run the agents until the parent asks for a shutdown, and return the exit code."""
     # Ctrl-C reaches the parent too, which decides. Unlike SIG_IGN, a handler is not inherited by steps' subprocesses.
     signal.signal(signal.SIGINT, lambda *_: None)
@@ -212,7 +210,7 @@ def main(spec: str, folder: str, http: str, strict: str, pipe: str) -> int:
     try:
         app = load("the app", spec, "agents", agents_of)
         with suppress(asyncio.CancelledError):
-            asyncio.run(_serve(app, folder, http, strict=int(strict), shutdown=shutdown))
+            asyncio.run(_serve(app, folder, http, shutdown))
     except Failure as failure:
         _print_import_error(failure.__cause__ or failure)
         note(f"cleancut: {failure.message}")

@@ -38,7 +38,6 @@ from coordinator.ledger.catalogs import catalog_statuses
 from coordinator.ledger.commands import agents_that_fit, command_bytes, sentence, word
 from coordinator.ledger.records import JOINING
 from coordinator.ledger.registration import program_difference
-from protocol import checks
 from protocol.channels.addresses import without_key
 from protocol.channels.resumption import Resumption, UnfitLog
 from protocol.control.catalogs import CatalogStatus
@@ -302,8 +301,7 @@ class Members:
                 self.refuse_for_now(connection, f"{known.stands_in} has started to recover {known.id} meanwhile")
                 continue
             is_start = not message.session and not message.stands_in
-            is_checked = checks.RENAMED_KIND in checks.enabled(strict=bool(message.strict))
-            if is_start and is_checked and (rename := suspected_rename(context.ledger.state, message)):
+            if is_start and (rename := suspected_rename(context.ledger.state, message)):
                 del self._waiting[connection]
                 self._refuse(connection, "renamed-kind", rename)
                 continue
@@ -855,7 +853,6 @@ def _command(
         shared_log=message.shared_log or msgspec.UNSET,
         stands_in=message.stands_in or msgspec.UNSET,
         rules=message.rules or msgspec.UNSET,
-        strict=message.strict or msgspec.UNSET,
     )
 
 

@@ -210,7 +210,7 @@ class RegisterCommand(CommandBase, frozen=True, kw_only=True, tag="register"):
     catalog: Annotated[str, msgspec.Meta(max_length=CATALOG_CHARS_MAX)] | msgspec.UnsetType = msgspec.UNSET
     """The message and state types that its version of the application can read."""
     strict: bool | msgspec.UnsetType = msgspec.UNSET
-    """It was started with ``strict=True``."""
+    """Unused. Stored commands have it, and unknown fields are refused."""
 
 
 class RegisterStandbyCommand(RegisterCommand, frozen=True, kw_only=True, tag="register-standby"):

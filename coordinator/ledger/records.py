@@ -134,7 +134,7 @@ class ParticipantRecord(msgspec.Struct, kw_only=True):
     reserved: Shards | msgspec.UnsetType = msgspec.UNSET
     """The shards that a rebalancing moves to it."""
     strict: bool | msgspec.UnsetType = msgspec.UNSET
-    """It has registered with ``strict=True``."""
+    """Unused. Stored records have it, and unknown fields are refused."""
 
     @property
     def has_handed_over(self) -> bool:

@@ -101,9 +101,6 @@ class Register(Control, frozen=True, kw_only=True, tag="register"):
     """The rules of its program -> whether they hold outputs back."""
     catalog: str = ""
     """The messages that its code can read (`protocol.control.catalogs`)."""
-    strict: bool | msgspec.UnsetType = msgspec.UNSET
-    """Set under ``strict``: a command fails if its epoch lacks outside edits of this participant, a restore
-    needs consent to reorder input, and the registration is refused if it seems to rename a kind."""
     renamed_from: dict[str, tuple[str, ...]] | msgspec.UnsetType = msgspec.UNSET
     """The former names of each kind that has any."""
     new_kinds: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
@@ -111,7 +108,7 @@ class Register(Control, frozen=True, kw_only=True, tag="register"):
     rewrites: bool | msgspec.UnsetType = msgspec.UNSET
     """It understands `PrepareFull` and `CheckObjects`, which version 0.6.0 does not."""
     stateless: bool | msgspec.UnsetType = msgspec.UNSET
-    """Set under ``strict`` if none of its agent classes has state."""
+    """Set if none of its agent classes has state."""
     dials: bool | msgspec.UnsetType = msgspec.UNSET
     """Its transport connects to the addresses of peers, so its own address is checked (`ReachPeer`)."""
     echoes: bool | msgspec.UnsetType = msgspec.UNSET

@@ -77,7 +77,7 @@ class AnswerQuestion(msgspec.Struct, frozen=True, kw_only=True, tag="answer-ques
     answer: bytes
     """JSON."""
     enums: tuple[str, ...] = ()
-    """The values of the enum members in a strict client's answer. It is refused if one would arrive under ``Any``."""
+    """The values of the enum members in a Python client's answer. It is refused if one would arrive under ``Any``."""
     by: str = ""
     """The name of the caller's token, or else its role."""
 

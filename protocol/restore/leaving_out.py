@@ -101,7 +101,7 @@ class InputExclusion(NamedTuple):
             plan: The plan so far.
             logs: Each participant's later input, or the reason why its log was not read.
             departed: The participants that do not run, so their input comes late.
-            guarded: Those whose late input blocks the restore, under ``strict``. An unread log may have such input.
+            guarded: Those whose late input blocks the restore. An unread log may have such input.
         """
         read = [log for log in logs.values() if isinstance(log, LaterInputs)]
         listed = {item.token: item for log in read for item in log.listed}

@@ -156,7 +156,7 @@ class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
     missing_input: tuple[str, ...] = ()
     """Participants that would refuse the restore, because their logs no longer have all input after the epoch."""
     late_input: tuple[str, ...] = ()
-    """Departed participants whose input newer input could overtake, if ``strict`` refuses the restore for that."""
+    """Departed participants whose input newer input could overtake, if the restore is refused for that."""
 
     def with_damage(self, damage: Damage) -> RestorePlan:
         """The plan with what a check of the epoch's packs has found."""

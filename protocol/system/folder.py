@@ -37,7 +37,7 @@ COPIED_NAME: Final = "old-logs-are-copied"
 ORIGINAL_NAME: Final = "original"
 """In a participant's folder: distinguishes it from a copy. A folder without it counts as the original."""
 UNUSED_NAME: Final = "data-is-in-database"
-"""In a strict program's folder that ``CLEANCUT_DATABASE`` has replaced."""
+"""In a program's folder that ``CLEANCUT_DATABASE`` has replaced."""
 DEFAULT_ID: Final = "main"
 
 

@@ -179,7 +179,7 @@ async def preview(agent: str, command: Undo | Redo, ask: Ask) -> UndoReport:
 async def require_possible(agent: str, command: Undo | Redo, ask: Ask) -> Undo | Redo:
     """Raise `Refused` early, so that a mistyped command neither cancels a turn nor creates an agent.
 
-    Returns the command to send. For a strict agent it names its input, so it means the same after a restore.
+    Returns the command to send. An undo names its input, so it means the same after a restore.
     """
     view = read_answer(await ask(agent, Look(waiting=isinstance(command, Undo))), View)
     if not view.busy.startswith(UNDO_PREFIX):  # else the pending command may make this one possible

@@ -27,7 +27,7 @@ class Rewind(msgspec.Struct, frozen=True, omit_defaults=True):
     __cleancut_message__ = (REWIND_TYPE, 1, ())
     before: str
     revert_files: bool | None = None
-    """None: yes, except for the shared workspaces of a strict participant."""
+    """None: yes, except for shared workspaces."""
 
 
 class RestoreFiles(msgspec.Struct, frozen=True):
@@ -52,7 +52,7 @@ class Copy(msgspec.Struct, frozen=True, omit_defaults=True):
     source: str
     before: str = msgspec.field(default_factory=str)  # always encoded, so that a repeated token has the same body
     timers: bool | None = None
-    """None: yes, but a strict participant refuses the copy if there are any."""
+    """None: the copy is refused if there are any."""
 
 
 class Place(msgspec.Struct, frozen=True):

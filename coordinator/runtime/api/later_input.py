@@ -9,7 +9,6 @@ from msgspec import UNSET, UnsetType
 
 from coordinator.ledger.records import LOST
 from coordinator.runtime.http.errors import ApiError
-from protocol import checks
 from protocol.control.messages import Inspect, Inspected
 from protocol.errors import LimitExceeded
 from protocol.restore.leaving_out import InputExclusion
@@ -74,32 +73,24 @@ async def check_input(service: RunningCoordinator, epoch: int) -> RestorePlan:
 
 
 def guarded_logs(service: RunningCoordinator, epoch: int, choice: InputExclusion) -> frozenset[str]:
-    """Return the participants that have departed since an epoch, if the cluster is strict.
+    """Return the participants that have departed since an epoch.
 
     Their input is redelivered only after the agents have started. Holding new input back would not restore the order,
     because their successors redeliver newer input too, and the logs have no common order.
     """
     if service.driver.defers_restores:
         return frozenset()  # A command leads a stopped program. It reads the logs itself, and has made this check.
-    records = run_since(service, epoch)
-    if not (choice.needs_order and checks.REORDERED_INPUT in checks.enabled(strict=_is_strict(records))):
+    if not choice.needs_order:
         return frozenset()
     base = service.ledger.state.epochs.get(epoch)
     departed = set()
-    for record in records:
+    for record in run_since(service, epoch):
         # The input of a participant that was lost before the epoch is late with or without the restore.
         ended_before = base is not None and record.ended_at < base.started_at
         left_with_epoch = record.has_handed_over and 0 < record.last_epoch <= epoch
         if not (record.live or ended_before or left_with_epoch):
             departed.add(record.id)
     return frozenset(departed)
-
-
-def _is_strict(records: Sequence[ParticipantRecord]) -> bool:
-    """Whether a participant has registered as strict. Departed ones count only while no host of agents runs."""
-    if any(record.live and not record.agentless for record in records):
-        return any(record.strict for record in records if record.live)
-    return any(record.strict for record in records)
 
 
 async def with_later_input(

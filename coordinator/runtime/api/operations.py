@@ -99,7 +99,7 @@ class Operations:
 
         Returns:
             201: `views.epoch_full` and ``warnings``: outside edits in workspaces that could not be saved first.
-                ``incomplete`` is true if their participant is strict.
+                ``incomplete`` is true if there are any.
 
         Refusals:
             epoch-open: Another epoch is still open after 40 s. Without ``wait``: after the pause and 3 s.
@@ -114,7 +114,8 @@ class Operations:
         warnings: list[str]
         is_incomplete: bool
         if self._service.leads:
-            warnings, is_incomplete = await save_outside_edits(self._service.driver.hub)
+            warnings = await save_outside_edits(self._service.driver.hub)
+            is_incomplete = bool(warnings)
             short = min(TURN_NS_MAX, self._service.ledger.policy.pause_ns + TURN_BEYOND_PAUSE_NS)
             patience = TURN_NS_MAX if wait or "patient" in request.query else short
             reason = (body.get("reason") or "manual").removeprefix(FULL_PREFIX)
@@ -252,7 +253,7 @@ class Operations:
             allow_unclaimed: true: drop agents that no participant can host.
             leave_out: Tokens of inputs after the epoch that are not handled again; at most 200.
             leave_out_all: true: no input after the epoch is handled again.
-            allow_reordering: true: under ``strict``, accept that newer input overtakes that of a departed participant.
+            allow_reordering: true: accept that newer input overtakes that of a departed participant.
 
         Returns:
             201 and `views.rollback`.
@@ -264,7 +265,7 @@ class Operations:
             no-later-input: No input after the epoch has one of the tokens.
             incompatible: A participant cannot load an agent's state, or lacks a sink for its outputs.
             input-missing: A participant no longer has all input that came after the epoch.
-            input-reordered: Under ``strict``, newer input could overtake that of a departed participant.
+            input-reordered: Newer input could overtake that of a departed participant.
             left-out-full: The ledger cannot remember more tokens as left out.
             corrupt: The epoch is damaged.
             busy: Another requested restore has not started yet.

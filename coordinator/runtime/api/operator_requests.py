@@ -203,7 +203,7 @@ class OperatorRequests:
 
         Body:
             answer: As JSON. Required.
-            enums: The values of its enum members, from a strict Python client. Refused if one would lose its class.
+            enums: The values of its enum members, from a Python client. Refused if one would lose its class.
 
         Returns:
             ``participant``, ``duplicate``: whether it was known already, and ``question``:

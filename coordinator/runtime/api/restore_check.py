@@ -81,7 +81,7 @@ class RestoreChecks:
             inputs: true: list the input that came after the epoch. The next two imply it.
             leave_out: Tokens of inputs after the epoch that are not handled again; at most 200.
             leave_out_all: true: no input after the epoch is handled again.
-            allow_reordering: true: under ``strict``, accept that newer input overtakes that of a departed participant.
+            allow_reordering: true: accept that newer input overtakes that of a departed participant.
 
         Returns:
             `protocol.restore.plan.RestorePlan`, ``counts`` by fate, ``problems``: a list of sentences, and ``ok``.

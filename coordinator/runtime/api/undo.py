@@ -80,8 +80,7 @@ class UndoRequests:
         Body:
             to: An agent of the same kind that has handled no message. Required.
             before: Copy it as it was before the input with this token.
-            timers: false: leave out its timers, which otherwise fire at both agents. Required if a strict agent
-                has timers.
+            timers: false: leave out its timers, which otherwise fire at both agents. Required if it has timers.
             token: As for an undo.
 
         Returns:

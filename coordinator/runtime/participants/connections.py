@@ -119,7 +119,6 @@ class Connection:
         "session",
         "silence",
         "sources",
-        "strict",
         "unanswered",
         "waiting_bytes",
         "workspaces",
@@ -140,7 +139,6 @@ class Connection:
         self.sources: tuple[SplitStatus, ...] | None = None
         self.ending = False
         """Whether its latest heartbeat announced a shutdown."""
-        self.strict = False
         self.workspaces = True
         """Whether it may have workspaces. Assumed until its first heartbeat."""
         self.silence: asyncio.Timeout | None = None
@@ -639,7 +637,6 @@ class ParticipantHub:
             self.send(connection.id, RegisterRefused(code="wrong-token", sentence=text))
             return False
         connection.participant = message.participant or "?"
-        connection.strict = bool(message.strict)
         self._listener.message_arrived(connection.id, message)
         return connection.closing is None
 

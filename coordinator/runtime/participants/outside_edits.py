@@ -11,7 +11,6 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from coordinator.runtime.http.errors import ApiError
-from protocol import checks
 from protocol.control.messages import Consult, Consulted
 from protocol.control.operator_requests import SaveOutsideEdits
 
@@ -25,21 +24,19 @@ _ATTEMPTS: Final = 3
 """A participant answers within eight seconds, and keeps what it has saved until then."""
 
 
-async def save_outside_edits(hub: ParticipantHub) -> tuple[list[str], bool]:
-    """Returns a warning for each participant that has failed, and whether one of them is strict.
+async def save_outside_edits(hub: ParticipantHub) -> list[str]:
+    """Returns a warning for each participant that has failed.
 
     It does not raise, since an epoch without those edits is still of use.
     """
     participants = hub.with_workspaces()
     failures = await asyncio.gather(*(_ask(hub, session) for session in participants))
     warnings = []
-    has_strict_failure = False
     for link, failure in zip(participants.values(), failures, strict=True):
         if failure:
             warnings.append(f"the epoch may lack files of {link.participant}: {failure}. Fix the cause and try again")
             log.warning("%a", warnings[-1])
-            has_strict_failure |= checks.UNSAVED_FILES in checks.enabled(strict=link.strict)
-    return warnings, has_strict_failure
+    return warnings
 
 
 async def _ask(hub: ParticipantHub, session: int) -> str:

@@ -111,8 +111,8 @@ def resume(session: Session, *, token: str) -> None:
 def cancel(session: Session, *, token: str | None, **options: object) -> None:
     """Cancel all turns, messages and timers of a task. What it has already done stays done.
 
-    With filters instead of a TOKEN, cancel every unfinished task that matches all of them. With strict=3, that
-    includes tasks with dead letters.
+    With filters instead of a TOKEN, cancel every unfinished task that matches all of them. That includes tasks
+    with dead letters.
     """
     _act(session, "cancel", token, options)
 

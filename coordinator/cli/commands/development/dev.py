@@ -22,6 +22,7 @@ from coordinator.cli.arguments.settings import ConnectionFlags, Session
 from coordinator.cli.commands.operations.ui import PORT
 from coordinator.cli.display.output import note
 from coordinator.cli.exits import Exit, Failure
+from protocol.settings import read_strict
 from protocol.system.folder import DESCRIPTION_NAME, read_description
 
 if TYPE_CHECKING:
@@ -50,13 +51,7 @@ _FOLDER_POLL_SECONDS: Final = 0.1
     help="A file or folder to watch; can be repeated [the code and prompts in the current folder].",
 )
 @click.option("--http", default="", metavar="HOST:PORT", help="Also serve the HTTP API at this loopback address.")
-@click.option(
-    "--strict",
-    type=click.IntRange(min=0),
-    default=0,
-    metavar="LEVEL",
-    help="The level of `strict` that your worker has, such as 3 [off].",
-)
+@click.option("--strict", hidden=True)
 @click.option("--port", type=click.IntRange(0, 65_535), help=f"Port of the web UI [{PORT}, or a free one].")
 @click.option("--open/--no-open", "opens", default=True, help="Open a browser, or only print the link [open].")
 @click.pass_obj
@@ -67,7 +62,7 @@ def dev(
     folder: Path | None,
     watch: tuple[Path, ...],
     http: str,
-    strict: int,
+    strict: str | None,
     port: int | None,
     opens: bool,
 ) -> None:
@@ -76,13 +71,15 @@ def dev(
     AGENTS is a list of agent classes, agents, sinks and rules, or a function that returns one. A handler's error goes
     straight to its caller, and failed messages are retried at each start and after each edit. breakpoint() works.
     """
+    if strict is not None:
+        read_strict("--strict", strict)
     given = given or ConnectionFlags()
     folder = folder or given.folder or DEFAULT_FOLDER
     has_coordinators = (folder / DESCRIPTION_NAME).exists() and not read_description("--dir", folder).get("embedded")
     if has_coordinators or given.database or given.coordinators:
         raise Failure(Exit.USAGE, "`cleancut dev` cannot join a cluster", "specify a new folder with --dir")
     # -P keeps the user's modules from shadowing Cleancut's packages.
-    reloader = _Reloader([sys.executable, "-P", "-u", "-m", "cleancut.dev_worker", app, str(folder), http, str(strict)])
+    reloader = _Reloader([sys.executable, "-P", "-u", "-m", "cleancut.dev_worker", app, str(folder), http])
     ports = (PORT, 0) if port is None else (port,)
     watched = tuple(path.resolve() for path in watch)
     if not any(path.is_dir() and any(path.rglob("*.py")) for path in watched):

@@ -60,7 +60,7 @@ def new(folder: Path, *, fleet: str | None, as_json: bool) -> None:
     """Write a project with a workflow, an agent, a web server and a test into FOLDER.
 
     The folder must be new or empty; a .git or .venv may be in it. Run `make test` and
-    `cleancut dev agents:app --strict 3` there.
+    `cleancut dev agents:app` there.
     """
     files = _project(fleet)
     try:
@@ -79,7 +79,7 @@ def new(folder: Path, *, fleet: str | None, as_json: bool) -> None:
         return
     for path in written:
         say(path)
-    note(f"try it: cd {shlex.quote(str(folder))} && cleancut dev agents:app --strict 3")
+    note(f"try it: cd {shlex.quote(str(folder))} && cleancut dev agents:app")
     note("then read README.md and agents.py; `make test` runs the tests")
 
 

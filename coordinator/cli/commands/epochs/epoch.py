@@ -335,9 +335,7 @@ def offline_options(function: Callable[..., None]) -> Callable[..., None]:
     "--leave-out", multiple=True, metavar="TOKEN", help="Do not handle this later input again. May be repeated."
 )
 @click.option("--leave-out-all", is_flag=True, help="Skip all input that arrived after the epoch.")
-@click.option(
-    "--allow-reordering", is_flag=True, help="Under strict, accept that newer input overtakes a departed worker's."
-)
+@click.option("--allow-reordering", is_flag=True, help="Accept that newer input overtakes a departed worker's.")
 @click.option("--app", multiple=True, metavar="MODULE:AGENTS", help="Code to import for an offline --check.")
 @offline_options
 @pass_session

@@ -10,7 +10,6 @@ import time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
-from msgspec.structs import replace
 
 from coordinator.cli.arguments.parameter_types import is_savepoint_name
 from coordinator.cli.commands.epochs.restore_check import (
@@ -24,8 +23,6 @@ from coordinator.cli.commands.epochs.restore_check import (
 from coordinator.cli.commands.epochs.savepoints import number_of
 from coordinator.cli.display.output import field, format_duration, items, note, plural, print_json, say
 from coordinator.cli.exits import Exit, Failure
-from protocol import checks
-from protocol.restore.plan import RestorePlan
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -114,16 +111,6 @@ def _resolved(session: Session, number: int | str) -> int:
     return number_of(session, number)
 
 
-def _plan_for_next_start(session: Session, number: int, wanted: RestoreOptions) -> RestorePlan:
-    """Plan the restore of a stopped program. Its next start may allow lost input, so only ``strict`` refuses that."""
-    plan = folder_plan(session, number, wanted.choice)
-    last = session.home.last_program() if session.home is not None and plan.missing_input else None
-    if last is None or checks.LOST_INPUT in checks.enabled(strict=last.strict):
-        return plan
-    note("some input after it is no longer in the log: the next start fails without allow_lost_input=True")
-    return replace(plan, missing_input=())
-
-
 def _preview(session: Session, wanted: RestoreOptions, number: int, *, stopped: bool) -> None:
     """Print what the restore would discard, and check that it would succeed.
 
@@ -149,7 +136,7 @@ def _preview(session: Session, wanted: RestoreOptions, number: int, *, stopped: 
     body |= {"map": dict(wanted.renames)} if wanted.renames else {}
     try:
         if stopped:
-            plan = _plan_for_next_start(session, number, wanted).document()
+            plan = folder_plan(session, number, wanted.choice).document()
         else:
             timeout = session.given.timeout or CHECK_SECONDS
             plan = session.client.call("POST", "epochs", number or "start", "check", body=body, timeout=timeout)

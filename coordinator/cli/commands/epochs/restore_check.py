@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Final
 from coordinator.cli.arguments.user_code import agents_of, load
 from coordinator.cli.display.output import field, items, plural, print_json, print_table, safe, say
 from coordinator.cli.exits import Exit, Failure
-from protocol import checks
 from protocol.restore.leaving_out import LATE_HINT, MISSING_HINT, UNKNOWN_HINT, InputExclusion
 from protocol.sources import READER_KIND_PREFIX
 
@@ -225,7 +224,7 @@ def folder_plan(
     rules = (*state.left_out, *choice.rules(epoch, state.next_incarnation))
     logs = reader().later_input(session.home.logs, epoch, rules)
     # A folder's program redelivers its own log before it takes new input. A database's next workers have other logs.
-    if session.one_folder or last is None or checks.REORDERED_INPUT not in checks.enabled(strict=last.strict):
+    if session.one_folder:
         return choice.preview(plan, logs)
     running = {record.id for record in state.participants.values() if record.live and session.home.runs}
     departed = frozenset(logs.keys() - running)

@@ -205,7 +205,7 @@ def _claim_folder(dest: str, copied: list[Path]) -> Path:
 def _take_epoch(session: Session) -> tuple[bool, list[str]]:
     """Take an epoch for the recent work of hosts whose logs are not copied.
 
-    Returns whether it may lack files of a strict participant, and warnings.
+    Returns whether it may lack files of a participant, and warnings.
     """
     try:
         body = {"reason": "backup", "wait": True}

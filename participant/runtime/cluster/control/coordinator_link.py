@@ -228,10 +228,9 @@ class CoordinatorLink:
             stands_in=program.stands_in,
             former_id=program.former_id or msgspec.UNSET,
             catalog=program.versions.catalog,
-            strict=bool(config.strict) or msgspec.UNSET,
             renamed_from=_former_kinds(program) or msgspec.UNSET,
             new_kinds=_new_kinds(program, config) or msgspec.UNSET,
-            stateless=(checks.RENAMED_KIND in program.mistakes.enabled and not _has_state(program)) or msgspec.UNSET,
+            stateless=not _has_state(program) or msgspec.UNSET,
             rewrites=True,
             dials=isinstance(self._wire, DialsPeers) or msgspec.UNSET,
             echoes=self._broker is not None or msgspec.UNSET,
@@ -377,7 +376,7 @@ class CoordinatorLink:
             core.end(RecoveryError(str(error)))
         elif isinstance(error, Refused) and error.code == "renamed-kind":
             mistake = f"{error}, and its agents would start empty. {RENAMED_KIND_REMEDY}"
-            core.end(ConfigError("strict", checks.RENAMED_KIND.describe(mistake)))
+            core.end(ConfigError("hosts", checks.RENAMED_KIND.describe(mistake)))
         elif isinstance(error, Refused) and error.code == "durability" and self.other_durability is not None:
             self.other_durability()
         elif not self._departure.over:
@@ -394,7 +393,7 @@ def _former_kinds(program: Program) -> dict[str, tuple[str, ...]]:
 
 def _new_kinds(program: Program, config: ParticipantConfig) -> tuple[str, ...]:
     """Return the kinds that the leader must not suspect of being renamed."""
-    if program.alone and checks.RENAMED_KIND in program.mistakes.enabled:
+    if program.alone:
         # Folder mode has made its own check. It allows `renamed_from`, because its one host sees all old agents.
         return tuple(sorted({*program.factories, *(agent.partition("/")[0] for agent in program.declared)}))
     return tuple(config.new_kinds)

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 from participant.agents.hosting.host import START_TYPE
 from participant.agents.persistence.shard_notes import RENEWED
 from participant.runtime.base.part import Part
-from protocol import checks
 from protocol.errors import RecoveryError
 
 if TYPE_CHECKING:
@@ -71,8 +70,6 @@ class OnDemand(Part):
         return host
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
-        if checks.RENAMED_KIND not in self._program.mistakes.enabled:
-            return
         for host in hosts:
             if host.on_demand and len(host.agent.__cleancut_kinds__) > 1:
                 host.handlers.guard_start(partial(self._refuse_twin, host))

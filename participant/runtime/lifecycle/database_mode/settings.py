@@ -11,11 +11,10 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from participant.runtime.lifecycle.folder_mode.settings import NamedFolder
-from protocol import checks
 from protocol.errors import ConfigError
 from protocol.postgres.cluster import DEFAULT_NAME, VARIABLE
 from protocol.postgres_url import names_postgres
-from protocol.settings import bare, read_strict
+from protocol.settings import bare
 from protocol.system.folder import UNUSED_NAME
 
 if TYPE_CHECKING:
@@ -67,8 +66,7 @@ def complete(
         raise ConfigError("store", f"must be a URL that all workers can open, since they share {source}")
     if given["transport"] == "memory":
         raise ConfigError("transport", f"'memory' does not reach the other processes that share {source}. Leave it out")
-    is_checked = checks.FORGOTTEN_DATABASE in checks.enabled(strict=read_strict("strict", given["strict"]))
-    if folder is not None and moved is None and is_checked:
+    if folder is not None and moved is None:
         _mark_unused(NamedFolder(folder).path)
     defaults = {"id": mint_id(), "cluster": DEFAULT_NAME, "durability": "turn", "log": url}
     return given | {name: value for name, value in defaults.items() if not given[name]} | {"database": url}, moved

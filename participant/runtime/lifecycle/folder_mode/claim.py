@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from participant.agents.persistence.history import redactor_of
-from participant.runtime.lifecycle.folder_mode.strict_start import check_folder
-from protocol import checks
+from participant.runtime.lifecycle.folder_mode.start_checks import check_folder
 from protocol.errors import ConfigError
 from protocol.restore.last_program import LastProgram, write_last_program
 from protocol.system.folder import COORDINATOR_NAME, STORE_NAME, FolderLock, how_to_grow, initialize_folder
@@ -86,7 +85,4 @@ def describe_program(program: Program, participant: str) -> LastProgram:
         elif cls.__cleancut_history__ is False:
             history[cls.kind] = False
     here = dict.fromkeys(program.declared, participant)
-    level = checks.level_of(program.mistakes.enabled)
-    return LastProgram(
-        codes=codes, here=here, hosts=program.hosted, history=history, strict=bool(level), strict_level=level
-    )
+    return LastProgram(codes=codes, here=here, hosts=program.hosted, history=history)

@@ -1,4 +1,4 @@
-"""Refuses to start a strict program on a folder in which its agents would lose their state or repeat their steps.
+"""Refuses to start a program on a folder in which its agents would lose their state or repeat their steps.
 
 The checks run before the program is recorded in the folder, so a second start is refused too.
 """
@@ -24,13 +24,9 @@ if TYPE_CHECKING:
 
 def check_folder(folder: Path, config: ParticipantConfig, program: LastProgram) -> None:
     """Raise `ConfigError` with the cause and the remedy. Blocks."""
-    enabled = checks.enabled(strict=config.strict)
-    if checks.FORGOTTEN_DATABASE in enabled:
-        _refuse_forgotten_database(folder)
-    if checks.COPIED_FOLDER in enabled:
-        _refuse_copy(folder, local_root(folder / LOCAL_NAME, config.cluster) / config.id)
-    if checks.RENAMED_KIND in enabled:
-        _refuse_renamed_kind(folder, config, program)
+    _refuse_forgotten_database(folder)
+    _refuse_copy(folder, local_root(folder / LOCAL_NAME, config.cluster) / config.id)
+    _refuse_renamed_kind(folder, config, program)
 
 
 def _refuse_forgotten_database(folder: Path) -> None:
