@@ -31,9 +31,7 @@ if TYPE_CHECKING:
 def describe_options(options: Options) -> str:
     """Format all options on one line."""
     fields = msgspec.to_builtins(options)
-    return "options: " + " ".join(
-        f"{name}={value}" for name, value in fields.items() if value not in ("", []) and name != "runtimes"
-    )
+    return "options: " + " ".join(f"{name}={value}" for name, value in fields.items() if value not in ("", []))
 
 
 def describe_fault(fault: Any) -> str:  # noqa: ANN401 - a Fault, imported late
@@ -45,6 +43,8 @@ def describe_fault(fault: Any) -> str:  # noqa: ANN401 - a Fault, imported late
 
 
 FORMAT: Final = 1
+_RETIRED_OPTIONS: Final = ("straight", "runtimes", "exact")
+"""Replay files of earlier releases have these options. They are ignored."""
 FOLLOWER: Final = "a follower"
 """Value of `Fault.who` that selects the first worker that is not the leader."""
 LEADER: Final = "leader"
@@ -232,8 +232,6 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """The store is the product's filesystem store on a disk that may fail."""
     bucket: bool = False
     """The store is read as a bucket is (`protocol.ports.RemoteAccess`), but one request after the other."""
-    straight: bool = False
-    """Has no effect. Stored replay files have it."""
     api: bool = False
     """Serve the HTTP API to simulated clients (`simulations.cluster.api`). Hosts also need `listens`."""
     sealed: bool = False
@@ -252,8 +250,6 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """With `recovery`: turns are logged, and a participant that crashes continues from its log."""
     listens: bool = False
     """Participants listen on addresses that coordinators can probe to detect a dead process."""
-    runtimes: bool = False
-    """Has no effect, since the drivers always run. Stored replay files have it."""
     elsewhere: bool = False
     """With `recovery`: an operator moves, renames and abandons agents, and participants join and leave permanently."""
     takeover_ns: int = 0
@@ -306,13 +302,10 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """With `database`: the coordinators' ledger is in the database too, and each participant runs a coordinator."""
     brisk: bool = False
     """With `database`: the leader behaves as if its ledger were in that database (`Leader`'s `in_database`)."""
-    exact: Literal["", "always", "mixed"] = ""
-    """Which processes have ``strict=3`` in place of the workload's level. ``mixed``: the others have level 2.
-
-    Most runs have it (`simulations.faults.exact.draw_level`).
-    """
+    scripts: Literal["all", "none"] = "all"
+    """Which turns have a script (`simulations.faults.scripts`)."""
     exits: bool = False
-    """With `exact`: the operator of `edits` ends or accepts held turns, instead of waiting for a rollback."""
+    """With `edits`: the operator ends or accepts held turns, instead of waiting for a rollback."""
     mutant: str = ""
     """Name of a deliberate bug to inject (`simulations.mutants.catalog`), to test the oracles."""
 
@@ -389,7 +382,11 @@ def decode_run(data: bytes) -> Run:
         version = msgspec.json.decode(data, type=_Head).format
         if version != FORMAT:
             raise ValueError(f"replay file of format {version}; this build reads {FORMAT}")
-        run = msgspec.json.decode(data, type=Run)
+        document = msgspec.json.decode(data)
+        if isinstance(options := document.get("options"), dict):
+            for name in _RETIRED_OPTIONS:
+                options.pop(name, None)
+        run = msgspec.convert(document, Run)
     except (msgspec.MsgspecError, ConfigError, RecursionError) as error:
         raise ValueError(f"not a replay file: {error}") from None
     check_run(run)

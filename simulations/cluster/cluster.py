@@ -38,6 +38,7 @@ from simulations.cluster.lines import ControlLine
 from simulations.cluster.lockstep import calls_in_lockstep
 from simulations.cluster.loop import Killed
 from simulations.cluster.participant import ParticipantProcess
+from simulations.cluster.scripts import omit_scripts
 from simulations.faults.operators.forking import FORK_NAME, FORK_SECRET
 from simulations.faults.operators.operator import Operator
 from simulations.options import PATIENT_NS
@@ -270,6 +271,7 @@ class SimulatedCluster:
             if isinstance(forms := self.workload.forms, AwaitingForms):
                 self._watch_turns(stack, forms)
             self._watch_holds(stack)
+            omit_scripts(self, stack)
             stack.callback(self.unwind)
             yield
 

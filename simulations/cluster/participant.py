@@ -167,7 +167,6 @@ class ParticipantProcess(Process):
         self.folder: SimulatedFolder | None = kind(cluster.disk_of(name)) if needed else None
         if self.folder is not None and cluster.forked is not None and cluster.forked.fork.dry_run:
             self.folder.path = None  # outputs of a dry run are kept in memory
-        self.strict = 3
         sinks = cluster.workload.sinks(self)
         cluster.workload.connect(self, sinks)
         self.observer = ParticipantObserver(self)

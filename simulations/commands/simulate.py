@@ -124,7 +124,6 @@ def run_command(
 
     SCENARIO is a TOML file that names your own agents and the faults to inject. Its seeds run until one fails.
     """
-    from simulations.faults.exact import draw_level
     from simulations.faults.swarm import generate_faults, generate_options
     from simulations.options import OPT_IN_WORKLOADS, Run, check_run, encode_run
     from simulations.replay_files import stored
@@ -158,8 +157,6 @@ def run_command(
     for name, chosen in changes.items():
         if chosen is not None:
             setattr(options, name, chosen)
-    if swept is None:
-        draw_level(options)
     if swept is not None and faults is None and seconds is None:
         spec = swept
     else:

@@ -71,6 +71,8 @@ def generate_mixed(seed: int, *, changes: bool = True) -> Run:
         first = min(restarts, key=lambda fault: fault.at_ns)
         # In a third of these runs the code changes during startup, so that a canary runs from the beginning.
         options.change, options.change_ns = change, random.pick((first.at_ns, first.at_ns, 150 * MS))
+    if change in {"function", "step"}:
+        options.scripts = "none"  # a script would hold the turn before it comes to the renamed step
     return Run(options=options, faults=sorted((*faults, *restarts), key=lambda fault: (fault.at_ns, fault.kind)))
 
 

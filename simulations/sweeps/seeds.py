@@ -22,7 +22,6 @@ from simulations.faults.books import generate_books
 from simulations.faults.database_mode import generate_database_mode
 from simulations.faults.edits import generate_edits, generate_restarts
 from simulations.faults.erasure import generate_erasure
-from simulations.faults.exact import EDITED, UNCHANGED, draw_level, generate_exact
 from simulations.faults.fleet import generate_fleet
 from simulations.faults.keys import generate_keys
 from simulations.faults.left_out import generate_left_out
@@ -35,6 +34,7 @@ from simulations.faults.replay import generate_replay
 from simulations.faults.rewrites import generate_rewrites
 from simulations.faults.routine import generate_routine, generate_routine_with_raft
 from simulations.faults.ruled import generate_rules
+from simulations.faults.scripts import EDITED, UNCHANGED, draw_scripts, generate_exact
 from simulations.faults.shown import generate_shown
 from simulations.faults.skew import generate_skew
 from simulations.faults.strays import generate_misfits, generate_outages, generate_strays
@@ -158,19 +158,14 @@ def generate_run(seed: int, mutant: str = "", *, workload: str = "") -> Run:
 
     `workload` selects one of `OPT_IN_WORKLOADS` instead of the seed's default workload.
     """
-    spec = generate_at_own_level(seed, mutant, workload=workload)
-    draw_level(spec.options)
-    return spec
-
-
-def generate_at_own_level(seed: int, mutant: str = "", *, workload: str = "") -> Run:
-    """Like `generate_run`, but with the level of ``strict`` that the workload or the mutant chooses itself."""
     bug = MUTANTS.get(mutant)
     if not workload and bug is not None and bug.workload in OPT_IN_WORKLOADS:
         workload = bug.workload
     if workload:
         spec = _generate_named(seed, workload)
         spec.options.mutant = mutant
+        if not mutant:
+            draw_scripts(spec.options, workload)
         if bug is not None and bug.workload == workload:
             spec.options = replace(spec.options, **bug.world)
             _apply_faults(spec, bug)

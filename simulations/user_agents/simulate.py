@@ -73,6 +73,10 @@ from simulations.world.event_queue import SECOND
 
 STEPS_MAX: Final = 300_000
 PATIENCE: Final = 60.0
+_FAILING_HANDLER_REMEDY: Final = (
+    "Correct the handler, or add a message to start= that it can handle. "
+    "If it is meant to fail, say what must come of that, as in eventually=lambda cut: len(cut.put_aside) > 0"
+)
 _Function = TypeVar("_Function")
 
 
@@ -170,9 +174,9 @@ def simulate(
             a violation; returning None is not. A cut whose `Cut.total` has doubts is skipped.
         seeds: The seeds to run. Each generates a different configuration and fault schedule.
         faults: Inject only these; none if empty. A `Fault` happens in every seed. The name of a kind (see
-            `simulations.faults.injection.KINDS`) is injected at random, with a `RuntimeWarning` if it never happens.
-            By default each seed picks a random subset of the kinds. It is also a `RuntimeWarning` if no fault meets
-            the agents' work.
+            `simulations.faults.injection.KINDS`) is injected at random. By default each seed picks a random subset of
+            the kinds. A seed with random faults first runs without them, and then aims some at the turns and messages
+            of that run. It is a `RuntimeWarning` if no fault meets the agents' work.
         crash_points: Points in the protocol (see `simulations.faults.points.POINTS`), or ``"all"``. For each point, at
             least one seed kills the first process that reaches it, and restarts it later. Most points are in
             coordinators; those of ``local``, ``pack``, ``snapshot`` and ``report`` are in participants.
@@ -189,6 +193,7 @@ def simulate(
         patience: Virtual seconds, once the faults have ended, after which an unfinished handler counts as hung. A
             handler that sleeps for longer is exempt.
         eventually: Like `invariant`, but must hold only once, in a cut within `patience` after the faults have ended.
+            A test of a handler that always fails needs it, to say what must happen all the same.
         sources: Each run reads these `cleancut.streams.MemorySource` objects from their start. With `begin`, give the
             sources of the recorded program, which read no further records.
         sinks: Names of the sinks to which agents emit. For a sink object, only its name is used. `Cut.delivered` and
@@ -199,16 +204,15 @@ def simulate(
             or ``...``. Without it, such a turn stays parked and is listed in `Cut.put_aside`.
         reset: Called before each run, to clear state that the test keeps outside the agents, such as a fake bank.
         durability: As for `Participant`, or ``any``: one seed in three uses ``turn``.
-        strict: As for `Participant`. A kind in `faults` that never happens is then a `ConfigError`, and so is a
-            handler that never succeeds. From level 3 on, a seed with random faults first runs without them, and then
-            aims some at the turns and messages of that run.
+        strict: Has no effect, as for `Participant`.
 
     Returns:
         The outcomes and statistics of all runs.
 
     Raises:
         AssertionError: A seed fails. The message has the seed, the reason, and commands that run it again.
-        ConfigError: The arguments do not describe a valid cluster.
+        ConfigError: The arguments do not describe a valid cluster, or the test has tested nothing: a kind in `faults`
+            never happens, or a handler never succeeds and there is no `eventually`.
     """
     __tracebackhide__ = True  # pytest shows the user's own line
     read_strict("strict", strict)
@@ -282,9 +286,10 @@ def simulate(
     for sentence in rotation.warnings.values():
         warnings.warn(f"simulate: {sentence}", RuntimeWarning, stacklevel=2)
     result.only_failed = plan.handlers.only_failed()
-    if result.only_failed and only is None and stored is None and replay is None:
-        failures = "; ".join(result.only_failed.values())
-        raise ConfigError("strict", f"{failures}. Correct the handler, or add a message to start= that it can handle")
+    is_whole_test = only is None and stored is None and replay is None
+    # A handler that always fails changes nothing, and so keeps every invariant. `eventually` has required an outcome.
+    if is_whole_test and result.only_failed and not plan.eventually:
+        raise ConfigError("simulate", f"{'; '.join(result.only_failed.values())}. {_FAILING_HANDLER_REMEDY}")
     for sentence in result.only_failed.values():
         warnings.warn(f"simulate: {sentence}", RuntimeWarning, stacklevel=2)
     if plan.invariants and not result.cuts and chosen and only is None and stored is None:
@@ -295,9 +300,9 @@ def simulate(
             f"{result.statistics()['epochs_committed']} epochs committed, "
             "none with all agents present and no state lost; use more seeds, fewer kinds of faults, or after_loss=True"
         )
-    if kinds and chosen and only is None and stored is None and replay is None:
-        _report_untested(kinds, scheduled_kinds, result)
-    if missed is not None and not result.faults_met_work and only is None and stored is None and replay is None:
+    if is_whole_test and kinds and chosen:
+        _refuse_untested(kinds, scheduled_kinds, result)
+    if is_whole_test and missed is not None and not result.faults_met_work:
         advice = _how_to_meet_work(missed, has_chosen=bool(scenario))
         warnings.warn(
             f"simulate: no fault met work, so all hit an idle cluster. {advice}", RuntimeWarning, stacklevel=2
@@ -320,7 +325,7 @@ def _how_to_meet_work(work: WorkLog, *, has_chosen: bool) -> str:
     )
 
 
-def _report_untested(kinds: list[str], scheduled: set[str], result: Simulated) -> None:
+def _refuse_untested(kinds: list[str], scheduled: set[str], result: Simulated) -> None:
     """Refuse the kinds of fault that happened in no seed."""
     problems = []
     for kind in kinds:
@@ -328,7 +333,7 @@ def _report_untested(kinds: list[str], scheduled: set[str], result: Simulated) -
             remedy = f'use Fault("{kind}", at="2s")' if kind in CHOSEN_KINDS else "remove it"
             problems.append(f"the fault {kind} cannot apply to the cluster of any of these seeds: {remedy}")
         elif not any(kind in outcome.fired for outcome in result.outcomes):
-            problems.append(f"the fault {kind} took effect in no seed: use more seeds, or choose a Fault")
+            problems.append(f"the fault {kind} took effect in no seed: use more seeds, choose a Fault, or remove it")
     if problems:
         raise ConfigError("faults", "; ".join(problems))
 

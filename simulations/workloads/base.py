@@ -16,7 +16,6 @@ import msgspec
 from protocol.envelope import Envelope
 from protocol.limits import IN_FLIGHT_BYTES_MAX
 from simulations.world.names import Names
-from simulations.world.prng import stream
 from simulations.world.state_forms import StateForms
 from simulations.world.violations import Violation
 
@@ -73,8 +72,6 @@ class Workload(ABC):
     """Whether agents begin no new work once the switch is off."""
     allows_cloudpickle: ClassVar[bool] = False
     """The participants' ``allow_cloudpickle``."""
-    strict: bool | int = False
-    """The participants' setting of this name."""
     transport: type[SimulatedTransport] | None = None
     """Replaces the participants' transport."""
     brief = False
@@ -113,12 +110,6 @@ class Workload(ABC):
     def take_at(self, process: ParticipantProcess, agent: str) -> Agent:
         """Like `take`, but with the code version that this process runs."""
         return self.take(agent)
-
-    def strict_at(self, process: ParticipantProcess) -> bool | int:
-        """Like `strict`, but for one process. With mixed levels, a restart may raise the level or roll it back."""
-        if self.options.exact == "mixed":
-            return stream(self.options.seed, f"level of {process.name} {process.number}").pick((2, 3))
-        return 3 if self.options.exact else self.strict
 
     def hosted_by(self, process: ParticipantProcess) -> tuple[type[Agent], ...]:
         """Like `hosted`, but for the code version that this process runs."""
@@ -197,7 +188,7 @@ class Workload(ABC):
         process.cluster.probes.hit("turn.parked")
 
     def replay_held(self, process: ParticipantProcess, host: AgentHost) -> None:
-        """Under ``strict=3``: handle a turn that waits for other code. By default the code never changes.
+        """Handle a turn that waits for other code. By default the code never changes.
 
         Raises:
             Violation: I103.

@@ -2,7 +2,7 @@
 
 Each item has its own agent. Its parent reaches it by a send, a call or a timer, in the same task or in a child task.
 All items share a limit. The operator retries once, and `simulations.oracles.delivery.batches` checks the result.
-At level 3, the operator of every fourth seed first cancels the root's task, if that has failed.
+The operator of every fourth seed first cancels the root's task, if that has failed.
 """
 
 from __future__ import annotations
@@ -148,10 +148,6 @@ class Batches(Customers):
         self._oracle = BatchOracle()
         self._root = self._generate("item", None, self._random.between(2, 5))
         self._accepted = False
-        # Without `strict`, a low limit rejects a call for good once that call has had a side effect.
-        called = [item for item in self._root.walk() if item.link == "call"]
-        needs_strict = any(item.children or (item.reserves and item.mistake == "limit") for item in called)
-        self.strict = needs_strict or bool(self._random.chance(1, 2))
 
     def _generate(self, name: str, parent: Item | None, size: int) -> Item:
         random = self._random
@@ -229,7 +225,7 @@ class Batches(Customers):
 
         await self._submit(process)
         root_state, *_ = await wait_for_all()
-        if root_state == "failed" and self.options.exact == "always" and self.options.seed % 4 == 0:
+        if root_state == "failed" and self.options.seed % 4 == 0:
             await self._cancel_root(process)
         self._oracle.corrected = True
         selection = (

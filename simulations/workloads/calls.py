@@ -106,16 +106,12 @@ class Client(Counter, kind="client"):
     async def on_round(self, ctx: Context, due: Round) -> None:
         """Call two counters concurrently, and sometimes another client."""
         entropy = ctx.message_id
-        calls_client = bool(entropy[4] % 3)
-        # At level 3 a turn can leave a cycle only if its call is the first thing that it does.
-        calls_client_first = bool(self._workload.options.exact)
-        if calls_client and calls_client_first:
+        # A turn can leave a cycle only if its call is the first thing that it does.
+        if entropy[4] % 3:
             await self._draw(ctx, 2, "client")
         await asyncio.gather(
             self._draw(ctx, 0, "counter", refused=entropy[3] % 6 == 0), self._draw(ctx, 1, "counter", seconds=0.08)
         )
-        if calls_client and not calls_client_first:
-            await self._draw(ctx, 2, "client")
         if entropy[5] % 4 == 0 and ctx.attempt == 1:
             raise ConnectionError("the turn fails after its calls")
         if self._workload.switch.on:

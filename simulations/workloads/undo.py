@@ -152,8 +152,8 @@ class Undoing(WorkloadWithoutTotal):
         token += ALARM * bool(random.chance(1, 4))
         calls = bool(random.chance(2, 3))
         commits = self._oracle.cancels or bool(random.chance(1, 3))
-        if self.options.exact and calls:
-            # At level 3, a cycle of turns that have acted waits for a person. Calls in one direction form none.
+        if calls:
+            # A cycle of turns that have acted waits for a person. Calls in one direction form none.
             route = tuple(sorted(desk for desk in route if desk > agent))
         submitted.append(token)
         self._oracle.routes[token] = agent, *route

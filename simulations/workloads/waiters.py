@@ -82,7 +82,6 @@ class Case(Agent, kind="case", sleeps_while_waiting=True):
     def __init__(self, name: str, workload: Waiters) -> None:
         super().__init__(name)
         self._oracle = workload.oracle
-        self._is_exact = bool(workload.options.exact)
 
     @handler
     async def on_job(self, ctx: Context, job: Job) -> str:
@@ -92,8 +91,8 @@ class Case(Agent, kind="case", sleeps_while_waiting=True):
         if not ctx.committed:
             self._oracle.require(job.name not in self.ends, f"{self.id} handles {job.name} twice")
             self.ends[job.name] = ""
-            # At level 3, a handler that only calls its caller would withdraw that call at every attempt.
-            must_act = job.way == "back" and self._is_exact
+            # A handler that only calls its caller would withdraw that call at every attempt.
+            must_act = job.way == "back"
             if must_act or ctx.message_id[0] % 3:
                 await self._pay(ctx, f"before {job.name}")
             if job.way == "commit":
@@ -254,7 +253,7 @@ class Waiters(Customers):
                 self.oracle.given.add(job.name)
 
     async def _end_deadlock(self, process: ParticipantProcess, alert: Alert) -> None:
-        """At level 3, a circle of turns that have acted waits for a person. Cancel the job that has begun it."""
+        """A circle of turns that have acted waits for a person. Cancel the job that has begun it."""
         assert process.driver is not None, "it is a member"
         (name,) = set(re.findall(r"case/for-(j\d+)", alert.detail))
         self.oracle.cancelled.add(name)

@@ -1,17 +1,14 @@
 """Runs only as many seeds as it takes to reach some rare states. Sweeps run more."""
 
 from simulations.run import run
-from simulations.sweeps.seeds import generate_at_own_level
+from simulations.sweeps.seeds import generate_run
 
 
 def run_until_reached(workload, wanted, *, seeds):
-    """Run seeds, which must pass, until all `wanted` probes were hit and all `wanted` kinds of fault have fired.
-
-    Many probes exist only at the level of ``strict`` that their workload chooses, so the runs keep that.
-    """
+    """Run seeds, which must pass, until all `wanted` probes were hit and all `wanted` kinds of fault have fired."""
     unreached = set(wanted)
     for seed in seeds:
-        outcome = run(generate_at_own_level(seed, workload=workload))
+        outcome = run(generate_run(seed, workload=workload))
         assert outcome.ok, f"seed {seed}: {outcome.text}"
         unreached.difference_update(outcome.probes, outcome.fired)
         if not unreached:

@@ -21,5 +21,5 @@ def test_each_way_to_give_up_or_overtake_a_turn_comes_up():
     run_until_reached("books", given_up | overtaken | rare, seeds=range(300))
 
 
-def test_the_books_agree_at_level_3():
+def test_the_books_agree_after_a_withdrawn_call_and_a_dropped_refund():
     run_until_reached("books", {"books.withdrawn", "books.dropping"}, seeds=range(4, 200, 6))

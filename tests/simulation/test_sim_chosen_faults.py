@@ -205,11 +205,10 @@ def test_a_fault_that_cannot_apply_is_refused(arguments, options, problem):
         run(Fault(*arguments, **options), after_loss=True)
 
 
-def test_a_named_kind_that_never_happens_warns_or_with_strict_is_refused():
-    with pytest.warns(RuntimeWarning, match="vanish cannot apply"):
-        run("vanish")
-    with pytest.raises(ConfigError, match="database-down cannot apply"):
-        run("database-down", strict=True)
+@pytest.mark.parametrize("kind", ["vanish", "database-down"])
+def test_a_named_kind_that_never_happens_is_refused_with_the_way_past(kind):
+    with pytest.raises(ConfigError, match=rf'{kind} cannot apply.*use Fault\("{kind}"'):
+        run(kind)
 
 
 def test_a_scenario_file_is_run_drawn_and_validated(tmp_path, capsys):

@@ -318,7 +318,7 @@ def test_a_file_of_a_script_says_how_to_run_it(cli, tmp_path):
     assert f"SIM_REPLAY={path} python try.py" in err
 
 
-@pytest.mark.parametrize("arguments", [(), ("--runtimes",), ("--mutant", "two-hosts"), ("--mutant", "not-claimed")])
+@pytest.mark.parametrize("arguments", [(), ("--mutant", "two-hosts"), ("--mutant", "not-claimed")])
 def test_seed_generates_the_same_world_as_in_a_sweep(cli, ends_with, tmp_path, arguments):
     """Recovering or not, with logs of turns, with agents elsewhere: else the command at a sweep's end would find
     nothing.

@@ -27,7 +27,7 @@ def test_edited_waits_continue_or_are_held_as_check_predicts():
     run_until_reached("edits", {*held, *continued, "waits.check_problem"}, seeds=range(3, 240, 4))
 
 
-def test_at_level_3_edits_are_held_as_check_predicts_and_continue_after_a_rollback():
+def test_edits_are_held_as_check_predicts_and_continue_after_a_rollback():
     held = {"edits.held_swap", "payrolls.held_reword-step", "waits.held_remove"}
     run_until_reached("exact", {f"exact.{name}" for name in (*held, "rolled_back")}, seeds=range(100))
 
@@ -36,7 +36,7 @@ def test_an_operator_ends_and_accepts_held_turns():
     run_until_reached("exact", {"exact.exit_end", "exact.exit_accept"}, seeds=range(204, 400))
 
 
-def test_at_level_3_unchanged_code_is_never_held():
+def test_unchanged_code_is_never_held():
     for seed in range(4):
         run_until_reached("exact-unchanged", (), seeds=[seed])
 

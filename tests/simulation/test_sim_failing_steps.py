@@ -141,7 +141,7 @@ AFTER_THE_PAYMENT = [
 
 @pytest.mark.parametrize("fault", AFTER_THE_PAYMENT)
 def test_the_books_of_a_correct_account_agree(fault):
-    run(lambda: [Account("ann")], fault, invariant=never_overdrawn, eventually=books_agree, strict=2)
+    run(lambda: [Account("ann")], fault, invariant=never_overdrawn, eventually=books_agree)
 
 
 @pytest.mark.parametrize("fault", AFTER_THE_PAYMENT)

@@ -121,7 +121,6 @@ def run(seed, crashes):
         reset=lambda: world.begin(seed, crashes),
         invariant=world.is_right,
         eventually=world.is_done,
-        strict=2,
     )
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from simulations.options import CHANGES, FEATURES
 from simulations.run import run
-from simulations.sweeps.seeds import generate_at_own_level, generate_run, run_seed
+from simulations.sweeps.seeds import generate_run, run_seed
 from tests.simulation.hash_seeds import run_under_two_hash_seeds
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
@@ -23,7 +23,7 @@ def test_seeds_pass_and_reach_the_features():
 
 
 def test_a_retry_gets_the_result_of_a_timed_out_step_from_a_slow_ledger():
-    outcome = run(generate_at_own_level(670350204139012, workload="mixed"))
+    outcome = run(generate_run(670350204139012, workload="mixed"))
     assert outcome.ok, outcome.text
 
 

@@ -71,7 +71,6 @@ def run(kind, total):
         invariant=lambda cut: coins(cut) == total,
         faults=["crash"],
         seeds=range(3),
-        strict=3,
     )
 
 

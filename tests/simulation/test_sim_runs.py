@@ -1,6 +1,7 @@
 """Seeded worlds: clusters survive failures, and the same seed gives the same run."""
 
 import io
+import json
 import re
 from collections import Counter
 
@@ -92,8 +93,8 @@ def forced_of(seed):
     return [fault for fault in what.faults if fault.kind == "crash-at" and fault not in without]
 
 
-@pytest.mark.thorough
-def test_the_runtimes_option_in_a_replay_file_does_not_change_the_run():
+def test_a_replay_file_with_the_options_of_an_earlier_release_opens():
     what = generate_swarm_run(13)
-    what.options.runtimes = True
-    assert run(decode_run(encode_run(what))).digest == run(generate_swarm_run(13)).digest
+    document = json.loads(encode_run(what))
+    document["options"] |= {"straight": False, "runtimes": True, "exact": "mixed"}
+    assert decode_run(json.dumps(document).encode()) == what

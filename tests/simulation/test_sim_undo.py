@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from simulations.run import run
-from simulations.sweeps.seeds import generate_at_own_level, generate_run
+from simulations.sweeps.seeds import generate_run
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
@@ -25,17 +25,17 @@ def test_each_undo_command_runs_with_both_durabilities():
 
 @pytest.mark.parametrize("seed", [21, 10096])
 def test_a_plan_from_before_a_rollback_hits_no_other_record(seed):
-    outcome = run(generate_at_own_level(seed, workload="undo"))
+    outcome = run(generate_run(seed, workload="undo"))
     assert outcome.ok, outcome.text
 
 
 def test_an_undo_command_abandoned_in_a_call_cycle_is_never_applied():
-    outcome = run(generate_at_own_level(21388, workload="undo"))
+    outcome = run(generate_run(21388, workload="undo"))
     assert outcome.ok, outcome.text
 
 
 def test_a_timer_that_comes_back_does_not_wait_for_a_clock_that_was_set_back():
-    outcome = run(generate_at_own_level(24442, workload="undo"))
+    outcome = run(generate_run(24442, workload="undo"))
     assert outcome.ok, outcome.text
 
 

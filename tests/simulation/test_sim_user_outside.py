@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from participant import Agent, Context, DeadLetter, DidNotHappen, Happened, QuestionExpired, handler, keyed
+from participant import Agent, Context, DeadLetter, DidNotHappen, Happened, QuestionExpired, Rejected, handler, keyed
 from protocol.errors import ConfigError
 from simulations import simulate
 
@@ -198,18 +198,37 @@ def test_a_question_without_a_proper_answer_fails_the_test_by_name(answer, words
         plan(lambda ctx, city: ctx.ask("Window?", answer=bool), answer=answer, patience=3)
 
 
-def test_only_a_handler_that_never_succeeds_causes_a_warning():
-    async def work(ctx, city):
-        if city == "Graz":
-            ctx.emit("tickets", city)
+async def fails_in_graz(ctx, city):
+    if city == "Graz":
+        ctx.emit("tickets", city)
 
-    with pytest.warns(RuntimeWarning, match="Planner.on_trip never succeeded in 1 attempts.*no such sink") as said:
-        found = plan(work)
+
+def test_a_handler_that_never_succeeds_is_refused_with_the_way_past():
+    with pytest.raises(ConfigError, match=r"on_trip never succeeded in 1 attempts.*no such sink.*eventually="):
+        plan(fails_in_graz)
+
+
+def test_a_handler_that_sometimes_succeeds_passes():
+    assert not plan(fails_in_graz, start=[("planner/main", Trip(city)) for city in CITIES]).only_failed
+
+
+def test_a_handler_that_rejects_every_message_passes():
+    async def rejects(ctx, city):
+        raise Rejected(f"no trains to {city}")
+
+    assert not plan(rejects).only_failed
+
+
+def test_a_handler_that_is_meant_to_fail_passes_if_the_test_says_what_comes_of_it():
+    with pytest.warns(RuntimeWarning, match="Planner.on_trip never succeeded") as said:
+        found = plan(fails_in_graz, eventually=lambda cut: len(cut.put_aside) > 0)
     assert said[0].filename == __file__
     assert list(found.only_failed) == ["Planner.on_trip"]
-    assert not plan(work, start=[("planner/main", Trip(city)) for city in CITIES]).only_failed
-    with pytest.raises(ConfigError, match=r"on_trip never succeeded.*Correct the handler"):
-        plan(work, strict=True)
+
+
+def test_a_handler_that_never_succeeds_is_named_if_the_expected_outcome_does_not_come():
+    with pytest.raises(AssertionError, match=r"(?s)still false.*on_trip never succeeded"):
+        plan(fails_in_graz, eventually=lambda cut: len(cut.put_aside) > 1, patience=3)
 
 
 @pytest.mark.parametrize(

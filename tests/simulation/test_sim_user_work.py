@@ -9,6 +9,7 @@ import pytest
 
 from cleancut import Agent, Context, handler, keyed, simulate, value
 from cleancut.testing import Fault
+from protocol.errors import ConfigError
 from simulations.options import Fault as ScheduledFault
 from simulations.options import Options, Run
 from simulations.user_agents.work import Work, with_aimed_faults
@@ -61,35 +62,40 @@ def rally(player=Player, *, pause=0, **options):
     return simulate(lambda: [player("ann"), player("bob")], start=start, invariant=all_are_counted, **options)
 
 
-def test_level_3_finds_a_bug_of_a_short_program_and_its_saved_run_needs_no_rehearsal(tmp_path):
+def test_an_aimed_fault_finds_a_bug_of_a_short_program_and_its_saved_run_needs_no_rehearsal(tmp_path):
     with pytest.raises(AssertionError, match="all_are_counted is broken") as found:
-        rally(ForgetfulPlayer, faults=["crash"], seeds=range(3), strict=3)
+        rally(ForgetfulPlayer, faults=["crash"], seeds=range(3))
     assert re.search(r"faults that met work: [1-9]", str(found.value))
     assert "FAULT crash p" in str(found.value)
 
     (file,) = tmp_path.glob("*.json")
     runs = []
     with pytest.raises(AssertionError) as replayed:
-        rally(ForgetfulPlayer, replay=file, strict=3, reset=lambda: runs.append(1))
+        rally(ForgetfulPlayer, replay=file, reset=lambda: runs.append(1))
     assert str(replayed.value).partition("kept:")[0] == str(found.value).partition("kept:")[0]
     assert len(runs) == 2, "the run, and the repetition that every failure gets"
 
 
-def test_level_3_passes_the_correct_program_and_counts_the_faults_that_met_work():
-    result = rally(faults=["crash"], seeds=[0], strict=3)
+def test_the_correct_program_passes_and_counts_the_faults_that_met_work():
+    result = rally(faults=["crash"], seeds=[0])
     assert result.statistics()["faults_met_work"] == result.faults_met_work > 0
 
 
-def test_a_lower_level_runs_each_seed_once_and_warns():
-    runs = []
-    with pytest.warns(RuntimeWarning, match="no fault met work.*In seed 0, the agents worked from.*pass strict=3"):
-        result = rally(ForgetfulPlayer, faults=["crash"], seeds=[0], strict=2, reset=lambda: runs.append(1))
-    assert (len(runs), result.faults_met_work) == (1, 0)
+@pytest.mark.parametrize("strict", [3, True])
+def test_strict_changes_no_run(strict):
+    (given,), (omitted,) = (rally(faults=["crash"], seeds=[0], **more).outcomes for more in ({"strict": strict}, {}))
+    assert given.digest == omitted.digest
+
+
+@pytest.mark.parametrize("strict", [False, 0, 1, 2])
+def test_a_lower_level_is_refused_with_the_upgrade_step(strict):
+    with pytest.raises(ConfigError, match=r"strict.*Remove the setting"):
+        rally(strict=strict)
 
 
 def test_a_chosen_fault_after_the_work_warns():
     with pytest.warns(RuntimeWarning, match="no fault met work.*came at 3.000 s: give the Fault an at="):
-        rally(faults=[Fault("crash", "player/bob", at="3s")], seeds=[0], strict=3)
+        rally(faults=[Fault("crash", "player/bob", at="3s")], seeds=[0])
 
 
 @pytest.mark.parametrize(

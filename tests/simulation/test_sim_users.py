@@ -290,7 +290,7 @@ def test_messages_that_were_set_aside_are_shown_to_the_invariant():
         raise ValueError("not this one")
 
     with pytest.warns(RuntimeWarning, match="Starter.on_go never succeeded"):
-        run_one(work, invariant=lambda cut: seen.append(cut.put_aside))
+        run_one(work, invariant=lambda cut: seen.append(cut.put_aside), eventually=lambda cut: len(cut.put_aside) > 0)
     assert "not this one" in seen[-1][0]
 
 

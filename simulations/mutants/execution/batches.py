@@ -42,7 +42,7 @@ def _replaces_labels(patcher: Patcher) -> None:
     patcher.method(outgoing, "with_added", lambda _: lambda _inherited, added: added)
 
 
-@mutant("failed-task-not-cancelled", caught_by="I96", blind=False, workload="batches", world={"exact": "always"})
+@mutant("failed-task-not-cancelled", caught_by="I96", blind=False, workload="batches")
 def _ignores_cancellation(patcher: Patcher) -> None:
     """The cancellation of a task that has only dead letters does nothing."""
     from coordinator.runtime.tasks import bulk, view

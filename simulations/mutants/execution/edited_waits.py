@@ -81,5 +81,5 @@ def skipped_question_open(patcher: Patcher) -> None:
 
 @mutant("renamed-field-ignored", caught_by="I100 I102", blind=False, workload="waits")
 def renamed_field_ignored(patcher: Patcher) -> None:
-    """A consumed message loses a field at level 2."""
+    """A consumed message loses a field."""
     _without(patcher, MessageVersions, "check_consumed")

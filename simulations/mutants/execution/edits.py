@@ -105,15 +105,9 @@ def date_counts(patcher: Patcher) -> None:
     _variables(patcher, lambda kinds: kinds & ~Fresh.DATE)
 
 
-@mutant("uuid-counts", caught_by="I100", **_ORDERS)
-def uuid_counts(patcher: Patcher) -> None:
-    """A new UUID makes another call without strict."""
-    _variables(patcher, lambda kinds: kinds & ~Fresh.UUID)
-
-
-@mutant("strict-ignores-uuid", caught_by="I100", **_ORDERS)
-def strict_ignores_uuid(patcher: Patcher) -> None:
-    """A UUID does not count under strict."""
+@mutant("uuid-ignored", caught_by="I100", **_ORDERS)
+def uuid_ignored(patcher: Patcher) -> None:
+    """A UUID does not count."""
     _variables(patcher, lambda kinds: kinds | Fresh.UUID)
 
 
@@ -155,7 +149,7 @@ def step_overtakes_call(patcher: Patcher) -> None:
 
 @mutant("retry-forgets-payment", caught_by="I100", **_ORDERS)
 def retry_forgets_payment(patcher: Patcher) -> None:
-    """A strict retry commits without a step of its failed attempt."""
+    """A retry commits without a step of its failed attempt."""
     _returns(patcher, Omissions, "fail_if_branch_changed", result=None)
 
 
@@ -171,9 +165,9 @@ def commit_forgets_effects(patcher: Patcher) -> None:
     _repetition(patcher, something_else_came_next=False)
 
 
-@mutant("strict-repeats-after-commit", caught_by="I100", **_ORDERS)
-def strict_repeats_after_commit(patcher: Patcher) -> None:
-    """Strict runs a possible repetition after a commit."""
+@mutant("repeats-after-commit", caught_by="I100", **_ORDERS)
+def repeats_after_commit(patcher: Patcher) -> None:
+    """A possible repetition runs after a commit."""
     _repetition(patcher, stops_if_unsure=False)
 
 

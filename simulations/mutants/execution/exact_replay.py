@@ -25,9 +25,9 @@ if TYPE_CHECKING:
     _Function = Callable[..., object]
 
 
-def _runs_of(workload: str, *, exact: str = "always", exits: bool = False) -> dict[str, Any]:
-    """Return the setup for a workload. `books` chooses its level itself, so it takes an empty `exact`."""
-    return {"blind": False, "workload": workload, "world": {"exact": exact, "exits": exits}}
+def _runs_of(workload: str, *, exits: bool = False) -> dict[str, Any]:
+    """Return the setup for a workload."""
+    return {"blind": False, "workload": workload, "world": {"exits": exits}}
 
 
 def _returning(patcher: Patcher, owner: object, method: str, *, result: object = None) -> None:
@@ -108,19 +108,13 @@ def edited_retry_unbound(patcher: Patcher) -> None:
     _assuming(patcher, edited=False)
 
 
-@mutant("script-outlives-level", caught_by="I100 I102 I103", **_runs_of("exact", exact="mixed"))
-def script_outlives_level(patcher: Patcher) -> None:
-    """A lower level does not drop the script."""
-    _returning(patcher, ReplayHistory, "drop_script")
-
-
 @mutant("script-outlives-reply", caught_by="I100 I102 I103", **_runs_of("waits"))
 def script_outlives_reply(patcher: Patcher) -> None:
     """A script binds after another reply."""
     _returning(patcher, Script, "reply")
 
 
-@mutant("script-outlives-state", caught_by="I100 I102 I103", **_runs_of("books", exact=""))
+@mutant("script-outlives-state", caught_by="I100 I102 I103", **_runs_of("books"))
 def script_outlives_state(patcher: Patcher) -> None:
     """A script binds after another state."""
     _assuming(patcher, same_input=True)

@@ -86,7 +86,7 @@ def _not_reported(patcher: Patcher) -> None:
 
 @mutant("half-done-runs-out", caught_by="I170", blind=False, workload="books")
 def _runs_out_of_attempts(patcher: Patcher) -> None:
-    """The default policy gives up a half-done turn at level 2."""
+    """The default policy gives up a half-done turn."""
     patcher.method(half_done, "lasting_policy", lambda _: lambda *_: None)
 
 
@@ -111,17 +111,17 @@ def _doubt_erased(patcher: Patcher) -> None:
 
 @mutant("unknown-outcome-caught", caught_by="I170", blind=False, workload="books")
 def _unknown_outcome_caught(patcher: Patcher) -> None:
-    """At level 3, a handler catches the error of a lost answer."""
+    """A handler catches the error of a lost answer."""
     patcher.method(dispatch, "ends_attempt", lambda _: lambda context, step, error: False)
 
 
 @mutant("acted-turn-withdraws", caught_by="I170", blind=False, workload="books")
 def _acted_turn_withdraws(patcher: Patcher) -> None:
-    """At level 3, a call passes a turn that has paid."""
+    """A call passes a turn that has paid."""
     patcher.method(withdrawal, "_effects", lambda _: lambda host: {})
 
 
 @mutant("earlier-message-dropped", caught_by="I170", blind=False, workload="books")
 def _message_dropped(patcher: Patcher) -> None:
-    """At level 3, a rejection or a cancellation drops a refund."""
+    """A rejection or a cancellation drops a refund."""
     patcher.method(dropped_messages, "_check_since_first_effect", lambda _: lambda turn, ending, remedy: None)

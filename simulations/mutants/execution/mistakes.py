@@ -1,4 +1,4 @@
-"""Mutants of the checks that ``strict`` makes in turns and state. The `mistakes` workload catches them."""
+"""Mutants of the checks of turns and state. The `mistakes` workload catches them."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def _skipped(patcher: Patcher, owner: object, name: str) -> None:
 
 @mutant("deep-change-unseen", caught_by="I101", blind=False, workload="mistakes")
 def _checks_are_partial(patcher: Patcher) -> None:
-    """Strict checks only parts of a large value."""
+    """Only parts of a large value are checked."""
     patcher.method(Cell, "is_fully_checked", lambda _: False)
 
 

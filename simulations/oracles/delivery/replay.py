@@ -101,7 +101,7 @@ class TurnRun:
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         has_raised = isinstance(error, Exception) and not isinstance(error, Parking) and self._is_live()
-        # Under ``strict=3`` a tool's error that leaves its outcome unknown reaches the handler only as a cancellation.
+        # A tool's error that leaves its outcome unknown reaches the handler only as a cancellation.
         has_unknown_outcome = self._ctx.run is not None and run_of(self._ctx).hidden_error is not None
         if has_raised or has_unknown_outcome:
             known = self.known

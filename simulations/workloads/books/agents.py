@@ -199,7 +199,7 @@ class Account(Seller, kind="account"):
 
 
 class OrderedAccount(Account, kind="ordered-account"):
-    """Has a policy of its own, which gives a turn up at any level of ``strict``."""
+    """Has a policy of its own, which gives a turn up even if it is half done."""
 
     failure = Retry(attempts=ATTEMPTS, backoff=BACKOFF, order="agent")
 

@@ -8,7 +8,7 @@ lack a payment for two reasons, both known from the plan. In each case a dead le
 
 A handler must also never get `NotDone` for an order that has paid.
 
-At level 3 of ``strict``, no credit may pass a transfer that has paid its fee, and a dropped refund must be named.
+No credit may pass a transfer that has paid its fee, and a dropped refund must be named.
 """
 
 from __future__ import annotations
@@ -38,8 +38,6 @@ class Audit:
         self.payments: dict[str, int] = {}
         """The orders that have paid, each with the incarnation of its decision."""
         self.given_up: set[str] = set()
-        self.last_input_in = 0
-        """The incarnation in which a customer has last submitted an order."""
         self.violations: list[str] = []
         self._decisions: dict[str, tuple[frozenset[str], int]] = {}
         """For each order's latest decision to pay: the payments in its state, and its incarnation."""
@@ -141,9 +139,6 @@ class Audit:
 
     def _may_lose_undone_payment(self, name: str) -> bool:
         """Whether the rules let another order keep this undone payment from being reached again."""
-        has_new_input = self.last_input_in > self.payments[name]
-        if self._cluster.workload.strict < 2 and (has_new_input or self._plan.spelling == "cashier"):
-            return True  # only level 2 makes new input wait, and waits for an undone call
         if any(order.cancels for order in self._plan.orders):
             return True  # the cancellation may now precede the timer
         # An order that had run out of attempts may now succeed, and use up the balance.

@@ -4,9 +4,9 @@
   point, and the first may be given up after it has paid.
 * In an *overtaking*, the first order fails until the second has passed it. An agent that is held never finishes.
 * *Transfers* go round a ring of accounts by `ctx.call`, so their calls form cycles.
+* In a *dropping*, the only order sends a compensation, and is then rejected or cancelled.
 
-Level 3 of ``strict`` adds what only it makes safe (`_at_level_3`): handlers that catch a lost answer, transfers that
-pay a fee first, and a *dropping*, whose only order sends a compensation and is then rejected or cancelled.
+Some handlers catch a lost answer, and some transfers pay a fee first (`_with_hazards`).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ OVERTAKINGS: Final = ("no-step", "lookup", "declined", "stateless", "declared", 
 SCHEDULE: Final = "schedule"
 """A form of ``stateless``. A schedule sends the first order, and the second cancels that schedule as it passes."""
 _ROUTES: Final = ("input", "call", "send", "agent-call", "timer")
-_SPELLINGS: Final = ("plain", "idempotent", "resolve", "nested", "cashier")
+_SPELLINGS: Final = ("plain", "idempotent", "resolve", "nested", "cashier", "no-token")
 _POINTS_BEFORE_PAYMENT: Final = ("start", "decided", "bank-declines")
 _POINTS_AFTER_PAYMENT: Final = ("paid", "mail", "end")
 
@@ -77,22 +77,20 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the handler catches the errors of its payment, and then books nothing."""
 
 
-def generate_plans(random: Prng, *, level: int, last_fault_ms: int) -> list[Plan]:
-    """Generate the cases of a run with this level of ``strict``. The last fault finds the first case in progress."""
+def generate_plans(random: Prng, *, last_fault_ms: int) -> list[Plan]:
+    """Generate the cases of a run. The last fault finds the first case in progress."""
 
     def start_ms() -> int:
         return random.between(500, max(500, last_fault_ms - 200))
 
     starts_ms = {"a": last_fault_ms - random.between(150, 700), "b": start_ms(), "c": start_ms()}
-    contests = [_contest(random, name, at_ms, level) for name, at_ms in starts_ms.items()]
+    contests = [_contest(random, name, at_ms) for name, at_ms in starts_ms.items()]
     generate_other = random.pick((_overtaking, _transfers))
     plans = [*contests, generate_other(random, "d", start_ms())]
-    if level < 3:
-        return plans
-    return [*(_at_level_3(random, plan) for plan in plans), _dropping(random, "e", start_ms())]
+    return [*(_with_hazards(random, plan) for plan in plans), _dropping(random, "e", start_ms())]
 
 
-def _at_level_3(random: Prng, plan: Plan) -> Plan:
+def _with_hazards(random: Prng, plan: Plan) -> Plan:
     replace = msgspec.structs.replace
     if plan.shape == "contest" and random.chance(1, 2):
         return replace(plan, catches=True, books_last=True)
@@ -109,7 +107,7 @@ def _dropping(random: Prng, name: str, start_ms: int) -> Plan:
     return Plan(name=name, shape="dropping", orders=(order,))
 
 
-def _contest(random: Prng, name: str, start_ms: int, level: int) -> Plan:
+def _contest(random: Prng, name: str, start_ms: int) -> Plan:
     kind = random.pick(("account", "account", "hall", "subscription", "ordered-account"))
     orders = [
         Order(
@@ -129,8 +127,7 @@ def _contest(random: Prng, name: str, start_ms: int, level: int) -> Plan:
             orders[-1] = msgspec.structs.replace(orders[-1], cancels=orders[0].name)
     elif random.chance(2, 5):
         orders[0] = _with_ending(orders[0], random.pick(GIVING_UP))
-    # Below level 2, an idempotent step without a token counts as a read.
-    spelling = random.pick((*_SPELLINGS, "no-token") if level >= 2 else _SPELLINGS)
+    spelling = random.pick(_SPELLINGS)
     return Plan(name=name, shape="contest", orders=tuple(orders), spelling=spelling, books_last=random.chance(1, 2))
 
 

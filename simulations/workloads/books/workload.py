@@ -54,18 +54,14 @@ class Books(WorkloadWithoutTotal):
         random = stream(self.options.seed, "books")
         self._cluster = cluster
         self.forms = UnreadForms()
-        self.strict = random.pick((False, True, 2, 2))
-        if self.options.exact == "mixed":
-            self.strict = 2  # what every process guarantees
-        elif self.options.exact or self.options.seed % 6 == 4:  # by the seed, so that the other levels keep their runs
-            self.strict = 3
+        random.next()  # unused, but saved runs depend on the draws that follow
         self.idle_after = random.pick((None, None, 0.3))
-        plans = generate_plans(random, level=self.strict, last_fault_ms=self.options.faults_ns // MS - 500)
+        plans = generate_plans(random, last_fault_ms=self.options.faults_ns // MS - 500)
         self._cases = {plan.name: Services(plan, Audit(plan, cluster)) for plan in plans}
         self._acknowledged: set[str] = set()
         for case in self._cases.values():
             plan = case.plan
-            case.audit.note(f"{plan.shape}, {plan.spelling}, books_last={plan.books_last}, strict={self.strict}")
+            case.audit.note(f"{plan.shape}, {plan.spelling}, books_last={plan.books_last}")
             for order in plan.orders:
                 case.audit.note(repr(order))
 
@@ -121,7 +117,6 @@ class Books(WorkloadWithoutTotal):
             is_due = case.is_first_stuck or not is_overtaker
             if is_due and _hosts(process, target):
                 with suppress(SnapshotError, TimeoutError):  # the participant is leaving or being restored
-                    case.audit.last_input_in = int(process.machine.incarnation)
                     await _submit(process, case, order, target)
                     self._acknowledged.add(order.name)
             await asyncio.sleep(_POLL_SECONDS)
@@ -168,7 +163,7 @@ class Books(WorkloadWithoutTotal):
         process.cluster.probes.hit("books.in_doubt")
 
     def on_dead_letter(self, process: ParticipantProcess, letter: DeadLettered | Stopped | DeadLetter) -> None:
-        """Check that the plan and the level of ``strict`` allow a turn to end like this.
+        """Check that the plan allows a turn to end like this.
 
         Raises:
             Violation: I170.
@@ -195,7 +190,7 @@ class Books(WorkloadWithoutTotal):
     def _must_persist(self, plan: Plan) -> bool:
         """Whether a half-done turn must outlast the attempts of its policy."""
         has_own_policy = plan.orders[0].agent.startswith(OrderedAccount.kind)
-        return self.strict >= 2 and not has_own_policy
+        return not has_own_policy
 
     def check_liveness(self, cluster: SimulatedCluster) -> None:
         """Wait until all orders have finished and the books agree. A report may come some time after the last order.

@@ -68,11 +68,10 @@ class Order:
     was_reverted: bool = False
     """Whether the old release has run since then."""
     releases_seen: set[int] = field(default_factory=set)
-    questions_listed: set[str] = field(default_factory=set)
     needs_decision: bool = False
     """Whether it has rightly stopped in a way that neither release may get past."""
     changed_branch: bool = False
-    """Whether an automatic retry has skipped a payment under ``strict``, which may then refuse to commit."""
+    """Whether an automatic retry has skipped a payment, and may therefore be refused its commit."""
     turns: tuple[Requests, Requests] = field(default_factory=lambda: (Requests(), Requests()))
     """What its runs have asked for, before and after the commit."""
     is_past_commit: bool = False
@@ -149,7 +148,7 @@ class Buyer(Agent, kind="buyer"):
     failure = Retry(attempts=6, backoff=Backoff(first=0.05))
     status = value(str, default="new")
     forgot_payment = value(bool, default=False)
-    """Set by a retry that skips a step of its failed attempt. ``strict`` must not let that be committed."""
+    """Set by a retry that skips a step of its failed attempt. That must never be committed."""
 
     def __init__(self, order: Order, bank: Bank, deployment: Deployment) -> None:
         super().__init__(order.name)
@@ -178,9 +177,10 @@ class Buyer(Agent, kind="buyer"):
         if order.plan.asks_at_top and order.release:
             self._is_patched(ctx)  # the answer must then last through the commit
         if self.status == "committed":
-            rest = actions[actions.index(Commit()) + 1 :]
-            if not self._forgets_commit(rest):
-                actions = rest
+            # The mistake of this edit is to start from the top after the commit.
+            forgets_commit = order.plan.edit == "unguarded-commit" and order.release == 1
+            if not forgets_commit:
+                actions = actions[actions.index(Commit()) + 1 :]
         receipts: dict[Pay, str] = {}
         try:
             for action in actions:
@@ -192,16 +192,6 @@ class Buyer(Agent, kind="buyer"):
         for payment, receipt in receipts.items():
             self._bank.check_receipt(payment, receipt)
         self.status = "done"
-
-    def _forgets_commit(self, rest: tuple[Action, ...]) -> bool:
-        """Whether this run makes the mistake of starting from the top after its commit."""
-        if self._order.plan.edit != "unguarded-commit" or not self._order.release:
-            return False
-        # Without `strict`, only a record of what came next tells this from a loop: a listed question or a booked step.
-        if any(isinstance(action, Wait) and action.question in self._order.questions_listed for action in rest):
-            return True
-        steps = [action for action in rest if isinstance(action, Pay) and action.spelling != "call"]
-        return self._deployment.strict or any(step.payee in self._bank.book for step in steps)
 
     async def _perform(self, ctx: Context, action: Action, receipts: dict[Pay, str], *, in_task: bool = False) -> None:
         requests = self._order.requests
@@ -252,7 +242,7 @@ class Buyer(Agent, kind="buyer"):
         lane = payment.arguments if in_task else ""  # tasks may start in any order
         reads_open_invoices = order.plan.edit == "skip-paid" and order.pinned_release is None
         if reads_open_invoices and payment.payee in self._bank.book:
-            if ctx.attempt > 1 and self._deployment.strict:
+            if ctx.attempt > 1:
                 order.changed_branch = True
                 # A commit ends the turn that has paid, and a rollback undoes a call.
                 self.forgot_payment |= not ctx.commit_count and payment.spelling != "call"
@@ -264,9 +254,7 @@ class Buyer(Agent, kind="buyer"):
         if receipt is None:
             return
         receipts[payment] = receipt
-        # Without `strict` a UUID does not count, so the mistake shows only when the receipt's own call comes.
-        if payment.spelling != "by-id" or self._deployment.strict:
-            self._bank.check_receipt(payment, receipt)
+        self._bank.check_receipt(payment, receipt)
         if reads_open_invoices and ctx.attempt == 1:
             raise ConnectionError("the accounts are unavailable")
 

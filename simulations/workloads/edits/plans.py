@@ -24,7 +24,7 @@ DATA_EDITS: Final = ("swap", "swap-ids", "amount", "payee", "skip-paid")
 """The code is the same, but it reads other invoices. The turn may stop."""
 EDITS: Final = (*ROUTINE_EDITS, *DATA_EDITS, "unguarded-commit")
 DELEGATE: Final = "delegate"
-"""A payment moves from a step to a call of another agent, or back. Only ``strict`` notices that."""
+"""A payment moves from a step to a call of another agent, or back."""
 
 
 class Pay(msgspec.Struct, frozen=True):
@@ -34,7 +34,7 @@ class Pay(msgspec.Struct, frozen=True):
     spelling: str
     shape: str
     stamp: str = ""
-    """A value in the function's closure that differs in each run: a clock reading, today's date or a UUID."""
+    """A value in the function's closure that differs in each run: a clock reading or today's date."""
     cents: int = 100
 
     @property
@@ -93,10 +93,10 @@ class Plan(msgspec.Struct, frozen=True):
     """A step of the new branch that later questions mention, so that each release asks in its own words."""
 
 
-def generate_plan(random: Prng, order: str, *, strict: bool) -> Plan:
+def generate_plan(random: Prng, order: str) -> Plan:
     """Generate a handler with two to five payments."""
     edit = random.pick(EDITS)
-    payments = _generate_payments(random, order, edit, strict=strict)
+    payments = _generate_payments(random, order, edit)
     actions: list[Action] = []
     remaining = list(payments)
     while remaining:
@@ -113,7 +113,7 @@ def generate_plan(random: Prng, order: str, *, strict: bool) -> Plan:
     if edit == "unguarded-commit" or asks_at_top or (not edit.startswith("swap") and random.chance(1, 3)):
         actions.insert(random.between(1, len(actions) - 1), Commit())
 
-    if strict and edit == "none":
+    if edit == "none":
         edit = random.pick((edit, DELEGATE, DELEGATE))
     replacements = _edit_payments(random, edit, payments)
     edited = [_substitute(action, replacements) for action in actions]
@@ -131,16 +131,14 @@ def _quoted_payment(actions: list[Action]) -> Pay | None:
     if Commit() in actions:
         return None  # a handler that restarts after its commit no longer has the receipt
     payments = (action.new[0] for action in actions if isinstance(action, Patched))
-    # Without `strict`, an omitted call does not stop the old code from acting on its answer.
+    # The old code would stop at an omitted call, and never come to the question.
     return next((payment for payment in payments if payment.spelling != "call"), None)
 
 
-def _generate_payments(random: Prng, order: str, edit: str, *, strict: bool) -> list[Pay]:
+def _generate_payments(random: Prng, order: str, edit: str) -> list[Pay]:
     payees = [f"{order}/{name}" for name in "abcd"[: random.between(2, 4)]]
     if edit == "swap-ids":
         return [Pay(payee, "by-id", "dataclass") for payee in payees]
-    # Under `strict` a UUID identifies the call, so a correct program makes no new one on replay.
-    stamps = _CLOCK_STAMPS if strict else (*_CLOCK_STAMPS, "uuid")
     payments: list[Pay] = []
     for payee in payees:
         if payments and random.chance(2, 3):
@@ -148,12 +146,8 @@ def _generate_payments(random: Prng, order: str, edit: str, *, strict: bool) -> 
             payments.append(replace(payments[-1], payee=payee))
             continue
         payment = Pay(payee, random.pick(SPELLINGS), random.pick(SHAPES))
-        is_secret_argument = payment.shape == "secret" and payment.spelling in {"argument", "once"}
-        if is_secret_argument and edit in DATA_EDITS and not strict:
-            # Another payee would look exactly like a rotated key, with which row 3 of the replay rule must continue.
-            payment = replace(payment, shape="model")
         if payment.spelling in BOUND_SPELLINGS and random.chance(1, 2):
-            payment = replace(payment, stamp=random.pick(stamps))
+            payment = replace(payment, stamp=random.pick(_CLOCK_STAMPS))
         payments.append(payment)
     return payments
 

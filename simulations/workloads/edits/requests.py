@@ -40,7 +40,7 @@ _Lanes = dict[str, list[_Request]]
 
 @dataclass
 class Requests:
-    """What the runs of one turn have asked for under ``strict=3``. No crash or rollback affects it."""
+    """What the runs of one turn have asked for. No crash or rollback affects it."""
 
     violations: list[Violation] = field(default_factory=list)
     is_held: bool = False
@@ -50,7 +50,7 @@ class Requests:
     exit: str = ""
     """An operator's acknowledged decision (`simulations.workloads.edits.exits`)."""
     _agent: str = ""
-    _is_exact: bool = False
+    _has_script: bool = False
     _latest: _Lanes = field(default_factory=dict)
     _earlier: list[_Lanes] = field(default_factory=list)
     """The runs that may have been recorded."""
@@ -61,13 +61,13 @@ class Requests:
         """Record that the handler starts from the top."""
         if self.exit == "end":
             self.report("runs, although an operator has ended its turn")
-        if self._is_exact and not self.is_held:
+        if self._has_script and not self.is_held:
             self._earlier.append(self._latest)
         self._agent = ctx.self_id
-        self._is_exact = checks.EXACT_REPLAY in ctx.enabled_checks
+        self._has_script = ctx.has_script
         self._latest = {}
         self.is_held = False
-        if not self._is_exact:
+        if not self._has_script:
             self.release_past()
 
     def release_past(self) -> None:
@@ -84,7 +84,7 @@ class Requests:
     def act(self, lane: str = "") -> None:
         """Check a run that has a new side effect in this lane. All that has led to it binds later runs."""
         self.check_past()
-        if self._is_exact:
+        if self._has_script:
             self._past.update({"": self._asked(""), lane: self._asked(lane)})
 
     def wait(self) -> None:
@@ -95,8 +95,8 @@ class Requests:
 
     def check_past(self) -> None:
         """Check a run that does something new, or has ended."""
-        if not self._is_exact:
-            self._earlier.clear()  # a lower level has continued, perhaps on another path
+        if not self._has_script:
+            self._earlier.clear()  # a run without a script has continued, perhaps on another path
             return
         for name, past in self._past.items():
             asked = self._asked(name)
@@ -129,7 +129,7 @@ class Requests:
 
 
 def is_exact_hold(reason: str) -> bool:
-    """Whether the script has held a turn. A stop for any other reason is subject to the rules of the lower levels."""
+    """Whether the script has held a turn. A stop for any other reason is subject to the rules that match records."""
     return checks.EXACT_REPLAY.name in reason
 
 

@@ -2,7 +2,7 @@
 
 Each order has its own buyer, plan and edit. The operator never settles a step. If an edit rightly stops a turn, the
 operator gives that order the other release, with which it must finish unless `Order.needs_decision`. The operator also
-retries a message that ``strict`` has refused, and in some runs ends or accepts held turns.
+retries a message that a check has refused, and in some runs ends or accepts held turns.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from contextlib import suppress
 from contextvars import Context as Variables
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, ClassVar, Final
-from uuid import UUID
 
 from participant.agents.failures.policies import DeadLettered, Stopped
 from protocol.errors import SnapshotError
@@ -48,12 +47,10 @@ _FINISH_NS: Final = 30 * SECOND
 class Deployment:
     """One process as its agents see it: its release, and its sources of fresh values."""
 
-    def __init__(self, process: ParticipantProcess, release: int, *, strict: bool, is_check: bool = False) -> None:
+    def __init__(self, process: ParticipantProcess, release: int, *, is_check: bool = False) -> None:
         self._process = process
         self._is_check = is_check
-        self._random = stream(process.cluster.options.seed, f"edits:{process.name}:{process.number}")
         self.release = release
-        self.strict = strict
 
     def begin_run(self, order: Order) -> None:
         """Choose the release of a handler that starts now."""
@@ -68,7 +65,7 @@ class Deployment:
             self._process.cluster.probes.hit(f"edits.{plan.edit}")
 
     def stamp(self, kind: str) -> object:
-        """Return the simulated result of ``time.time()``, ``datetime.now()``, ``date.today()`` or ``uuid4()``."""
+        """Return the simulated result of ``time.time()``, ``datetime.now()`` or ``date.today()``."""
         seconds = self._process.cluster.wall(self._process.name) / SECOND
         match kind:
             case "seconds":
@@ -77,8 +74,6 @@ class Deployment:
                 return datetime.fromtimestamp(seconds, UTC)
             case "date":
                 return datetime.fromtimestamp(seconds, UTC).date()
-            case "uuid":
-                return str(UUID(int=self._random.next() << 64 | self._random.next(), version=4))
             case _:
                 return None
 
@@ -98,7 +93,7 @@ class Edits(WorkloadWithoutTotal):
         self._orders: dict[str, Order] = {}
         self._deployments: dict[ParticipantProcess, Deployment] = {}
         self._release = self._random.below(2)
-        self.strict = bool(self._random.chance(1, 2) or self.options.exact)
+        self._random.next()  # unused, but saved runs depend on the draws that follow
         self.idle_after = self._random.pick((None, None, 0.3))
 
     def connect(self, process: ParticipantProcess, sinks: list[Sink]) -> None:
@@ -108,10 +103,11 @@ class Edits(WorkloadWithoutTotal):
             self._release = 1 - self._release
         if self._random.chance(1, 4):
             process.cluster.jump_wall(process.name, _DAY_NS)
-        self._deployments[process] = Deployment(process, self._release, strict=bool(self.strict))
+        self._deployments[process] = Deployment(process, self._release)
         self._forget_predictions()
         previous = process.cluster.processes.get(process.name)
-        if self.options.exact and self.options.nodes == 1 and previous is not None and previous.ended == "left":
+        can_check = self.options.scripts == "all" and self.options.nodes == 1
+        if can_check and previous is not None and previous.ended == "left":
             self._check_release(previous, process)
 
     def _check_release(self, stopped: ParticipantProcess, process: ParticipantProcess) -> None:
@@ -121,13 +117,13 @@ class Edits(WorkloadWithoutTotal):
 
         bank = Bank(process.cluster)
         bank.book.update(self._bank.book)
-        deployment = Deployment(process, self._release, strict=True, is_check=True)
+        deployment = Deployment(process, self._release, is_check=True)
         teller = self._teller_class(process)
         hosts: dict[type[Agent], Callable[[str], Agent]] = {
             Buyer: lambda name: Buyer(copy.deepcopy(self._orders[name]), bank, deployment),
             teller: lambda name: teller(name, bank),
         }
-        findings = run_check(stopped, hosts, strict=process.strict)
+        findings = run_check(stopped, hosts)
         if findings is None:
             return
         for name, order in self._orders.items():
@@ -184,7 +180,7 @@ class Edits(WorkloadWithoutTotal):
     def _order(self, name: str) -> Order:
         if name not in self._orders:
             random = stream(self.options.seed, f"edits plan {name}")
-            self._orders[name] = Order(name, generate_plan(random, name, strict=bool(self.strict)))
+            self._orders[name] = Order(name, generate_plan(random, name))
         return self._orders[name]
 
     def begin(self, process: ParticipantProcess) -> None:
@@ -200,7 +196,6 @@ class Edits(WorkloadWithoutTotal):
                 if process.member:
                     await self._place_order(process)
                     for question in process.participant.questions():
-                        self._orders[question.agent.partition("/")[2]].questions_listed.add(question.question)
                         if process.cluster.healing or self._random.chance(1, 4):
                             await process.participant.answer(question.token, value=True)
                     await self._retry_refused(process)
@@ -243,7 +238,7 @@ class Edits(WorkloadWithoutTotal):
         self._raise_violations()
 
     def on_dead_letter(self, process: ParticipantProcess, letter: DeadLettered | Stopped | DeadLetter) -> None:
-        """Retry what ``strict`` has rightly refused. Accept the dead letter of a call that fits neither release."""
+        """Retry what a check has rightly refused. Accept the dead letter of a call that fits neither release."""
         if isinstance(letter, DeadLettered):
             order = self._orders[letter.agent.partition("/")[2]]
             if order.needs_decision:

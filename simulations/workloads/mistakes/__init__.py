@@ -1,1 +1,1 @@
-"""Workload `mistakes`: strict agents with one mistake each, which an operator corrects after its error."""
+"""Workload `mistakes`: agents with one mistake each, which an operator corrects after its error."""

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 ORDERS_PER_SHOP: Final = 4
 _ROWS: Final = 150
 _FIRST_ROW: Final = 70
-"""The orders' rows are far from both ends of the table, where the partial checks without ``strict`` do not look."""
+"""The orders' rows are far from both ends of the table, where a check that only takes samples does not look."""
 
 
 class Order(msgspec.Struct, frozen=True):
@@ -87,7 +87,7 @@ class Shop(Agent, kind="shop"):
 
     @property
     def cached_notes(self) -> dict[int, list[str]]:
-        """References into the state. From level 2 on, only a private attribute may keep them."""
+        """References into the state. Only a private attribute may keep them."""
         return self._cached_notes
 
     def __cleancut_program__(self) -> tuple[object, ...]:
@@ -278,7 +278,7 @@ MISTAKES: Final = (
     Mistake("commit-again", _commit_again, "ctx.committed"),
     Mistake("commit-beside-task", _commit_beside_task, "Commit after the other tasks"),
 )
-LEVEL_2_MISTAKES: Final = (
+RARE_MISTAKES: Final = (
     Mistake("no-await", _forget_await, "Add `await`"),
     Mistake("misspelled-field", _misspell_field, "value(...)", is_deep=True),
     Mistake("unhandled-timer", _set_unhandled_timer, "@handler"),

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, ClassVar, Final
 from participant.agents.failures.policies import DeadLettered, Stopped
 from protocol.errors import SnapshotError
 from simulations.workloads.awaited import WorkloadWithoutTotal
-from simulations.workloads.mistakes.agents import LEVEL_2_MISTAKES, MISTAKES, ORDERS_PER_SHOP, NoteReceipt, Order, Shop
+from simulations.workloads.mistakes.agents import MISTAKES, ORDERS_PER_SHOP, RARE_MISTAKES, NoteReceipt, Order, Shop
 from simulations.workloads.mistakes.bank import Bank, receipt_of
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import stream
@@ -32,8 +32,8 @@ if TYPE_CHECKING:
 
 INVARIANT: Final = "I101"
 _SHOPS: Final = ("a", "b", "c")
-_LEVEL_2_EVERY: Final = 8
-"""One seed in this many makes the mistakes that only ``strict=2`` refuses."""
+_RARE_EVERY: Final = 8
+"""One seed in this many makes the `RARE_MISTAKES`, each in its turn."""
 _POLL_SECONDS: Final = 0.25
 _FINISH_NS: Final = 60 * SECOND
 
@@ -45,7 +45,6 @@ class Mistakes(WorkloadWithoutTotal):
     has_external_effects: ClassVar[bool] = True
     hosted: ClassVar[tuple[type[Agent], ...]] = (Shop,)
     brief = True
-    strict: bool | int = True
 
     def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
         super().__init__(options, targets)
@@ -55,11 +54,10 @@ class Mistakes(WorkloadWithoutTotal):
         self._random = stream(self.options.seed, "mistakes")
         self._bank = Bank(cluster)
         self._mistakes = {shop: self._random.pick(MISTAKES) for shop in _SHOPS}
-        if self.options.seed % _LEVEL_2_EVERY == _LEVEL_2_EVERY - 1:
-            self.strict = 2
-            first = self.options.seed // _LEVEL_2_EVERY * len(_SHOPS)
+        if self.options.seed % _RARE_EVERY == _RARE_EVERY - 1:
+            first = self.options.seed // _RARE_EVERY * len(_SHOPS)
             self._mistakes = {
-                shop: LEVEL_2_MISTAKES[index % len(LEVEL_2_MISTAKES)] for index, shop in enumerate(_SHOPS, first)
+                shop: RARE_MISTAKES[index % len(RARE_MISTAKES)] for index, shop in enumerate(_SHOPS, first)
             }
         self._corrected = {shop for shop in _SHOPS if self._random.chance(1, 5)}
         """The shops whose code is correct in the newest release."""

@@ -50,7 +50,7 @@ class InnerWalk(Walk):
 
     async def _inner(self, node: Node, given: str) -> object:
         name, (child,) = f"{self._run.job}{node.path}", node.children
-        if self._workload.options.exact and _may_raise_after_call(child):
+        if _may_raise_after_call(child):
             return await self.node(child, given)  # as a step, the check `undone-calls` would rightly fail its turn
 
         async def sub_agent(name: str, given: str) -> str:
@@ -64,8 +64,8 @@ class InnerWalk(Walk):
         return await self.end(node.path, "", lambda: self._ctx.step(sub_agent, name, given, idempotent=True, **options))
 
     def _catchable(self) -> dict[str, Any]:
-        """Return the options of a step whose lasting error the tree may catch. ``strict=3`` requires ``retry=``."""
-        return {"retry": Retry(attempts=1)} if self._workload.options.exact else {}
+        """Return the options of a step whose lasting error the tree may catch, which requires ``retry=``."""
+        return {"retry": Retry(attempts=1)}
 
 
 class Counter(Clerk, kind="clerk"):

@@ -1,8 +1,8 @@
 """Workload `same-way`, which tests deterministic replay. An actor runs a sequence of jobs with generated handlers.
 
-In most jobs the code never changes, and no turn may need an operator. In the others it changes before the turn reruns:
-a step is renamed, a question is reworded, or the fix for a failed attempt pays through another function. If that parks
-the turn, the old code is restored.
+In most jobs the code never changes, and no turn may need an operator. In runs without scripts, it changes before some
+turns rerun: a step is renamed, a question is reworded, or the fix for a failed attempt pays through another function.
+If that parks the turn, the old code is restored.
 """
 
 from __future__ import annotations
@@ -65,8 +65,8 @@ class _Connected(Agent, kind="connected"):
         super().__init__(name)
         self._workload = workload
         self.process: ParticipantProcess
-        if workload.options.exact and isinstance(self.failure, Retry):
-            # Each unknown outcome that a tree would catch costs an attempt under ``strict=3``.
+        if isinstance(self.failure, Retry):
+            # Each unknown outcome that a tree would catch costs an attempt.
             policy = Retry(attempts=20, backoff=Backoff(first=0.05, factor=1), order=self.failure.order)
             self.failure = policy  # type: ignore[misc]  # users set it on the class
 
@@ -114,7 +114,7 @@ class Actor(_Connected, kind="actor"):
         name = f"{job.origin}-{job.number}"
         random = stream(workload.options.seed, f"job {name}")
         change = random.pick(("renamed", "reworded")) if random.chance(1, CHANGED_ONE_OF) else ""
-        if workload.options.exact:
+        if workload.options.scripts != "none":
             change = ""  # any hold is then a violation
         tree = workload.draw(random)
         run = workload.oracle.begins(self.process, ctx, name, change or str(tree))

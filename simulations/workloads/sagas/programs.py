@@ -348,7 +348,7 @@ CLASSES: Final[tuple[type[Agent], ...]] = (
 def make_agent(agent_id: str, booking: Booking) -> Agent:
     """Create a saga or one of its helpers."""
     agent: Any = next(cls for cls in CLASSES if cls.kind == agent_id.partition("/")[0])(agent_id)
-    # As an attribute, the booking would be state that changes without being saved, which `strict` refuses.
+    # As an attribute, the booking would be state that changes without being saved, which is refused.
     agent.booking = lambda: booking
     return cast("Agent", agent)
 

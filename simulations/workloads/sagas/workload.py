@@ -41,7 +41,7 @@ class Sagas(WorkloadWithoutTotal):
     def connected(self, cluster: SimulatedCluster) -> None:
         self._random = stream(self.options.seed, "sagas")
         self.forms = RecordForms()
-        self.strict = bool(self._random.chance(1, 2))
+        self._random.next()  # unused, but saved runs depend on the draws that follow
         self.idle_after = self._random.pick((None, 0.3))
         self._bookings = {
             f"saga/{number}": _generate(cluster, f"saga/{number}", shapes)

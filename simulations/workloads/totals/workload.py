@@ -62,7 +62,7 @@ class Totals(WorkloadWithoutTotal):
 
     def connected(self, cluster: SimulatedCluster) -> None:
         self._random = random = stream(self.options.seed, "totals")
-        self.strict = random.pick((0, 2, 3, 3))
+        random.next()  # unused, but saved runs depend on the draws that follow
         self.idle_after = random.pick((None, 0.3))
         shapes: tuple[str, ...] = (*programs.OF_ACCOUNTS, *programs.OF_WORKFLOWS, *programs.OF_USERS)
         if random.chance(1, 4):
@@ -91,7 +91,7 @@ class Totals(WorkloadWithoutTotal):
 
     def take(self, agent: str) -> Agent:
         created: Any = next(cls for cls in programs.CLASSES if cls.kind == agent.partition("/")[0])(agent)
-        # As an attribute, the set would be state that changes without being saved, which `strict` refuses.
+        # As an attribute, the set would be state that changes without being saved, which is refused.
         created.is_repaired = lambda defect: any(defect in reason for reason in self._repaired)
         return cast("Agent", created)
 

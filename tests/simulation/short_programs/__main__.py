@@ -1,4 +1,4 @@
-"""Compares the runs with the golden tables, or rewrites the tables. Prints the verdicts of each level."""
+"""Compares the runs with the golden tables, or rewrites the tables. Prints how often each verdict occurs."""
 
 import argparse
 import gc
@@ -6,7 +6,7 @@ import sys
 from collections import Counter
 
 from tests.simulation.short_programs import tables
-from tests.simulation.short_programs.enumeration import LEVELS, PARTS, Part, explore
+from tests.simulation.short_programs.enumeration import PARTS, Part, explore
 from tests.simulation.short_programs.oracle import Verdict
 
 
@@ -26,8 +26,8 @@ def main() -> int:
     counts = Counter()
     has_differences = False
     for part in parts:
-        results = {level: explore(part, level) for level in LEVELS}
-        counts.update((level, result.verdict) for level in LEVELS for result in results[level].values())
+        results = explore(part)
+        counts.update(result.verdict for result in results.values())
         golden, found = tables.read(tables.path_of(part)), tables.render(results)
         if options.write:
             _store(part, golden | found)
@@ -44,12 +44,10 @@ def _store(part: Part, blocks: tables.Blocks) -> None:
     tables.write(path, {heading: blocks[heading] for heading in tables.headings_in(path) if heading in blocks})
 
 
-def _print_counts(counts: Counter[tuple[int, Verdict]]) -> None:
-    rows = {"strict": LEVELS}
-    rows |= {verdict: [counts[level, verdict] for level in LEVELS] for verdict in Verdict}
-    rows["runs"] = [sum(counts[level, verdict] for verdict in Verdict) for level in LEVELS]
-    for name, numbers in rows.items():
-        print(f"{name:42}", *(f"{number:6}" for number in numbers))
+def _print_counts(counts: Counter[Verdict]) -> None:
+    for verdict in Verdict:
+        print(f"{verdict:42} {counts[verdict]:6}")
+    print(f"{'runs':42} {counts.total():6}")
 
 
 if __name__ == "__main__":

@@ -14,8 +14,6 @@ from tests.simulation.short_programs.programs import ACTIONS, is_saga
 from tests.simulation.short_programs.runner import Result, run
 from tests.simulation.short_programs.world import Case
 
-LEVELS = (0, 1, 2, 3)
-
 
 def _is_slow_replay(earlier: tuple[Fault, ...], fault: Fault) -> bool:
     return fault.kind == Kind.SLOW and all(other.kind != Kind.SLOW for other in earlier)
@@ -69,12 +67,12 @@ class Part(NamedTuple):
 PARTS = [Part(suite, form, first) for suite in SUITES for form in FORMS for first in ACTIONS]
 
 
-def explore(part: Part, level: int) -> dict[Case, Result]:
-    """Run all cases of a part at one level."""
+def explore(part: Part) -> dict[Case, Result]:
+    """Run all cases of a part."""
     may_follow = SUITES[part.suite].may_follow
 
     def runs_of(case: Case, left_out: set[tuple[Fault, ...]]) -> Iterator[tuple[Case, Result]]:
-        result = run(case, level)
+        result = run(case)
         yield case, result
         for fault in result.next_faults:
             faults = (*case.faults, fault)

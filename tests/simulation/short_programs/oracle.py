@@ -58,11 +58,9 @@ class Verdict(StrEnum):
     OWN_RETRY = "gap: its own retry= gave up"
     OWN_TIMEOUT = "gap: its own timeout gave up"
 
-    # The books are wrong, in a way that only levels 0 to 2 allow.
-    CAUGHT = "gap: caught an unknown outcome"
-    PASSED = "gap: a call passed a turn that had acted"
-
-    # No level allows these.
+    # Cleancut is at fault.
+    CAUGHT = "WRONG: caught an unknown outcome"
+    PASSED = "WRONG: a call passed a turn that had acted"
     NEEDLESS_STOP = "WRONG: needless stop"
     FALSE_DENIAL = "WRONG: told that nothing happened"
     TWICE = "WRONG: happened twice"

@@ -1,4 +1,4 @@
-"""Runs one case at one level of `strict`, on a cluster of its own, so that no case can influence another."""
+"""Runs one case on a cluster of its own, so that no case can influence another."""
 
 import asyncio
 import contextlib
@@ -38,7 +38,7 @@ class Result(NamedTuple):
     """The faults that could have followed those of the case."""
 
 
-def run(case: Case, level: int) -> Result:
+def run(case: Case) -> Result:
     """Run a case. It is an error if one of its faults does not fire."""
     injector = Injector(case.faults)
     world = World(case, injector, Bank(injector))
@@ -57,13 +57,12 @@ def run(case: Case, level: int) -> Result:
             idle_after=None,
             history=False,
             now=_BEGINNING,
-            strict=level,
         )
         runner = stack.enter_context(asyncio.Runner(loop_factory=lambda: VirtualLoop(cluster.clock)))
         try:
             return runner.run(_Run(case, cluster, world).play())
         except Exception as error:
-            error.add_note(f"in the case {case}, at strict={level}")
+            error.add_note(f"in the case {case}")
             raise
 
 

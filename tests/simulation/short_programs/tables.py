@@ -1,7 +1,6 @@
 """The golden tables: a text file for each suite and form, with a block for each program and a row for each case.
 
-`tables/README.md` explains a row. A higher level has a line only where it differs from the level below, so a new level
-only adds lines.
+`tables/README.md` explains a row.
 """
 
 import difflib
@@ -32,17 +31,11 @@ def headings_in(path: Path) -> list[str]:
     return [heading_of(part.form, actions) for part in PARTS if path_of(part) == path for actions in part.programs()]
 
 
-def render(results_by_level: dict[int, dict[Case, Result]]) -> Blocks:
+def render(results: dict[Case, Result]) -> Blocks:
     blocks: Blocks = {}
-    for case in dict.fromkeys(case for results in results_by_level.values() for case in results):
-        rows = blocks.setdefault(heading_of(case.form, case.actions), [])
+    for case, result in results.items():
         faults = " ".join(map(str, case.faults)) or NO_FAULT
-        below = None
-        for level, results in results_by_level.items():
-            cell = _describe(results[case]) if case in results else "-"
-            if cell != below:
-                rows.append(f"  {faults} | {level}+ | {cell}")
-            below = cell
+        blocks.setdefault(heading_of(case.form, case.actions), []).append(f"  {faults} | {_describe(result)}")
     # The order in which faults were offered is no behaviour, and must not show in a diff.
     return {heading: sorted(rows, key=lambda row: row.split(" | ")[0]) for heading, rows in blocks.items()}
 

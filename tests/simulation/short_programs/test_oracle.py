@@ -99,4 +99,4 @@ def test_a_retry_without_its_idempotency_key_is_found(monkeypatch):
     pay = Bank.pay
     monkeypatch.setattr(Bank, "pay", lambda bank, operation, entry, token: pay(bank, operation, entry))
     case = Case("account", ("idempotent",), (Fault(Kind.LOST, "pay0"),))
-    assert run(case, level=2).verdict == Verdict.TWICE
+    assert run(case).verdict == Verdict.TWICE

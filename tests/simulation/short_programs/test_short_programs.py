@@ -1,4 +1,4 @@
-"""Every short program behaves under every fault as the golden tables say, at each level of `strict`."""
+"""Every short program behaves under every fault as the golden tables say."""
 
 from collections import Counter
 
@@ -6,7 +6,7 @@ import pytest
 
 from tests.simulation.hash_seeds import run_under_two_hash_seeds
 from tests.simulation.short_programs import tables
-from tests.simulation.short_programs.enumeration import LEVELS, PARTS, QUICK_SUITE, Part, explore
+from tests.simulation.short_programs.enumeration import PARTS, QUICK_SUITE, Part, explore
 from tests.simulation.short_programs.faults import Fault, Kind
 from tests.simulation.short_programs.oracle import Verdict
 from tests.simulation.short_programs.runner import run
@@ -17,7 +17,7 @@ LONG_PARTS = [part for part in PARTS if part.suite != QUICK_SUITE]
 
 
 def compare_with_table(part: Part) -> None:
-    found = tables.render({level: explore(part, level) for level in LEVELS})
+    found = tables.render(explore(part))
     if differences := tables.differences(tables.read(tables.path_of(part)), found):
         pytest.fail(f"{differences}\n\nIf this change is intended, run: {tables.REWRITE} '{part}'", pytrace=False)
 
@@ -27,15 +27,9 @@ def quick_rows() -> list[list[str]]:
     return [row.strip().split(" | ") for path in paths for rows in tables.read(path).values() for row in rows]
 
 
-def verdicts_at(level: int) -> Counter[Verdict]:
-    """Count the verdicts of all tables. A case's last row at or below a level holds for that level."""
-    by_case = {}
-    for path in tables.FOLDER.glob("*.txt"):
-        for heading, rows in tables.read(path).items():
-            for faults, since, verdict, *_ in (row.strip().split(" | ") for row in rows):
-                if int(since.removesuffix("+")) <= level:
-                    by_case[path, heading, faults] = verdict
-    return Counter(Verdict(verdict) for verdict in by_case.values() if verdict != "-")
+def all_verdicts() -> Counter[Verdict]:
+    blocks = (rows for path in tables.FOLDER.glob("*.txt") for rows in tables.read(path).values())
+    return Counter(Verdict(row.split(" | ")[1]) for rows in blocks for row in rows)
 
 
 @pytest.mark.parametrize("part", QUICK_PARTS, ids=str)
@@ -50,22 +44,20 @@ def test_longer_programs_and_pairs_of_faults_behave_as_their_table_says(part):
     compare_with_table(part)
 
 
-def test_at_level_3_the_books_are_wrong_only_where_something_was_given_up():
-    forbidden = {Verdict.CAUGHT, Verdict.PASSED, *(verdict for verdict in Verdict if verdict.is_wrong)}
-    assert not forbidden & verdicts_at(3).keys()
-    assert verdicts_at(2).keys() >= {Verdict.CAUGHT, Verdict.PASSED}
+def test_the_books_are_wrong_only_where_something_was_given_up():
+    assert [verdict for verdict in all_verdicts() if verdict.is_wrong] == []
 
 
-def test_at_level_3_needless_stops_are_rare():
-    verdicts = verdicts_at(3)
+def test_needless_stops_are_rare():
+    verdicts = all_verdicts()
     # The sends of these programs compensate for nothing, so a stop for one is needless too.
     assert verdicts[Verdict.NEEDLESS_STOP] + verdicts[Verdict.DROPPED_SEND] < verdicts.total() / 200
 
 
 @pytest.mark.parametrize("form", ["account", "flow"])
-def test_at_level_3_a_faster_replay_is_not_held_for_the_payment_that_a_timeout_has_prevented(form):
+def test_a_faster_replay_is_not_held_for_the_payment_that_a_timeout_has_prevented(form):
     case = Case(form, ("timed",), (Fault(Kind.SLOW, "limit0"), Fault(Kind.CRASH, "end")))
-    assert run(case, level=3).verdict == Verdict.RIGHT
+    assert run(case).verdict == Verdict.RIGHT
 
 
 def test_the_tables_have_exactly_the_enumerated_programs():
@@ -79,24 +71,24 @@ def test_the_quick_tables_have_every_kind_of_fault():
 
 
 def test_a_program_without_a_fault_finishes_and_is_right():
-    controls = {(row[2], row[3].split()[0]) for row in quick_rows() if row[0] == tables.NO_FAULT}
+    controls = {(row[1], row[2].split()[0]) for row in quick_rows() if row[0] == tables.NO_FAULT}
     assert controls == {(Verdict.RIGHT, "finished")}
 
 
 def test_a_fault_that_does_not_fire_fails_its_run():
     with pytest.raises(AssertionError, match="lost@pay0 has not fired"):
-        run(Case("bare", ("send",), (Fault(Kind.LOST, "pay0"),)), level=2)
+        run(Case("bare", ("send",), (Fault(Kind.LOST, "pay0"),)))
 
 
 def test_a_changed_row_is_shown_under_its_program():
-    golden = {"bare: send": ["  a | 0+ | right"], "bare: plain": ["  a | 0+ | right", "  b | 0+ | right"]}
-    found = golden | {"bare: plain": ["  a | 0+ | right", "  b | 0+ | WRONG"]}
-    assert tables.differences(golden, found) == "bare: plain\n-  b | 0+ | right\n+  b | 0+ | WRONG"
+    golden = {"bare: send": ["  a | right"], "bare: plain": ["  a | right", "  b | right"]}
+    found = golden | {"bare: plain": ["  a | right", "  b | WRONG"]}
+    assert tables.differences(golden, found) == "bare: plain\n-  b | right\n+  b | WRONG"
 
 
 def test_runs_do_not_depend_on_the_hash_seed():
     first, second = run_under_two_hash_seeds(
         "from tests.simulation.short_programs import enumeration, tables\n"
-        "print(tables.render({2: enumeration.explore(enumeration.Part('one-action', 'account', 'call'), 2)}))"
+        "print(tables.render(enumeration.explore(enumeration.Part('one-action', 'account', 'call'))))"
     )
     assert first.stdout == second.stdout

@@ -1,8 +1,8 @@
 """A worker. The first argument of `serve` is on standard input, the others on the command line.
 
 The new release adds a kind, a handler, a message field and a state field. It also edits the cart's handler, whose turns
-are open at each deploy, in ways that hold no turn: an argument gets a field, ``repeatable`` steps are added, removed and
-moved, and `ctx.patched` adds a payment. No payment is repeatable or has a resolver.
+are open at each deploy, in ways that hold no turn: an argument gets a field, ``repeatable`` steps are added, removed
+and moved, and `ctx.patched` adds a payment. No payment is repeatable or has a resolver.
 """
 
 from __future__ import annotations

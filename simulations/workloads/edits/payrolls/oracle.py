@@ -96,8 +96,8 @@ class Payroll:
         has_other_code = has_other_release and plan.changes_code
         if self.unread_notes:
             return True
-        if spelling.extra == "noise" and (plan.strict or has_other_code or not spelling.has_arguments):
-            return True  # row 3 does not apply
+        if spelling.extra == "noise":
+            return True  # a bound value differs in each run
         if spelling.payee == "hidden":
             return has_other_code  # row 5: its calls cannot be told apart
         if not has_other_release:

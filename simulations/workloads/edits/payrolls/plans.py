@@ -18,15 +18,14 @@ class Spelling(msgspec.Struct, frozen=True):
     cannot be compared, which has the payee as a string attribute, or shows nothing."""
     extra: Literal["", "clock", "client", "noise"] = ""
     """A bound value that differs in each run. ``noise`` is a random string, such as a rotated key."""
-    has_arguments: bool = False
 
 
 SPELLINGS: Final = {
-    "argument": Spelling("argument", has_arguments=True),
-    "intent": Spelling("intent", has_arguments=True),
-    "refuse": Spelling("intent", has_arguments=True),
-    "rotated-key": Spelling("argument", "noise", has_arguments=True),
-    "card": Spelling("bound", has_arguments=True),
+    "argument": Spelling("argument"),
+    "intent": Spelling("intent"),
+    "refuse": Spelling("intent"),
+    "rotated-key": Spelling("argument", "noise"),
+    "card": Spelling("bound"),
     "closure": Spelling("bound"),
     "closure-clock": Spelling("bound", "clock"),
     "closure-client": Spelling("bound", "client"),
@@ -54,7 +53,6 @@ class Plan(msgspec.Struct, frozen=True):
     spelling: str
     edit: str
     changes_code: bool
-    strict: bool
     waits: tuple[str, ...]
     """What follows each payment: ``question``, ``sleep``, ``receive``, a ``failure`` that happens once, or nothing."""
     patch_at: int
@@ -78,21 +76,16 @@ class Plan(msgspec.Struct, frozen=True):
         return f"{payee}, edited" if is_edited else payee
 
     @property
-    def ignores_bound_values(self) -> bool:
-        """Whether row 3 of the rule applies in every replay."""
-        return SPELLINGS[self.spelling].has_arguments and not (self.strict or self.changes_code)
-
-    @property
     def accepts_other_arguments(self) -> bool:
         """Whether row 4 of the rule applies after a change of release."""
         is_deployed_workflow = self.kind == "payroll" and self.changes_code
         return is_deployed_workflow and SPELLINGS[self.spelling].payee == "argument"
 
 
-def generate_plan(random: Prng, *, strict: bool) -> Plan:
+def generate_plan(random: Prng) -> Plan:
     """Generate a payroll for which the rule promises each payee's own receipt."""
     while True:
-        plan = _any_plan(random, strict=strict)
+        plan = _any_plan(random)
         if plan.edit == "none" and not plan.changes_code and plan.spelling in {"iterator", "address", "closure"}:
             # Only calls that cannot be told apart are sensitive to this edit.
             return msgspec.structs.replace(plan, edit=UNRELATED_EDIT, spelling="iterator")
@@ -100,7 +93,7 @@ def generate_plan(random: Prng, *, strict: bool) -> Plan:
             return plan
 
 
-def _any_plan(random: Prng, *, strict: bool) -> Plan:
+def _any_plan(random: Prng) -> Plan:
     is_ordinary_edit = bool(random.chance(2, 5))
     edit = random.pick(WORKFLOW_EDITS if is_ordinary_edit else ("none", "swap", *LIST_EDITS))
     spellings = ("argument", "argument", "argument", "intent", "refuse") if is_ordinary_edit else tuple(SPELLINGS)
@@ -115,7 +108,6 @@ def _any_plan(random: Prng, *, strict: bool) -> Plan:
         edit=edit,
         # The classes of a workflow's messages differ between the releases, but only this decides its code version.
         changes_code=is_ordinary_edit or bool(random.chance(1, 3)),
-        strict=strict,
         waits=(*waits, "question" if edit == "reword-question" else random.pick(real_waits)),
         patch_at=random.below(len(waits) + 1),
     )
@@ -132,5 +124,4 @@ def _is_decidable(plan: Plan) -> bool:
         return True
     # No later call claims the record of a dropped payee, so nothing exposes a wrong guess.
     looks_like_new_client = payee == "clue"
-    looks_like_rotated_key = payee == "bound" and plan.ignores_bound_values
-    return not (looks_like_new_client or looks_like_rotated_key or plan.accepts_other_arguments)
+    return not (looks_like_new_client or plan.accepts_other_arguments)

@@ -49,9 +49,7 @@ class _ReportByAgent(Report):
             self.worst.setdefault(agent, (level, text))
 
 
-def predict(
-    stopped: ParticipantProcess, payrolls: Mapping[str, Payroll], release: int, *, strict: bool | int
-) -> dict[str, Prediction]:
+def predict(stopped: ParticipantProcess, payrolls: Mapping[str, Payroll], release: int) -> dict[str, Prediction]:
     """Check a release against what a process has left. Both mappings are by the name of the payroll."""
     random = stream(stopped.cluster.options.seed, f"copies after {stopped.number}")
     copies = {
@@ -59,7 +57,7 @@ def predict(
         for name, payroll in payrolls.items()
     }
     hosts = dict.fromkeys(CLASSES[release], lambda name: make_agent(copies[name], release))
-    findings = run_check(stopped, hosts, strict=strict)
+    findings = run_check(stopped, hosts)
     if findings is None:
         return {}
     return {
@@ -68,9 +66,7 @@ def predict(
     }
 
 
-def run_check(
-    stopped: ParticipantProcess, hosts: Mapping[type[Agent], Callable[[str], Agent]], *, strict: bool | int
-) -> _Findings | None:
+def run_check(stopped: ParticipantProcess, hosts: Mapping[type[Agent], Callable[[str], Agent]]) -> _Findings | None:
     """Return each agent's worst finding, or None if there is nothing to check."""
     cluster = stopped.cluster
     store = cluster.store.as_written
@@ -80,7 +76,7 @@ def run_check(
         return None
     random = stream(cluster.options.seed, f"check after {stopped.number}")
     program = Program((), hosts=hosts, messages=(), takes=(), sinks=(), allow_cloudpickle=False)
-    program.mistakes.enabled = checks.enabled(strict=strict)
+    program.mistakes.enabled = checks.enabled(strict=True)
     catalogs = leader.ledger.state.catalogs.values()
     program.versions.update([CatalogStatus(catalog, live=False) for catalog in catalogs], 0)
     report = _ReportByAgent()

@@ -24,7 +24,7 @@ def make_agent(payroll: Payroll, release: int) -> Agent:
     agent: Any = next(cls for cls in CLASSES[release] if cls.kind == payroll.plan.kind)(payroll.agent)
     version = (release,) if payroll.plan.changes_code else ()
     agent.__cleancut_program__ = lambda: version
-    # As an attribute, the payroll would be state that changes without being saved, which `strict` refuses.
+    # As an attribute, the payroll would be state that changes without being saved, which is refused.
     agent.assignment = lambda: (payroll, release)
     return cast("Agent", agent)
 

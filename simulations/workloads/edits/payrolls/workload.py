@@ -53,7 +53,7 @@ class Payrolls(WorkloadWithoutTotal):
         self._releases: dict[ParticipantProcess, int] = {}
         self._incarnation = 0
         self.forms = RecordForms()
-        self.strict = bool(self._random.chance(1, 2) or self.options.exact)
+        self._random.next()  # unused, but saved runs depend on the draws that follow
         self._is_rolling_back = False
         self.idle_after = self._random.pick((None, None, 0.3))
         self._payrolls = {str(number): self._generate(str(number)) for number in range(_PAYROLLS)}
@@ -61,7 +61,7 @@ class Payrolls(WorkloadWithoutTotal):
     def _generate(self, name: str) -> Payroll:
         cluster = self._cluster
         random = stream(self.options.seed, f"payroll {name}")
-        plan = generate_plan(random, strict=bool(self.strict))
+        plan = generate_plan(random)
         agent = f"{plan.kind}/{name}"
         cluster.trace.note(0, agent, "Plan", repr(plan))
         return Payroll(
@@ -94,13 +94,13 @@ class Payrolls(WorkloadWithoutTotal):
                 for payroll in self._payrolls.values():
                     payroll.may_lose_results(since=previous.now - _UNSYNCED_NS)
         elif self.options.nodes == 1:
-            self._check_release(previous, strict=process.strict)
+            self._check_release(previous)
 
-    def _check_release(self, stopped: ParticipantProcess, *, strict: bool | int) -> None:
+    def _check_release(self, stopped: ParticipantProcess) -> None:
         # Imported here, because no other workload needs the command's code.
         from simulations.workloads.edits.payrolls.predictions import predict
 
-        for name, prediction in predict(stopped, self._payrolls, self._release, strict=strict).items():
+        for name, prediction in predict(stopped, self._payrolls, self._release).items():
             payroll = self._payrolls[name]
             if payroll.releases_seen:
                 payroll.predicted(self._release, prediction)

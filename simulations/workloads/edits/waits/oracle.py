@@ -94,7 +94,7 @@ class Case:
     def run_begins(self, release: int) -> None:
         self.trace(f"runs release {release}")
         if self.requests.is_held:
-            self.is_held = False  # a worker at level 2 may continue it, and then nobody rolls the edit back
+            self.is_held = False
         self.running_release = release
         self.waits_since = None
         self.confusion = ""
@@ -149,7 +149,7 @@ class Case:
             self._report(f"has ended, and its question {text} is still open")
 
     def held_by_script(self, reason: str) -> None:
-        """Check a workflow that is held under ``strict=3``."""
+        """Check a workflow that its script holds."""
         self.trace(f"is held: {reason}")
         self.is_held = True
         self.requests.held(reason)

@@ -63,9 +63,9 @@ class Plan(msgspec.Struct, frozen=True):
     """Whether the design lets release 1 stop. Release 0 must always continue."""
 
 
-def generate_plan(random: Prng, *, checks_fields: bool) -> Plan:
+def generate_plan(random: Prng) -> Plan:
     """Generate a workflow. Most of its waits have one kind, since only those can be confused."""
-    edit = random.pick([edit for edit in ("remove", *EDITS) if checks_fields or edit != "rename"])
+    edit = random.pick(("remove", *EDITS))
     usual_kind = "receive" if edit == "rename" else random.pick(KINDS)
 
     def stage(name: str, seconds: float) -> Stage:
@@ -107,7 +107,7 @@ def generate_plan_ahead(random: Prng) -> Plan:
 
 
 def generate_plan_for_script(random: Prng) -> Plan:
-    """Generate a workflow for a rule of ``strict=3`` that the other plans do not reach."""
+    """Generate a workflow for a rule of the script that the other plans do not reach."""
     long = Stage(LONG, "sleep", _LONG_SECONDS, acts=False)
     if random.chance(1, 2):
         stages = [Stage("first", QUOTE, _SHORT_SECONDS, acts=True), long]
@@ -117,16 +117,14 @@ def generate_plan_for_script(random: Prng) -> Plan:
     return Plan(([long], [Stage("added", "", 0, acts=True), long]), "add_before_task", may_be_held=True)
 
 
-def generate_plan_at_open_wait(random: Prng, *, extends_deadlines: bool) -> Plan:
+def generate_plan_at_open_wait(random: Prng) -> Plan:
     """Generate a workflow whose edit gives another wait the place of the open one, or the reverse."""
     edit = random.pick(("remove_open", "remove_reminder", "add_approver", "try_approver"))
     if edit == "remove_open":
         kind = random.pick((*TIMED_KINDS, CHILD))
-        # Below level 2, only a side effect and another length show that it is another wait.
-        acts = not extends_deadlines or bool(random.chance(1, 2))
-        is_equal = extends_deadlines and acts
+        acts = bool(random.chance(1, 2))
         long = Stage(LONG, kind, _LONG_SECONDS, acts=acts)
-        last = Stage("last", kind, _LONG_SECONDS if is_equal else 2 * _LONG_SECONDS, acts=False)
+        last = Stage("last", kind, _LONG_SECONDS if acts else 2 * _LONG_SECONDS, acts=False)
         return Plan(([long, last], [replace(long, kind=""), last]), edit, may_be_held=False)
     if edit == "remove_reminder":
         first = Stage("first", CHILD, _SHORT_SECONDS, acts=bool(random.chance(1, 2)))

@@ -119,7 +119,7 @@ def make_agent(case: Case) -> Agent:
     release = case.release
     agent: Any = cast("Any", procedure)(case.agent)
     agent.__cleancut_program__ = lambda: (release,)
-    # As an attribute, the case would be state that changes without being saved, which `strict` refuses.
+    # As an attribute, the case would be state that changes without being saved, which is refused.
     agent.assignment = lambda: (case, release)
     return cast("Agent", agent)
 

@@ -55,34 +55,34 @@ class Waits(WorkloadWithoutTotal):
     """The workload."""
 
     has_external_effects: ClassVar[bool] = True
-    hosted: ClassVar[tuple[type[Agent], ...]] = (procedure, inquiry)
+    hosted: ClassVar[tuple[type[Agent], ...]] = (procedure, inquiry, quotation)
     brief = True
 
     def connected(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
         random = stream(self.options.seed, "waits")
         self.forms = RecordForms()
-        self.strict, is_level_2 = random.pick(((False, False), (True, False), (2, True)))
-        is_level_2 = is_level_2 or bool(self.options.exact)
+        random.next()  # unused, but saved runs depend on the draws that follow
         self.idle_after = random.pick((None, None, 0.3))
         agents = [f"procedure/{number}" for number in range(_CASES)]
-        self._cases = {agent: self._generate(agent, is_level_2=is_level_2) for agent in agents}
+        self._cases = {agent: self._generate(agent) for agent in agents}
 
-    def _generate(self, agent: str, *, is_level_2: bool) -> Case:
+    def _generate(self, agent: str) -> Case:
         cluster = self._cluster
         random = stream(self.options.seed, agent)
-        if self.options.exact and agent.endswith(("/4", "/5")):
+        has_scripts = self.options.scripts == "all"
+        if has_scripts and agent.endswith(("/4", "/5")):
             plan = generate_plan_ahead(random)
-        elif self.options.exact and agent.endswith("/3"):
+        elif has_scripts and agent.endswith("/3"):
             plan = generate_plan_for_script(random)
         elif self.options.seed % 5 == 4:
-            plan = generate_plan_at_open_wait(random, extends_deadlines=is_level_2)
+            plan = generate_plan_at_open_wait(random)
         elif self.options.seed % 10 == 6:
             plan = generate_plan_at_running_step(random)
         elif self.options.seed % 10 == 8 and agent.endswith("/0"):
             plan = generate_plan_without_question(random)
         else:
-            plan = generate_plan(random, checks_fields=is_level_2)
+            plan = generate_plan(random)
         cluster.trace.note(0, agent, "Plan", repr(plan))
         return Case(
             agent,
@@ -99,9 +99,9 @@ class Waits(WorkloadWithoutTotal):
         for case in self._cases.values():
             case.deploy()
         if previous.ended == "left" and self.options.nodes == 1:
-            self._check_release(previous, strict=process.strict)
+            self._check_release(previous)
 
-    def _check_release(self, stopped: ParticipantProcess, *, strict: bool | int) -> None:
+    def _check_release(self, stopped: ParticipantProcess) -> None:
         # Imported here, because few workloads need the command's code.
         from simulations.workloads.edits.payrolls.predictions import run_check
 
@@ -109,10 +109,12 @@ class Waits(WorkloadWithoutTotal):
             case = self._cases[f"procedure/{name}"]
             return make_agent(Case(case.agent, case.plan, case.now, lambda _: None, case.release))
 
-        hosts: dict[type[Agent], Callable[[str], Agent]] = {procedure: make_copy, inquiry: make_child}
-        if self.options.exact:
-            hosts[quotation] = make_quotation
-        findings = run_check(stopped, hosts, strict=strict)
+        hosts: dict[type[Agent], Callable[[str], Agent]] = {
+            procedure: make_copy,
+            inquiry: make_child,
+            quotation: make_quotation,
+        }
+        findings = run_check(stopped, hosts)
         if findings is None:
             return
         for agent, case in self._cases.items():
@@ -121,9 +123,6 @@ class Waits(WorkloadWithoutTotal):
 
     def agents(self, participant: str) -> list[Agent]:
         return []
-
-    def hosted_by(self, process: ParticipantProcess) -> tuple[type[Agent], ...]:
-        return (*self.hosted, quotation) if self.options.exact else self.hosted
 
     def take(self, agent: str) -> Agent:
         if agent.startswith("quotation/"):
