@@ -132,12 +132,10 @@ class ParticipantConfig:
     """Steps that may run here at the same time. Further work waits as messages. It also scales the number of
     idle on-demand agents that stay in memory: at most 20 times as many."""
     strict: bool | int = _setting(read_strict, default=True)
-    """Stop with an error where a program would lose or repeat work. New programs set level 3; True is level 1."""
-    strict_await: bool = _setting(read_bool, default=False)
-    """Part of `strict`: fail a turn that uses a step, call or question as a condition, and runs another first."""
+    """Changes nothing, because every check is always on. Only 3 and True are accepted."""
     new_kinds: Sequence[str] = _setting(read.kinds, default=())
-    """Kinds whose agents are meant to start empty. `strict` refuses a start with a new kind that looks like a renamed
-    one, unless it is listed here."""
+    """Kinds whose agents are meant to start empty. A start with a new kind that looks like a renamed one is
+    refused, unless it is listed here."""
     idle_after: float | None = _setting(read.idle_seconds, default=IDLE_AFTER_SECONDS)
     """Idle time after which on-demand agents are evicted from memory: seconds, or a duration such as ``10m``. None or
     ``never`` disables eviction."""

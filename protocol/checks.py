@@ -1,9 +1,7 @@
-"""The table of all checks of ``strict``. `docs/reference/strict.md` is generated from it. No I/O.
+"""The table of all checks. `docs/reference/checks.md` is generated from it. No I/O.
 
-Code never branches on ``strict`` itself. It reports a finding with ``report(check, message)``, which does what the
-check's `Action` says, or it asks whether a check is among those that are `enabled`.
-
-A released level never gains a check that refuses anything. Only `enabled` compares levels.
+Code reports a finding with ``report(check, message)``, which does what the check's `Action` says. Nobody can turn a
+check off, so each one that stops work needs a declaration or an edit that passes it.
 
 Choose a new check's action by what is known when it fires. Something that only resembles a mistake warns. Work stops
 only if it is certainly lost or repeated, or if continuing could repeat a side effect and the program can declare that
@@ -36,17 +34,11 @@ class Check(msgspec.Struct, frozen=True, eq=False):
     action: Action
     finds: str
     remedy: str
-    otherwise: str = "The log warns."
-    """What happens below its level."""
-    level: int = 1
-    """The lowest level of ``strict`` that enables it. ``strict=True`` is level 1."""
 
     def describe(self, mistake: str) -> str:
         """Add the check's name to a message, so that it can be looked up."""
         return f"{mistake} [check: {self.name}]"
 
-
-SAME: Final = "The same."
 
 # Saved
 
@@ -55,31 +47,24 @@ RESUMABLE_CALL: Final = Check(
     Action.SAVES,
     finds="A call from another agent meets [a wrong setting](calls.md#rejections).",
     remedy="Correct the setting, and retry the dead letter, which keeps its finished steps.",
-    otherwise="The call is rejected.",
 )
 HALF_DONE_TURN: Final = Check(
     "half-done-turn",
     Action.SAVES,
     finds="The default policy would give up [a half-done turn](failures.md#half-done-turns).",
     remedy="It is retried each minute. If only a person can help, its agent stops: fix the cause, and resume it.",
-    otherwise="It becomes a dead letter that names its side effects.",
-    level=2,
 )
 IDEMPOTENT_EFFECT: Final = Check(
     "idempotent-effect",
     Action.SAVES,
     finds="A turn fails after an `idempotent` step that has neither a `token` parameter nor a `key=`.",
     remedy="The turn is [half done](failures.md#half-done-turns). Declare a step that only reads as `repeatable`.",
-    otherwise="The step counts as a read, and the log warns.",
-    level=2,
 )
 UNLIMITED_STEP: Final = Check(
     "unlimited-step",
     Action.SAVES,
     finds="A step's function takes [a `timeout=`](steps.md#arguments-named-like-options) that is no number.",
     remedy="None is needed: the step has a time limit too, in case the function hangs.",
-    otherwise="The step has no time limit, and the log warns.",
-    level=2,
 )
 UNDONE_FIRST: Final = Check(
     "undone-first",
@@ -87,8 +72,6 @@ UNDONE_FIRST: Final = Check(
     finds="After a rollback, new input wants a side effect before [the undone ones](failures.md#after-a-rollback) "
     "are replayed, or any turn does before an undone call is.",
     remedy="None is needed: it waits for them, for 10 s at most.",
-    otherwise="The log warns. A side effect that is not reached again raises an alert.",
-    level=2,
 )
 RENAMED_FIELD: Final = Check(
     "renamed-field",
@@ -96,8 +79,6 @@ RENAMED_FIELD: Final = Check(
     finds="A deploy renames a field of a message, reply or answer that [a workflow has consumed]"
     "(deploys.md#the-messages-of-a-workflow).",
     remedy="The workflow is held. Deploy code that has the old field too.",
-    otherwise="It continues with the new field's default, and the log warns.",
-    level=2,
 )
 INHERITED_DEADLINE: Final = Check(
     "inherited-deadline",
@@ -105,16 +86,12 @@ INHERITED_DEADLINE: Final = Check(
     finds="A deploy may have removed [a workflow's open wait](lower-levels.md#edited-waits), so that the next one "
     "would get its deadline.",
     remedy="The wait lasts its whole length. To keep the old deadline, put the edit under `ctx.patched`.",
-    otherwise="It ends at the old deadline, and the log warns.",
-    level=2,
 )
 EXACT_REPLAY: Final = Check(
     "exact-replay",
     Action.SAVES,
     finds="A replay does not ask for [exactly what was recorded](deploys.md#exact-replay).",
     remedy="The turn is held. Put the edit under `ctx.patched`, or deploy the earlier code again.",
-    otherwise="It may continue with the record of another request.",
-    level=3,
 )
 KNOWN_OUTCOME: Final = Check(
     "known-outcome",
@@ -122,67 +99,54 @@ KNOWN_OUTCOME: Final = Check(
     finds="A step raises, and [may have happened](steps.md#unknown-outcomes). Or a call without `timeout=` takes long.",
     remedy="None is needed: the next attempt repeats the step, resolves it or parks, and the call waits. To give the "
     "outcome up, pass `retry=` or `timeout=`.",
-    otherwise="The handler may catch the error. A call times out after 15 minutes.",
-    level=3,
 )
 CANCELLED_DEAD_LETTER: Final = Check(
     "cancelled-dead-letter",
     Action.SAVES,
     finds="A task that has only dead letters left is [cancelled](tasks.md#cancellations).",
     remedy="The cancellation stands. Retry the dead letters to have them clean up, or drop them.",
-    otherwise="The cancellation does nothing, so a later retry continues the task.",
-    level=3,
 )
 ACTED_FIRST: Final = Check(
     "acted-first",
     Action.SAVES,
     finds="In [a cycle of calls](calls.md#call-cycles), a call would pass a turn that has had a side effect.",
     remedy="A turn that has not otherwise acted withdraws its call. If there is none, cancel one of the turns.",
-    otherwise="The newest call fails, and the waiting one sees a state that lacks that side effect.",
-    level=3,
 )
 REFUSED_OUTPUT: Final = Check(
     "refused-output",
     Action.SAVES,
     finds="A sink refuses [an output](outputs.md) permanently.",
     remedy="Retry or drop its dead letter.",
-    otherwise="The output is dropped and logged, unless the cause is `BatchRefused` or an `OSError`.",
 )
 SHARED_FILES: Final = Check(
     "shared-files",
     Action.SAVES,
     finds="An edit of a chat's message would [revert a shared folder](chat.md#files-after-an-edit).",
     remedy="The files stay. To revert them, set `revert_files=True`.",
-    otherwise="They are reverted.",
 )
 CHANGED_REQUEST_ID: Final = Check(
     "changed-request-id",
     Action.SAVES,
     finds="A replayed [model request](frameworks.md#any-other-framework) differs from its record in ids or dates.",
     remedy="It gets a new answer, and not that of another order. Take a random id from `ctx.uuid()`.",
-    otherwise="It gets the recorded answer.",
 )
 SUB_AGENT_ERROR: Final = Check(
     "sub-agent-error",
     Action.SAVES,
     finds="The OpenAI Agents SDK's default error function gets [a sub-agent's error](frameworks.md#errors-of-a-run).",
     remedy="None is needed: an outage is retried. After another error, the model reads which calls were made.",
-    otherwise="The model reads only that the tool has failed, and may repeat its work. The log warns.",
-    level=3,
 )
 LONG_QUEUE: Final = Check(
     "long-queue",
     Action.SAVES,
     finds="More turns [wait for a later step](admission.md#running-steps) than should stay in memory.",
     remedy="None is needed: they sleep, and are replayed in order.",
-    otherwise="They sleep only with `sleeps_while_waiting=True`.",
 )
 FATAL_MESSAGE: Final = Check(
     "fatal-message",
     Action.SAVES,
     finds="[A message kills a host](database.md#a-message-that-kills-its-workers) whose log is in PostgreSQL.",
     remedy="None is needed: the marks that find the message are in the database.",
-    otherwise="The marks need a `local` folder that outlives the process.",
 )
 
 # Refused at the start
@@ -198,14 +162,12 @@ FORGOTTEN_DATABASE: Final = Check(
     Action.REFUSES_START,
     finds="The last run used [`CLEANCUT_DATABASE`](database.md#cleancut_database), and this one would start empty.",
     remedy="Set the variable again.",
-    otherwise="It starts.",
 )
 RENAMED_KIND: Final = Check(
     "renamed-kind",
     Action.REFUSES_START,
     finds="A [kind has been replaced](state.md#renamed-kinds) by another, whose agents would start empty.",
     remedy="Keep the old `kind=`, or use `renamed_from=`. Declare a kind that is new with `new_kinds=`.",
-    otherwise="It starts.",
 )
 REDEFINED_CLASS: Final = Check(
     "redefined-class",
@@ -232,7 +194,6 @@ SINK_SETTINGS: Final = Check(
     finds="The `config=` of [a Kafka sink without transactions](kafka.md#without-transactions) could lose outputs, or "
     "allows no producer.",
     remedy="Remove the setting that the error names.",
-    level=3,
 )
 
 # Refused requests
@@ -242,28 +203,24 @@ INPUT_WITHOUT_LOG: Final = Check(
     Action.REFUSES_REQUEST,
     finds="[Input](input.md) reaches a participant that has no log, so a rollback would lose it.",
     remedy="Give the participant `local=`, `folder=` or `database=`.",
-    otherwise="It is accepted.",
 )
 UNCONFIRMED_INPUT: Final = Check(
     "unconfirmed-input",
     Action.REFUSES_REQUEST,
     finds="[Another thread](clients.md#threads-loops-and-forks) calls `ingest_nowait`, and would not see a refusal.",
     remedy="Use `await participant.ingest(...)`, or a `BlockingClient`.",
-    otherwise="A refused message is logged and lost.",
 )
 EXPIRED_TOKEN: Final = Check(
     "expired-token",
     Action.REFUSES_REQUEST,
     finds="An input reuses [an expired token](input.md#how-long-tokens-last) whose steps are still recorded.",
     remedy="Send a new request with a new token.",
-    otherwise="The same with `keep_tokens`. Without it, the steps return their old results.",
 )
 UNCHECKED_ANSWER: Final = Check(
     "unchecked-answer",
     Action.REFUSES_REQUEST,
     finds="An answer comes before the replay of its turn has reached the question, so its type is not known.",
     remedy="Answer again when the turn has reached the question.",
-    otherwise="It is accepted without the type check.",
 )
 UNBOUND_UNDO: Final = Check(
     "unbound-undo",
@@ -271,7 +228,6 @@ UNBOUND_UNDO: Final = Check(
     finds="[An undo](undo.md#busy-agents-and-repeated-commands) names no input, so after a restore it may revert "
     "another one.",
     remedy="Name the input with `before=`.",
-    otherwise="It reverts the newest input.",
 )
 COPIED_TIMERS: Final = Check(
     "copied-timers",
@@ -284,21 +240,18 @@ REORDERED_INPUT: Final = Check(
     Action.REFUSES_REQUEST,
     finds="After [a restore](going-back.md#restoring-an-epoch), newer input would overtake a departed worker's.",
     remedy="Leave that input out and send it again, or accept the order with `--allow-reordering`.",
-    otherwise="The command warns.",
 )
 LOST_INPUT: Final = Check(
     "lost-input",
     Action.REFUSES_REQUEST,
     finds="A stopped program is [restored](going-back.md#restoring-an-epoch) to an epoch whose later input is gone.",
     remedy="Take a newer epoch, or first start the program with `allow_lost_input=True`.",
-    otherwise="Only `--check` and the next start fail.",
 )
 UNSAVED_FILES: Final = Check(
     "unsaved-files",
     Action.REFUSES_REQUEST,
     finds="[Edits to a workspace](undo.md) could not be saved before `epoch trigger`, `backup` or `agent move`.",
     remedy="Remove the cause that the command names, and run it again.",
-    otherwise="The command warns.",
 )
 UNTYPED_REPLY: Final = Check(
     "untyped-reply",
@@ -306,8 +259,6 @@ UNTYPED_REPLY: Final = Check(
     finds="A reply [cannot have the form](calls.md#the-json-of-a-reply) that its schema promises to an HTTP client, "
     "or a stored reply or result would lose a renamed field.",
     remedy="Correct its class, and ask again with the same token.",
-    otherwise="An HTTP client gets the stored fields, and a `warning`. A Python client logs a warning.",
-    level=3,
 )
 
 # Failed turns: state
@@ -331,46 +282,32 @@ CHANGED_ATTRIBUTE: Final = Check(
     Action.FAILS_TURN,
     finds="A handler changes [an annotated class attribute](state.md#changes-that-are-not-saved) that is no field.",
     remedy="Declare it with `value(...)`.",
-    otherwise="Only `plain-attribute` warns.",
 )
 UNDECLARED_ATTRIBUTE: Final = Check(
     "undeclared-attribute",
     Action.FAILS_TURN,
     finds="A handler assigns data to [a public attribute](state.md#changes-that-are-not-saved) that is no field.",
     remedy="Declare it with `value(...)`. Start the name of a cache with `_`.",
-    level=2,
 )
 DROPPED_STEP: Final = Check(
     "dropped-step",
     Action.FAILS_TURN,
     finds="A step, call or question is [never awaited](steps.md#a-missing-await), or a workflow's wait or start.",
     remedy="Add `await`. To discard it, call its `close()`.",
-    level=2,
 )
 DROPPED_COMPENSATION: Final = Check(
     "dropped-compensation",
     Action.FAILS_TURN,
     finds="After a side effect, a handler sends, emits or sets a timer, and then "
-    "[raises `Rejected`](calls.md#rejections) at once. That drops the message.",
-    remedy="Await a call or a step instead, or return a reply that says no.",
-    level=2,
-)
-DROPPED_MESSAGE: Final = Check(
-    "dropped-message",
-    Action.FAILS_TURN,
-    finds="Extends `dropped-compensation`, whose name its error has, to every message, timer or output since a turn's "
-    "first side effect, and to [a cancellation](long-turns.md#cleaning-up).",
-    remedy="Await a call or a step instead, call `ctx.commit()`, or send only once the turn will commit.",
-    otherwise="The message is dropped, and the log names the turn's side effects.",
-    level=3,
+    "[raises `Rejected`](calls.md#rejections) or [is cancelled](long-turns.md#cleaning-up). That drops the message.",
+    remedy="Await a call or a step instead, return a reply that says no, call `ctx.commit()`, or send only once the "
+    "turn will commit.",
 )
 UNHANDLED_TIMER: Final = Check(
     "unhandled-timer",
     Action.FAILS_TURN,
     finds="An agent sets a timer or a schedule, and has no handler for its message.",
     remedy="Add the handler. To reach another agent, send from there.",
-    otherwise="The log warns, and the message becomes a dead letter when it is due.",
-    level=2,
 )
 MISUSED_API: Final = Check(
     "misused-api",
@@ -378,8 +315,6 @@ MISUSED_API: Final = Check(
     finds="A handler fails on a name that is no string, `retry=3`, `await ctx.after(...)`, or a workflow's method "
     "such as `ctx.receive`.",
     remedy="Write what the error says.",
-    otherwise="The error is the same, but the message uses all its attempts.",
-    level=2,
 )
 UNTYPED_ENUM: Final = Check(
     "untyped-enum",
@@ -399,7 +334,6 @@ FORGOTTEN_OUTPUT: Final = Check(
     Action.FAILS_TURN,
     finds="`ctx.forget()` would delete the dead letter of [a refused output](outputs.md).",
     remedy="Retry or drop that dead letter, and then retry the message.",
-    otherwise="The dead letter is deleted with the agent.",
 )
 
 # Failed turns: steps and replay
@@ -408,7 +342,7 @@ MISSING_AWAIT: Final = Check(
     "missing-await",
     Action.FAILS_TURN,
     finds="A step would run after a variable with [an unawaited question](steps.md#a-missing-await), call or step "
-    "has counted as true. `strict_await=True` enables this check alone.",
+    "has counted as true.",
     remedy="Add `await`. To test only for `None`, write `is not None`.",
 )
 BYPASSED_LIMIT: Final = Check(
@@ -423,21 +357,18 @@ CHANGED_BOUND_VALUE: Final = Check(
     finds="A replayed step has [another value in `self` or its closure](steps.md#how-a-step-is-recognised), such as "
     "a UUID. It has diverged.",
     remedy="Take such values from `ctx`, make them inside the step, or keep a client in a module's variable.",
-    otherwise="It may get the next record.",
 )
 REDIRECTED_CALL: Final = Check(
     "redirected-call",
     Action.FAILS_TURN,
     finds="A replayed [call](calls.md) goes to another agent than before. It has diverged.",
     remedy="Build the agent's name from state, messages or `ctx`. Put an edit under `ctx.patched`.",
-    otherwise="It is a new call.",
 )
 CHANGED_SEND: Final = Check(
     "changed-send",
     Action.FAILS_TURN,
     finds="An unchanged workflow replays [a send](lower-levels.md#edited-sends) with other content than was sent.",
     remedy="Build it from the workflow's arguments, `ctx.now()`, `ctx.random` or the result of a step.",
-    otherwise="It counts as the earlier send.",
 )
 OMITTED_EFFECT: Final = Check(
     "omitted-effect",
@@ -445,14 +376,12 @@ OMITTED_EFFECT: Final = Check(
     finds="A retry or an edited turn would continue [without a side effect](steps.md#unmatched-steps) that an "
     "earlier run has had. It is parked or fails.",
     remedy="Branch only on state, messages and results of steps. Put an edit under `ctx.patched`.",
-    otherwise="It continues.",
 )
 UNDONE_CALLS: Final = Check(
     "undone-calls",
     Action.FAILS_TURN,
     finds="A rollback has undone the calls of [a step that raised](long-turns.md#steps-inside-a-step).",
     remedy="Check those agents, and retry. Let the step return its failure, so that its calls are repeated.",
-    otherwise="The calls are lost.",
 )
 
 # Failed turns: commits
@@ -463,7 +392,6 @@ REPEATED_COMMIT: Final = Check(
     finds="A handler that has [started from the top](long-turns.md#starting-from-the-top) reaches a committed side "
     "effect or commits a change, and has not read `ctx.committed`.",
     remedy="Put what happens once under `if not ctx.committed:`. A loop whose position is state only reads it.",
-    otherwise="It happens again.",
 )
 COMMIT_BESIDE_TASK: Final = Check(
     "commit-beside-task",
@@ -477,7 +405,6 @@ OVERTAKEN_RETRY: Final = Check(
     finds="A dead letter would [continue from its last commit](long-turns.md#starting-from-the-top), and later "
     "messages have changed those fields.",
     remedy="Check the fields, and retry again. Keep each job's position under its own key of a keyed field.",
-    otherwise="It continues.",
 )
 INCOMPLETE_CLEANUP: Final = Check(
     "incomplete-cleanup",
@@ -519,15 +446,12 @@ UNSAFE_LATE_RETRY: Final = Check(
     Action.FAILS_TURN,
     finds="[A retried message](frameworks.md#errors-of-a-run) would start again, and repeat a step outside its tools.",
     remedy="Send a new message for the remaining work. Move the side effect into a tool, or give its step a `key=`.",
-    otherwise="It starts again.",
 )
 HOOK_ERROR: Final = Check(
     "hook-error",
     Action.REFUSES_REQUEST,
     finds="A hook or a guardrail [raises an error](frameworks.md#errors-of-a-run) that is no outage.",
     remedy='If it means "no", name it in `kind(rejects=...)`. If it is a bug, fix it and retry with the same token.',
-    otherwise="The turn is retried, so the hook is asked again. The log warns.",
-    level=2,
 )
 HIDDEN_HANDOFF: Final = Check(
     "hidden-handoff",
@@ -549,7 +473,6 @@ FORGOTTEN_MESSAGES: Final = Check(
     finds="A graph's [`messages` has no reducer](langgraph.md#limits), so each `Say` replaces the conversation.",
     remedy="Declare it as `Annotated[list, add_messages]`. If the graph needs no earlier messages, or gets them with "
     "`Run`, give `kind()` an `input=`.",
-    otherwise=SAME,
 )
 UNSAVABLE_VALUE: Final = Check(
     "unsavable-value",
@@ -559,28 +482,24 @@ UNSAVABLE_VALUE: Final = Check(
     "is harmless for a client.",
     remedy="Keep state as plain data, dataclasses or pydantic models, or write it to a file and keep the path. Make "
     "`deps` or the context with a function.",
-    otherwise=SAME,
 )
 CAPABILITY_STATE: Final = Check(
     "capability-state",
     Action.WARNS,
     finds="A [capability](pydantic-ai.md) keeps state in its attributes, which a crash loses.",
     remedy="Keep it in the conversation's `deps`, or in a store outside the process. A cache needs no change.",
-    otherwise=SAME,
 )
 SHARED_CHANGE: Final = Check(
     "shared-change",
     Action.WARNS,
     finds="After a crash, [changes in place](langgraph.md#changes-in-place) of parallel nodes had to be merged.",
     remedy="Let each node return its change to a reducer.",
-    otherwise=SAME,
 )
 UNDECLARED_APPROVALS: Final = Check(
     "undeclared-approvals",
     Action.WARNS,
     finds="A nested `Runner.run` returns its approvals only because its caller mentions `interruptions`.",
     remedy='Wrap the call in [`nested_approvals("return")`](openai-agents.md).',
-    otherwise=SAME,
 )
 
 # Alerts
@@ -597,19 +516,11 @@ OUTSIDE_CHANGE: Final = Check(
     finds="What [`capture()`](state.md#custom-capture-and-restore) returns has changed outside a turn.",
     remedy="Make the change in a handler, or leave it out of `capture()`.",
 )
-NEVER_AWAITED: Final = Check(
-    "never-awaited",
-    Action.ALERTS,
-    finds="A [workflow](workflows.md) drops a step, call, wait or start without `await`.",
-    remedy="Add `await`.",
-)
 ABANDONED_COMPENSATION: Final = Check(
     "abandoned-compensation",
     Action.ALERTS,
     finds="A cancellation or a rejection gives up a step that began while an error was being handled.",
     remedy="If it is a compensation, do its work by hand, and use [`ctx.saga()`](../long-workflows.md#sagas).",
-    otherwise="The step keeps its `retry=` while its process runs. If it is lost all the same, the log warns.",
-    level=2,
 )
 UNUSED_SCHEDULE: Final = Check(
     "unused-schedule",
@@ -628,7 +539,6 @@ ENDLESS_WAIT: Final = Check(
     Action.ALERTS,
     finds="[`ctx.wait_task`](tasks.md#waiting-in-an-agent) has waited for five minutes without a timeout.",
     remedy="Give it a timeout. If agents wait for each other, cancel one turn.",
-    otherwise="It waits.",
 )
 
 # Warnings
@@ -638,14 +548,12 @@ PLAIN_ATTRIBUTE: Final = Check(
     Action.WARNS,
     finds="An agent class has [an annotated attribute](state.md#changes-that-are-not-saved) that is no field.",
     remedy="Declare state with `value(...)`, and a constant as a `ClassVar`.",
-    otherwise=SAME,
 )
 CHANGE_IN_READ: Final = Check(
     "change-in-read",
     Action.WARNS,
     finds="[A read](calls.md#reads) changes its copy of pickled or captured state. That may only fill a cache.",
     remedy="Remove `read_only=True` if the change must last.",
-    otherwise="It is not checked.",
 )
 HELD_VALUES: Final = Check(
     "held-values",
@@ -653,14 +561,12 @@ HELD_VALUES: Final = Check(
     finds="A handler holds more than 256 values of a keyed field across [a commit](long-turns.md#commits). "
     "A later change of one is a `kept-reference`.",
     remedy="Keep the keys, and read each value again after the commit.",
-    otherwise=SAME,
 )
 AMBIGUOUS_SCHEDULE: Final = Check(
     "ambiguous-schedule",
     Action.WARNS,
     finds="[A schedule](timers.md#schedules) is often written with another meaning in mind.",
     remedy="Spell it out as the warning says.",
-    otherwise=SAME,
 )
 AMBIGUOUS_OPTION: Final = Check(
     "ambiguous-option",
@@ -668,21 +574,18 @@ AMBIGUOUS_OPTION: Final = Check(
     finds="[An option](steps.md#arguments-named-like-options) such as `key=` may be meant for a step or for its "
     "function.",
     remedy="Use `functools.partial` for the function, or a wrapper without `**keywords` for the step.",
-    otherwise=SAME,
 )
 UNCLEAR_PACE: Final = Check(
     "unclear-pace",
     Action.WARNS,
     finds="[A limit](flow-control.md) has a period of an hour or more and no `burst=`, so its starts are spread out.",
     remedy="Set `burst=`.",
-    otherwise=SAME,
 )
 UNKNOWN_LIMIT: Final = Check(
     "unknown-limit",
     Action.WARNS,
     finds="[`limits=`](flow-control.md#apply-it) names a tool that its kind does not seem to have.",
     remedy="Correct the name. For a tool of a nested run, use `@limited`.",
-    otherwise=SAME,
 )
 EQUAL_RUNS: Final = Check(
     "equal-runs",
@@ -690,29 +593,13 @@ EQUAL_RUNS: Final = Check(
     finds="A node or a tool starts [runs with equal input](frameworks.md#reordered-calls-after-a-crash) at the same "
     "time. After a crash they may swap their records.",
     remedy="If they differ in something else, name that with `identified_by`.",
-    otherwise=SAME,
 )
 UNRECORDED_REQUEST: Final = Check(
     "unrecorded-request",
     Action.WARNS,
     finds="A request looks like one to a model, and is not [recorded](frameworks.md#what-is-recorded).",
     remedy="Name its path in `record_model_calls(paths=...)`, or make it in a `model_step`.",
-    otherwise=SAME,
 )
 
 ALL: Final = tuple(value for value in tuple(globals().values()) if isinstance(value, Check))
 """In the order of this file."""
-LEVEL_MAX: Final = 3
-_BY_LEVEL: Final = tuple(frozenset(check for check in ALL if check.level <= level) for level in range(LEVEL_MAX + 1))
-_ONLY_AWAIT: Final = frozenset({MISSING_AWAIT})
-NONE: Final = frozenset[Check]()
-
-
-def enabled(*, strict: bool | int, strict_await: bool = False) -> frozenset[Check]:
-    """Return the checks that these settings of a participant or a client turn on."""
-    return _BY_LEVEL[LEVEL_MAX]
-
-
-def level_of(checks: frozenset[Check]) -> int:
-    """Return the level that has enabled these checks, so that it can be recorded."""
-    return _BY_LEVEL.index(checks) if checks in _BY_LEVEL else 0

@@ -477,7 +477,7 @@ STREAM_KEPT_NS: Final = 60_000_000_000
 STREAM_PEER_BYTES_PER_SECOND: Final = 4 * MIB
 """What the turns of one participant may stream to callers at others."""
 CALL_SECONDS: Final = 900
-"""The default timeout of a turn's call. It is longer than the default retries of the other agent."""
+"""How long a call may take before it counts as a long one. It exceeds the default retries of the other agent."""
 PROBE_FIRST_NS: Final = 500_000_000
 """Wait before a calling turn probes for a deadlock. Most calls finish sooner and need no probe."""
 PROBE_PAUSE_NS_MAX: Final = 10_000_000_000

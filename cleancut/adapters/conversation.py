@@ -64,7 +64,6 @@ from participant.agents.adapter_spec import AdapterSpec
 from participant.agents.calls import retry_point
 from participant.agents.calls.errors import is_repairable
 from participant.agents.failures.policies import Unhandled
-from participant.agents.hosting.running import is_enabled
 from participant.agents.steps.errors import decode_error, encode_error
 from participant.agents.steps.nested import top_of
 from participant.agents.steps.rules import Parking
@@ -94,7 +93,7 @@ class _Unfinished(Struct):
     rejection: bytes = b""
     """The encoded error with which it is about to be rejected."""
     other_effect: str = ""
-    """Under ``strict``: describes its first side effect outside of tools."""
+    """Describes its first side effect outside of tools."""
 
 
 class _Failed(Struct):
@@ -261,9 +260,9 @@ class _Exchange:
                 raise Unhandled(self._earlier_failure.reason)
 
     def _refuse_unsafe_retry(self) -> None:
-        """Under ``strict``, refuse a late retry that would repeat something other than a tool call."""
+        """Refuse a late retry that would repeat something other than a tool call."""
         failure = self._earlier_failure
-        if failure is None or not is_enabled(checks.UNSAFE_LATE_RETRY):
+        if failure is None:
             return
         effect = failure.other_effect
         if not failure.reason:
@@ -306,7 +305,7 @@ class _Exchange:
         mistake = take_mistake()
         await self._recall_earlier_attempts(error)
         if mistake is not None:
-            # A mistake under `strict` forbids every commit, but the model must still learn what its tools have done.
+            # A mistake forbids every commit, but the model must still learn what its tools have done.
             await self._protect_uncommitted_calls(mistake)
             raise _turn_context(self._ctx).fail_turn(str(mistake)) from error
         becomes_dead_letter = is_repairable(error) and self._ctx.keeps_repairable
@@ -493,8 +492,6 @@ def _progress_of(transcript: Transcript) -> tuple[int, int]:
 
 def _first_other_effect(agent: Conversation, ctx: Context) -> str:
     """The running message's `_Unfinished.other_effect`. A commit drops the turn's records, so it is carried along."""
-    if not is_enabled(checks.UNSAFE_LATE_RETRY):
-        return ""
     unfinished: _Unfinished | None = agent.unfinished
     if unfinished and unfinished.other_effect:
         return unfinished.other_effect

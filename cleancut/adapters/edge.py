@@ -12,7 +12,7 @@ invalid API key or exhausted balance                   reject if a caller waits,
 model outage                                           retry
 a permanent error of the framework                     reject
 another outage, such as a node's broken connection     retry
-any other error of a hook, at ``strict=2``             reject
+any other error of a hook                              reject
 anything else, as of a node or a prompt function       reject if it recurs and a caller waits
 =====================================================  ==========================================
 
@@ -33,10 +33,8 @@ from cleancut.adapters.transcript import current_transcript
 from participant import Rejected, current
 from participant.agents.calls.errors import is_repairable, repairable
 from participant.agents.failures.retry_after import errors_in
-from participant.agents.hosting.running import is_enabled, report
 from participant.agents.steps.rules import Parking
 from participant.state.strict import StrictError
-from protocol import checks
 from protocol.errors import FencedError, NoHost, describe
 
 Rejects: TypeAlias = type[Exception] | tuple[type[Exception], ...]
@@ -104,23 +102,9 @@ def verdict(
     if is_from_hook and (has_unaccepted_answer or not is_permanent):
         current_transcript().mark_blocked()
     if not is_permanent:
-        skips_retry = is_from_hook and _is_hook_error_final(error)
         has_recurred = ctx.attempt > 1 and ctx.is_call and failure_of(error, of_model=False).sort != "outage"
-        if not (skips_retry or has_recurred):
+        if not (is_from_hook or has_recurred):
             return None
         if ctx.is_call and ctx.host.turn is not None:
             ctx.host.turn.unclassified_error = error  # it may be transient, so the caller may retry
     return repairable(describe(error), error=type(error).__name__)
-
-
-def _is_hook_error_final(error: BaseException) -> bool:
-    """Whether an undeclared error of a hook rejects the message. If not, warn that the hook is asked again."""
-    if is_enabled(checks.HOOK_ERROR):
-        return True
-    name = type(error).__name__
-    report(
-        checks.HOOK_ERROR,
-        f"a hook or guardrail of kind {current().self_id.partition('/')[0]} has raised {name}. The turn is retried, so "
-        f'it is asked again and may then say yes. If that error means "no", pass rejects=({name},) to kind()',
-    )
-    return False

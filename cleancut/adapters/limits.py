@@ -8,9 +8,9 @@ from typing import Any, Final, TypeVar
 from msgspec.structs import replace
 
 from participant import Agent, Context
+from participant.agents.class_mistakes import report_class
 from participant.agents.steps.demand import Limited
 from participant.agents.steps.limit import Limit, limited_by
-from participant.agents.strict_classes import report_class
 from participant.state.fields import TURN_CONTEXT
 from protocol import checks
 

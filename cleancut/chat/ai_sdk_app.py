@@ -47,7 +47,7 @@ def ai_sdk(kind: str, client: Client, *, conversation: ConversationOf, **options
             gets; by default, all. ``settings(request, sent)`` returns a message's settings; by default, those sent.
             ``allow_url(url)`` accepts a file by URL; by default, none. ``max_bytes`` limits a request (8 MiB).
             ``revert_files`` says whether edit and regenerate revert the agent's workspaces; by default they do, except
-            for the shared ones of a participant with ``strict=True``.
+            for shared ones.
             ``context(request, page)`` returns settings from the page's context and state, and ``browser_tools`` names
             the page's tools that the model may call; by default, nothing. ``labels(request)`` returns a message's
             labels. ``owner(request)`` returns the user, whose chats can then be listed and deleted.

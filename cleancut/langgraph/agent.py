@@ -80,8 +80,8 @@ from cleancut.langgraph.values import Values, ref_of
 from cleancut.langgraph.writes import can_save, check_targets
 from participant import Context, Limit, Rejected, handler, keyed, message, value
 from participant.agents.calls.errors import repairable
+from participant.agents.class_mistakes import report_class
 from participant.agents.steps.interruptions import Interruptions
-from participant.agents.strict_classes import report_class
 from participant.state.workspace import Folder, as_field
 from protocol import checks
 

@@ -30,8 +30,8 @@ from cleancut.openai_agents.pinned import FRAMEWORK
 from cleancut.openai_agents.steps import RUN, Run, check, team
 from participant import Agent, Context, Limit, handler, keyed, value
 from participant.agents.calls.errors import REPAIRABLE
+from participant.agents.class_mistakes import report_class
 from participant.agents.steps.interruptions import Interruptions
-from participant.agents.strict_classes import report_class
 from participant.state.warn_once import warn_once
 from participant.state.workspace import Folder, as_field
 from protocol import LocalProtocolError, checks

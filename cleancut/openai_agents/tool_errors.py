@@ -20,8 +20,6 @@ from cleancut.adapters.transcript import Transcript
 from cleancut.openai_agents import pinned
 from participant import Rejected
 from participant.agents.failures.retry_after import errors_in
-from participant.agents.hosting.running import is_enabled, report
-from protocol import checks
 
 
 async def text_for_error(original: Any, inner: Transcript | None, **given: Any) -> str | None:
@@ -37,13 +35,9 @@ async def text_for_error(original: Any, inner: Transcript | None, **given: Any) 
     calls: list[str] = []
     if inner is not None and pinned.has_default_error_function(tool):
         only_ran_agents = pinned.is_agent_tool(tool) or is_in_safe_section()
-        continues = only_ran_agents and _is_retried(error)
-        if is_enabled(checks.SUB_AGENT_ERROR):
-            if continues:
-                return None
-            calls = _calls_in(inner)
-        elif continues or inner.done():
-            _warn(tool.name)
+        if only_ran_agents and _is_retried(error):
+            return None
+        calls = _calls_in(inner)
     note_handled(error)
     text: str | None = await original(**given)
     return with_inner_calls(text, calls) if text else text
@@ -67,11 +61,3 @@ def _calls_in(transcript: Transcript) -> list[str]:
         nested = _calls_in(call.inner) if call.inner else []
         lines.append(f"{call.tool}({call.arguments}): {with_inner_calls(outcome, nested)}")
     return lines
-
-
-def _warn(tool: str) -> None:
-    report(
-        checks.SUB_AGENT_ERROR,
-        f"an agent inside the tool {tool} has failed. The SDK tells the model only of an error, so it may repeat that "
-        "agent's work. Use strict=3, or give the tool failure_error_function=None",
-    )

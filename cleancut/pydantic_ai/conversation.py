@@ -155,8 +155,6 @@ def kind(
         raise TypeError(f"kind {name}: the agent has the capability Cleancut, so give {min(settings)}= to that")
     durability = [] if own else [Cleancut(**settings)]
 
-    shared = (deps, set[str]())
-
     class Talk(Conversation, kind=name, history=history, undo=undo, priority=priority):
         if workspace is not None:
             files = as_field(workspace)
@@ -215,7 +213,7 @@ def kind(
                 if answers is not None:
                     keep(_closed(so_far, past, answers))
 
-            with ai.capture_run_messages() as so_far, setting(SHARED, shared):
+            with ai.capture_run_messages() as so_far, setting(SHARED, (deps,)):
                 async with self.exchange(ctx, say, remember) as transcript:
                     try:
                         prompt = [_content(part, model) for part in say.content] if say.parts else say.text

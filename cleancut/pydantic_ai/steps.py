@@ -56,9 +56,7 @@ from cleancut.adapters.values import Changes
 from cleancut.pydantic_ai import offered_tools, pinned
 from cleancut.pydantic_ai.capability_state import watching_state
 from participant import current
-from participant.agents.hosting.running import is_enabled
 from participant.effects.entries import Kind
-from protocol import checks
 
 _JSON: Final = durable_exec.JSON_CODEC
 
@@ -93,8 +91,8 @@ RUN: Final[ContextVar[Run | None]] = ContextVar("run", default=None)
 """The current run, or None inside a step."""
 CALL: Final[ContextVar[tuple[ToolCallPart, ToolDefinition, ToolRules]]] = ContextVar("call")
 """The tool call as the model made it. Validation may add defaults that vary between runs, and names may be prefixed."""
-SHARED: Final[ContextVar[tuple[object, set[str]] | None]] = ContextVar("shared", default=None)
-"""Inside a kind: the ``deps`` shared by its conversations, and the tools already checked for modifying them."""
+SHARED: Final[ContextVar[tuple[object] | None]] = ContextVar("shared", default=None)
+"""Inside a kind: the ``deps`` shared by its conversations. The tuple tells a kind without any from no kind."""
 USED: Final[ContextVar[tuple[tuple[RunUsage, RunUsage], ...]]] = ContextVar("used", default=())
 """For each enclosing tool call: its run's usage, and the amount that nested runs have added to it."""
 REQUEST: Final[ContextVar[_Request | None]] = ContextVar("request", default=None)
@@ -351,7 +349,7 @@ async def _tool(run: Run | None, params: Any, body: Callable[[], Awaitable[Any]]
     if not ctx.tool_call_approved and progress_of(call.tool_name, place(ctx, call)).depends_on_answer:
         raise ApprovalRequired
     ran = False
-    shared, watched = SHARED.get() or (None, set())
+    (shared,) = SHARED.get() or (None,)
     # A replay must not write old values into shared deps.
     own = None if ctx.deps is shared else ctx.deps
 
@@ -360,7 +358,7 @@ async def _tool(run: Run | None, params: Any, body: Callable[[], Awaitable[Any]]
         ran = True
         if run is not None and (reason := run.invalid_calls.get(place(ctx, call))):
             return [{"kind": "model_retry", "message": reason}, {}]
-        watch = Changes(own if call.tool_name in watched else ctx.deps, "deps", shared=own is None)
+        watch = Changes(ctx.deps, "deps", shared=own is None)
         inherit(ctx.deps, None if own is None else watch)
         added = RunUsage()
         try:
@@ -376,9 +374,6 @@ async def _tool(run: Run | None, params: Any, body: Callable[[], Awaitable[Any]]
         changes = {} if own is None else watch.found()
         if own is None:
             watch.report_shared(f"tool {call.tool_name}", "deps")
-        # The comparison holds the event loop, so a mere warning gets only one per tool.
-        if not is_enabled(checks.SHARED_DEPS):
-            watched.add(call.tool_name)
         used = {"usage_delta": _JSON.dump(RunUsage, added)} if added.requests else {}
         return [result | used, changes]
 

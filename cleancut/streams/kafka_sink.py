@@ -13,6 +13,7 @@ from cleancut.streams.records import to_bytes
 from participant.sinks.base import (
     FencingToken,
     OlderIncarnation,
+    Outcome,
     Receipt,
     SinkError,
     SinkOutput,
@@ -153,7 +154,7 @@ class KafkaSink:
             try:
                 records.setdefault(output.token, self._encoder.encode(output, outputs))
             except BadOutput as error:
-                receipts[output.token] = error.receipt(f"key=, encode= or headers= has raised {error}")
+                receipts[output.token] = Receipt(Outcome.REFUSED, f"key=, encode= or headers= has raised {error}")
         receipts |= connection.deliver(writer, records)
         return [receipts[output.token] for output in outputs]
 

@@ -81,7 +81,7 @@ class MqttDelivery:
         try:
             topic, payload = self._encoder.encode(output, self._outputs)
         except BadOutput as error:
-            self.receipts[output.token] = error.receipt(f"topic= or encode= has failed: {error}")
+            self.receipts[output.token] = Receipt(Outcome.REFUSED, f"topic= or encode= has failed: {error}")
             return None
         limit = getattr(self._connection.limits, "MaximumPacketSize", None)
         if limit is not None and len(payload) + len(topic.encode()) + _PACKET_OVERHEAD > limit:

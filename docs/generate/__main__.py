@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from docs.generate import command, http_api, openapi, python_api, settings, strict
+from docs.generate import checks, command, http_api, openapi, python_api, settings
 from simulations.components.strategies.pictures import pictures
 
 if TYPE_CHECKING:
@@ -17,7 +17,7 @@ PAGES: Final[dict[str, Callable[[], str]]] = {
     "http-api.md": http_api.page,
     "python.md": python_api.page,
     "settings.md": settings.page,
-    "strict.md": strict.page,
+    "checks.md": checks.page,
 }
 """File name -> the function that renders the page."""
 OPENAPI: Final = FOLDER.parents[1] / "coordinator" / "runtime" / "api" / "openapi.json"

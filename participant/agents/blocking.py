@@ -22,7 +22,6 @@ from participant.agents.messaging.typed import (
     workflow_start,
 )
 from participant.agents.steps.rules import DoubtfulStep
-from protocol import checks
 from protocol.control.tasks import TaskStatus
 from protocol.errors import LocalProtocolError, misuse
 from protocol.ids import AgentId
@@ -74,8 +73,6 @@ class AsyncContext(Protocol):
     def is_call(self) -> bool: ...
     @property
     def cancelled(self) -> bool: ...
-    @property
-    def enabled_checks(self) -> frozenset[checks.Check]: ...
     @property
     def committed(self) -> int: ...
     @property
@@ -207,11 +204,6 @@ class BlockingContext(WorkflowHints):
     def commit(self) -> None:
         """As `Context.commit`."""
         self._wait(self._context.commit)
-
-    @property
-    def enabled_checks(self) -> frozenset[checks.Check]:
-        """Internal: the checks that the participant's ``strict`` has turned on."""
-        return self._context.enabled_checks
 
     @property
     def closed(self) -> bool:

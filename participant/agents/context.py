@@ -78,7 +78,6 @@ from protocol.envelope import BY_HANDLER, BY_START, OUTSIDE, START_TYPE, Envelop
 from protocol.errors import LocalProtocolError
 from protocol.headers import CLEANUP, Headers, labels_in, visible_headers
 from protocol.ids import AgentId, agent_id
-from protocol.limits import CALL_SECONDS
 
 if TYPE_CHECKING:
     from participant.agents.exchanges.continuation import Continuation
@@ -626,9 +625,7 @@ class Context(WorkflowHints):
             diverged=diverged,
             timeout=timeout,
         )
-        call = step_call(
-            self.host.id, calls, function, arguments, keywords, options, self.host.fixtures, self.enabled_checks
-        )
+        call = step_call(self.host.id, calls, function, arguments, keywords, options, self.host.fixtures)
         return steps.step(self, calls, call)
 
     @overload
@@ -638,7 +635,7 @@ class Context(WorkflowHints):
         message: object,
         *,
         answer: type[T],
-        timeout: float | str | timedelta | None = CALL_SECONDS,
+        timeout: float | str | timedelta | None = None,
         diverged: Literal["refuse", "replay", "anew"] = REFUSE,
     ) -> Coroutine[Any, Any, T]: ...
     @overload
@@ -648,7 +645,7 @@ class Context(WorkflowHints):
         message: object,
         *,
         answer: object = None,
-        timeout: float | str | timedelta | None = CALL_SECONDS,
+        timeout: float | str | timedelta | None = None,
         diverged: Literal["refuse", "replay", "anew"] = REFUSE,
     ) -> Coroutine[Any, Any, Any]: ...
     @overload
@@ -659,7 +656,7 @@ class Context(WorkflowHints):
         message: M,
         /,
         *,
-        timeout: float | str | timedelta | None = CALL_SECONDS,
+        timeout: float | str | timedelta | None = None,
         diverged: Literal["refuse", "replay", "anew"] = REFUSE,
     ) -> Coroutine[Any, Any, T]: ...
     @overload
@@ -670,7 +667,7 @@ class Context(WorkflowHints):
         message: M,
         /,
         *,
-        timeout: float | str | timedelta | None = CALL_SECONDS,
+        timeout: float | str | timedelta | None = None,
         diverged: Literal["refuse", "replay", "anew"] = REFUSE,
     ) -> Coroutine[Any, Any, T]: ...
     @_from_anywhere
@@ -680,7 +677,7 @@ class Context(WorkflowHints):
         message: object,
         *typed: object,
         answer: object = None,
-        timeout: float | str | timedelta | None = CALL_SECONDS,
+        timeout: float | str | timedelta | None = None,
         diverged: Literal["refuse", "replay", "anew"] = REFUSE,
     ) -> Awaitable[Any]:
         """Send a message to another agent, and await what its handler returns.
@@ -695,7 +692,7 @@ class Context(WorkflowHints):
             typed: As for `send`.
             answer: The type of the answer. It is needed only if this process has neither the other agent's class, nor
                 the answer's class in the module of the message or of this agent.
-            timeout: Seconds, a `timedelta`, or a string such as ``"2h"``; None: no limit, the default at ``strict=3``.
+            timeout: Seconds, a `timedelta`, or a string such as ``"2h"``; None: no limit.
             diverged: What happens if the turn runs again, and has another message or target at this place. ``refuse``
                 fails the turn. ``replay`` takes the answer to the earlier message. ``anew`` sends the new one, too.
 
@@ -716,9 +713,6 @@ class Context(WorkflowHints):
         refuse_in_step(host.id, "a call")
         if diverged not in {"refuse", "replay", "anew"}:
             raise ValueError(f"call: diverged= must be 'refuse', 'replay' or 'anew', got {diverged!r}")
-        default: object = CALL_SECONDS  # a program's own 900 is another object
-        if timeout is default and checks.KNOWN_OUTCOME in host.state.mistakes.enabled:
-            timeout = None
         settings = CallSettings(answer, None if timeout is None else limit_ns(timeout, "call"), diverged)
         if host.check_target is not None:
             host.check_target(host.id, known, message)
@@ -1070,7 +1064,7 @@ class Context(WorkflowHints):
 
     @property
     def has_script(self) -> bool:
-        """Internal: whether ``strict=3`` compares its replays. Nested steps, chats and undo have their own rules."""
+        """Internal: whether a script binds its replays. Nested steps, chats and undo have their own rules."""
         if doubtful_outputs.is_renumbered(self._message.headers) and not self.is_workflow:
             return False  # its batch has lost records, so the earlier runs of this turn had another message
         return not (self.within or self.is_conversation or self._message.type.startswith(UNDO_PREFIX))
@@ -1081,7 +1075,7 @@ class Context(WorkflowHints):
 
         Only a dead letter keeps the finished steps of a called agent, so that its task can be retried.
         """
-        return not self.is_call or (checks.RESUMABLE_CALL in self.enabled_checks and self.source != OUTSIDE)
+        return not self.is_call or self.source != OUTSIDE
 
     def open_work(self) -> tuple[ContextHost, None]:
         """Internal: see `participant.agents.hosting.reading.ReadRequest`."""
@@ -1138,17 +1132,12 @@ class Context(WorkflowHints):
 
     # --- internal: checks of how the context is used ------------------------------------------------------------------
 
-    @property
-    def enabled_checks(self) -> frozenset[checks.Check]:
-        """Internal: the checks that the participant's ``strict`` has turned on."""
-        return self.host.state.mistakes.enabled
-
     def report_mistake(self, check: checks.Check, mistake: str, about: object = None) -> None:
         """Internal: do what the check's row says. If it fails the turn, this raises, and catching that does not help.
 
-        A check that is not enabled, or whose turn is over, warns once for each `mistake` and `about`.
+        Any other check, or one whose turn is over, warns once for each `mistake` and `about`.
         """
-        if check.action is checks.Action.FAILS_TURN and check in self.enabled_checks and not self.closed:
+        if check.action is checks.Action.FAILS_TURN and not self.closed:
             raise self.fail_turn(check.describe(mistake))
         warn_once(check.describe(mistake), about)
 
@@ -1168,7 +1157,7 @@ class Context(WorkflowHints):
             )
 
     def _check_outside_step(self, method: str) -> None:
-        """Raise if the turn is over. In the function of a step, raise under ``strict``, and warn otherwise."""
+        """Raise if the turn is over, or in the function of a step. A task that has outlived its step is only warned."""
         self.check_open()
         if step := IN_STEP.get():
             mistake = (

@@ -36,7 +36,6 @@ from participant.state.encoding.schema import type_name
 from participant.state.encoding.to_json import plain_form
 from participant.state.encoding.untyped_enums import enum_values
 from participant.workflows.definition import Arguments, Workflow, definition_of
-from protocol import checks
 from protocol.agent_selection import AgentPattern
 from protocol.control.blocked_turns import (
     OLDER_WORKER,
@@ -98,7 +97,7 @@ class Client(UndoMethods):
         token: From ``cleancut keys token operator``. A participant's token is enough for all but questions.
         ca_file: Authority that has signed the coordinators' ``https://`` certificates.
         direct: Connect directly to each agent's host if it is reachable. If False, always use the coordinators.
-        strict: Refuse a message or an answer with an enum where ``Any`` is declared, which would arrive as its value.
+        strict: Changes nothing, because every check is always on. Only 3 and True are accepted.
 
     Raises:
         ConfigError: A setting is wrong or missing.
@@ -120,11 +119,10 @@ class Client(UndoMethods):
 
         discovery = Discovery(folder=folder, database=database, coordinators=coordinators, token=token, ca_file=ca_file)
         link = ApiLink(discovery.find, patient=True, direct=read_bool("direct", direct))
-        strict = read_strict("strict", strict)
-        self._use(HttpBackend(link, strict=strict), strict=strict)
+        read_strict("strict", strict)
+        self._use(HttpBackend(link))
 
-    def _use(self, backend: Backend, *, strict: bool | int) -> None:
-        self._enabled_checks = checks.enabled(strict=strict)
+    def _use(self, backend: Backend) -> None:
         self._backend = backend
         self._unclaimed: dict[str, float] = {}
         """Question that no turn waits for -> when that was first seen."""
@@ -314,7 +312,7 @@ class Client(UndoMethods):
     ) -> tuple[Question, ...]:
         """List the cluster's open questions, oldest first, each with its text as JSON data and its `input_token`.
 
-        Those that a strict turn has not reached again come last, because they cannot be answered yet.
+        Those that a replay has not reached again come last, because they cannot be answered yet.
 
         Args:
             agent: Only this agent's.
@@ -367,9 +365,8 @@ class Client(UndoMethods):
             ) from None
         if not (token.isascii() and token.isalnum()):
             raise Refused("no-question", f"there is no question {token[:64]!a}")
-        enums = enum_values(value) if checks.UNTYPED_ENUM in self._enabled_checks else ()
         try:
-            response = await self._backend.answer(token, encoded, enums, timeout)
+            response = await self._backend.answer(token, encoded, enum_values(value), timeout)
         except Refused as error:
             if error.code == "bad-value" and len(token) <= 64:  # of a longer token, the route refuses that
                 problem = str(error).partition("cannot be saved: ")[2] or str(error)
@@ -427,7 +424,7 @@ class Client(UndoMethods):
     ) -> BulkResult:
         """Cancel the unfinished tasks that match all filters, as in `tasks`, or those with these `tokens`.
 
-        With ``strict=3``, that includes tasks with dead letters.
+        That includes tasks with dead letters.
         With `dry_run` it only reports them. It raises `ConfigError` if there is neither a filter nor `tokens`.
         Timers with ``task=True`` and schedules survive a cancellation by `labels`, and ``left_timers`` names them.
         """
@@ -779,10 +776,10 @@ class Client(UndoMethods):
         return await self._backend.wait_quiet(timeout, timers=timers)
 
 
-def client_with(backend: Backend, *, strict: bool | int) -> Client:
+def client_with(backend: Backend) -> Client:
     """Create a client for a backend in this process, which needs none of the settings."""
     client = Client.__new__(Client)
-    client._use(backend, strict=strict)  # noqa: SLF001 - an alternative constructor that is not public
+    client._use(backend)  # noqa: SLF001 - an alternative constructor that is not public
     return client
 
 

@@ -29,8 +29,6 @@ from participant.runtime.api.ingress.input_log import Taken
 from participant.runtime.api.ingress.replies import Outcome
 from participant.runtime.base.trace import input_headers
 from participant.state.encoding.schema import type_name
-from participant.state.strict import Mistakes
-from protocol import checks
 from protocol.calls import CANCELLED, PENDING
 from protocol.control.tasks import BulkResult, TaskAction
 from protocol.errors import ConfigError, Refused
@@ -55,10 +53,9 @@ _GRACE_SECONDS: Final = 1.0
 class HttpBackend:
     """Implements `participant.clients.backend.Backend`."""
 
-    def __init__(self, link: ApiLink, *, strict: bool | int = True) -> None:
+    def __init__(self, link: ApiLink) -> None:
         self.link = link
         self._registry = MessageRegistry()
-        self._registry.mistakes = Mistakes(checks.enabled(strict=strict))
 
     async def ingest(self, agent: str, message: object, options: InputOptions, *, call: bool) -> Taken:
         seconds = options["timeout"]
@@ -152,7 +149,7 @@ class HttpBackend:
             wanted=wanted,
             request=type(message),
             module="__main__",
-            client_checks=self._registry.mistakes.enabled,
+            for_client=True,
         )
 
     def stream(

@@ -72,8 +72,7 @@ class WorkflowHandle(TaskHandle, Generic[R]):
         if self._started_with is not None:
             result = await self._client.call(self.id, self._started_with, token=self._start_token, timeout=timeout)
         else:
-            enabled_checks = self._client._enabled_checks  # noqa: SLF001 - its own client
-            result = self._definition.result_of(await self._await_end(timeout), self.id, enabled_checks)
+            result = self._definition.result_of(await self._await_end(timeout), self.id, for_client=True)
         return result
 
     async def late_messages(self, *, timeout: float | None = 60) -> list[LateMessage]:

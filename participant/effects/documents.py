@@ -181,7 +181,7 @@ def shown_question(
         "ended_at_ms": entry.ended_at // NS_PER_MS if entry.ended_at else None,  # when it was answered
         "waits": waits,  # whether a turn waits for the answer
         "resumes": resumes,  # whether its turn is being replayed after a restart, and has not reached it yet
-        "blocked": False,  # whether answers are refused until its strict turn reaches it again
+        "blocked": False,  # whether answers are refused until its turn reaches it again
         "expires_in_ms": None if expires_in is None else round(expires_in * 1000),  # null if it does not expire
     }
     if entry.state is State.DONE:

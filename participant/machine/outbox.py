@@ -83,12 +83,6 @@ class Receipt(NamedTuple):
     reason: str = ""
 
 
-class KeptRefusal(Receipt):
-    """A refusal that an outage may have caused. The output becomes a dead letter at every level of ``strict``."""
-
-    __slots__ = ()
-
-
 DELIVERED: Final = Receipt(Outcome.DELIVERED)
 DUPLICATE: Final = Receipt(Outcome.DUPLICATE)
 _DOUBTFUL: Final = Receipt(
@@ -252,8 +246,6 @@ class PutOutputAside(Plain, frozen=True, kw_only=True):
 
     output: Output
     reason: str
-    must_be_kept: bool = False
-    """Whether it must become a dead letter. Otherwise the sink gave a receipt for it, and it may be dropped."""
 
 
 class ReportSinkFailing(Plain, frozen=True, kw_only=True):
@@ -624,14 +616,12 @@ class Outbox:
         # The last suspect of a larger batch is still tried alone, since the batch's size may have been the cause.
         was_rejected_alone = suspects == queue.in_flight == 1
         if was_rejected_alone:
-            self._acknowledge(queue, [Receipt(Outcome.REFUSED, event.reason)], out, keep_refused=True)
+            self._acknowledge(queue, [Receipt(Outcome.REFUSED, event.reason)], out)
         else:
             self._acknowledge(queue, event.receipts, out)
         self._deliver(now, out)
 
-    def _acknowledge(
-        self, queue: _Queue, receipts: Sequence[Receipt | None], out: list[OutboxEffect], *, keep_refused: bool = False
-    ) -> None:
+    def _acknowledge(self, queue: _Queue, receipts: Sequence[Receipt | None], out: list[OutboxEffect]) -> None:
         """End the batch in flight. Outputs without a receipt stay at the front of the queue."""
         assert len(receipts) == queue.in_flight, "one receipt per output"
         acknowledged: list[tuple[AgentId, int]] = []
@@ -647,8 +637,7 @@ class Outbox:
             if receipt.outcome is Outcome.DIVERGED:
                 out.append(ReportDiverged(output=entry.output))
             elif receipt.outcome is Outcome.REFUSED:
-                must_be_kept = keep_refused or isinstance(receipt, KeptRefusal)
-                out.append(PutOutputAside(output=entry.output, reason=receipt.reason, must_be_kept=must_be_kept))
+                out.append(PutOutputAside(output=entry.output, reason=receipt.reason))
         queue.entries.extendleft(reversed(unanswered))
         queue.in_flight = 0
         queue.backoff_ns = RETRY_NS

@@ -95,9 +95,9 @@ class Participant(Lifecycle, UndoMethods):
             async for event in participant.events():
                 ...
 
-    Most programs need at most eight parameters: `agents` or `hosts` for what runs, `folder` or `database` for where it
-    is stored, `strict`, `http`, `sources` and `sinks`. `ParticipantConfig` describes `database`, `strict` and the
-    other settings that are not listed here.
+    Most programs need at most seven parameters: `agents` or `hosts` for what runs, `folder` or `database` for where it
+    is stored, `http`, `sources` and `sinks`. `ParticipantConfig` describes `database` and the other settings that are
+    not listed here.
 
     Args:
         agents: Hosted here; their ids are unique in the cluster.
@@ -167,7 +167,6 @@ class Participant(Lifecycle, UndoMethods):
         in_flight_bytes_max: int = ParticipantConfig.in_flight_bytes_max,
         input_log_bytes_max: int = ParticipantConfig.input_log_bytes_max,
         max_steps: int = ParticipantConfig.max_steps,
-        strict_await: bool = ParticipantConfig.strict_await,
         new_kinds: Sequence[str] = ParticipantConfig.new_kinds,
         idle_after: float | str | timedelta | None = ParticipantConfig.idle_after,
         own_checkpoints: int | str | bool | None = ParticipantConfig.own_checkpoints,
@@ -232,7 +231,6 @@ class Participant(Lifecycle, UndoMethods):
             hooks=hooks,
             rules=rules if quantities is None else [*listed_rules(rules), *quantity_rules(quantities)],
             allow_cloudpickle=config.allow_cloudpickle,
-            enabled_checks=checks.enabled(strict=config.strict, strict_await=config.strict_await),
         )
         program.check_durability(config.durability)
         super().__init__(
@@ -256,7 +254,7 @@ class Participant(Lifecycle, UndoMethods):
         if self._client is None:
             from participant.clients.local_backend import ParticipantBackend
 
-            self._client = client_with(ParticipantBackend(self), strict=self.config.strict)
+            self._client = client_with(ParticipantBackend(self))
         return self._client
 
     @on_own_loop
@@ -293,7 +291,7 @@ class Participant(Lifecycle, UndoMethods):
         self._own_loop = OwnLoop()
         # Not earlier: a web server may fork one worker after the other from a process that has made this object.
         self._boot_id = self._boot_id or secrets.token_hex(16) + NOTED
-        redefinition.starts(self, self._program.classes, self._program.mistakes.enabled)
+        redefinition.starts(self, self._program.classes)
         keep_logs_plain()
         try:
             await self._start()
@@ -656,28 +654,20 @@ class Participant(Lifecycle, UndoMethods):
     ) -> None:
         """Like `ingest`, but without waiting for the disk. The input is lost if its work is rolled back.
 
-        From another thread, this only queues the message on the participant's loop, and a refusal there is logged.
-        Under ``strict`` it raises `Refused` there instead: use `ingest`.
+        From another thread it raises `Refused`, because a refusal could not reach the caller: use `ingest`.
         """
         own = self._own_loop
         gate = self._running().input
         all_headers = input_headers(headers, labels)
         if own is not None and not own.is_current():
-            if checks.UNCONFIRMED_INPUT in self._program.mistakes.enabled:
-                own.require_process()
-                raise Refused(
-                    "other-loop",
-                    checks.UNCONFIRMED_INPUT.describe(
-                        "ingest_nowait from another thread cannot report a refused message, which would be lost. "
-                        "Use `await participant.ingest(...)`, or a BlockingClient"
-                    ),
-                )
-            if own.accepts_work:
-                own.loop.call_soon_threadsafe(
-                    gate.take_volatile_or_log, agent, *self._program.registry.encode(message), all_headers
-                )
-                return
-            own.require("ingest_nowait")
+            own.require_process()
+            raise Refused(
+                "other-loop",
+                checks.UNCONFIRMED_INPUT.describe(
+                    "ingest_nowait from another thread cannot report a refused message, which would be lost. "
+                    "Use `await participant.ingest(...)`, or a BlockingClient"
+                ),
+            )
         if self._rejoin is not None and self._rejoin.is_rejoining:
             raise Overloaded(f"{self.id} was replaced, and is joining again: try again, or use ingest, which waits")
         gate.take_volatile(agent, message, all_headers)

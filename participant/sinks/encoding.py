@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
-from participant.machine.outbox import KeptRefusal, Outcome, Receipt
 from protocol.outages import SINK_ATTEMPTS, OutageJudge
 
 if TYPE_CHECKING:
@@ -20,10 +19,6 @@ _PROBES_MAX: Final = 8
 
 class BadOutput(Exception):
     """An output that can never be encoded. The text describes the function's error."""
-
-    def receipt(self, reason: str) -> Receipt:
-        """Refuse the output. After an `OSError` the verdict is only a guess, so the output must be kept."""
-        return (KeptRefusal if isinstance(self.__cause__, OSError) else Receipt)(Outcome.REFUSED, reason)
 
 
 class Encoder(Generic[T]):

@@ -79,7 +79,7 @@ class HttpSink:
         key_header: The header for the idempotency key.
         key_format: Its value, with ``{token}`` or ``{}``. The IETF draft wants quotes: ``'"{token}"'``.
         key_seconds: How long the service remembers a key. An output that it may have had for so long is in doubt, and
-            is not sent again. The time counts from the first request of this process, or under ``strict`` from the
+            is not sent again. The time counts from the first request of this process, or from the
             emit if the output has waited across a restart. None: forever.
         replayed: The header that is ``true`` in an answer that the service has stored and repeats.
         outcomes: Status -> ``delivered``, ``duplicate``, ``diverged``, ``refused``, ``in-doubt`` or ``retry``.
@@ -196,7 +196,7 @@ class HttpSink:
         try:
             body = self._encoder.encode(output, batch)
         except BadOutput as error:
-            return error.receipt(f"cannot encode the request body: {error}")
+            return Receipt(Outcome.REFUSED, f"cannot encode the request body: {error}")
         except Exception as error:
             raise SinkError(self.name, f"cannot encode the request body: {type(error).__name__}: {error}") from error
         key = self._key_format.replace("{token}", output.token)

@@ -59,8 +59,7 @@ class RowRefused(Exception):
 
     def receipt(self) -> Receipt:
         """Refuse its output."""
-        cause = self.__cause__
-        return cause.receipt(str(self)) if isinstance(cause, BadOutput) else Receipt(Outcome.REFUSED, str(self))
+        return Receipt(Outcome.REFUSED, str(self))
 
 
 @contextlib.contextmanager

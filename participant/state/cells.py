@@ -306,7 +306,7 @@ class WholeCell(Cell):
         """Hash of the latest capture. It need not match `stored`, which may come from another process."""
         self.warned = False
         self.enum_error = ""
-        """Under ``strict``: a capture had an enum, so no turn may commit. An epoch saves the state all the same."""
+        """A capture had an enum, so no turn may commit. An epoch saves the state all the same."""
         self.enum_error_before_turn = ""
         """What a rollback resets it to. `restore` replaces an enum from ``__init__``, so a retry would not find it."""
         self.restores_on_load = True
@@ -331,15 +331,14 @@ class WholeCell(Cell):
 
     def _encode(self, captured: object) -> Any:  # noqa: ANN401 - a committed form
         """Encode what `capture` has returned, and note an enum in it."""
-        if checks.UNTYPED_ENUM in self.state.mistakes.enabled:
-            try:
-                with refusing_enums():
-                    return self.form.save(captured, self.state.agent_id, self.name)
-            except UntypedEnum as error:
-                self.enum_error = checks.UNTYPED_ENUM.describe(
-                    f"agent {error.agent}: restore() would get the {error.type_name} in {error.path} as its plain "
-                    "value. Return its .value from capture(), and convert it back in restore()"
-                )
+        try:
+            with refusing_enums():
+                return self.form.save(captured, self.state.agent_id, self.name)
+        except UntypedEnum as error:
+            self.enum_error = checks.UNTYPED_ENUM.describe(
+                f"agent {error.agent}: restore() would get the {error.type_name} in {error.path} as its plain "
+                "value. Return its .value from capture(), and convert it back in restore()"
+            )
         return self.form.save(captured, self.state.agent_id, self.name)
 
     def check_unchanged(self) -> None:
@@ -372,8 +371,7 @@ class WholeCell(Cell):
 
     def prepare(self) -> None:
         # With a log, `change` captures the state anyway. A pickle keeps its enums.
-        refuses_enums = checks.UNTYPED_ENUM in self.state.mistakes.enabled
-        if refuses_enums and not self.state.logged and self.serializer == "msgpack":
+        if not self.state.logged and self.serializer == "msgpack":
             self._try_capture()
             if self.enum_error:
                 raise StrictError(self.enum_error)
@@ -407,9 +405,7 @@ class WholeCell(Cell):
         """Call the agent's `restore` and verify the result. `own` means that this is the rollback of a failed turn.
 
         Raises:
-            RecoveryError: `restore` ignored some state, a loss that the next epoch would make permanent. With `own`
-                this is only a warning, since an agent may deliberately keep something such as a failure count.
-                Under ``strict``, any part that it ignores is an error.
+            RecoveryError: `restore` ignored some state, a loss that the next epoch would make permanent.
         """
         before = self._plain_state(self._try_capture())
         state = self.form.load(stored)
@@ -425,9 +421,7 @@ class WholeCell(Cell):
         if lost or other:
             unrestored = " and ".join(filter(None, (lost, other)))
             mistake = f"agent {self.state.agent_id}: its restore() does not restore {unrestored} {hint}"
-            if checks.PARTIAL_RESTORE in self.state.mistakes.enabled:
-                raise RecoveryError(checks.PARTIAL_RESTORE.describe(mistake))
-            log.warning("%s", mistake)
+            raise RecoveryError(checks.PARTIAL_RESTORE.describe(mistake))
 
     def _try_capture(self) -> Any:  # noqa: ANN401 - a committed form
         """Return what the agent would save now, or `MISSING` if that fails."""

@@ -33,12 +33,10 @@ class CommittedState:
 
     def __init__(self, state: AgentState, reader: str, *, lasting: bool) -> None:
         self._reader = reader
-        self.mistakes = state.mistakes
         self.was_read = False
         """Fields set this through their cells, so a read-only handler does not set that of a running turn."""
         self._copies: list[tuple[Any, Any, Any]] = []
         """(Cell, committed form, decoded copy) for each mutable value that was read."""
-        self._watches_opaque = checks.CHANGE_IN_READ in state.mistakes.enabled
         self._opaque: list[tuple[Any, Callable[[], object], bytes]] = []
         """(Cell, function that returns its copy, first encoding of that copy) for pickled and captured state."""
         self.cells: dict[str, Any] = {}
@@ -58,13 +56,12 @@ class CommittedState:
         return value
 
     def watch_opaque(self, cell: Any, read: Callable[[], object]) -> None:  # noqa: ANN401 - a cell with a form
-        """Under ``strict``, watch a copy of pickled or captured state.
+        """Watch a copy of pickled or captured state.
 
         A copy may encode differently from its original, so it is compared with itself. Filling a cache inside it counts
         as a change, which is why that only warns.
         """
-        if self._watches_opaque:
-            self._opaque.append((cell, read, cell.form.save(read(), self._reader, cell.name)))
+        self._opaque.append((cell, read, cell.form.save(read(), self._reader, cell.name)))
 
     def check_unchanged(self) -> None:
         """Report a copy that the handler has modified in place, since the change would be silently discarded."""

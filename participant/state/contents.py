@@ -1,4 +1,4 @@
-"""Detects any change to state values by comparing their whole contents, for ``strict``. No I/O.
+"""Detects any change to state values by comparing their whole contents. No I/O.
 
 Values are encoded as msgpack without validation, which is several times as fast as a walk in Python. The encoder only
 collects the objects that it does not know, such as pydantic's models, and their contents are encoded in a further

@@ -1,4 +1,4 @@
-"""Decides which unknown fields a strict program may drop when it decodes a message or a result. No I/O.
+"""Decides which unknown fields a program may drop when it decodes a message or a result. No I/O.
 
 An unknown field *looks renamed* if its record also lacks a field that the class has. The program would then act on a
 default in place of the real value, so it is always refused. Any other unknown field of a result is merely not used. But
@@ -35,12 +35,12 @@ def refuse_renamed(unknown: Sequence[UnknownField]) -> None:
 
 
 def check_result(unknown: Sequence[UnknownField]) -> None:
-    """Fail the running turn, if it is strict and one of these fields looks renamed."""
+    """Fail the running turn if one of these fields looks renamed."""
     context: Any = TURN_CONTEXT.get()
     problem = _describe_rename(unknown)
     # A read-only handler's context has no turn to fail.
     report = getattr(context, "report_mistake", None)
-    if problem and report is not None and checks.DROPPED_FIELD in context.enabled_checks:
+    if problem and report is not None:
         report(checks.DROPPED_FIELD, f"a result does not fit its class: {problem}")
 
 
@@ -52,11 +52,9 @@ def read_outcome(schema: Schema, data: bytes, *, is_message: bool = True) -> Any
     return run.receiver.read_outcome(schema, data, is_message=is_message)
 
 
-def read_for_client(schema: Schema, data: bytes, enabled_checks: frozenset[checks.Check]) -> Any:  # noqa: ANN401 - as above
-    """Like `read_outcome`, but at level 3 raise `ValueError` instead of showing a default for a renamed field."""
-    if checks.UNTYPED_REPLY in enabled_checks:
-        return schema.read(data, check=refuse_renamed)
-    return read_outcome(schema, data)
+def read_reply(schema: Schema, data: bytes, *, for_client: bool) -> Any:  # noqa: ANN401 - as above
+    """Like `read_outcome`. A client has no turn to fail, so a renamed field raises `ValueError` there."""
+    return schema.read(data, check=refuse_renamed) if for_client else read_outcome(schema, data)
 
 
 def _describe_rename(unknown: Sequence[UnknownField]) -> str:

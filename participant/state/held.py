@@ -40,10 +40,9 @@ _NO_STATE: Final = (str, bytes, int, float, type(None), type, enum.Enum, Functio
 
 def commit_and_keep(state: AgentState) -> None:
     """As `AgentState.commit`. Then open the next turn, with the working copies that the handler may hold."""
-    if checks.KEPT_REFERENCE in state.mistakes.enabled:
-        state.kept.refuse_lost_changes()
+    state.kept.refuse_lost_changes()
     for cell in state.touched:
-        if cell.spec.checks_enums and checks.UNTYPED_ENUM in state.mistakes.enabled:
+        if cell.spec.checks_enums:
             with refusing_enums():
                 cell.prepare()
         else:

@@ -1,19 +1,19 @@
-"""Warns when a step's function changes agent state. A finished step is not re-run, so a restart loses the change.
+"""Finds a step's function that changes agent state. A finished step is not re-run, so a restart loses the change.
 
-Assignments are detected immediately. In-place changes, such as ``self.notes.append(...)``, are detected by checking the
-turn's working copies (its decoded mutable values). The handler may also change these while steps run, so a change is
+An assignment raises at once. In-place changes, such as ``self.notes.append(...)``, are detected by checking the turn's
+working copies (its decoded mutable values). The handler may also change these while steps run, so a change is
 attributed to a step only if the handler was idle since the last check. Checks happen when a step starts or ends, and
 before and after the handler receives another step's outcome.
 
+An in-place change is found only afterwards, when the step may have paid. So the step finishes, and its turn fails
+(`participant.agents.hosting.running`). Each check compares all that the turn has obtained from the program's own fields
+(`participant.state.contents`). Built-in fields are only sampled.
+
 An agent with its own ``capture`` has no working copies, and that method must not be called during a turn, so the
-attributes that it references are checked instead. These and arrays are expensive, and are only sampled.
+attributes that it references are checked instead.
 
-Under ``strict`` an assignment raises instead. An in-place change is found only afterwards, when the step may have paid.
-So the step finishes, and its turn fails (`participant.agents.hosting.running`). Nothing is sampled then: each check
-compares all that the turn has obtained from the program's own fields (`participant.state.contents`).
-
-A step keeps running when its turn fails or is rolled back, and the next run gets its result. So under ``strict`` it
-stays watched: both the discarded working copies, and the private copies that it reads from then on.
+A step keeps running when its turn fails or is rolled back, and the next run gets its result. So it stays watched: both
+the discarded working copies, and the private copies that it reads from then on.
 """
 
 from __future__ import annotations
@@ -30,7 +30,6 @@ import msgspec
 from participant.state.contents import ContentWatch, content_watch
 from participant.state.long.watch import NEAR_MAX, Watch, is_sampled, quick_watch
 from participant.state.warn_once import warn_once
-from protocol import checks
 from protocol.errors import LocalProtocolError
 
 if TYPE_CHECKING:
@@ -124,7 +123,7 @@ class ChangeDetector:
         self.check()
 
     def check(self) -> None:
-        """Warn about changes made while the handler was idle. May also be called from a step's thread."""
+        """Report changes made while the handler was idle. May also be called from a step's thread."""
         before = self._idle_marker
         now = self._handler.idle_marker()
         changed = []
@@ -145,20 +144,19 @@ class ChangeDetector:
                 names = sorted({step.name for step in tuple(self.steps)})[:3]
                 _warn(watched.step or " or ".join(names), self._state, watched.name, watched.about)
                 for step in tuple(self.steps):
-                    if step.on_change is not None:
-                        step.on_change(watched.step or " or ".join(names), watched.name)
+                    step.on_change(watched.step or " or ".join(names), watched.name)
 
 
 class StepWatch:
     """Watches an agent's state during one call of a step's function.
 
-    `on_change` is given under ``strict``. It gets the names of the step and the field for each in-place change.
+    `on_change` gets the names of the step and the field for each in-place change.
     """
 
     __slots__ = ("_copies", "_detector", "_finished", "_handler", "_sampled", "_state", "name", "on_change")
 
     def __init__(
-        self, state: AgentState, name: str, handler: HandlerActivity, on_change: Callable[[str, str], None] | None
+        self, state: AgentState, name: str, handler: HandlerActivity, on_change: Callable[[str, str], None]
     ) -> None:
         self.on_change = on_change
         self._state = state
@@ -173,7 +171,7 @@ class StepWatch:
     @property
     def refuses_changes(self) -> bool:
         """Whether a change raises. A task that outlives the step may work for the handler, so it is only warned."""
-        return self.on_change is not None and not self._finished
+        return not self._finished
 
     def read(self, cell: Cell, value: object) -> None:
         """Record that the step has read a working copy."""
@@ -197,7 +195,7 @@ class StepWatch:
 
     def _check_copies(self) -> None:
         for field, watch in self._copies:
-            if self.on_change is not None and not watch.unchanged():
+            if not watch.unchanged():
                 self.on_change(self.name, field)
         self._copies = ()
 
@@ -236,9 +234,8 @@ class StepWatch:
         if self._handler.detector is not None:
             self._handler.detector.after_handler()
         # The step may have any working copy in a closure.
-        checks_all = checks.CHANGE_IN_STEP in self._state.mistakes.enabled
         argument_ids = set(map(id, arguments))
-        for cell in self._state.touched[: None if checks_all else NEAR_MAX]:
+        for cell in self._state.touched[:]:
             values = cell.working_copies()
             if values and _shares_a_watch(cell):
                 (self._detector or self._join_detector()).add_entries(cell, values)
@@ -248,11 +245,8 @@ class StepWatch:
         if (whole := self._state.cells.get("capture")) is not None and whole.shape == "whole":
             detector = self._detector or self._join_detector()
             agent = whole.agent
-            if checks_all or self._sampled:
-                for name in _captured(agent.__class__).intersection(vars(agent)):
-                    detector.add(
-                        name, name, type(agent), partial(_watch_attribute, agent, name, whole), always=checks_all
-                    )
+            for name in _captured(agent.__class__).intersection(vars(agent)):
+                detector.add(name, name, type(agent), partial(_watch_attribute, agent, name, whole), always=True)
         if self._detector is not None:
             for argument_id in argument_ids:
                 if (seen := self._detector.seen.get(argument_id)) is not None:

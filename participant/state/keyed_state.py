@@ -25,7 +25,6 @@ from participant.state.in_step import STEP_WATCH
 from participant.state.key_changes import KeyChanges
 from participant.state.key_order import KeyOrder, prefix_type
 from participant.state.long.watch import NEAR_MAX
-from protocol import checks
 
 if TYPE_CHECKING:
     from participant.state.fields import AgentState, Keyed
@@ -175,7 +174,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
                 value = plain.check_plain(value, state.agent_id, step_into(self.name, key))
         elif not (self.mutable and self.writes.get(checked, MISSING) is value):
             path = step_into(self.name, key)
-            if self.spec.checks_enums and checks.UNTYPED_ENUM in state.mistakes.enabled:
+            if self.spec.checks_enums:
                 with refusing_enums():
                     self.encodings[checked] = self.form.save(value, state.agent_id, path)
             else:

@@ -1,4 +1,4 @@
-"""Warns about writes through a reference to state that was retained from an earlier turn. They are never saved.
+"""Finds writes through a reference to state that was retained from an earlier turn. They are never saved.
 
 ::
 
@@ -9,14 +9,15 @@ Theory of operation:
     * At a commit, the reference count of a working copy (a field's decoded value) shows whether user code still holds
       it. If so, the field discards that copy, so that such writes never work by accident.
     * Most references end with the turn. Any that remain when the next turn starts are watched until released.
-    * A turn that changes a watched object but not its field gets the warning. A turn that changes both has probably
+    * A turn that changes a watched object but not its field is reported. A turn that changes both has probably
       copied one into the other.
     * A task that outlives its turn reads copies of fields. If it changes one, the next turn reports that.
 
-Nested objects and array elements cost several microseconds to check, so they are sampled with decreasing frequency.
-
-Under ``strict`` nothing is sampled: all retained parts are found (`participant.state.reachable`) and compared whole
+In the program's own fields, all retained parts are found (`participant.state.reachable`) and compared whole
 (`participant.state.contents`). The check precedes the commit, and fails the turn unless the state has the new contents.
+
+Built-in fields only warn. Their nested objects and array elements cost several microseconds to check, so they are
+sampled with decreasing frequency.
 """
 
 from __future__ import annotations
@@ -96,7 +97,7 @@ class _Reference:
         self.objects = [value]
         self.watch: Watch | ContentWatch | None = None
         self.final_contents: ContentWatch | None = None
-        """Under ``strict``, from the end of a turn until `watch` takes over: what that turn left in the object."""
+        """From the end of a turn until `watch` takes over: what that turn left in the object."""
         self.changed_by: set[bytes] = set()
         """The messages whose failed turns have changed the object. A retry that sets the same value shows no change."""
         self.late = False

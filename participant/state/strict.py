@@ -1,4 +1,4 @@
-"""How ``strict`` reports a program's mistakes: with an error in a turn, and with an alert outside of one."""
+"""How the checks report a program's mistakes: with an error in a turn, and with an alert outside of one."""
 
 from __future__ import annotations
 
@@ -17,17 +17,16 @@ class StrictError(LocalProtocolError):
 
 
 class Mistakes:
-    """A participant's enabled checks, and the mistakes that they have found when there was no turn to fail."""
+    """The mistakes that a participant's checks have found when there was no turn to fail."""
 
-    def __init__(self, enabled: frozenset[checks.Check]) -> None:
-        self.enabled = enabled
+    def __init__(self) -> None:
         self.found: dict[tuple[str, str], str] = {}
         """Descriptions, by kind of agent and by check. So the program bounds their number, and not its agents."""
 
     def alert(self, check: checks.Check, agent_or_kind: str, description: str) -> None:
-        """Raise an alert if the check is enabled. It lasts until the process ends, since the remedy is other code."""
-        if check in self.enabled:
-            self.found.setdefault((agent_or_kind.partition("/")[0], check.name), check.describe(description))
+        """Raise an alert. It lasts until the process ends, since the remedy is other code."""
+        self.found.setdefault((agent_or_kind.partition("/")[0], check.name), check.describe(description))
 
 
-NOT_STRICT: Final = Mistakes(checks.NONE)
+UNREPORTED: Final = Mistakes()
+"""Shared by the agents that no participant has adopted yet."""

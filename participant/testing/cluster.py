@@ -147,7 +147,6 @@ class Cluster(UndoMethods):
             one.
         raise_errors: Raise a handler's error from the `call`, `idle` or `advance` that is waiting, or else at the end
             of the cluster. Its failure policy still applies. Without this, the error is only logged.
-            It also turns on the participants' ``strict_await``.
         strict: As for `Participant`.
     """
 
@@ -184,7 +183,7 @@ class Cluster(UndoMethods):
         self._rules = listed_rules([*listed_rules(rules), *quantity_rules({} if quantities is None else quantities)])
         self._stand_ins: StandIns | None = None
         self._raise_errors = raise_errors
-        self._strict = strict = read_strict("strict", strict)
+        read_strict("strict", strict)
         self._handler_error: BaseException | None = None
         """The first error since the last one was raised. Later ones are often its consequences, and are only logged."""
         self._has_started = False
@@ -206,7 +205,7 @@ class Cluster(UndoMethods):
         )
         self.effects = MemoryEffects()
         """The effect ledger. All participants share it, and it survives their crashes."""
-        self.client: Client = client_with(ClusterBackend(self), strict=strict)
+        self.client: Client = client_with(ClusterBackend(self))
         """A `Client`, for the code under test. Its calls move the cluster's clock, as `call` does."""
         self.participants: dict[str, Participant] = {}
         self._crashed: dict[str, tuple[Agent, ...]] = {}
@@ -296,9 +295,7 @@ class Cluster(UndoMethods):
             hosts=self._hosted,
             idle_after=self._idle_after,
             max_steps=self._max_steps,
-            strict=self._strict,
             new_kinds=list(self._kinds),
-            strict_await=self._raise_errors,
             sinks=self._sinks,
             sources=self._sources,
             hooks=self._hooks,

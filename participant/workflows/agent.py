@@ -58,7 +58,6 @@ from participant.workflows.messages import (
     Tick,
     Unreceived,
 )
-from protocol import checks
 from protocol.envelope import OUTSIDE, starts_task
 from protocol.epochs.journal import RECEIVE
 from protocol.errors import describe
@@ -154,8 +153,7 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
             await running.before_end()
             await sender.flush()
             with noting_mistakes(ctx):
-                refuses_enums = checks.UNTYPED_ENUM in ctx.enabled_checks
-                result_type, encoded = self.definition.encode_result(result, self.id, refuses_enums=refuses_enums)
+                result_type, encoded = self.definition.encode_result(result, self.id)
         except (Exception, CancelledError) as error:
             if ctx.closed:
                 raise

@@ -18,7 +18,6 @@ from participant.agents.messaging.message_types import class_of, is_message_type
 from participant.effects.entries import intent_digest
 from participant.state.encoding.canonical import canonical_encoding
 from participant.workflows.messages import DONE, Outcome, SetSchedule
-from protocol import checks
 from protocol.errors import not_a_string
 from protocol.ids import agent_id
 
@@ -112,16 +111,16 @@ class Definition:
                     return arguments_digest(schema_of(declared).decode(body))
         return b""
 
-    def encode_result(self, result: object, agent: str, *, refuses_enums: bool) -> tuple[str, bytes]:
+    def encode_result(self, result: object, agent: str) -> tuple[str, bytes]:
         """Return the name of a result's type, and its encoding."""
-        return encode_answer(result, self.returns, agent, refuses_enums=refuses_enums)
+        return encode_answer(result, self.returns, agent, refuses_enums=True)
 
-    def result_of(self, outcome: Outcome, agent: str, client_checks: frozenset[checks.Check] = checks.NONE) -> Any:  # noqa: ANN401 - the workflow's own type
+    def result_of(self, outcome: Outcome, agent: str, *, for_client: bool = False) -> Any:  # noqa: ANN401 - the workflow's own type
         """Return a saved result, or raise the error with which the workflow has ended."""
         result_type = None
         if outcome.state == DONE:
             result_type = as_defined_now(type_named(outcome.result_type, [self.returns], [self.function.__module__]))
-        return outcome.value(agent, result_type, client_checks)
+        return outcome.value(agent, result_type, for_client=for_client)
 
 
 class Workflow(Agent, Generic[R, *Arguments]):

@@ -10,8 +10,7 @@ from participant.agents.calls.answer_types import encode_answer, schema_of
 from participant.agents.calls.errors import CallCancelled, CallFailed
 from participant.agents.messaging.message_types import message
 from participant.agents.steps.errors import decode_error
-from participant.state.dropped_fields import read_for_client
-from protocol import checks
+from participant.state.dropped_fields import read_reply
 from protocol.calls import AWAIT_END, DESCRIBE
 
 NOT_STARTED: Final = "not started"
@@ -48,10 +47,10 @@ class Outcome(msgspec.Struct, frozen=True):
     arguments: bytes = b""
     """In an answer to `Describe`: the digest of its arguments as the current code reads them, if that is known."""
 
-    def value(self, agent: str, result_type: object, client_checks: frozenset[checks.Check] = checks.NONE) -> Any:  # noqa: ANN401 - the workflow's own type
+    def value(self, agent: str, result_type: object, *, for_client: bool = False) -> Any:  # noqa: ANN401 - the workflow's own type
         """Return the result, or raise the error with which the workflow has ended."""
         if self.state == DONE:
-            return read_for_client(schema_of(result_type), self.result, client_checks)
+            return read_reply(schema_of(result_type), self.result, for_client=for_client)
         if self.state == REJECTED:
             raise decode_error(self.result)
         if self.state == CANCELLED:

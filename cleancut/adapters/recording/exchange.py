@@ -9,7 +9,7 @@ Rules:
       is the only one of its shape in all runs, and follows the same tool call (or, without one, has the same lane).
       Otherwise the request is sent again. Both outcomes are logged.
     * The same holds for an edited list of tools.
-    * Under ``strict``, the lane is not enough for a changed id.
+    * The lane is not enough for a changed id.
     * Only complete responses are recorded, so that a replay can get past a failure. Failures are redacted.
     * A stream is forwarded live, but its final event is held back until the response is recorded.
 """
@@ -37,7 +37,6 @@ from participant.agents.steps.rules import INNER
 from participant.agents.steps.spec import StepSpec
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
-from protocol import checks
 
 _NAME: Final = "model request "
 _LANE: Final = "model requests"
@@ -232,7 +231,7 @@ class Exchange:
                 "has other ids than before, and the turn has more requests like it or has made it in another task. So "
                 "Cleancut cannot tell which recorded answer is its own. Wrap each in `with ctx.lane(name):`"
             )
-        elif checks.CHANGED_REQUEST_ID in self._ctx.enabled_checks and not self._has_same_subject(answer):
+        elif not self._has_same_subject(answer):
             self._warn("has other ids or dates than before. If an id is random, draw it with ctx.uuid()")
         else:
             self._warn(

@@ -18,8 +18,7 @@ from participant.agents.messaging import redefinition
 from participant.agents.messaging.message_types import class_of, named, subclasses_of
 from participant.agents.messaging.messages import too_long
 from participant.agents.steps.errors import decode_error, encode_error
-from participant.state.dropped_fields import read_for_client
-from protocol import checks
+from participant.state.dropped_fields import read_reply
 from protocol.calls import ANSWER_TYPE, CANCELLED, SIGNAL, WITHDRAWING, Answer, CallNote, encode
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.errors import UndecodableMessage, describe
@@ -63,8 +62,7 @@ def answering(entry: Handler, agent: Agent) -> Handler:
         if type(value) is Refusal:
             body = rejection(request, value.error)
         else:
-            refuses_enums = checks.UNTYPED_ENUM in ctx.enabled_checks
-            encoded = encode_answer(value, declared, ctx.self_id, refuses_enums=refuses_enums)
+            encoded = encode_answer(value, declared, ctx.self_id, refuses_enums=True)
             body = Answer(request.id, request_type, *encoded)
         delivery = signal(ctx.self_id, target, ANSWER_TYPE, body)
         if len(delivery[1]) > MESSAGE_BYTES_MAX:
@@ -111,7 +109,7 @@ def rejection(request: Envelope, error: Exception, *, read: bool = False) -> Ans
 
 
 def withdrawal_rejection(caller: str) -> Rejected:
-    """Build the error for a request that was withdrawn. An older release takes it for one that may be sent again."""
+    """Build the error for a request that was withdrawn."""
     return Rejected(f"{caller} has withdrawn its call to break a cycle", **{REPAIRABLE: UNTOUCHED, _WITHDRAWN: caller})
 
 
@@ -140,7 +138,7 @@ def value_of(
     wanted: Any,  # noqa: ANN401 - a type form
     request: type,
     module: str,
-    client_checks: frozenset[checks.Check] = checks.NONE,
+    for_client: bool = False,
 ) -> Any:  # noqa: ANN401 - any type
     """Decode the handler's return value from an answer.
 
@@ -150,7 +148,7 @@ def value_of(
         wanted: The type that the caller asked for, or None for the type that the answer names.
         request: The class of the request.
         module: The caller's module.
-        client_checks: The caller's enabled checks, if it is a client.
+        for_client: The caller is outside any turn.
 
     Raises:
         Rejected: The handler has raised it.
@@ -168,7 +166,7 @@ def value_of(
             f"{target} has answered with the type {error}, which is not known here: name it with answer=..."
         ) from None
     try:
-        return read_for_client(schema_of(declared), answer.value, client_checks)
+        return read_reply(schema_of(declared), answer.value, for_client=for_client)
     except Exception as error:  # noqa: BLE001 - a class's own validation may raise anything
         raise UndecodableMessage(f"the answer of {target} does not fit {declared!r}: {describe(error)}") from None
 

@@ -3,7 +3,7 @@
 A probe follows only calls that are older than the one at which it started. So in each cycle only the newest call gets
 its probe back, and only that call fails. Failing a call of `on_start` or `on_restored` may not break the cycle: they
 are retried until they succeed, while their agent's callers wait. So from their second attempt on, their calls rank as
-the oldest, and another call fails. At level 3 of ``strict``, no call fails (`participant.agents.calls.withdrawal`).
+the oldest, and another call fails. A handler's call is withdrawn instead (`participant.agents.calls.withdrawal`).
 
 Source: Chandy, Misra & Haas 1983, "Distributed deadlock detection".
 """

@@ -131,13 +131,10 @@ class RequestIds:
             return False
         return compare(recorded, identity) is not Match.DIFFERENT
 
-    def find_replaced(self, request: Request, lane: str, *, any_target: bool) -> bytes | None:
-        """An unclaimed call that this one may be a changed version of: one to the same agent, preferably of its lane.
-
-        With `any_target`, the next call of its lane counts whatever its target.
-        """
+    def find_replaced(self, request: Request, lane: str) -> bytes | None:
+        """An unclaimed call that this one may be a changed version of: its lane's next, or one to the same agent."""
         in_lane = self._first(self._by_lane.get((request.name, lane)))
-        if in_lane is not None and (any_target or self.unclaimed[in_lane].target == request.target):
+        if in_lane is not None:
             return in_lane
         return self._first(self._by_target.get((request.name, request.target)))
 

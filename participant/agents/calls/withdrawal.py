@@ -1,12 +1,12 @@
 """Decides which call of a cycle is withdrawn, so that no call passes a turn that has acted. No I/O.
 
 Two accounts each pay a bill, and then call the other. If one call passed the other's turn, it would see a balance that
-lacks the payment. So under ``acted-first``, only a turn whose call is its sole side effect gives way. It first takes
+lacks the payment. So only a turn whose call is its sole side effect gives way. It first takes
 that call back, and has then done nothing at all.
 
 Rules:
-    1. These calls rank below all others (`Wait.insists`). So a cycle that includes a lower level, an older release or a
-       chat is broken there, by the rule of `participant.agents.calls.deadlocks`.
+    1. These calls rank below all others (`Wait.insists`). So a cycle that includes a chat or an undo command
+       is broken there, by the rule of `participant.agents.calls.deadlocks`.
     2. Otherwise the probe that has found the cycle goes round it backwards, as an *offer*. Each agent tells its caller
        whether the request has started, and the first turn that can withdraw its call does so.
     3. In the first lap, a turn is left out if its own message is the request that waits for it, as when a handler calls
@@ -26,7 +26,6 @@ from participant.agents.failures.overtaken import is_managed
 from participant.agents.failures.policies import ENDLESS
 from participant.agents.failures.side_effects import side_effects
 from participant.agents.hosting.cancelling import mark_of
-from protocol import checks
 from protocol.calls import CALL, UNDO_PREFIX, decode_note
 
 if TYPE_CHECKING:
@@ -43,7 +42,7 @@ def applies_to(host: AgentHost) -> bool:
     """Whether these rules cover an agent's current turn. Chats and undo commands handle `CallDeadlock` themselves."""
     is_chat = host.agent.__cleancut_adapter__.transcript is not None
     is_undo = bool(host.mailbox) and host.mailbox[0][0].type.startswith(UNDO_PREFIX)
-    return checks.ACTED_FIRST in host.state.mistakes.enabled and not (is_chat or is_undo)
+    return not (is_chat or is_undo)
 
 
 def calls_at(offer: Probe) -> tuple[Wait, Wait]:
@@ -95,4 +94,4 @@ def give_way(host: AgentHost) -> bool:
 
 
 def _effects(host: AgentHost) -> Effects:
-    return side_effects(host, host.mailbox[0][0].turn_id, host.state.mistakes.enabled)
+    return side_effects(host, host.mailbox[0][0].turn_id)

@@ -48,14 +48,6 @@ class Deadlines:
         deadline = began + max(duration, first_duration)
         return max(0, min(duration, deadline - now))
 
-    def is_resized(self, timer: Position, duration: int) -> bool:
-        """Whether a timeout has started with another duration."""
-        started = self._history.reads.get(_STARTED + encode(timer))
-        if not started:
-            return False
-        _, first_duration = msgspec.msgpack.decode(started, type=tuple[int, int])
-        return not _is_close(duration, first_duration)
-
     def has_moved(self, timer: Position) -> bool:
         """Whether an earlier timeout of its lane now has the duration that was recorded for this one."""
         if timer not in self._resized:

@@ -12,7 +12,7 @@ Rules:
     * A record is lent only between the same two waits, and on the same error path. "Paid" must not pass for a notice
       that the deploy has removed, or for an earlier attempt's "failed".
     * Unchanged code that addresses another agent has diverged. It would start a second child for each replay.
-    * Under ``strict``, so has unchanged code that sends other content. It would continue with a value, such as a
+    * So has unchanged code that sends other content. It would continue with a value, such as a
       one-time password, that the receiver has never seen.
 
 A *lane* is the handler or one of its asyncio tasks, with a name that stays the same on replay.

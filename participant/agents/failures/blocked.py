@@ -16,7 +16,6 @@ from blake3 import blake3
 from participant.agents.failures.side_effects import Effect, has_acted, side_effects
 from participant.agents.replay.history import calls_in, failed_calls_in
 from participant.effects.entries import Kind, State, plain_name, step_around
-from protocol import checks
 from protocol.calls import CALL, UNDO_PREFIX, decode_note
 from protocol.control.alerts import one_line
 from protocol.control.blocked_turns import BlockedTurn, SideEffect
@@ -80,13 +79,11 @@ def effects_of(host: AgentHost, entries: Iterable[Entry]) -> Effects:
     """Return all that the first message's turn may have done outside. `entries` are its own in the effect ledger."""
     turn_id = host.mailbox[0][0].turn_id
     journal = host.journals.get(turn_id, {})
-    # Listing a read does no harm here, so idempotent steps count at every level.
-    enabled = frozenset({checks.IDEMPOTENT_EFFECT})
-    effects = side_effects(host, turn_id, enabled)
+    effects = side_effects(host, turn_id)
     # Only the ledger has a step that one task was replaying when another one stopped the turn.
     for claim in entries:
         position = claim.kind.value, claim.name, claim.ordinal, claim.key
-        if has_acted(claim, enabled) and position not in journal and not step_around(claim.name):
+        if has_acted(claim) and position not in journal and not step_around(claim.name):
             effects.setdefault(position, Effect(plain_name(claim.name), claim.ended))
     repeatable = {call.position for call in calls_in(journal.values()) if call.traits.repeatable}
     for position, failure in failed_calls_in(journal.values()).items():

@@ -1,11 +1,8 @@
 """Finds a compensation that a rejection or a cancellation would drop. No I/O.
 
 A handler reserves a seat, learns that the card is declined, sends `Release`, and raises `Rejected`. The rejection drops
-the message, but the reservation stays. A message from before the last step or call is different: the handler did not
-know that outcome yet, and may rely on the rollback.
-
-That guess misses a handler that sends `Release`, mails an apology and then rejects. So under ``dropped-message``,
-every message since the start of the turn's first side effect counts, and a cancellation is checked too.
+the message, but the reservation stays. So a turn fails if its rejection or cancellation would drop a message, a timer
+or an output from after the start of its first side effect.
 """
 
 from __future__ import annotations
@@ -18,7 +15,6 @@ from participant.agents.failures.side_effects import describe_effects, side_effe
 from participant.agents.messaging.message_types import RESERVED_PREFIX
 from participant.agents.scheduling.schedules import CANCEL_TIMER_TYPE
 from participant.agents.steps.nested import top_of
-from participant.state.warn_once import warn_once
 from protocol import checks
 
 if TYPE_CHECKING:
@@ -26,12 +22,6 @@ if TYPE_CHECKING:
     from participant.agents.failures.side_effects import Effects
     from participant.agents.hosting.turn import Turn
     from protocol.epochs.journal import Position
-
-
-def note_outcome(context: Context) -> None:
-    """Remember what the handler had sent when it got the outcome of a step, call, question or sleep."""
-    if context.calls is not None:
-        context.calls.sent_before_outcome = len(context.sends), len(context.timers), len(context.outputs)
 
 
 def note_start(context: Context, position: Position) -> None:
@@ -42,7 +32,7 @@ def note_start(context: Context, position: Position) -> None:
 
 
 def check_cancellation(turn: Turn, error: BaseException) -> Exception | None:
-    """Under ``dropped-message``, return what replaces the `error` with which a cancelled handler has ended, if any."""
+    """Return what replaces the `error` with which a cancelled handler has ended, if any."""
     has_failed = isinstance(error, Exception) and rejection_in(error) is None
     if has_failed or not turn.context.cancelled:
         return None
@@ -50,23 +40,8 @@ def check_cancellation(turn: Turn, error: BaseException) -> Exception | None:
 
 
 def check_rejection(turn: Turn) -> Exception | None:
-    """Return the error that replaces a turn's rejection, if any. Below the check's level, only warn."""
-    context = turn.context
-    if checks.DROPPED_MESSAGE in context.enabled_checks:
-        return _check_since_first_effect(turn, "raises Rejected", "or return a reply that says no")
-    dropped = [] if context.calls is None else _sent_since(context, context.calls.sent_before_outcome)
-    effects = _effects(turn) if dropped else {}
-    if not effects:
-        return None
-    advice = (
-        f"raises Rejected, which drops {dropped[0]}. Await a call or a step instead, or return a reply that says no. "
-        "If it should be dropped, reject before you send it"
-    )
-    check = checks.DROPPED_COMPENSATION
-    if check in context.enabled_checks:
-        return context.fail_turn(check.describe(f"{turn.handler_name} has {describe_effects(effects)}, and {advice}"))
-    warn_once(check.describe(f"{turn.handler_name} has had a side effect, and {advice}"))
-    return None
+    """Return the error that replaces a turn's rejection, if any."""
+    return _check_since_first_effect(turn, "raises Rejected", "or return a reply that says no")
 
 
 def _check_since_first_effect(turn: Turn, ending: str, remedy: str) -> Exception | None:
@@ -92,7 +67,7 @@ def _effects(turn: Turn) -> Effects:
     host = turn.context.host
     if turn.envelope.type.startswith(RESERVED_PREFIX) or is_managed(host, turn.envelope):
         return {}
-    return side_effects(host, turn.envelope.turn_id, turn.context.enabled_checks)
+    return side_effects(host, turn.envelope.turn_id)
 
 
 def _sent_since(context: Context, counts: tuple[int, int, int]) -> list[str]:

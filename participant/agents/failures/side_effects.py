@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from participant.agents.replay.history import calls_in, decode_traits
 from participant.effects.entries import Kind, State, plain_name, took_effect
-from protocol import checks
 from protocol.calls import CALL, CANCELLED, decode_note
 
 if TYPE_CHECKING:
@@ -39,30 +38,24 @@ class Effect(NamedTuple):
 Effects: TypeAlias = "dict[Position, Effect]"
 
 
-def is_side_effect(traits: Traits | None, key: bytes, enabled: frozenset[checks.Check]) -> bool:
+def is_side_effect(traits: Traits | None) -> bool:
     """Whether a step changes something, by what its call declares. The oldest releases recorded no traits."""
-    if traits is None:
-        return True
-    if traits.repeatable:
-        return False
-    # Released programs mark their reads as idempotent. A token or a key shows that a step is more than that.
-    may_be_read = traits.harmless and not key
-    return not may_be_read or checks.IDEMPOTENT_EFFECT in enabled
+    return traits is None or not traits.repeatable
 
 
-def has_acted(entry: Entry, enabled: frozenset[checks.Check]) -> bool:
+def has_acted(entry: Entry) -> bool:
     """Whether a ledger entry is a side effect that may have happened."""
     if entry.kind is not Kind.STEP or not (entry.state is State.CLAIMED or took_effect(entry)):
         return False
-    return is_side_effect(decode_traits(entry.traits) if entry.traits else None, entry.key, enabled)
+    return is_side_effect(decode_traits(entry.traits) if entry.traits else None)
 
 
-def side_effects(host: AgentHost, turn_id: bytes, enabled: frozenset[checks.Check]) -> Effects:
+def side_effects(host: AgentHost, turn_id: bytes) -> Effects:
     """Return the side effects of the running turn, or of another one if none runs."""
     effects = dict(host.retries.half_done.get(turn_id, {}))
     entries = None if host.steps is None else host.steps.histories.earlier(host, turn_id)
     for entry in entries or ():
-        if has_acted(entry, enabled):
+        if has_acted(entry):
             position = entry.kind.value, entry.name, entry.ordinal, entry.key
             effects[position] = Effect(plain_name(entry.name), entry.ended)
 
@@ -72,14 +65,14 @@ def side_effects(host: AgentHost, turn_id: bytes, enabled: frozenset[checks.Chec
     if context is not None and context.run is not None and context.calls is not None:
         records += context.run.calls_made()
         for started, declared in context.calls.started.items():
-            if is_side_effect(declared, started[3], enabled):
+            if is_side_effect(declared):
                 effects.setdefault(started, Effect(plain_name(started[1]), is_finished=False))
 
     # An outcome in the journal overrules what was uncertain before.
     traits = {record.position: record.traits for record in records}
     for outcome in journal.values():
         effects.pop(outcome.position, None)
-        if (effect := _effect_of(outcome, traits.get(outcome.position), enabled)) is not None:
+        if (effect := _effect_of(outcome, traits.get(outcome.position))) is not None:
             effects[outcome.position] = effect
     if context is not None and context.run is not None and context.run.sagas is not None:
         for position in context.run.sagas.compensated:
@@ -87,8 +80,8 @@ def side_effects(host: AgentHost, turn_id: bytes, enabled: frozenset[checks.Chec
     return effects
 
 
-def _effect_of(outcome: FinishedStep, traits: Traits | None, enabled: frozenset[checks.Check]) -> Effect | None:
-    if outcome.kind == Kind.STEP and took_effect(outcome) and is_side_effect(traits, outcome.key, enabled):
+def _effect_of(outcome: FinishedStep, traits: Traits | None) -> Effect | None:
+    if outcome.kind == Kind.STEP and took_effect(outcome) and is_side_effect(traits):
         return Effect(plain_name(outcome.name), is_finished=True)
     if outcome.kind != CALL:
         return None

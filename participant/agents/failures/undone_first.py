@@ -9,7 +9,6 @@ Rules:
     * Each sender's messages keep their order, so a turn does not wait for one that is queued behind it.
     * The other turn may never come, as after a restore that drops input. So an agent waits once, for `WAIT_NS`. After
       `WINDOW_NS` it waits only for a message or a timer that it already has.
-    * Below level 2 of ``strict``, input from after the rollback never waits, and nothing waits for an undone call.
     * The first turn that acts ahead of an undone side effect all the same is reported.
 """
 
@@ -24,7 +23,6 @@ from participant.agents.replay.history import decode_page
 from participant.agents.scheduling import timers
 from participant.agents.steps.rules import PLAIN, Parking
 from participant.effects.entries import Kind, step_around
-from protocol import checks
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -55,13 +53,10 @@ class UndoneWork:
     `entries` are those of its undone turns. `age` is the time since the rollback, if they are loaded again later.
     """
 
-    def __init__(
-        self, undone: UndoneEffects, entries: Iterable[Entry], enabled: frozenset[checks.Check], now: int, age: int = 0
-    ) -> None:
+    def __init__(self, undone: UndoneEffects, entries: Iterable[Entry], now: int, age: int = 0) -> None:
         self.undone = undone
         self.loaded_at = now
         self.since = now - age
-        self._covers_all = checks.UNDONE_FIRST in enabled
         self._deadline: int | None = None
         self._steps: dict[str, Entry] = {}
         self._is_reported = False
@@ -69,7 +64,7 @@ class UndoneWork:
         """For each turn that has made calls, an agent that may have acted for it."""
         by_id = {entry.token: entry for entry in entries}
         for entry in by_id.values():
-            if has_acted(entry, enabled):
+            if has_acted(entry):
                 # A replay does not reach the steps inside a finished one, so the outermost step stands for them.
                 outermost = entry
                 while (outer := by_id.get(step_around(outermost.name))) is not None:
@@ -79,31 +74,31 @@ class UndoneWork:
                 for _, request in decode_page(entry.result).requests:
                     self._callers.setdefault(entry.message_id, request.target)
 
-    def _open_effects(self, *, with_calls: bool) -> dict[bytes, str]:
+    def _open_effects(self) -> dict[bytes, str]:
         """Name a side effect of each turn that has acted, and has neither reached that again nor ended."""
-        names = {turn: f"a call of {target}" for turn, target in self._callers.items()} if with_calls else {}
+        names = {turn: f"a call of {target}" for turn, target in self._callers.items()}
         for step in filter(self.undone.is_unassigned, self._steps.values()):
             names.setdefault(_owner(step), step.name)
         return {turn: name for turn, name in names.items() if self.undone.may_run_again(turn)}
 
     def _awaited_turns(self) -> set[bytes]:
-        return set(self._open_effects(with_calls=self._covers_all))
+        return set(self._open_effects())
 
     def overtaken_by(self, turn: Turn) -> list[str]:
         """Name the undone side effects ahead of which a turn is about to act. They are returned only once."""
         if self._is_reported or not _may_be_set_aside(turn):
             return []
-        effects = self._open_effects(with_calls=True)
+        effects = self._open_effects()
         if turn.envelope.turn_id in effects or half_done.effects_of(turn.context.host, turn.envelope):
             return []
         self._is_reported = True
         return sorted(set(effects.values()))
 
-    def deadline_for(self, turn: Turn, now: int, *, repeats_work: bool) -> int | None:
+    def deadline_for(self, turn: Turn, now: int) -> int | None:
         """Return until when a turn that wants a new side effect is set aside. None: it continues."""
         host = turn.context.host
         has_waited = self._deadline is not None and now >= self._deadline
-        if has_waited or not (repeats_work or self._covers_all) or not _may_be_set_aside(turn):
+        if has_waited or not _may_be_set_aside(turn):
             return None
         awaited = self._awaited_turns()
         has_own_effects = turn.envelope.turn_id in awaited or half_done.effects_of(host, turn.envelope)

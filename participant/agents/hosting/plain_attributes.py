@@ -75,12 +75,11 @@ def check_assignments(context: Context, message_type: str, before: dict[str, obj
     agent = context.host.agent
     attributes = vars(agent)
     lost = [name for name in tuple(attributes) if _is_lost(agent, name, before)]
-    if checks.UNDECLARED_ATTRIBUTE in context.enabled_checks:
-        for name in lost:  # so that a retry finds the mistake again
-            if name in before:
-                attributes[name] = before[name]
-            else:
-                del attributes[name]
+    for name in lost:  # so that a retry finds the mistake again
+        if name in before:
+            attributes[name] = before[name]
+        else:
+            del attributes[name]
     for name in lost:
         mistake = (
             f"kind {agent.kind}: a handler has set self.{name}, which is no field, so a restart loses it. "

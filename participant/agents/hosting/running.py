@@ -78,12 +78,6 @@ def report(check: checks.Check, mistake: str, about: object = None) -> None:
         warn_once(check.describe(mistake), about)
 
 
-def is_enabled(check: checks.Check) -> bool:
-    """Whether the turn that has called this code runs with this check. For findings that are costly to look for."""
-    context = TURN_CONTEXT.get()
-    return isinstance(context, Context) and check in context.enabled_checks
-
-
 def watched(
     step: StepCall, call: Callable[[], Coroutine[Any, Any, T]], arguments: Iterable[object]
 ) -> Coroutine[Any, Any, T]:
@@ -92,7 +86,7 @@ def watched(
     if not isinstance(context, Context) or context.run is None:
         return call()
     state = context.host.state
-    on_change = partial(_fail_for_change, context, step) if checks.CHANGE_IN_STEP in state.mistakes.enabled else None
+    on_change = partial(_fail_for_change, context, step)
     return StepWatch(state, step.name, context.run.sequencer, on_change).around(call, arguments)
 
 
@@ -107,7 +101,7 @@ def _fail_for_change(context: Context, step: StepCall, culprit: str, field: str)
 
 def refuse_lost_change(context: Context, step: StepCall, notes: str) -> None:
     """Fail a turn that gets the outcome of a step which has changed state, until its code is corrected."""
-    if context.closed or checks.CHANGE_IN_STEP not in context.enabled_checks:
+    if context.closed:
         return
     if field := note_in(notes, _change_prefix(context)):
         raise context.fail_turn(checks.CHANGE_IN_STEP.describe(describe_change(step.name, context.self_id, field)))

@@ -1,6 +1,6 @@
 """Detects classes that were redefined, as happens when a notebook cell is run a second time.
 
-Existing objects keep the old class's code, so without a warning an agent would silently ignore the edit.
+Existing objects keep the old class's code, so an agent would silently ignore the edit.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from protocol.errors import ConfigError
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-_running: Final[WeakKeyDictionary[object, tuple[frozenset[str], bool]]] = WeakKeyDictionary()
-"""For each running participant, the names of its agents' classes, and whether it refuses a redefinition."""
+_running: Final[WeakKeyDictionary[object, frozenset[str]]] = WeakKeyDictionary()
+"""For each running participant, the names of its agents' classes."""
 definitions = 0
 """How many agent classes have been defined. Caches that depend on all classes include this in their key."""
 
@@ -40,9 +40,8 @@ def is_in_notebook(cls: type) -> bool:
     return cls.__module__ == "__main__"
 
 
-def starts(participant: object, classes: Iterable[type], enabled: frozenset[checks.Check]) -> None:
+def starts(participant: object, classes: Iterable[type]) -> None:
     """Register a starting participant's agent classes, and report any that were redefined."""
-    refuses = checks.REDEFINED_CLASS in enabled
     # Classes from a factory function share one name, but do not replace each other.
     named = [cls for cls in classes if "<locals>" not in cls.__qualname__]
     for cls in filter(was_replaced, named):
@@ -50,9 +49,8 @@ def starts(participant: object, classes: Iterable[type], enabled: frozenset[chec
             f"{_name(cls)} was defined again, as in a notebook, and this participant has the earlier class "
             "with its old code. Recreate the agents and the participant",
             cls,
-            refuses=refuses,
         )
-    _running[participant] = frozenset(map(_name, named)), refuses
+    _running[participant] = frozenset(map(_name, named))
 
 
 def ends(participant: object) -> None:
@@ -64,19 +62,18 @@ def defined(cls: type) -> None:
     """Called while an agent class is being defined, when its module still holds any earlier definition."""
     global definitions  # noqa: PLW0603 - classes belong to the process
     definitions += 1
-    refusals = [refuses for names, refuses in list(_running.values()) if _name(cls) in names]
-    if refusals and was_replaced(cls):
+    is_running = any(_name(cls) in names for names in list(_running.values()))
+    if is_running and was_replaced(cls):
         _report(
             f"{_name(cls)} was defined again, as in a notebook, while a participant runs the earlier class. "
             "Its agents keep the old code. Stop that participant, and start a new one on the same folder",
             cls,
-            refuses=any(refusals),
         )
 
 
-def _report(mistake: str, cls: type, *, refuses: bool) -> None:
-    if refuses and is_in_notebook(cls):
-        raise ConfigError("strict", checks.REDEFINED_CLASS.describe(mistake))
+def _report(mistake: str, cls: type) -> None:
+    if is_in_notebook(cls):
+        raise ConfigError("agents", checks.REDEFINED_CLASS.describe(mistake))
     warn_once(mistake, cls)
 
 

@@ -9,7 +9,7 @@ evidence                                                                    verd
 ==========================================================================  ==========================================
 Its records show that something else came next, and they do not show a      It is repeating itself, and gets the
 loop.                                                                       recorded result. Without that, it stops.
-None. Under ``strict``, and the handler has not read ``ctx.committed``.     It stops.
+None, and the handler has not read ``ctx.committed``.                       It stops.
 None.                                                                       The call is made.
 ==========================================================================  ==========================================
 """
@@ -80,7 +80,7 @@ class BeforeCommit(msgspec.Struct, array_like=True, frozen=True):
     code_version: int = 0
     """The version of the code that made the latest commit."""
     set_aside_after: int = 0
-    """The number of commits after which the message last became a dead letter under ``strict``."""
+    """The number of commits after which the message last became a dead letter."""
     watched: dict[str, WatchedField] = {}
     """What its retry compares, by field name (`participant.agents.failures.overtaken`)."""
 
@@ -109,13 +109,11 @@ class Repetition(Enum):
     STOP = auto()
 
 
-def judge_repetition(
-    effect: SideEffect, *, something_else_came_next: bool, has_read_committed: bool, stops_if_unsure: bool
-) -> Repetition:
+def judge_repetition(effect: SideEffect, *, something_else_came_next: bool, has_read_committed: bool) -> Repetition:
     """Apply the table above."""
     if something_else_came_next and not effect.in_loop:
         return Repetition.STOP if effect.outcome is None else Repetition.REPLAY
-    return Repetition.STOP if stops_if_unsure and not has_read_committed else Repetition.RUN
+    return Repetition.RUN if has_read_committed else Repetition.STOP
 
 
 def entry_of(host: MailboxHost, turn_id: bytes) -> FinishedStep | None:

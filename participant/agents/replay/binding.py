@@ -3,7 +3,7 @@
 A record *binds* at a moment if the run must reach it before that moment may pass. Suppose that an earlier run has paid,
 and that this run wants a new step first. That step may be the same payment in another form, so it has to wait.
 
-A record binds if any row matches it. A row matches if its sort, its level and all of its facts do.
+A record binds if any row matches it. A row matches if its sort and all of its facts do.
 `participant.agents.replay.unreached` gathers the facts. ``docs/design/turns.md`` shows the table with its reasons.
 """
 
@@ -14,8 +14,6 @@ from functools import cache
 from typing import Final, TypedDict
 
 import msgspec
-
-from protocol import checks
 
 
 class Moment(Enum):
@@ -95,8 +93,6 @@ class Row(msgspec.Struct, frozen=True):
     sorts: tuple[Sort, ...]
     facts: Facts
     moments: tuple[Moment, ...]
-    check: checks.Check | None = None
-    """The check of ``strict`` that enables the row. None: it applies at every level."""
 
 
 _SIDE_EFFECT: Final = (Sort.SIDE_EFFECT,)
@@ -155,7 +151,6 @@ ROWS: Final = (
         _SIDE_EFFECT,
         {"failed_attempt": True, **_UNEXPLAINED, "started": True},
         (Moment.STEP, Moment.CALL),
-        checks.OMITTED_EFFECT,
     ),
     Row(
         "The state would lack what a failed attempt has done.",
@@ -169,35 +164,30 @@ ROWS: Final = (
             "has_failed": False,
         },
         (Moment.RETRY_COMMIT,),
-        checks.OMITTED_EFFECT,
     ),
     Row(
         "The receiver of a message may do what the omitted step has done.",
         _SIDE_EFFECT,
         {"failed_attempt": False, "edited": True, **_UNEXPLAINED, "started": True, "has_failed": False},
         (Moment.SEND,),
-        checks.OMITTED_EFFECT,
     ),
     Row(
         "The same, for a step of a failed attempt.",
         _SIDE_EFFECT,
         {"failed_attempt": True, "edited": True, **_UNEXPLAINED, "has_failed": False},
         (Moment.SEND,),
-        checks.OMITTED_EFFECT,
     ),
     Row(
         "Edited code may repeat the work of an omitted call in another way.",
         (Sort.CALL,),
         {"edited": True, **_UNEXPLAINED, "may_have_acted": True},
         (Moment.STEP, Moment.CALL, Moment.SEND),
-        checks.OMITTED_EFFECT,
     ),
     Row(
         "A retry must not forget a call of its failed attempt.",
         (Sort.CALL,),
         {"edited": False, **_UNEXPLAINED, "automatic_retry": True, "may_have_acted": True, "in_journal": True},
         (Moment.STEP, Moment.CALL, Moment.RETRY_COMMIT),
-        checks.OMITTED_EFFECT,
     ),
     Row(
         "A later call or send may depend on the old answer.",
@@ -216,38 +206,34 @@ ROWS: Final = (
         _LINES,
         {"failed_attempt": False, "cancelled": False, "restarted": False, "started": True, "same_input": True},
         (Moment.DEPARTURE,),
-        checks.EXACT_REPLAY,
     ),
     Row(
         "A retry or a restart may rightly take another path, but not on edited code.",
         _LINES,
         {"edited": True, "cancelled": False, "started": True, "same_input": True},
         (Moment.DEPARTURE,),
-        checks.EXACT_REPLAY,
     ),
     Row(
         "No retry may skip a decision. A changed setting does not show as an edit.",
         _LINES,
         {"failed_attempt": True, "cancelled": False, "restarted": False, "leads_to_answer": True, "same_input": True},
         (Moment.DEPARTURE,),
-        checks.EXACT_REPLAY,
     ),
     Row(
         "The cleanup of edited code must know what has succeeded.",
         _LINES,
         {"edited": True, "cancelled": True, "succeeded": True, "same_input": True},
         (Moment.DEPARTURE,),
-        checks.EXACT_REPLAY,
     ),
 )
 
 
 @cache
-def rows_at(moment: Moment, enabled: frozenset[checks.Check]) -> tuple[Row, ...]:
-    """Return the rows that apply at a moment. `enabled` has the checks of the run's level."""
-    return tuple(row for row in ROWS if moment in row.moments and (row.check is None or row.check in enabled))
+def rows_at(moment: Moment) -> tuple[Row, ...]:
+    """Return the rows that apply at a moment."""
+    return tuple(row for row in ROWS if moment in row.moments)
 
 
-def binds(moment: Moment, sort: Sort, facts: Facts, enabled: frozenset[checks.Check]) -> bool:
+def binds(moment: Moment, sort: Sort, facts: Facts) -> bool:
     """Whether a run must reach a record before this moment."""
-    return any(sort in row.sorts and row.facts.items() <= facts.items() for row in rows_at(moment, enabled))
+    return any(sort in row.sorts and row.facts.items() <= facts.items() for row in rows_at(moment))

@@ -112,7 +112,7 @@ class Loaded(Struct):
     has_same_past: bool
     """An earlier run had the same messages and failures before it, so this one should take the same path."""
     script: Script | None = None
-    """Under ``strict=3``, what the run must ask for."""
+    """What the run must ask for."""
 
 
 class Requested(Struct):

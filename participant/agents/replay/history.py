@@ -12,7 +12,7 @@ Rules:
     * The effect ledger gets a page before the next external effect, but only if the turn has observed something
       nondeterministic. So a sequential handler writes none.
     * A run that cannot reach an event skips it. The history then becomes what this run observed.
-    * Under ``strict=3``, a run can be held as long as its script has lines left. Meanwhile the history is
+    * A run can be held as long as its script has lines left. Meanwhile the history is
       *frozen*: its pages keep the events and lines that the run has loaded.
     * For display only, it also records failures (``failed_calls``): steps, questions and calls that raised, or whose
       wait was cancelled. The journal has no outcome for these, and replay ignores them.
@@ -108,7 +108,7 @@ class Traits(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaul
     needs_equal_call: bool = False
     """A run gave this record to another call, and then made the equal call too. So no other call may get it."""
     errors_seen: int = 0
-    """Under ``strict``: how many calls had raised in its run."""
+    """How many calls had raised in its run."""
     required_clues: tuple[bytes, ...] = ()
     """A run gave this record to a call without these, and then made one with them. So no other call may get it."""
     former_position: Position | None = None
@@ -116,7 +116,7 @@ class Traits(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaul
     timeouts: tuple[RecordedTimeout, ...] = ()
     """Releases up to 0.7.0 record none."""
     line: tuple[int, ...] = ()
-    """Under ``strict=3``: the number of a step's line, that line's ``draws``, and 1 if the handler has restarted."""
+    """The number of a step's line, that line's ``draws``, and 1 if the handler has restarted."""
     tool_call_id: str = ""
     """For an adapter's tool: the call's id in the transcript. Releases up to 0.7.0 record none."""
     only_runs_agents: bool = False
@@ -197,7 +197,7 @@ class Page(msgspec.Struct, array_like=True, frozen=True):
     before_commit: bytes = b""
     """Only in the page that `participant.agents.replay.before_commit` writes."""
     script: ScriptPage | None = None
-    """A page without one ends the script, because a run below ``strict=3`` may have taken another path."""
+    """A page without one ends the script, because a run without a script may have taken another path."""
 
 
 class _Written:
@@ -286,7 +286,7 @@ class ReplayHistory:
         """By request id."""
         self.patches: dict[str, PatchAnswer] = {}
         self.lines: list[Line] = []
-        """The script of a turn under ``strict=3`` (`participant.agents.replay.script`)."""
+        """The script of the turn (`participant.agents.replay.script`)."""
         self.loaded_lines: Container[Line] = ()
         self.script_origin: Origin | None = None
         """None if the turn has no script."""
@@ -464,7 +464,7 @@ class ReplayHistory:
             written.stale = True
 
     def drop_script(self) -> None:
-        """Drop the script, because this run is below ``strict=3`` and may take another path."""
+        """Drop the script, because this run has none and may take another path."""
         self.replace_lines([])
         self.script_origin = None
 

@@ -14,11 +14,11 @@ Rules:
     5. A new timeout waits until the run has reached the records that bind it. Had it expired in an earlier run, the
        history would say so. One that was open around such a record waits longer (`participant.agents.replay.timeouts`).
     6. A cancellation comes after all recorded outcomes, and before any new one.
-       Under ``strict=3``, edited code first reaches its lines, even if that takes a new ``repeatable`` step.
+       Edited code first reaches its lines, even if that takes a new ``repeatable`` step.
     7. The calls of tasks that have not received the cancellation continue only if the cleanup waits for them.
     8. A run that is *stuck* stops waiting. It is stuck if it has nothing else to do, or after `REPLAY_TIMEOUT_SECONDS`
        of sleeps and of its own I/O. Recorded events that it has not reached are then dropped.
-    9. Under ``strict=3``, a run that leaves its script is halted (`participant.agents.replay.script`).
+    9. A run that leaves its script is halted (`participant.agents.replay.script`).
 
 ``tests/unit/participant/agents/replay/scenarios`` has examples of each rule.
 """

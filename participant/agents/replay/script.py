@@ -1,4 +1,4 @@
-"""Under ``strict=3``, a replay asks for exactly what was recorded, or its turn is held. No I/O.
+"""A replay asks for exactly what was recorded, or its turn is held. No I/O.
 
 The *script* lists what a handler has asked for, in order. If a replay asks for the same, its turn cannot be told from
 one that began on this code. The script is a part of the replay history, and the replay machine applies it.
@@ -13,7 +13,7 @@ Rules:
     * Until then it stores no change to the lines or the events. So a hold lasts, and the earlier code finds its past.
     * The table says which lines bind (`participant.agents.replay.binding`). The others are dropped.
     * A line binds only as long as what has led to it. Another state, another reply or a forgotten error ends the script
-      there, and so does an operator's decision. The rules of the lower levels then still apply.
+      there, and so does an operator's decision. The matcher of steps then decides alone.
 
 A sequential handler writes no page of its history. So a step's claim names its line, and restores that after a crash.
 """
@@ -37,7 +37,6 @@ from participant.effects.entries import Kind
 if TYPE_CHECKING:
     from participant.agents.replay.history import ReplayEvent
     from participant.agents.replay.unreached import Unreached
-    from protocol.checks import Check
     from protocol.epochs.journal import Position
 
 TIMEOUT: Final = "asyncio.timeout"
@@ -66,15 +65,13 @@ class Script:
 
     Args:
         unreached: The turn's other records.
-        enabled_checks: Those of the run's level.
         is_restarted: The handler has started from its top after a commit.
     """
 
-    def __init__(self, unreached: Unreached, enabled_checks: frozenset[Check], *, is_restarted: bool) -> None:
+    def __init__(self, unreached: Unreached, *, is_restarted: bool) -> None:
         self._unreached = unreached
         self._past = past = unreached.past
         self._history = history = past.history
-        self._enabled_checks = enabled_checks
         self._origin = Origin(past.history_digest, history.failures, past.code_version, is_restarted)
         self._by_lane: defaultdict[str, deque[Line]] = defaultdict(deque)
         """The lines that this run has yet to reach."""
@@ -166,7 +163,7 @@ class Script:
                 "succeeded": has_succeeded,
                 "leads_to_answer": leads_to_answer,
             }
-            if binds(Moment.DEPARTURE, line.sort, facts, self._enabled_checks):
+            if binds(Moment.DEPARTURE, line.sort, facts):
                 binding.append(line)
         self._by_lane.clear()
         for line in reversed(binding):

@@ -16,7 +16,6 @@ from participant.agents.steps.comparison import differs_only_in_name, match_of
 from participant.agents.steps.identity import Match
 from participant.effects.entries import Kind
 from protocol.calls import CALL, decode_note
-from protocol.checks import Check
 from protocol.epochs.journal import OUTPUT, SEND
 
 if TYPE_CHECKING:
@@ -69,7 +68,6 @@ class Past(Protocol):
 class Situation(msgspec.Struct, frozen=True):
     """What the table needs to know about the run that asks."""
 
-    enabled_checks: frozenset[Check]
     is_cancelled: bool
     is_automatic_retry: bool
 
@@ -86,7 +84,7 @@ class Unreached:
     def steps(self, moment: Moment, new_step: Call | None = None) -> Iterator[RecordedCall]:
         """Yield the steps and questions that bind the run at this moment, in their recorded order."""
         situation = self._situation()
-        if rows_at(moment, situation.enabled_checks):
+        if rows_at(moment):
             for record in self.past.matcher.unmatched.values():
                 if self._step_binds(moment, record, situation, new_step):
                     yield record
@@ -94,7 +92,7 @@ class Unreached:
     def requests(self, moment: Moment) -> Iterator[RecordedRequest]:
         """Yield the calls and sends that bind the run at this moment, oldest first."""
         situation = self._situation()
-        if not rows_at(moment, situation.enabled_checks):
+        if not rows_at(moment):
             return
         for request_id, request in self.past.unreached_requests():
             if self._request_binds(moment, request_id, situation):
@@ -131,7 +129,7 @@ class Unreached:
         return unseen and {position for position in unseen if not self._may_be_removed(position)}
 
     def _may_be_removed(self, position: Position) -> bool:
-        """Whether an edit may have removed or renamed a step, as ``strict=3`` allows for a ``repeatable`` one."""
+        """Whether an edit may have removed or renamed a step, as a script allows for a ``repeatable`` one."""
         past = self.past
         record = past.matcher.earlier.get(position)
         if past.history.script_origin is None or record is None or not record.traits.repeatable:
@@ -159,7 +157,7 @@ class Unreached:
             "succeeded": past.has_succeeded(position),
             "has_failed": position in past.earlier.failed,
         }
-        return binds(moment, self._sort_of(record), facts, situation.enabled_checks)
+        return binds(moment, self._sort_of(record), facts)
 
     def _sort_of(self, record: RecordedCall) -> Sort:
         if record.position[0] != Kind.STEP:
@@ -181,7 +179,7 @@ class Unreached:
             "may_have_acted": request.name not in past.called_anew and _may_have_acted(entry),
             "in_journal": entry is not None,
         }
-        return binds(moment, sort, facts, situation.enabled_checks)
+        return binds(moment, sort, facts)
 
     def _has_expired(self, timeout: RecordedTimeout) -> bool:
         seconds = self.expired.get(timeout.position)

@@ -90,7 +90,7 @@ def unreached_effects(context: Context, calls_reached: Container[Position]) -> E
         is_own_call = position in journal and not journal[position].shown
         return (CALL, "", 0, key) in calls_reached or not is_own_call
 
-    effects = side_effects(context.host, context.turn_id, context.enabled_checks)
+    effects = side_effects(context.host, context.turn_id)
     return {position: effect for position, effect in effects.items() if not is_reached(position)}
 
 

@@ -24,7 +24,6 @@ import msgspec
 from participant.agents.failures.side_effects import side_effects
 from participant.agents.replay.history import decode_traits
 from participant.effects.entries import Kind, State, plain_name, step_around
-from protocol import checks
 from protocol.calls import CALL
 from protocol.errors import describe
 
@@ -95,7 +94,7 @@ def only_passes_on(host: AgentHost, call: StepCall, error: Exception) -> bool:
     if error is not call.inner_not_done or call.wants_token:
         return False
     # The names do not show how deep below which step an effect is, so all nested effects of the turn count.
-    effects = side_effects(host, call.turn_id, frozenset({checks.IDEMPOTENT_EFFECT}))
+    effects = side_effects(host, call.turn_id)
     has_called = any(kind == CALL for kind, _, _, _ in effects)
     has_finished_step = any(effect.is_finished and step_around(name) for (_, name, _, _), effect in effects.items())
     return not (has_called or has_finished_step)

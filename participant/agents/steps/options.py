@@ -48,7 +48,6 @@ from participant.agents.steps.spec import NO_SPEC, StepSpec, spec_of
 from participant.effects.entries import Kind, intent_digest, shown_arguments
 from participant.state.encoding.lenient import encode_equal
 from participant.state.encoding.schema import Schema, type_name
-from participant.state.warn_once import warn_once
 from protocol import checks
 from protocol.errors import LimitExceeded, not_a_string
 from protocol.limits import QUESTION_BYTES_MAX, STEP_SECONDS
@@ -155,7 +154,6 @@ def step_call(
     keywords: dict[str, Any],
     options: StepOptions,
     fixtures: Fixtures | None = None,
-    enabled: frozenset[checks.Check] = checks.NONE,
 ) -> StepCall:
     """Validate a step before it has any effect, and assign its position in the turn.
 
@@ -175,7 +173,7 @@ def step_call(
         options, for_function = _divide_options(options, signature, len(arguments))
         keywords = {**keywords, **for_function}
         if "timeout" in for_function:
-            default_seconds = _backstop_seconds(signature.name, for_function["timeout"], enabled)
+            default_seconds = _backstop_seconds(signature.name, for_function["timeout"])
     settings = _checked_settings(options, signature)
     name = settings.name
     is_named = options.name is not None
@@ -273,22 +271,13 @@ def _divide_options(
     return msgspec.structs.replace(options, **{option: _DEFAULTS[option] for option in for_function}), for_function
 
 
-def _backstop_seconds(function: str, timeout: object, enabled: frozenset[checks.Check]) -> float | None:
+def _backstop_seconds(function: str, timeout: object) -> float | None:
     """Return the time limit of a step whose ``timeout`` goes to its function. It lets that timeout expire first."""
     if timeout is None:
         return None
     if isinstance(timeout, int | float):
         # By convention, zero, a negative number and infinity ask for no limit.
         return STEP_SECONDS + timeout if 0 < timeout < TIMEOUT_SECONDS_MAX else None
-    if checks.UNLIMITED_STEP not in enabled:
-        # The timeout may apply to each of many requests, so a limit could stop a released program's long step.
-        warn_once(
-            checks.UNLIMITED_STEP.describe(
-                f"step {function}: timeout=... goes to the function and is no number, so the step has no time limit. "
-                "To give it one, set strict=2, or pass a number of seconds"
-            )
-        )
-        return None
     try:
         seconds = duration_ns(function, timeout) / NS_PER_SECOND
     except ValueError:

@@ -99,8 +99,7 @@ class _CommandTurn:
     async def lead(self, command: Undo | Redo) -> list[AgentChange]:
         """Plan an undo or redo across agents and start the chain, retrying while the obstacles are temporary."""
         view = self._stack.view()
-        needs_input = checks.UNBOUND_UNDO in self._ctx.enabled_checks
-        if needs_input and isinstance(command, Undo) and not command.before and newest_input(view):
+        if isinstance(command, Undo) and not command.before and newest_input(view):
             raise Refused(
                 "bad-value",
                 checks.UNBOUND_UNDO.describe(
@@ -160,7 +159,7 @@ class _CommandTurn:
         if command.revert_files is False:
             return set(files.cells)
         # A chat has no preview, and what a person saved while a tool ran would be reverted with the tool's work.
-        return files.shared if checks.SHARED_FILES in self._ctx.enabled_checks else set()
+        return files.shared
 
     async def restore_files(self, command: RestoreFiles) -> FileReport:
         """Reverse what a rewind has done to the files. To later undos, that is like a person's edit."""
@@ -234,8 +233,7 @@ class _CommandTurn:
             source: Whole = read_answer(await self._ask(command.source, query, _COPY_SECONDS), Whole)
             if source.version != host.agent.state_version:
                 raise Refused("does-not-fit", f"{command.source} has another state_version: try again after the deploy")
-            needs_choice = checks.COPIED_TIMERS in self._ctx.enabled_checks
-            if command.timers is None and needs_choice and any(source.timers.values()):
+            if command.timers is None and any(source.timers.values()):
                 raise Refused(
                     "bad-value",
                     checks.COPIED_TIMERS.describe(

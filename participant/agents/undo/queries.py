@@ -9,7 +9,6 @@ from __future__ import annotations
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from participant.agents.hosting.cancelling import cancellable_messages
@@ -17,7 +16,6 @@ from participant.agents.steps.interrupted import HARMLESS, MAY_ACT
 from participant.agents.undo.stack import UndoStack, UndoTarget, messages_in
 from participant.agents.undo.values import Slot, StateOverlay
 from participant.effects.entries import plain_name
-from protocol import checks
 from protocol.calls import encode
 from protocol.envelope import BY_CLASS, OUTSIDE
 from protocol.epochs.contents import decode_value
@@ -62,7 +60,7 @@ async def _run_query(host: AgentHost, query: Look) -> object:
     if query.place is None:
         view = past.view()
         view.busy = work[0].type if work else ""
-        view.needs_input = checks.UNBOUND_UNDO in host.state.mistakes.enabled or UNSET
+        view.needs_input = True
         return view
     head = past.head
     first = query.place.first

@@ -26,7 +26,7 @@ from participant.state.encoding.models import aliases_of, is_pydantic
 from participant.state.encoding.protobuf import is_protobuf
 from participant.state.encoding.unknown_fields import name_of
 from participant.state.warn_once import warn_once
-from protocol.control.catalogs import FIELDS_ENTRY, LEVEL_ENTRY, decode_entries
+from protocol.control.catalogs import FIELDS_ENTRY, decode_entries
 from protocol.errors import ConfigError
 from protocol.limits import CATALOG_CHARS_MAX
 
@@ -55,10 +55,10 @@ _SCALARS: Final[dict[type, Node]] = {
 }
 
 
-def encode_catalog(classes: Sequence[type[Agent]], level: int = 0) -> str:
+def encode_catalog(classes: Sequence[type[Agent]]) -> str:
     """The catalog of these agent classes. If it is too large, the largest types are listed without their fields."""
     fields_chars = len(_encoded([_fields_entry(classes, DEPTH_MAX, unions=False)]))
-    entries = _message_entries(classes, level, reserve=min(fields_chars, CATALOG_CHARS_MAX // 5))
+    entries = _message_entries(classes, reserve=min(fields_chars, CATALOG_CHARS_MAX // 5))
     if not entries:
         return ""
     # Deploys depend on the message types, so the description for searches gets only the room that they leave.
@@ -77,14 +77,12 @@ def _fields_entry(classes: Sequence[type[Agent]], depth: int, *, unions: bool) -
     return ("", FIELDS_ENTRY, 0), (node,)
 
 
-def _message_entries(classes: Sequence[type[Agent]], level: int, *, reserve: int) -> list[tuple[MessageKey, Shape]]:
+def _message_entries(classes: Sequence[type[Agent]], *, reserve: int) -> list[tuple[MessageKey, Shape]]:
     """The entries that workers compare, reduced until they fit. Empty if they never do.
 
     The classes that a workflow merely could receive would fill any catalog, so they leave `reserve` characters free.
     """
     shapes: Shapes = {}
-    if level not in {False, True}:
-        shapes["", LEVEL_ENTRY, level] = (_ANY,)
     for cls in classes:
         for kind in cls.__cleancut_kinds__:
             shapes.setdefault((kind, STATE_ENTRY, 0), _state_summary(cls))

@@ -33,7 +33,6 @@ from participant.agents.versions.shapes import fields_read, is_default, unknown_
 from participant.agents.versions.state_types import StateTypes
 from participant.state.dropped_fields import refuse_renamed
 from participant.state.encoding.unknown_fields import listed
-from participant.state.warn_once import warn_once
 from protocol import checks
 from protocol.calls import AWAITS_CODE, UNDO_PREFIX
 from protocol.epochs.contents import decode_value
@@ -117,8 +116,7 @@ class MessageVersions:
     @cached_property
     def catalog(self) -> str:
         """The encoded catalog of this program; empty if it has no agent classes."""
-        level = checks.level_of(self._registry.mistakes.enabled)
-        return encode_catalog(self._classes, level) if self._classes else ""
+        return encode_catalog(self._classes) if self._classes else ""
 
     @property
     def mixed(self) -> bool:
@@ -208,7 +206,7 @@ class MessageVersions:
                 if is_consumed:
                     self.decode_consumed(message, candidate)
                 else:
-                    self.decode(message, candidate, self._check_for(candidate, is_received=bool(read_as)))
+                    self.decode(message, candidate, partial(self._registry.check_unknown, candidate))
             except (Exception, SystemExit) as error:  # noqa: BLE001 - a message class's own validation may raise anything
                 problem = problem or f"message {message.type!r} cannot be decoded: {describe(error)}"
             else:
@@ -239,18 +237,11 @@ class MessageVersions:
         return value
 
     def check_consumed(self, unknown: Sequence[UnknownField]) -> None:
-        """Refuse a renamed field in what a workflow has already consumed, or warn of it."""
+        """Refuse a renamed field in what a workflow has already consumed."""
         try:
             refuse_renamed(unknown)
         except ValueError as error:
-            if checks.RENAMED_FIELD in self._registry.mistakes.enabled:
-                raise ValueError(checks.RENAMED_FIELD.describe(str(error))) from None
-            warn_once(checks.RENAMED_FIELD.describe(f"a workflow continues with a part of an earlier message: {error}"))
-
-    def _check_for(self, read_as: MessageType, *, is_received: bool) -> FieldCheck | None:
-        if checks.DROPPED_FIELD in self._registry.mistakes.enabled:
-            return partial(self._registry.check_unknown, read_as)
-        return refuse_renamed if is_received else None
+            raise ValueError(checks.RENAMED_FIELD.describe(str(error))) from None
 
     def blocks_work(self, message: Envelope, behind: Iterable[Envelope]) -> bool:
         """Whether a held message keeps a caller waiting, or one of these later messages that this code could handle."""

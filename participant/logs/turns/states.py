@@ -15,8 +15,7 @@ Each turn record has a state version. The first matching case applies:
 
 from __future__ import annotations
 
-import logging
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from participant.agents.hosting import saved_state
 from participant.agents.hosting.placeholder import PlaceholderAgent
@@ -29,10 +28,9 @@ from participant.logs.turns.records import CommitRecord
 from participant.state.cells import WholeCell
 from participant.state.changes import NOTHING, UNSET
 from participant.state.keyed_state import KeyedState
-from protocol import checks
 from protocol.calls import UNDO_FIELD
 from protocol.envelope import MIGRATION_TYPE
-from protocol.errors import ABOUT_PROGRAM, RecoveryError, describe
+from protocol.errors import RecoveryError, describe
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -42,8 +40,6 @@ if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
     from participant.logs.turns.records import TurnRecord
     from participant.state.encoding.serializers import PickleAllowed
-
-log: Final = logging.getLogger("cleancut.participant")
 
 
 class ReplayedState:
@@ -209,17 +205,7 @@ class ReplayedState:
                         host, f"field {field} does not fit its declared type: {describe(error)}"
                     )
                     break
-                if checks.UNREADABLE_LOG in host.state.mistakes.enabled:
-                    raise self._incompatible_field(field, error) from error
-                # Nobody else can run this agent, and its code may have dropped a nested field on purpose.
-                log.warning(
-                    "agent %s: some logged data of field %s does not fit its class: %s. "
-                    "Raise its state_version and add a migration",
-                    host.id,
-                    field,
-                    describe(error),
-                    extra=ABOUT_PROGRAM,
-                )
+                raise self._incompatible_field(field, error) from error
         return None
 
     def _incompatible_field(self, field: str, error: Exception) -> RecoveryError:

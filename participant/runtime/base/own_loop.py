@@ -57,11 +57,6 @@ class OwnLoop:
         except RuntimeError:
             return False
 
-    @property
-    def accepts_work(self) -> bool:
-        """Whether work can be scheduled on the loop. A stopped loop runs it when it resumes."""
-        return not self.forked and not self.loop.is_closed()
-
     def require(self, operation: str) -> None:
         """Raise `Refused` unless the caller runs on the participant's loop."""
         self.require_process()

@@ -32,7 +32,6 @@ from participant.machine.outbox import (
     EpochCommitted,
     EpochDropped,
     HoldOutputs,
-    KeptRefusal,
     Outbox,
     OutboxReset,
     OutboxTimerFired,
@@ -134,19 +133,13 @@ class OutputDelivery(Part):
         delivered: Callable[[Sequence[bytes]], None] = lambda _: None,
         has_room: Callable[[], None] = lambda: None,
         keep_refused: Callable[[Output, str], None] = lambda _output, _reason: None,
-        keeps_all_refused: bool = False,
         is_here: Callable[[str], bool] = lambda _: True,
         stands_in: bool = False,
     ) -> None:
         self._keep_refused = keep_refused
         """Makes a dead letter of a refused output."""
-        self._keeps_all_refused = keeps_all_refused
-        """Whether an output with the receipt `REFUSED` becomes a dead letter too, as under ``strict``."""
-        self._expiring: dict[str, Any] = {}
+        self._expiring: dict[str, Any] = {sink.name: sink for sink in sinks if getattr(sink, "forgets_keys", False)}
         """The sinks that are told how old a restored output is, because their services forget keys."""
-        # An old output may never have been sent, so it may be put in doubt only if it can be retried.
-        if keeps_all_refused:
-            self._expiring = {sink.name: sink for sink in sinks if getattr(sink, "forgets_keys", False)}
         self._present_names: dict[bytes, AgentId] = {}
         """By id, for the restored outputs whose agents have been renamed since."""
         self._restored_ids: set[bytes] = set()
@@ -432,8 +425,7 @@ class OutputDelivery(Part):
     def _put_aside(self, effect: PutOutputAside) -> None:
         output = effect.output
         log.error("agent %s: sink %s refuses output %s: %s", output.agent, output.sink, output.id.hex(), effect.reason)
-        if effect.must_be_kept or self._keeps_all_refused:
-            self._keep_as_dead_letter(output, effect.reason)
+        self._keep_as_dead_letter(output, effect.reason)
         if effect.reason.startswith(IN_DOUBT):
             self._record_doubt(output, effect.reason)
         self._listener.output_refused(output, effect.reason)
@@ -481,8 +473,7 @@ class OutputDelivery(Part):
             if receipt is None:
                 becomes_dead_letter = isinstance(answer, BatchRejected) and len(outputs) == 1
             else:
-                is_kept = self._keeps_all_refused or isinstance(receipt, KeptRefusal)
-                becomes_dead_letter = is_kept and receipt.outcome is Outcome.REFUSED
+                becomes_dead_letter = receipt.outcome is Outcome.REFUSED
             if not (becomes_dead_letter or output.is_doubtful):
                 continue
             host = self._hosts.get(output.agent)

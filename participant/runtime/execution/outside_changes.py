@@ -1,6 +1,6 @@
 """Looks for changes that a program makes outside of turns to agents with their own `capture`.
 
-Under ``strict``, each turn checks its own agent first. This part covers idle agents: a few at each epoch, and each when
+Each turn checks its own agent first. This part covers idle agents: a few at each epoch, and each when
 it leaves memory.
 """
 

@@ -84,7 +84,6 @@ from participant.runtime.shared.event_stream import EventStream
 from participant.runtime.shared.lease import LeaseManager
 from participant.runtime.shared.lifetime import Lifetime
 from participant.runtime.shared.observer import observed_input
-from protocol import checks
 from protocol.channels.frames import FrameCodec
 from protocol.control.messages import TaskAnswered, TasksChanged
 from protocol.errors import OutboxFull
@@ -306,7 +305,6 @@ class Wiring(ABC):
                 self.core,
                 requests=requests,
                 undoable_kinds=[cls.kind for cls in self.program.classes if cls.__cleancut_undo__],
-                cancels_dead_letters=checks.CANCELLED_DEAD_LETTER in self.program.mistakes.enabled,
                 waits=TaskWaits(self.core, requests, self.scheduler.calls),
                 scheduler=self.scheduler,
                 sleepers=self.sleepers,
@@ -394,8 +392,6 @@ class Wiring(ABC):
                 before_open=self._before_ledger_opens,
                 permit_client=lambda: self.coordinators.permit_client(),
                 max_steps=self.config.max_steps,
-                strict=self.config.strict,
-                strict_await=self.config.strict_await,
                 keep_tokens=self.config.keep_tokens,
             )
             self.steps.extras.follow(lambda: self.machine.topology is not None)
@@ -417,7 +413,6 @@ class Wiring(ABC):
             has_room=self._retry_emits,
             is_here=self._is_here,
             keep_refused=self._keep_refused,
-            keeps_all_refused=checks.REFUSED_OUTPUT in self.program.mistakes.enabled,
             stands_in=bool(self.program.stands_in),
             lease=self.lease,
         )
@@ -609,7 +604,6 @@ class Wiring(ABC):
             gate=gate,
             turn_log=turn_log,
             key_upkeep=self.key_upkeep,
-            enabled_checks=self.program.mistakes.enabled,
         )
         self.forgetting = Forgetting(
             core,
@@ -675,8 +669,7 @@ class Wiring(ABC):
         suspects = None
         # A host with its log in PostgreSQL may have no disk that outlives its process.
         has_shared_turns = resources.shared_log is not None and turn_log is not None
-        finds_fatal_messages = checks.FATAL_MESSAGE in self.program.mistakes.enabled
-        if observer is None and (config.database or (finds_fatal_messages and has_shared_turns)):
+        if observer is None and (config.database or has_shared_turns):
             from participant.runtime.execution.scheduling.shared_suspects import SharedSuspects
 
             suspects = SharedSuspects(core, cast("DatabaseFolder", resources.shared_log))

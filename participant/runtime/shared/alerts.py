@@ -120,7 +120,7 @@ def disk_alerts(space: DiskSpace) -> Iterator[Alert]:
 
 
 def mistake_alerts(mistakes: Mistakes) -> list[Alert]:
-    """Return an alert for each mistake that ``strict`` has found outside a turn."""
+    """Return an alert for each mistake that a check has found outside a turn."""
     return [Alert(kind=PROGRAM_MISTAKE, detail=description) for description in mistakes.found.values()]
 
 

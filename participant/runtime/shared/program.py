@@ -12,11 +12,11 @@ from inspect import signature
 from typing import TYPE_CHECKING, Final
 
 from participant.agents.agent import Agent
+from participant.agents.class_mistakes import check_classes
 from participant.agents.hosting.host import AgentHost
 from participant.agents.hosting.placeholder import PlaceholderAgent
 from participant.agents.messaging.messages import MessageRegistry
 from participant.agents.persistence.carried import MissingKind
-from participant.agents.strict_classes import check_classes
 from participant.agents.versions.policy import MessageVersions
 from participant.rules.rule import Rule, listed_rules
 from participant.runtime.shared.roster import Roster
@@ -24,8 +24,6 @@ from participant.runtime.shared.user_code.exits import contained
 from participant.runtime.shared.user_code.hooks import Hooks
 from participant.sources import Source, listed_sources
 from participant.state.fields import CutClock
-from participant.state.strict import Mistakes
-from participant.state.warn_once import warn_once
 from protocol import checks
 from protocol.errors import ConfigError, RecoveryError, SnapshotError
 from protocol.ids import check_name
@@ -68,7 +66,6 @@ class Program:
         hooks: Context managers that wrap turns and steps.
         rules: Invariants over all agents.
         allow_cloudpickle: The participant's setting.
-        enabled_checks: Those that the participant's ``strict`` and ``strict_await`` turn on.
 
     Raises:
         ConfigError: An agent cannot be hosted, or a hook is invalid.
@@ -86,12 +83,11 @@ class Program:
         hooks: Iterable[Hook] = (),
         rules: Iterable[Rule] = (),
         allow_cloudpickle: bool,
-        enabled_checks: frozenset[checks.Check] = checks.NONE,
     ) -> None:
         check_agents(agents, allow_cloudpickle=allow_cloudpickle)
         self.agents = agents
         self.sinks = tuple(sinks)
-        _check_sinks(self.sinks, enabled_checks)
+        _check_sinks(self.sinks)
         self.hooks = Hooks(hooks)
         self.rules = listed_rules(rules)
         drivers = {source.reader_class: source.driver() for source in listed_sources(sources)}
@@ -120,9 +116,8 @@ class Program:
         self.declared_classes: dict[str, type[Agent]] = {agent.id: type(agent) for agent in agents}
         self.messages = tuple(messages)
         self.registry = MessageRegistry.of_agents((*agents, *classes), self.messages)
-        self.mistakes = self.registry.mistakes = Mistakes(enabled_checks)
-        if checks.RUN_WITHOUT_STEPS in enabled_checks:
-            _watch_frameworks()
+        self.mistakes = self.registry.mistakes
+        _watch_frameworks()
         check_classes(self.classes, self.mistakes)
         self.versions = MessageVersions(self.classes, self.registry)
         self.cut_clock = CutClock()
@@ -369,18 +364,16 @@ def _is_agent_class(candidate: object) -> bool:
     return isinstance(candidate, type) and issubclass(candidate, Agent)
 
 
-def _check_sinks(sinks: Iterable[Sink], enabled_checks: frozenset[checks.Check]) -> None:
-    """Report what sinks have found in their settings. They are built before ``strict`` is known."""
+def _check_sinks(sinks: Iterable[Sink]) -> None:
+    """Refuse the mistakes that sinks have found in their settings."""
     for sink in sinks:
         if mistake := getattr(sink, "settings_mistake", ""):
             problem = checks.SINK_SETTINGS.describe(f"sink {sink.name}: {mistake}")
-            if checks.SINK_SETTINGS in enabled_checks:
-                raise ConfigError("sinks", problem)
-            warn_once(problem)
+            raise ConfigError("sinks", problem)
 
 
 def _watch_frameworks() -> None:
-    """Enable the strict checks of the agent frameworks that are in use, even if the program imports no adapter."""
+    """Enable the checks of the agent frameworks that are in use, even if the program imports no adapter."""
     # The adapters are a layer above this package, and a program without a framework must not pay for loading them.
     modules = ("agents.run_config", "pydantic_ai", "langgraph.pregel")
     if any(module in sys.modules for module in modules):

@@ -1,4 +1,4 @@
-"""Finds an enum member where ``Any`` is declared, which ``strict`` refuses in state, messages and results.
+"""Finds an enum member where ``Any`` is declared, which is refused in state, messages and results.
 
 Such a member comes back as its value. It still compares equal, but ``is`` and ``.name`` stop working after the turn.
 """
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 _PROBLEM: Final = "under Any it would come back as its plain value. Declare its type, or store its .value"
 _REFUSES: Final = ContextVar("cleancut refuses untyped enums", default=False)
-"""Not an attribute of a schema, since strict and other participants share those."""
+"""Not an attribute of a schema, since Cleancut's own values and a framework's share those, and are not checked."""
 
 
 class UntypedEnum(Unsavable):

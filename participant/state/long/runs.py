@@ -63,7 +63,7 @@ class DecodedBlocks(NamedTuple):
     borrowed: bool = False
     """Whether a handler still holds the items after ``ctx.commit()``, so that later turns must not share them."""
     references: _ReferenceBaseline | None = None
-    """Only under ``strict``."""
+    """None in a built-in field."""
 
     def evicted(self) -> DecodedBlocks:
         """This run without its decoded items."""

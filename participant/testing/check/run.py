@@ -22,7 +22,6 @@ from participant.testing.check.assumptions import NoSteps
 from participant.testing.check.epoch import EpochTrial
 from participant.testing.check.report import Report
 from participant.testing.recorded import at_server, in_folder
-from protocol import checks
 from protocol.control.catalogs import Catalog, CatalogStatus
 from protocol.epochs.contents import decode_outputs
 from protocol.epochs.packs import ChunkReader
@@ -70,7 +69,6 @@ class Check(NamedTuple):
         epoch: int,
         local: Path | None,
         *,
-        strict_levels: Mapping[str, int] | None = None,
         catalogs: Iterable[Catalog] = (),
     ) -> Report:
         """Check an epoch. Raises `SnapshotError`.
@@ -79,16 +77,11 @@ class Check(NamedTuple):
             store: Has the epoch.
             epoch: Its number.
             local: Has the participants' folders, with their effect ledgers.
-            strict_levels: By kind, the level of ``strict`` with which the cluster runs it. The lowest one applies.
             catalogs: Those of the cluster's earlier versions, oldest first.
         """
         report = Report()
         agents, hosts = self._app(store, epoch, None, report)
         program = Program(agents, hosts=hosts, messages=(), takes=(), sinks=(), allow_cloudpickle=True)
-        kinds = (cls.__cleancut_kinds__ for cls in program.classes)
-        levels = strict_levels or {}
-        strict = min((max(levels.get(kind, 0) for kind in names) for names in kinds), default=0)
-        program.mistakes.enabled = checks.enabled(strict=strict)
         # This is the situation after the deploy, when no worker has another version.
         program.versions.update([CatalogStatus(catalog, live=False) for catalog in catalogs], 0)
         self._try(program, store, epoch, local, report)
@@ -121,8 +114,6 @@ class Check(NamedTuple):
             report.migrates(code.kind, code.state_version, codes.get(code.kind, 0))
         with report.sealed():
             failure = asyncio.run(_start_and_leave(participant, report))
-        # Set only now, since a strict participant does not start on a copy.
-        program.mistakes.enabled = checks.enabled(strict=last is not None and (last.strict_level or last.strict))
         if newest := epoch if failure else newest_epoch(store):
             trial = self._try(program, store, newest, local, report)
             if not (logs or failure):

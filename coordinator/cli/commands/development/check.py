@@ -23,7 +23,6 @@ from coordinator.cli.display.interruptions import print_interruptions
 from coordinator.cli.display.output import field, format_time, items, plural, print_json, say
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.sources.stored_epoch import open_epoch, reads_a_store
-from protocol.control.catalogs import recorded_level
 from protocol.errors import SnapshotError
 from protocol.system import folder as names
 
@@ -135,7 +134,7 @@ def check(
             source = f"epoch {manifest.epoch}"
             ledger = None if isinstance(number, Path) else _ledger_copy(session, opened, manifest)
             catalogs = () if ledger is None else ledger.state.catalogs.values()
-            report = trial.of_epoch(opened, epoch, local, strict_levels=_strict_levels(ledger), catalogs=catalogs)
+            report = trial.of_epoch(opened, epoch, local, catalogs=catalogs)
             since = ""
             if running := [row.participant for row in manifest.members if not row.left]:
                 since = f"what has happened since {format_time(manifest.started_at // 1_000_000)} is not in {source}"
@@ -202,20 +201,6 @@ def _ledger_copy(session: Session, store: ObjectStore, manifest: Manifest) -> Le
         return newest_ledger(manifest.cluster, [], read_copy(store, session.keys))
     except (SnapshotError, ValueError):
         return None
-
-
-def _strict_levels(ledger: Ledger | None) -> dict[str, int]:
-    """By kind, the level of ``strict`` with which its newest worker has registered."""
-    levels: dict[str, int] = {}
-    if ledger is None:
-        return levels
-    for record in sorted(ledger.participants.listed(), key=lambda record: record.session):
-        if not record.catalog:
-            continue  # a recovery worker runs no code
-        catalog = ledger.state.catalogs.get(record.catalog)
-        level = recorded_level(catalog.data if catalog else "") or bool(record.strict)
-        levels.update((name.partition("/")[0], level) for name in (*record.hosts, *record.declared))
-    return levels
 
 
 def _all_have_left(session: Session, ledger: Ledger | None, manifest: Manifest) -> bool:

@@ -214,7 +214,7 @@ class ExternalCaller(Part):
             wanted=wanted,
             request=type(message),
             module="__main__",
-            client_checks=self._replies.enabled_checks,
+            for_client=True,
         )
 
     async def _read(self, agent: str, message: object, headers: Headers) -> Outcome | None:

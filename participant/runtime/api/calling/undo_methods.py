@@ -35,8 +35,8 @@ class UndoMethods:
 
         Args:
             agent: ``kind/name``.
-            before: The token of the input, or its id in hex if it had none. Default: the newest input. Under
-                ``strict``, it is required with `token` or ``when_busy="wait"``.
+            before: The token of the input, or its id in hex if it had none. Default: the newest input. It
+                is required with `token` or ``when_busy="wait"``.
             check: Change nothing, and return a preview with the differences.
             alone: Leave all other agents as they are.
             overwrite: Also revert files that somebody else has changed since. They are conflicts otherwise.
@@ -93,7 +93,7 @@ class UndoMethods:
             to: An agent of the same kind that has handled no message.
             before: Copy it as it was before this input. Default: as it is after its last message.
             timers: False leaves out its timers, except the schedules of its class. Otherwise they fire at both
-                agents, and the report lists them. Under ``strict``, an agent with timers needs True or False.
+                agents, and the report lists them. An agent with timers needs True or False.
             token: As for `undo`.
             timeout: Seconds; None: no limit.
 

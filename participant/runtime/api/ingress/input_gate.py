@@ -31,7 +31,6 @@ from participant.machine.events import MessageIngested
 from participant.runtime.api.ingress.input_log import DeadLetterReceipt, InputLog, Taken
 from participant.runtime.persistence.disk.folder import WriterId
 from participant.snapshots.takeover import renamed_delivery
-from protocol import checks
 from protocol.calls import CANCEL_TYPE, SIGNAL, UNDO_PREFIX, encode
 from protocol.control.messages import Ingested
 from protocol.envelope import OUTSIDE, Envelope
@@ -129,8 +128,7 @@ class InputGate:
         self._taken = taken
         self._wait_idle = wait_idle
         self._deliver_here = deliver_here
-        is_checked = checks.INPUT_WITHOUT_LOG in checks.enabled(strict=config.strict)
-        self._requires_log = is_checked and bool(config.coordinators)
+        self._requires_log = bool(config.coordinators)
         """A test cluster has no coordinators, and needs no log."""
         self.closed = False
         """The participant is leaving, and takes no new input."""
@@ -260,14 +258,6 @@ class InputGate:
         self.backpressure.require_capacity(agent)
         name, version, body = self._program.registry.encode(message)
         self._enter_volatile(agent, name, version, body, headers)
-
-    def take_volatile_or_log(self, agent: str, name: str, version: int, body: bytes, headers: Headers = ()) -> None:
-        """`take_volatile` for a thread that has encoded the message, and has not waited."""
-        try:
-            self._require_capacity(agent)
-            self._enter_volatile(agent, name, version, body, headers)
-        except SnapshotError as error:
-            log.warning("dropped an ingest_nowait message for %a from another thread: %s", agent, error)
 
     async def take_request(self, request: Ingest) -> Ingested | None:
         """Accept input from the HTTP API. Returns the response, or None if it is unknown whether it was accepted."""

@@ -41,7 +41,6 @@ from participant.runtime.shared.program import make_agent
 from participant.snapshots.loading import read_agent
 from participant.state.encoding.serializers import allow_own_pickle
 from participant.state.fields import CutClock
-from protocol import checks
 from protocol.calls import ANSWER_TYPE, DESCRIBE, FAILED, FOLLOW_TYPE, LOOK_TYPE, READ_TYPE, UNDO_PREFIX, Answer
 from protocol.control.alerts import one_line
 from protocol.envelope import OUTSIDE, Envelope
@@ -331,8 +330,7 @@ class Reads(Part):
                 raise TimeoutError(f"{entry.name} is read-only, and has taken more than {READ_SECONDS} s") from None
             finally:
                 THREAD_HOOKS.reset(before)
-        refuses_enums = checks.UNTYPED_ENUM in self._program.mistakes.enabled
-        return _encoded(value, returned_by(entry.function), agent.id, refuses_enums=refuses_enums)
+        return _encoded(value, returned_by(entry.function), agent.id, refuses_enums=True)
 
     def _open_work(self, agent: str) -> tuple[AgentHost | None, SleepingTurn | None]:
         record = self._record(agent)
@@ -457,7 +455,7 @@ class Reads(Part):
         if answer is None:
             raise self._has_left(agent)
         if answer.value or answer.error:
-            document = document_of(cls, answer, self._program.mistakes.enabled, raw=request.encoded)
+            document = document_of(cls, answer, raw=request.encoded)
         else:
             document = {"state": FAILED, "reason": failure_message(agent, b"", answer.reason, read=True)}
         data = msgspec.json.encode(document)

@@ -47,7 +47,6 @@ if TYPE_CHECKING:
     from participant.runtime.persistence.epochs.key_upkeep import KeyUpkeep
     from participant.runtime.shared.core import Core
     from participant.snapshots.keys.runs import ReplyLocation
-    from protocol.checks import Check
     from protocol.control.alerts import Alert
     from protocol.control.messages import Consult
     from protocol.control.operator_requests import ReadReply
@@ -99,10 +98,8 @@ class Replies(Part):
         gate: InputGate,
         turn_log: TurnLog | None,
         key_upkeep: KeyUpkeep,
-        enabled_checks: frozenset[Check],
     ) -> None:
         self._core = core
-        self.enabled_checks = enabled_checks
         self._scheduler = scheduler
         self._sleepers = sleepers
         self._sleeping = sleeping
@@ -404,7 +401,7 @@ class Replies(Part):
             return {"state": outcome.state if answer is None else ELSEWHERE, "reason": outcome.reason}
         if query.once or not came_with_token(OUTSIDE, query.message):
             self.arrived(query.agent, answer, surely=False)
-        return document_of(cls, answer, self.enabled_checks, raw=query.raw)
+        return document_of(cls, answer, raw=query.raw)
 
     # --- what happens -------------------------------------------------------------------------------------------------
 

@@ -36,9 +36,7 @@ if TYPE_CHECKING:
 _CAUSE_CHARS_MAX: Final = 300
 
 
-def document_of(
-    cls: type[Agent], answer: Answer, enabled_checks: frozenset[checks.Check], *, raw: bool
-) -> dict[str, Any]:
+def document_of(cls: type[Agent], answer: Answer, *, raw: bool) -> dict[str, Any]:
     """Build the API document for a return value or rejection. With `raw`, the answer stays encoded, in base64."""
     if raw:
         return {"state": ANSWERED, "reply": base64.b64encode(encode(answer)).decode()}
@@ -53,10 +51,8 @@ def document_of(
         reply = _written(schema.read(answer.value, check=refuse_renamed), schema)
     except Exception as error:  # noqa: BLE001 - a class's own code may raise anything
         problem = _misfit(f"a reply of {cls.kind}", answer.type, error)
-        document = {"state": ANSWERED, **_as_stored("reply", answer.value, problem)}
-        if checks.UNTYPED_REPLY in enabled_checks:
-            document["refusal"] = checks.UNTYPED_REPLY.describe(problem)
-        return document
+        refusal = checks.UNTYPED_REPLY.describe(problem)
+        return {"state": ANSWERED, **_as_stored("reply", answer.value, problem), "refusal": refusal}
     return {"state": ANSWERED, "reply": reply}
 
 

@@ -79,7 +79,6 @@ class LocalTasks:
         gate: InputGate,
         turn_log: TurnLog | None,
         undoable_kinds: list[str],
-        cancels_dead_letters: bool,
     ) -> None:
         self.requests = requests
         self.waits = waits
@@ -91,7 +90,6 @@ class LocalTasks:
         self._gate = gate
         self._turn_log = turn_log
         self._undoable_kinds = undoable_kinds
-        self._cancels_dead_letters = cancels_dead_letters
         self._controls = TaskControls()
 
     def registered(self, table: Mapping[str, TaskControl]) -> None:
@@ -127,7 +125,7 @@ class LocalTasks:
             report = TaskReport(
                 sending=bool(self._core.machine.outgoing_bytes),
                 undoable_kinds=self._undoable_kinds,
-                cancels_dead_letters=self._cancels_dead_letters,
+                cancels_dead_letters=True,
             )
             report.tasks = dict((await self._scan(query)).found)
             report.asleep = [agent for agent in query.maybe_asleep if agent in self._sleepers.asleep]

@@ -24,7 +24,6 @@ from participant.agents.calls.errors import CallDeadlock
 from participant.agents.replay.binding import Sort
 from participant.agents.steps.errors import decode_error
 from participant.runtime.execution.replay.run import run_of
-from protocol import checks
 from protocol.control.alerts import PROGRAM_MISTAKE, Alert
 from protocol.control.tasks import TaskStatus
 from protocol.envelope import task_of
@@ -57,7 +56,7 @@ class TaskWaits:
         self._timed: set[asyncio.Future[TaskStatus]] = set()
         """The waits with a timeout, which ends any cycle that they are part of."""
         self._alert_at: dict[asyncio.Future[TaskStatus], int] = {}
-        """Under ``strict``, the instant from which each wait without a timeout may raise an alert."""
+        """The instant from which each wait without a timeout may raise an alert."""
 
     def wait(self, context: Context, token: str, timeout_ns: int | None) -> Coroutine[Any, Any, TaskStatus]:
         """Return an awaitable for the final status of a task."""
@@ -115,7 +114,7 @@ class TaskWaits:
             self._timed.add(future)
             timeout = TimeoutError(f"task {token!r} has not finished in time, and continues")
             timer = clock.call_at(clock.now() + left_ns, partial(_fail, future, timeout))
-        elif checks.ENDLESS_WAIT in context.enabled_checks:
+        else:
             self._alert_at[future] = clock.now() + _STALLED_MINUTES * 60 * 1_000_000_000
         asking = self._core.tasks.spawn(
             self._ask(future, token, exists=exists),

@@ -41,7 +41,6 @@ from participant.runtime.execution.calls.deadlock_detector import DeadlockDetect
 from participant.runtime.execution.calls.outgoing_call import OutgoingCall
 from participant.runtime.execution.calls.replacements import ReplacementGuard
 from participant.runtime.execution.replay.run import HandlerRun, run_of
-from protocol import checks
 from protocol.calls import (
     CALL,
     CANCELLED,
@@ -111,8 +110,7 @@ class CallRequests:
         # Phase 1: the request. From here on, the call has a journal entry.
         if not call.is_sent:
             request = await self._send_if_new(caller, run, operation, call, request)
-        if checks.DROPPED_MESSAGE in caller.host.state.mistakes.enabled:
-            dropped_messages.note_start(context, (CALL, request.type, 0, request.id))
+        dropped_messages.note_start(context, (CALL, request.type, 0, request.id))
 
         # Phase 2: what an earlier run saw here comes first: the reply to a read, a cancellation, or an error.
         if run.history.reads and (recorded_reply := run.history.reads.get(_read_key(request))):
@@ -190,7 +188,7 @@ class CallRequests:
         # Edited code may have skipped a recorded wait or side effect, and must not do something new in its place.
         if (workflow := run.top.workflow) is not None and call.is_new(request_id):
             await workflow.guard.before_new(f"call {request.target}", operation)
-        if checks.OMITTED_EFFECT in run.context.enabled_checks and call.is_new(request_id):
+        if call.is_new(request_id):
             await self._replacements.before_call(run, operation, f"a call of {request.target} with {request.type}")
         return request
 
@@ -238,9 +236,8 @@ class CallRequests:
         if note.read:
             caller.reads[request.id] = request
         # `on_start` and `on_restored` are retried until they succeed, so failing their call again breaks no cycle.
-        insists = caller.host.in_lifecycle_turn and caller.context.attempt > 1
-        if checks.ACTED_FIRST in caller.host.state.mistakes.enabled:
-            insists = insists or withdrawal.applies_to(caller.host)
+        is_lifecycle_retry = caller.host.in_lifecycle_turn and caller.context.attempt > 1
+        insists = is_lifecycle_retry or withdrawal.applies_to(caller.host)
         return Wait(note.since, request.id, caller.host.id, note.target, request.type, insists)
 
     async def _wait(self, caller: CallingTurn, wait: Wait, timeout_ns: int | None) -> None:
@@ -342,7 +339,7 @@ class CallRequests:
         target = decode_note(entry.result).target
         if target == caller.host.id:
             raise CallDeadlock(f"{target} waits for its own result: give the child another name")
-        insists = checks.ACTED_FIRST in caller.host.state.mistakes.enabled and withdrawal.applies_to(caller.host)
+        insists = withdrawal.applies_to(caller.host)
         await self._wait(caller, Wait(since, entry.key, caller.host.id, target, entry.name, insists), timeout_ns)
         note = decode_note(caller.entry(entry.name, entry.key).result)
         if note.error:

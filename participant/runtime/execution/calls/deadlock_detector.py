@@ -1,8 +1,8 @@
 """Sends and forwards deadlock probes, and breaks the cycles that they find.
 
 A waiting turn periodically sends a *probe* along the wait-for graph. If it comes back, there is a deadlock, and the
-newest call in the cycle fails. `participant.agents.calls.deadlocks` decides which calls a probe follows. At level 3 of
-``strict``, `Withdrawals` breaks the cycle instead.
+newest call in the cycle fails. `participant.agents.calls.deadlocks` decides which calls a probe follows. Among
+ordinary handlers, `Withdrawals` breaks the cycle instead.
 
 A turn is part of the graph in three states: while it runs, while it is suspended, and while it holds its agent between
 two attempts. Each state has its own ``probed`` method.

@@ -30,7 +30,7 @@ class HeldCallers:
         signal: Sends a signal from an agent, if its target is reachable. Takes the target, the type and the body.
         stamp: Returns the time for a new call.
         reschedule: Runs an agent whose backoff has ended early.
-        withdrawals: Breaks the cycles at level 3 of ``strict``.
+        withdrawals: Breaks the cycles among ordinary handlers.
     """
 
     def __init__(

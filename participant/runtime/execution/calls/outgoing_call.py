@@ -30,7 +30,6 @@ from participant.effects.entries import intent_digest
 from participant.runtime.execution.edits.edited_calls import CallEdits
 from participant.runtime.execution.replay.call_matching import report_edit
 from participant.runtime.execution.replay.identities import TurnSurroundings, in_workflow
-from protocol import checks
 from protocol.calls import CALL
 from protocol.errors import LocalProtocolError
 
@@ -147,8 +146,6 @@ class OutgoingCall:
         run = self._run
         history = run.history
         records = run.records
-        follows_request = run.sequencer.calls_started == records.last_request_number + 1
-        records.last_request_number = run.sequencer.calls_started
         if request_id in history.requests:
             return
         target, name, _ = self.request
@@ -164,9 +161,7 @@ class OutgoingCall:
             errors_seen=run.errors_seen,
             timeouts=run.sequencer.timeouts_around(self.lane) if run.sequencer.timers else (),
         )
-        # A write for each call would slow down a loop of calls. Their ids do not depend on their messages, so the other
-        # agent still recognizes them after a rollback. Only `Context.patched` between two of them needs the record.
-        history.due |= checks.OMITTED_EFFECT in run.context.enabled_checks or not (self.placed and follows_request)
+        history.due = True
 
     def _is_edit_of(self, request_id: bytes) -> bool:
         """Whether a deploy has only edited a workflow's recorded call."""
@@ -207,8 +202,7 @@ class OutgoingCall:
 
     def _replaced(self) -> bytes | None:
         """The id of an earlier call that this one may be a changed version of."""
-        any_target = checks.REDIRECTED_CALL in self._run.context.enabled_checks
-        in_journal = self._ids.find_replaced(self.request, self.lane, any_target=any_target)
+        in_journal = self._ids.find_replaced(self.request, self.lane)
         if in_journal is not None:
             return in_journal
         # After a rollback, unchanged code rightly makes other calls only if it has another state or other replies.

@@ -1,4 +1,4 @@
-"""Under ``strict``, holds back calls, messages and outputs that may replace a side effect of an earlier run."""
+"""Holds back calls, messages and outputs that may replace a side effect of an earlier run."""
 
 from __future__ import annotations
 

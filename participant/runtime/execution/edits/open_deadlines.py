@@ -3,13 +3,8 @@
 If a deploy removes the open pause, the 30-day wait behind it gets that pause's deadline. A wait is *overtaken* if the
 edited code does something new before it.
 
-=========================  ==============================  ===========================================
-the wait                   may also be                     its deadline
-=========================  ==============================  ===========================================
-overtaken, another length                                  Starts again.
-overtaken, same length     the old one, behind a new step  Starts again under `INHERITED_DEADLINE`.
-a longer sleep             the old one, made longer        Counts from the old start under that check.
-=========================  ==============================  ===========================================
+An overtaken wait starts again. A longer sleep that is not overtaken may be the old one, so it counts from the old
+start.
 
 The history has the end of a sleep, and the start of any other wait. Times and lengths are in nanoseconds.
 """
@@ -21,8 +16,6 @@ from typing import TYPE_CHECKING, Final
 from protocol.calls import encode
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from participant.agents.replay.history import ReplayHistory
     from protocol.epochs.journal import Position
 
@@ -30,23 +23,22 @@ _OVERTAKEN: Final = b"cleancut wait overtaken\0"
 
 
 class OpenDeadlines:
-    """The deadlines of one run. `may_extend` gets the description of an unclear edit, and decides it."""
+    """The deadlines of one run."""
 
-    def __init__(self, history: ReplayHistory, may_extend: Callable[[str], bool]) -> None:
+    def __init__(self, history: ReplayHistory) -> None:
         self._history = history
-        self._may_extend = may_extend
 
     def overtake(self, wait: Position) -> None:
         """Note that the code does something new before an open wait. After a crash, that would not look new."""
         self._history.replace_read(_OVERTAKEN + encode(wait), b"1")
 
-    def starts_again(self, wait: Position, *, is_resized: bool) -> bool:
+    def starts_again(self, wait: Position) -> bool:
         """Whether a wait or a timeout gets its whole length. That happens once for each deploy that overtakes it."""
         key = _OVERTAKEN + encode(wait)
         if not self._history.reads.get(key):
             return False
         self._history.replace_read(key, b"")
-        return is_resized or self._may_extend("does something new before the open wait")
+        return True
 
     def adjust(self, wait: Position, length: int, old_length: int, now: int) -> None:
         """Correct the recorded time of a wait that other code has begun, and that has no outcome."""
@@ -57,12 +49,12 @@ class OpenDeadlines:
         is_sleep = not wait[3]
         is_resized = length != old_length
         start_of_sleep = ("start of sleep", *wait[1:])
-        if self.starts_again(wait, is_resized=is_resized):
+        if self.starts_again(wait):
             if is_sleep:
                 history.replace_time(start_of_sleep, now)
             history.replace_time(wait, now + length if is_sleep else now)
         elif is_sleep and is_resized:
             # After a second edit, the old length no longer leads to the start.
             end = history.time(start_of_sleep, recorded - old_length) + length
-            if end > recorded and self._may_extend("has a longer sleep in the place of the open one"):
+            if end > recorded:
                 history.replace_time(wait, end)

@@ -54,7 +54,7 @@ class Renames:
             self._renamed[old.position] = operation
 
     def _is_added_before(self, call: StepCall, old: RecordedCall) -> bool:
-        """Under ``strict=3``: whether a ``repeatable`` step cannot be this one, because other records come first."""
+        """With a script: whether a ``repeatable`` step cannot be this one, because other records come first."""
         if not call.repeatable or self._records.history.script_origin is None:
             return False
         left = (record for record in self._records.matcher.unmatched.values() if record.position not in self._renamed)

@@ -16,8 +16,6 @@ from participant.agents.replay.history import LIMIT, is_about
 from participant.effects.entries import Kind, intent_digest
 from participant.runtime.execution.edits.edited_waits import FOREVER, EditedWaits
 from participant.runtime.execution.edits.open_deadlines import OpenDeadlines
-from participant.state.warn_once import warn_once
-from protocol import checks
 
 if TYPE_CHECKING:
     from participant.agents.exchanges.deadlines import Deadlines
@@ -45,7 +43,7 @@ class WaitGuard:
         self._follows_deploy = bool(self.edits.missing) or self.edits.has_other_code or run.records.has_other_code
         self._timeouts = deadlines.recorded() if self.edits.missing else {}
         """Whether each timeout of the earlier runs has ended."""
-        self._open_deadlines = OpenDeadlines(run.history, self._may_extend)
+        self._open_deadlines = OpenDeadlines(run.history)
         self.open_at_deploy: set[Position] = set()
         """The places where this run has found a question of other code, whose answer no run has used."""
 
@@ -90,21 +88,10 @@ class WaitGuard:
             timeouts = sorted(timer for timer in unreached if timer[1] == call.lane)
             self.edits.remove(waits + timeouts, step.position)
 
-    def before_timeout(self, timer: Position, duration: int) -> None:
+    def before_timeout(self, timer: Position) -> None:
         """Keep a timeout from getting the deadline of an open one that a deploy has removed."""
-        if self._open_deadlines.starts_again(timer, is_resized=self._deadlines.is_resized(timer, duration)):
+        if self._open_deadlines.starts_again(timer):
             self._deadlines.restart(timer)
-
-    def _may_extend(self, edit: str) -> bool:
-        context = self._run.context
-        if checks.INHERITED_DEADLINE in context.enabled_checks:
-            return True
-        warning = (
-            f"workflow {context.self_id.partition('/')[0]}: this code {edit}, and the old deadline applies. "
-            "If you have removed a wait, the next one ends too early. Put the edit under ctx.patched, or set strict=2"
-        )
-        warn_once(checks.INHERITED_DEADLINE.describe(warning))
-        return False
 
     def refused_message(self, wait: Position) -> None:
         """Check a receive whose recorded message does not pass its filter."""

@@ -9,7 +9,7 @@ Blocking an unfinished step also hides its nested steps, but an adapter's cleanu
 So a step with `StepSpec.catches_up` is replayed too, if it is safe to call again.
 This also applies to a finished step if the handler received the cancellation instead of its outcome.
 
-Under ``strict=3``, a deploy may have put a new ``repeatable`` step before a payment. That step is not blocked, and its
+A deploy may have put a new ``repeatable`` step before a payment. That step is not blocked, and its
 error is a failed attempt. Otherwise the cleanup would not see the payment.
 
 A rollback also erases the turn's requests, although their receivers may have paid, or be halfway through a refund. Only

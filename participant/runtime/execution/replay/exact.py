@@ -54,7 +54,7 @@ class ExactReplay:
         context = run.context
         # A workflow commits only before its function starts, and after it has ended.
         is_restarted = bool(context.commit_count) and not (context.is_workflow or run.follows_commit)
-        self.script = Script(run.unreached, context.enabled_checks, is_restarted=is_restarted)
+        self.script = Script(run.unreached, is_restarted=is_restarted)
         return self.script
 
     def report_early_requests(self) -> None:

@@ -50,7 +50,7 @@ def record_answer(
     """Return the answer for a name, and record it.
 
     `has_just_restarted`: the handler has started from its top after a commit, and has made no call since.
-    `has_lines_left`: under ``strict=3``, an earlier run has made further requests in the asking lane.
+    `has_lines_left`: an earlier run has made further requests in the asking lane.
     """
     history = records.top.history
     version = records.code_version

@@ -5,9 +5,8 @@ the tested coroutine is awaited or closed, the turn fails if it tries to:
 
 * commit, or reject its message;
 * run any step, question or call, if the tested coroutine is no longer referenced and so can never be awaited;
-* with ``strict_await``, run one that the testing task, or a child of it, created after the test.
+* run one that the testing task, or a child of it, created after the test.
 
-The last case is only a warning by default, because a valid program may await the tested coroutine later.
 A failure stands even if the handler catches the error.
 
 `participant.runtime.execution.replay.unawaited` deals with a coroutine that is neither tested nor awaited.
@@ -25,8 +24,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from participant.agents.steps.rules import TruthTest, TurnSteps
 from participant.runtime.execution.replay.unawaited import Unawaited, describe_operation
-from participant.state.warn_once import warn_once
-from protocol import checks
 
 if TYPE_CHECKING:
     from collections.abc import Generator
@@ -131,32 +128,19 @@ async def _guarded(
     context: Context, calls: TurnSteps, coroutine: Coroutine[Any, Any, Any], earlier: list[Any]
 ) -> object:
     """Run an operation, unless it may depend on a truth test. `earlier` has the coroutines tested before it."""
-    suspects: list[TruthTest] = []
     try:
         for _ in range(_START_ITERATIONS):
             open_tests = (test for test in calls.truth_tests if test.is_open)
-            suspects = [test for test in open_tests if test.coroutine in earlier or test.proxy() is None]
-            if not suspects:
+            if not any(test.coroutine in earlier or test.proxy() is None for test in open_tests):
                 break
             await asyncio.sleep(0)
         else:
-            _fail_or_warn(context, calls, suspects)
+            calls.fail_if_not_awaited(context.self_id)
         if calls.broken is not None:
             raise calls.broken
         return await coroutine
     finally:
         coroutine.close()
-
-
-def _fail_or_warn(context: Context, calls: TurnSteps, suspects: list[TruthTest]) -> None:
-    if checks.MISSING_AWAIT in context.enabled_checks or any(test.proxy() is None for test in suspects):
-        calls.fail_if_not_awaited(context.self_id)
-        return
-    kind = context.self_id.partition("/")[0]
-    warn_once(
-        f"kind {kind}: {suspects[0].description} was used as a condition without `await`, and counted as true. "
-        "Await it first, or test `is not None`. Participant(strict=True) makes this an error"
-    )
 
 
 def _others_open(tests: tuple[TruthTest, ...], new: TruthTest) -> list[TruthTest]:

@@ -12,7 +12,6 @@ from participant.agents.steps.identity import Identity, Match, compare, decode_i
 from participant.agents.steps.rules import AskCall, Call, StepCall, outcome_of
 from participant.effects.entries import Kind, took_effect
 from participant.state.held import has_changed
-from protocol import checks
 from protocol.calls import CALL, decode_note
 from protocol.errors import LocalProtocolError
 
@@ -145,7 +144,6 @@ class RestartedHandler:
             committed,
             something_else_came_next=self.has_passed_records(run),
             has_read_committed=context.has_read_committed,
-            stops_if_unsure=checks.REPEATED_COMMIT in context.enabled_checks,
         )
 
     def has_passed_records(self, run: HandlerRun) -> bool:

@@ -65,7 +65,6 @@ from participant.runtime.execution.replay.records import RunRecords
 from participant.runtime.execution.replay.repetitions import RestartedHandler
 from participant.runtime.execution.replay.sequencer import Sequencer
 from participant.runtime.execution.replay.state import RunState
-from protocol import checks
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -115,8 +114,8 @@ class HandlerRun(RunState):
         )
 
         self.exact: ExactReplay | None = None
-        """Under ``strict=3``, compares the handler's requests with its script."""
-        if checks.EXACT_REPLAY in context.enabled_checks and context.has_script:
+        """Compares the handler's requests with its script."""
+        if context.has_script:
             self.exact = ExactReplay(self)
 
         self.restarted: RestartedHandler | None = None
@@ -133,7 +132,7 @@ class HandlerRun(RunState):
         self.workflow: WorkflowRun | None = None
         """In a workflow's run: its errors, timeouts and children."""
         self.is_blocking = False
-        """Under ``strict``: whether the handler itself runs in a thread."""
+        """Whether the handler itself runs in a thread."""
         self.last_request_id = b""
         """The id of the latest request to another agent, including requests sent inside steps."""
 
@@ -164,11 +163,11 @@ class HandlerRun(RunState):
 
     @cached_property
     def omissions(self) -> Omissions:
-        """The checks of ``strict``. A first run rarely needs them."""
+        """The checks for omitted side effects. A first run rarely needs them."""
         return Omissions(self, self.records, self.store, self.unreached)
 
     def _situation(self) -> Situation:
-        return Situation(self.context.enabled_checks, self.cancelling.is_requested, self.is_automatic_retry)
+        return Situation(self.cancelling.is_requested, self.is_automatic_retry)
 
     def _inner_cancelling(self) -> list[RunCancelling]:
         return [inner.cancelling for inner in self.step_runs]
@@ -298,7 +297,7 @@ class HandlerRun(RunState):
 
     def _keep_watching_steps(self) -> None:
         detector = self.sequencer.detector
-        if detector is None or checks.CHANGE_IN_STEP not in self.context.enabled_checks:
+        if detector is None:
             return
         waiting = filter(awaited_future, self.sequencer.tasks)
         # A handler's thread cannot be cancelled, and its changes would look like those of a step.

@@ -1,4 +1,4 @@
-"""Under ``strict=3``, keeps an agent's turn from ending before it has reached its script.
+"""Keeps an agent's turn from ending before it has reached its script.
 
 Edited code may make no request at all, and then has no run that could notice what it omits.
 """

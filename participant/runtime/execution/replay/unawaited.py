@@ -35,7 +35,7 @@ class Unawaited(msgspec.Struct):
     interruptions: int
 
     def report(self, calls: TurnSteps) -> None:
-        """Warn or fail the turn, now that it is too late to await it."""
+        """Fail the turn, now that it is too late to await it."""
         context = self.context
         if inspect.getcoroutinestate(self.coroutine) != inspect.CORO_CREATED or self._was_interrupted(calls):
             return
@@ -45,12 +45,9 @@ class Unawaited(msgspec.Struct):
             f"{subject} {kind}: {describe_operation(self.operation)} was never awaited, so it has not run. Add `await`"
         )
         warn_once(mistake)
-        if checks.DROPPED_STEP in context.enabled_checks:
-            calls.never_awaited = calls.never_awaited or context.fail_turn(checks.DROPPED_STEP.describe(mistake))
-            # An enclosing step must fail too, or a retry would get past the mistake with its recorded result.
-            calls.broken = calls.broken or calls.never_awaited
-        elif context.is_workflow:
-            context.host.state.mistakes.alert(checks.NEVER_AWAITED, kind, mistake)
+        calls.never_awaited = calls.never_awaited or context.fail_turn(checks.DROPPED_STEP.describe(mistake))
+        # An enclosing step must fail too, or a retry would get past the mistake with its recorded result.
+        calls.broken = calls.broken or calls.never_awaited
 
     def _was_interrupted(self, calls: TurnSteps) -> bool:
         run = self.context.run

@@ -22,7 +22,6 @@ from participant.agents.blocking import BlockingContext
 from participant.agents.hosting.in_threads import call_hooked
 from participant.agents.hosting.running import IN_THREAD
 from participant.runtime.execution.replay.run import run_of
-from protocol import checks
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -163,8 +162,7 @@ class BlockingTurns:
         result = None
         failure = None
         thread.in_call = True
-        if checks.CHANGE_IN_STEP in context.enabled_checks:
-            run_of(context).is_blocking = True
+        run_of(context).is_blocking = True
         try:
             if thread.interrupted:
                 raise asyncio.CancelledError  # noqa: TRY301 - handled like a cancelled call

@@ -228,11 +228,9 @@ class Canceller:
 
     @staticmethod
     def final_if_cleaned_up(turn: Turn, error: BaseException) -> BaseException:
-        """Under ``strict``, make an error after a cleanup's commit final. An automatic retry would silently skip it."""
+        """Make an error after a cleanup's commit final. An automatic retry would silently skip it."""
         context = turn.context
         cancellation = run_of(context).cancelling.event
-        if checks.INCOMPLETE_CLEANUP not in context.enabled_checks:
-            return error
         if cancellation is None or not cancellation.seen or cancellation.is_cleaning_up:
             return error
         is_failure = isinstance(error, Exception) and rejection_in(error) is None
@@ -267,8 +265,7 @@ class Canceller:
             parked and cancellation.was_seen and run.records.is_behind(run.sequencer.calls_started)
         )
         cleaning_up = cleaning_up or (isinstance(run.restarted, ResumedCleanup) and not run.follows_commit)
-        is_checked = checks.INCOMPLETE_CLEANUP in context.enabled_checks
-        if is_checked and cancellation.seen and isinstance(error, Exception) and rejection_in(error) is None:
+        if cancellation.seen and isinstance(error, Exception) and rejection_in(error) is None:
             cleaning_up = True  # the error may have come just before a refund
         if run.sagas is not None and run.sagas.owes_compensation:
             # Unless the next run will get the cancellation, ending here would leave the saga's actions standing.

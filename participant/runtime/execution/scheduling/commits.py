@@ -9,8 +9,8 @@ Rules:
       the state or send something a second time, the attempt fails.
     * Any other commit that would leave an *unmatched* step (one that an earlier run finished and this run has not
       reached) parks the turn for an operator, since the next turn could repeat that step.
-    * Under ``strict``, a commit fails the turn if it may apply a change twice, or forget a step that a crash would
-      repeat. Without ``strict`` it warns.
+    * A commit fails the turn if it may apply a change twice, or forget a step that a crash would
+      repeat.
     * During a handover the handler stays blocked in its commit, so that no step is interrupted. A cancelled handler
       runs to completion, since it would not run again.
 
@@ -102,9 +102,8 @@ class Commits:
         is_replayed = context.commit_count and not run.follows_commit and not _has_changes(host, context, run)
         if run.exact is not None and not is_replayed:
             await script_ends.before(context, "commit")
-        is_checked = checks.OMITTED_EFFECT in context.enabled_checks
         # A handler that has restarted after a commit gets the more specific errors below.
-        if is_checked and has_sends(context) and (context.has_read_committed or not run.restarted):
+        if has_sends(context) and (context.has_read_committed or not run.restarted):
             await self._replacements.before_sends(context)
         if context.sends:
             await run.store.record_beginning()
@@ -219,7 +218,7 @@ class Commits:
         if not unmatched or self._steps is None:
             _check_other_tasks(context, run, pending.lanes)
             # An adapter's conversation keeps its own position, and also commits when it fails halfway.
-            if checks.OMITTED_EFFECT in context.enabled_checks and not context.is_conversation:
+            if not context.is_conversation:
                 run.omissions.fail_if_branch_changed()
             if restarted and not (run.cancelled or context.is_conversation):
                 _check_restarted_changes(context)
@@ -245,15 +244,11 @@ def _has_pending_changes(host: AgentHost, context: Context) -> bool:
 def _check_restarted_changes(context: Context) -> None:
     """Report a restarted handler that may have made a committed change again. A loop's next round looks the same."""
     if not context.has_read_committed and _has_pending_changes(context.host, context):
-        fails = checks.REPEATED_COMMIT in context.enabled_checks
-        # A warning names the kind, so that it is logged once for all its agents.
-        who = f"agent {context.self_id}" if fails else f"an agent of kind {context.host.agent.kind}"
-        retry = ". Then retry the message" if fails else ""
         context.report_mistake(
             checks.REPEATED_COMMIT,
-            f"{who} has restarted from the top of its handler, and ctx.commit() may apply its "
+            f"agent {context.self_id} has restarted from the top of its handler, and ctx.commit() may apply its "
             "changes a second time. Put what happens once under `if not ctx.committed:`. If the state holds the "
-            f"position of a loop, read ctx.committed once to say so{retry}",
+            "position of a loop, read ctx.committed once to say so. Then retry the message",
         )
 
 

@@ -37,7 +37,6 @@ from participant.runtime.execution.scheduling.handler_tasks import HandlerTask, 
 from participant.runtime.shared.user_code.exits import EXITS, contained
 from participant.runtime.shared.user_code.watch import WATCH
 from participant.state.fields import TURN_CONTEXT
-from protocol import checks
 from protocol.control.load import WINDOW_NS
 
 if TYPE_CHECKING:
@@ -157,7 +156,7 @@ class TurnExecutor:
                 if coroutine is not None:
                     self._start_task(scheduled, turn, HandlerTask(coroutine, watched and watched[1]), variables)
                     return False
-                if (host.journals or host.undone_effects) and checks.EXACT_REPLAY in turn.context.enabled_checks:
+                if host.journals or host.undone_effects:
                     variables.run(require_script, turn.context)
                 result = turn.commit(now)
             except EXITS as error:
@@ -243,13 +242,12 @@ class TurnExecutor:
         try:
             try:
                 work = handler.coroutine if self._hooks is None else self._hooks.finish(turn, handler.coroutine)
-                is_exact = checks.EXACT_REPLAY in scheduled.host.state.mistakes.enabled
                 try:
-                    await (finish_script(turn.context, work) if is_exact else work)
+                    await finish_script(turn.context, work)
                 finally:
                     if (run := turn.context.run) is not None and run.sagas is not None:
                         await run.sagas.finish(sys.exception())
-                if checks.OMITTED_EFFECT in turn.context.enabled_checks and has_sends(turn.context):
+                if has_sends(turn.context):
                     await self._calls.replacements.before_sends(turn.context)
             except EXITS as error:
                 raise contained(error) from error
@@ -277,7 +275,7 @@ class TurnExecutor:
             # The turn was abandoned, and its message may already be running again, here or on another host. A handler
             # that has swallowed its cancellation must not commit that message a second time.
             return
-        if turn.context.attempt > 1 and failure is None and checks.OMITTED_EFFECT in turn.context.enabled_checks:
+        if turn.context.attempt > 1 and failure is None:
             run_of(turn.context).omissions.fail_if_branch_changed()
         calls = turn.context.calls
         if calls is not None and calls.broken is not None:
@@ -319,8 +317,7 @@ class TurnExecutor:
             retryable.save_with_commit(host, turn)
         inherited = before_commit.entry_of(host, turn.context.turn_id)
         effects = entry_after_commit(run, inherited)
-        if checks.OVERTAKEN_RETRY in host.state.mistakes.enabled:
-            effects = overtaken.with_written_keys(host, turn.envelope, effects)
+        effects = overtaken.with_written_keys(host, turn.envelope, effects)
         effects = with_trace(turn.context, effects)
         run.is_committing = True
         try:

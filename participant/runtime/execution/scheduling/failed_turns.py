@@ -22,7 +22,6 @@ from participant.effects.parked import Parked
 from participant.runtime.execution.replay.resumed_cleanup import error_if_cleanup_missed
 from participant.runtime.execution.replay.run import existing_run, run_of
 from participant.runtime.shared.user_code.tracebacks import traceback_of
-from protocol import checks
 from protocol.errors import LocalProtocolError, NoHost, SnapshotError
 from protocol.limits import TRACEBACKS_MAX
 
@@ -88,8 +87,7 @@ class FailedTurns:
         if turn.context.run is not None:
             error = error_if_cleanup_missed(run_of(turn.context), error)
             error = self._cancelling.final_if_cleaned_up(turn, error)
-            if checks.DROPPED_MESSAGE in turn.context.enabled_checks:
-                error = dropped_messages.check_cancellation(turn, error) or error
+            error = dropped_messages.check_cancellation(turn, error) or error
             if self._cancelling.end_if_cancelled(turn, error):
                 return
         calls = turn.context.calls

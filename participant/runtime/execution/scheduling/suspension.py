@@ -23,7 +23,6 @@ from participant.agents.hosting.cancelling import CANCELLATION
 from participant.runtime.execution.replay.run import existing_run, is_busy, run_of
 from participant.snapshots.sleepers import without_bodies
 from participant.state.encoding.json_schema import json_schema
-from protocol import checks
 from protocol.calls import CALL
 from protocol.epochs.sleeping_turns import SleepingQuestion, SleepingTurn
 from protocol.limits import SLEEPING_MESSAGES_MAX
@@ -43,22 +42,13 @@ def may_be_suspended(host: AgentHost, *, throttled: bool = False) -> bool:
     """Whether the agent has a running turn, its class allows suspension, and it could sleep afterwards."""
     if host.turn is None or host.turn.stays_awake or not host.on_demand:
         return False
-    if not (host.agent.__cleancut_sleeps__ or (throttled and _may_restart(host.turn.context))):
+    if not (host.agent.__cleancut_sleeps__ or throttled):
         return False
     if host.hold_reason:
         return False  # nothing would wake it on a worker that can read its message
     # With a custom `capture`, nothing stops a handler's `finally` from changing the state after its turn.
     must_stay_awake = host.capture_cell is not None or host.in_lifecycle_turn or host.dead_letters or host.retries
     return not must_stay_awake and len(host.mailbox) <= SLEEPING_MESSAGES_MAX
-
-
-def _may_restart(context: Context) -> bool:
-    """Whether a throttled turn may be suspended although its class has not asked for that."""
-    # Without `strict`, only a turn that has done nothing yet is, since a handler may not expect the cancellation.
-    run = run_of(context)
-    if checks.LONG_QUEUE in context.enabled_checks:
-        return True
-    return not context.committed and run.sequencer.calls_started == run.calls.queued
 
 
 def progress_of(host: AgentHost) -> tuple[int, ...]:

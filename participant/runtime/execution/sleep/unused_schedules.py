@@ -27,7 +27,6 @@ class UnusedSchedules(Part):
     def __init__(self, core: Core, program: Program, sleepers: Sleepers) -> None:
         self._core = core
         self._sleepers = sleepers
-        self._raises_alerts = checks.UNUSED_SCHEDULE in program.mistakes.enabled
         self._alerts: dict[str, Alert] = {}
         """By kind, until its first agent is here."""
         self._unchecked = [cls for cls in program.classes if cls.__cleancut_schedules__ and cls.kind in program.hosted]
@@ -44,10 +43,7 @@ class UnusedSchedules(Part):
                     f'Participant({cls.__name__}("main"))'
                 )
                 log.warning("%s", mistake)
-                if self._raises_alerts:
-                    self._alerts[cls.kind] = Alert(
-                        kind=PROGRAM_MISTAKE, detail=checks.UNUSED_SCHEDULE.describe(mistake)
-                    )
+                self._alerts[cls.kind] = Alert(kind=PROGRAM_MISTAKE, detail=checks.UNUSED_SCHEDULE.describe(mistake))
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
         if self._alerts:

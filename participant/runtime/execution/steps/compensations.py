@@ -1,4 +1,4 @@
-"""Decides what becomes of a hand-written compensation when its turn is cancelled or rejected.
+"""Reports a hand-written compensation that is lost because its turn is cancelled or rejected.
 
 A step that nobody awaits is not tried again, or a cancelled trip would book its flight after the refund. But a saga
 that is written with ``try`` and ``except`` needs the opposite for its refund.
@@ -7,8 +7,7 @@ Rules:
     1. A step that is not ``repeatable`` counts as a *compensation* if it starts while an exception is being handled,
        or in a task that was started then. A fallback looks the same.
     2. It stops counting when it ends, when a timeout gives it up, or when the turn starts it again.
-    3. Below level 2 of ``strict``, it keeps its ``retry=`` through a cancellation or a rejection.
-    4. If it is lost all the same, the log warns. From level 2, that raises an alert.
+    3. If a cancellation or a rejection gives it up, that raises an alert.
 
 Nothing is stored. `participant.runtime.execution.sagas` has the durable form, and needs none of this.
 """
@@ -37,22 +36,11 @@ log = logging.getLogger("cleancut.participant.steps")
 class Compensation:
     """One step that counts as a compensation."""
 
-    def __init__(self, owner: Compensations, call: StepCall) -> None:
-        self._owner = owner
+    def __init__(self, call: StepCall) -> None:
         self.call = call
         self.step: RunningStep | None = None
         """None until it has started in this process. A pending cancellation keeps it from starting."""
         self.is_interrupted = False
-
-    def attach(self, step: RunningStep) -> None:
-        """Note the running step that does its work."""
-        self.step = step
-        step.compensation = self
-
-    @property
-    def keeps_retrying(self) -> bool:
-        """Whether it is tried again although nothing may await it."""
-        return self._owner.protects(self)
 
 
 class Compensations:
@@ -80,16 +68,11 @@ class Compensations:
             if (compensation.is_interrupted or self._run.is_cut_short) and _repeats(call, compensation.call):
                 del self._open[compensation]
 
-    def protects(self, compensation: Compensation) -> bool:
-        """See `Compensation.keeps_retrying`."""
-        is_given_up = checks.ABANDONED_COMPENSATION in self._run.context.enabled_checks
-        return self._run.is_cut_short and compensation in self._open and not is_given_up
-
     def turn_ended(self) -> None:
         """Report each compensation that the cancellation or the rejection has lost, as soon as that is certain."""
         for compensation in self._open if self._run.is_cut_short else ():
             step = compensation.step
-            if step is not None and (step.task.done() or step.calling or compensation.keeps_retrying):
+            if step is not None and (step.task.done() or step.calling):
                 step.task.add_done_callback(partial(self._report_if_failed, compensation.call))
             else:
                 self._report(compensation.call)

@@ -70,7 +70,6 @@ from participant.runtime.execution.steps.gate import StepGate, StepSuspended
 from participant.runtime.execution.steps.inner import misses_calls
 from participant.runtime.execution.steps.parking_delay import is_settled_meanwhile
 from participant.runtime.execution.steps.running import RunningStep
-from protocol import checks
 from protocol.control.gaps import NO_GAPS
 from protocol.epochs.course import IN_DOUBT, RAN, Course, without_course
 from protocol.epochs.journal import CHANGED_STATE, LOST_ENUM
@@ -256,12 +255,11 @@ class Dispatcher:
             state.token = call.position_id = self.token_at(host, context, position, 0)
             state.calls.tokens[call.position_id] = None
         state.calls.asked.add(position)
-        if checks.DROPPED_MESSAGE in host.state.mistakes.enabled:
-            dropped_messages.note_start(context, position)
+        dropped_messages.note_start(context, position)
 
     async def _require_earlier_calls(self, state: _CallState) -> None:
         """Hold a new side effect until the replay has made the agent calls of earlier runs, which it might replace."""
-        if checks.OMITTED_EFFECT in state.context.enabled_checks and _is_new_side_effect(state.run, state.call):
+        if _is_new_side_effect(state.run, state.call):
             wanted = f"step {plain_name(state.call.name)}"
             for behind in state.run.runs_at_risk():
                 await behind.omissions.require_earlier_calls(Moment.STEP, state.operation, wanted)
@@ -488,7 +486,7 @@ class Dispatcher:
         workflow = run.top.workflow if context.within else run.workflow
         if workflow is not None and workflow.guard.edits.missing and _is_new_action(run, call):
             # Edited code has skipped a recorded wait, which may have been the approval of this step.
-            is_read = not is_side_effect(call.traits, call.key, context.enabled_checks)
+            is_read = not is_side_effect(call.traits)
             await workflow.guard.before_new(f"run step {plain_name(call.name)}", state.operation, is_read=is_read)
 
         # Phase 2: prepare the ledger for the claim.
@@ -574,7 +572,7 @@ class Dispatcher:
         # The step has its own task, so that it records its outcome even if this wait is cancelled.
         step, ended = self._begin_or_join(state, call, do, existing, slot, permit)
         if state.operation.compensation is not None:
-            state.operation.compensation.attach(step)
+            state.operation.compensation.step = step
         started = (run.top.calls if context.within else state.calls).started
         started[call.position] = call.traits  # if the turn fails from here on, it may be half done
         if call.bound_values is not None:
@@ -600,7 +598,7 @@ class Dispatcher:
         except Exception as error:
             if not step.doubt.attempts:
                 started.pop(call.position, None)
-            elif checks.KNOWN_OUTCOME in context.enabled_checks and ends_attempt(context, step.call, error):
+            elif ends_attempt(context, step.call, error):
                 state.operation.hidden_error = error
             raise
 
@@ -919,7 +917,7 @@ class Dispatcher:
 def _is_first_execution(state: _CallState, do: Do) -> bool:
     """Whether a step is a side effect that no turn has claimed before."""
     call = state.call
-    if not isinstance(call, StepCall) or not is_side_effect(call.traits, call.key, state.context.enabled_checks):
+    if not isinstance(call, StepCall) or not is_side_effect(call.traits):
         return False
     undone = state.host.undone_effects
     return not state.run.records.was_started(call.position) and undone is not None and not undone.was_given(do.token)

@@ -1,4 +1,4 @@
-"""Under ``strict``, fails the turns that get a step's result in which an enum has lost its class.
+"""Fails the turns that get a step's result in which an enum has lost its class.
 
 The step has taken effect, so its result is recorded all the same, with a note. The note fails each attempt until the
 code or the declared type changes. A retry then decodes the record as the new type, and does not call the step again.
@@ -40,11 +40,7 @@ def encode_with_note(context: Context, call: StepCall, value: object) -> tuple[b
 
 def refuse_lost_enum(context: Context, call: StepCall, notes: str) -> None:
     """Fail the turn if the running code has written such a note."""
-    if (
-        checks.UNTYPED_ENUM in context.enabled_checks
-        and not context.closed
-        and (part := note_in(notes, _prefix(context, call)))
-    ):
+    if not context.closed and (part := note_in(notes, _prefix(context, call))):
         raise context.fail_turn(
             checks.UNTYPED_ENUM.describe(
                 f"agent {context.self_id}: the {part} is under Any, so it would come back as its plain value. "

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 
 from participant.agents.calls.errors import repairable
 from participant.effects.entries import plain_name
-from participant.state.warn_once import warn_once
 from protocol import checks
 from protocol.limits import KEYS_KEPT_SECONDS
 
@@ -24,7 +23,6 @@ class ExpiredKeys:
     """Checks the ledger entries that the first run of a turn finds. `keep_seconds` is the setting ``keep_tokens``."""
 
     def __init__(self, keep_seconds: float | None) -> None:
-        self._rejects = keep_seconds is not None
         self._lifetime_ns = (keep_seconds or KEYS_KEPT_SECONDS) * 1e9
 
     def check(self, context: Context, entry: Entry, now_ns: int) -> None:
@@ -33,13 +31,9 @@ class ExpiredKeys:
         if not (is_earlier_use and context.origin and now_ns - entry.claimed_at >= self._lifetime_ns):
             return
         step = plain_name(entry.name)
-        if self._rejects or checks.EXPIRED_TOKEN in context.enabled_checks:
-            raise repairable(
+        raise repairable(
+            checks.EXPIRED_TOKEN.describe(
                 f"token {context.origin!a} was used for an earlier input, whose step {step} is still recorded. "
                 "The token has expired, so its reply is gone. If this is a new request, send it with a new token"
             )
-        # Released programs may rely on the recorded results for a very late retry.
-        warn_once(
-            f"an input has reused an expired token, so its step {step} gets the earlier result and does not run. "
-            "Use each token for one input only. With keep_tokens= such an input is rejected"
         )

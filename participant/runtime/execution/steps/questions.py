@@ -23,7 +23,6 @@ from participant.runtime.execution.replay.run import run_of
 from participant.runtime.execution.steps.dormant_entries import DormantEntries
 from participant.runtime.execution.steps.interrupted_questions import REPLAY_SECONDS, InterruptedQuestions
 from participant.state.encoding.untyped_enums import enum_values
-from protocol import checks
 from protocol.epochs.course import ANSWERED, Course
 from protocol.epochs.journal import ANSWERED_BY
 from protocol.errors import Refused
@@ -163,7 +162,7 @@ class Questions:
     async def answer(self, token: str, value: object, by: str = "", enums: tuple[str, ...] = ()) -> Entry | None:
         """Answer a question. `by` identifies the answerer in the history.
 
-        `enums` are the `enum_values` of an answer that a strict client has converted to JSON.
+        `enums` are the `enum_values` of an answer that a client has converted to JSON.
 
         Returns:
             None if the answer was accepted, or the existing entry if the question had already ended.
@@ -172,12 +171,11 @@ class Questions:
             Refused: There is no such question.
             Unsavable: The value does not have the type that the question wants.
         """
-        needs_type = checks.UNCHECKED_ANSWER in self._runner.enabled_checks
         await self.sleeping.ask_again(token)
         if not self._why_parked(token):
             await self.interrupted.wait_asked({token})
         question = self._listed(token)
-        awaits_replay = needs_type and not self._why_parked(token)
+        awaits_replay = not self._why_parked(token)
         if awaits_replay and question is not None and question.answer is None:
             await self._wait_for_answer_type(question)
             question = self._listed(token)
@@ -185,7 +183,7 @@ class Questions:
             await asyncio.wait([withdrawal])
         schema = None if question is None else question.answer
         data = encode_given(schema, value, "answer")
-        if checks.UNTYPED_ENUM in self._runner.enabled_checks and not enums:
+        if not enums:
             enums = enum_values(value)
         check_given_enums(schema, data, enums, "answer")
         known = await self._ledger.ask(lambda: self._ledger.backend.entry(token))
@@ -196,7 +194,7 @@ class Questions:
             raise Refused("no-question", f"there is no question {token[:64]!a}")
         agent = known.assignments[-1].agent
         elsewhere = not self.sleeping.is_here(agent)
-        if needs_type and schema is None and not (known.ended or elsewhere):
+        if schema is None and not (known.ended or elsewhere):
             # An answer is final, so one of the wrong type would fail every attempt of its turn.
             reason = "its turn has not reached it again, so the answer's type cannot be checked"
             raise self._not_yet(token, reason, self._remedy(agent))
@@ -224,12 +222,10 @@ class Questions:
         return None if isinstance(response, Claimed) else response.entry
 
     def unanswerable(self) -> set[str]:
-        """Return the questions that ``strict`` would refuse to answer now. Thread-safe.
+        """Return the questions whose answers would be refused now. Thread-safe.
 
         Lists put them last. A loop that answers in order would otherwise never get to the one that their turn awaits.
         """
-        if checks.UNCHECKED_ANSWER not in self._runner.enabled_checks:
-            return set()
         agents = self.interrupted.agents()
         for host in tuple(self._hosts):
             agents |= {asked.token: host.id for asked in tuple(host.questions.values()) if asked.answer is None}

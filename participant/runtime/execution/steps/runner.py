@@ -61,7 +61,6 @@ from participant.runtime.execution.steps.undone_watch import UndoneWatch
 from participant.runtime.execution.transactions.registry import TABLES, erase_records, expire_records
 from participant.runtime.persistence.ledgers.view import Selection
 from participant.state.encoding.untyped_enums import enum_values
-from protocol import checks
 from protocol.epochs.course import SETTLED, Course
 from protocol.errors import ConfigError, FencedError, Refused, StoreError
 from protocol.limits import ROLLBACK_NOTIFY_SECONDS, STEPS_MAX
@@ -161,8 +160,6 @@ class StepRunner(Part):
         input_durable: Callable[[], Awaitable[None]] | None = None,
         before_open: Callable[[], Awaitable[None]] | None = None,
         max_steps: int = STEPS_MAX,
-        strict: bool | int = False,
-        strict_await: bool = False,
         keep_tokens: float | None = None,
         permit_client: Callable[[], PermitClient] | None = None,
     ) -> None:
@@ -186,7 +183,6 @@ class StepRunner(Part):
         self._running = RunningSteps(self._ledger, self, StepSlots(max_steps, clock.now))
         self.stay = self._running.stay
         self.wait_for_given_up = self._running.wait_for_given_up
-        self.enabled_checks = checks.enabled(strict=strict, strict_await=strict_await)
         self.gate = StepGate(self._running, self, max_steps, permit_client)
         self._caller = StepCaller(self._ledger, self.tokens, self.gate, self._running, hooks, lease)
         self.times = self._caller.times
@@ -195,7 +191,7 @@ class StepRunner(Part):
         self.end_questions = self._leftovers.turn_ended
         self.dead_letter_dropped = self._leftovers.dead_letter_dropped
         self.histories = HistoryPages(self._ledger, self.tokens, cluster, self.spawn, self.gate.flows)
-        self.undone = UndoneWatch(self._ledger, hosts, self._is_here, self.enabled_checks)
+        self.undone = UndoneWatch(self._ledger, hosts, self._is_here)
         self.doubts = DoubtWatch(self._ledger, hosts, self._is_interrupted, self.spawn)
         self.dispatcher = Dispatcher(
             self,
@@ -279,7 +275,7 @@ class StepRunner(Part):
         if handled is None or handled is self._outer_exception or is_of_saga:
             return work
         top.compensations = top.compensations or Compensations(top)
-        operation.compensation = Compensation(top.compensations, call)
+        operation.compensation = Compensation(call)
         return functools.partial(top.compensations.run, operation.compensation, run, work)
 
     def now_of(self, context: Context) -> Now:
@@ -722,8 +718,7 @@ class StepRunner(Part):
                 "under-way", f"step {token[:64]!a} is still running; wait for it to finish, or give it a timeout=..."
             )
         data = encode_given(schema, value, "result") if state is State.DONE else b""
-        if checks.UNTYPED_ENUM in self.enabled_checks:
-            check_given_enums(schema, data, enum_values(value), "result")
+        check_given_enums(schema, data, enum_values(value), "result")
         noted = self.extras.settled_with(Course(SETTLED, self._fence().incarnation, exact=False, by=by).after())
         settled = await self._ledger.ask(
             lambda: self.backend.settle(token, self._ledger.fence(), state, result=data, **noted)

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from participant.agents.steps.doubt import Doubt
 from participant.effects.entries import State
-from protocol import checks
 from protocol.control.alerts import RETRYING, Alert
 
 if TYPE_CHECKING:
@@ -26,7 +25,6 @@ if TYPE_CHECKING:
     from participant.agents.streaming import StepSource
     from participant.effects.ledger import Known
     from participant.runtime.execution.permits.permit import Permit
-    from participant.runtime.execution.steps.compensations import Compensation
     from participant.runtime.execution.steps.ledger_client import LedgerClient
     from participant.runtime.execution.steps.step_slots import StepSlots
     from participant.runtime.execution.steps.thread_slots import Slot
@@ -39,8 +37,6 @@ _FAILING_ALERT_NS: Final = 10_000_000_000
 
 class Runner(Protocol):
     """What is needed of `participant.runtime.execution.steps.runner.StepRunner`."""
-
-    enabled_checks: frozenset[checks.Check]
 
     def spawn(self, coroutine: Coroutine[Any, Any, object]) -> asyncio.Task[None] | None:
         """Do something in the background."""
@@ -64,7 +60,6 @@ class RunningStep:
         "backoff",
         "call",
         "calling",
-        "compensation",
         "doubt",
         "elsewhere",
         "failing_since",
@@ -110,7 +105,6 @@ class RunningStep:
         self.elsewhere = False
         """Its agent has moved to another participant, so its function is not called here again."""
         self.doubt = Doubt()
-        self.compensation: Compensation | None = None
         self.late = False
         """Whether an attempt of its turn has timed out, which suggests that the step is hanging."""
         self.unwanted = False

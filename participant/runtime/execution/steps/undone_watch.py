@@ -38,12 +38,10 @@ class UndoneWatch:
         ledger: LedgerClient,
         hosts: Iterable[AgentHost],
         is_here: Callable[[str], bool],
-        enabled: frozenset[checks.Check],
     ) -> None:
         self._ledger = ledger
         self._hosts = hosts
         self._is_here = is_here
-        self._enabled = enabled
         self._work: dict[str, UndoneWork] = {}
         self._alerts: dict[str, Alert] = {}
         self._refresh_at = 0
@@ -83,7 +81,7 @@ class UndoneWatch:
         for agent, undone in by_agent.items():
             if agent not in agents:
                 continue
-            work = UndoneWork(agents[agent], undone, self._enabled, self._ledger.now(), ages[agent])
+            work = UndoneWork(agents[agent], undone, self._ledger.now(), ages[agent])
             if has_all_steps:
                 self._work[agent] = work
             elif steps := work.unreached(None):
@@ -101,8 +99,7 @@ class UndoneWatch:
         if work is None or work.undone is not host.undone_effects or host.turn is None or context.closed:
             return
         now = self._ledger.now()
-        repeats_work = context.taken_in < self._ledger.fence().incarnation
-        if (deadline := work.deadline_for(host.turn, now, repeats_work=repeats_work)) is not None:
+        if (deadline := work.deadline_for(host.turn, now)) is not None:
             raise SetAside(host.id, deadline)
         if overtaken := work.overtaken_by(host.turn):
             names = ", ".join(overtaken)

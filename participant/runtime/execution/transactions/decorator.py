@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Callable
-from contextlib import nullcontext
 from functools import cached_property, wraps
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast
 
@@ -21,7 +20,6 @@ from participant.state.encoding.lenient import encode_equal
 from participant.state.encoding.schema import Schema
 from participant.state.encoding.untyped_enums import refusing_enums
 from participant.state.fields import TURN_CONTEXT
-from protocol import checks
 from protocol.errors import ConfigError, LocalProtocolError
 from protocol.postgres_url import names_postgres
 from protocol.settings import bare
@@ -58,7 +56,7 @@ class _Runner:
         async def work(opened: Transaction) -> bytes:
             result = await self._call(opened, arguments, keywords)
             # It is encoded before the commit, so a result that cannot be saved rolls the transaction back.
-            with refusing_enums() if checks.UNTYPED_ENUM in context.enabled_checks else nullcontext():
+            with refusing_enums():
                 if schema.declared is Any:
                     return encode_unannotated(result, context.self_id, label)
                 return encode_equal(schema, result, context.self_id, label)

@@ -29,7 +29,6 @@ from participant.agents.steps.rules import EVERYTHING, Parking
 from participant.runtime.execution.replay.identities import TurnSurroundings
 from participant.runtime.execution.replay.supervision import end_parked
 from participant.state.strict import StrictError
-from protocol import checks
 from protocol.calls import CALL, CHILD, CallNote, encode
 from protocol.envelope import Envelope
 from protocol.epochs.journal import OUTPUT, SEND, FinishedStep, encode_sent
@@ -63,7 +62,7 @@ class Sender:
             context.turn_id + host.id_bytes,
             records,
             run.records.has_same_input,
-            refuses_changes=checks.CHANGED_SEND in context.enabled_checks,
+            refuses_changes=True,
         )
         self._contents: dict[Send, Envelope | bytes] = {}
         """The message or payload of each send that this run has not released."""

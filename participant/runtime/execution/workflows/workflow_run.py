@@ -181,8 +181,7 @@ class WorkflowRun:
         """
         self.has_ended = self._run.is_cut_short = True
         for operation in cast("list[Operation]", [*self._sequencer.calls.values()]):
-            is_kept = operation.compensation is not None and operation.compensation.keeps_retrying
-            if operation.request is None and operation.task is not None and not is_kept:
+            if operation.request is None and operation.task is not None:
                 operation.task.cancel()
 
     async def hold_if_unproven(self, error: BaseException | None = None) -> None:

@@ -44,7 +44,7 @@ class Timeouts:
         # asyncio passes on a deadline, so the duration has lost some microseconds. A test may advance exactly to it.
         duration = round(round(max(0, min(seconds, DELAY_SECONDS_MAX)), 3) * NS_PER_SECOND)
         if (guard := self._sequencer.guard) is not None:
-            guard.before_timeout(timer, duration)
+            guard.before_timeout(timer)
         remaining = self.deadlines.remaining(timer, duration, self._calls.time_of_day())
         if remaining is not None:
             self.pending[timer] = self._calls.instant() + remaining

@@ -1,4 +1,4 @@
-"""The page with the checks of ``strict``, from their table."""
+"""The page with the checks, from their table."""
 
 from __future__ import annotations
 
@@ -9,13 +9,10 @@ from protocol import checks
 from protocol.checks import Action
 
 _INTRODUCTION: Final = """\
-# The checks of `strict`
+# Checks
 
-Set `strict=3` on each new `Participant`, `Client` and test `Cluster`. It stops a program where that would lose or \
-repeat work, and says how to correct it. Something that only resembles a mistake gives one warning.
-
-The number is a level, and includes the checks of the lower ones. `strict=True` is level 1. A released level never \
-refuses anything new, so an upgrade of Cleancut does not stop a program.
+Cleancut stops a program where it would lose or repeat work, and says how to correct it. Something that only \
+resembles a mistake gives one warning. No setting turns a check off: each remedy is a declaration or an edit.
 
 Three checks stop a turn on incomplete evidence, because continuing could repeat a side effect or skip an approval: \
 `missing-await`, `repeated-commit` and `commit-beside-task`. Their remedies include a way to declare that the program \
@@ -47,12 +44,6 @@ def page() -> str:
     """Render the page."""
     parts = [GENERATED_NOTICE + _INTRODUCTION]
     for action, (heading, summary) in _SECTIONS.items():
-        rows = [
-            (f"`{check.name}`", str(check.level), check.finds, check.remedy, check.otherwise)
-            for check in checks.ALL
-            if check.action is action
-        ]
-        parts.append(
-            f"## {heading}\n\n{summary}\n\n" + table(("check", "level", "finds", "remedy", "below its level"), rows)
-        )
+        rows = [(f"`{check.name}`", check.finds, check.remedy) for check in checks.ALL if check.action is action]
+        parts.append(f"## {heading}\n\n{summary}\n\n" + table(("check", "finds", "remedy"), rows))
     return "\n".join(parts)

@@ -25,13 +25,13 @@ def report_class(cls: type[Agent], check: checks.Check, mistake: str) -> None:
 
 
 def check_classes(classes: Iterable[type[Agent]], mistakes: Mistakes) -> None:
-    """Raise `ConfigError` or an alert for each reported mistake, if its check is enabled and says so."""
+    """Raise `ConfigError` or an alert for each reported mistake, if its check says so."""
     refusals = []
     for cls in classes:
         for check, mistake in cls.__cleancut_adapter__.mistakes:
             if check.action is checks.Action.ALERTS:
                 mistakes.alert(check, cls.kind, mistake)
-            elif check.action is checks.Action.REFUSES_START and check in mistakes.enabled:
+            elif check.action is checks.Action.REFUSES_START:
                 refusals.append(check.describe(mistake))
     if refusals:
-        raise ConfigError("strict", ". ".join(refusals))
+        raise ConfigError("agents", ". ".join(refusals))
