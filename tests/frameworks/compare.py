@@ -1,13 +1,12 @@
 """Differential tests: runs a framework's program alone, under Cleancut, and with a kill in each call.
 
-    python -m tests.frameworks.compare tests.frameworks.programs.compared_NAME [PROGRAM ...] [--no-kills] [--no-strict]
+    python -m tests.frameworks.compare tests.frameworks.programs.compared_NAME [PROGRAM ...] [--no-kills]
 
 A *program* is a function marked `@program` that returns a `Scenario`: an agent of the framework, the user's messages,
 and the model's responses. Any module can define programs, even outside the repository.
 
-The participant has ``strict=3``, as in the guides. Apart from random ids and timestamps, the runs must have the same
-model requests, tool calls, questions, answers or errors, and files in the working folder. So after a kill, only the
-interrupted call may be repeated.
+Apart from random ids and timestamps, the runs must have the same model requests, tool calls, questions, answers or
+errors, and files in the working folder. So after a kill, only the interrupted call may be repeated.
 
 An interrupted tool must be in doubt unless the scenario lists it in `repeated`, and no other step may be. A simulated
 operator then settles it, correctly, as not having happened.
@@ -41,7 +40,6 @@ from tests.support.waiting import block_until
 ALONE = "alone"
 HOSTED = "under Cleancut"
 KILLED = "with kills"
-STRICT = 3
 PATIENCE = int(os.environ.get("RIG_PATIENCE", "40"))
 """Seconds to wait for an answer. Without a timeout, a failing turn would be retried for minutes."""
 BREAK = {"raise": "ConnectionError"}
@@ -197,9 +195,9 @@ async def _operator(scenario, host):
         await asyncio.sleep(0.02)
 
 
-async def _hosted(scenario, folder, *, strict=STRICT):
+async def _hosted(scenario, folder):
     answers = []
-    participant = Participant(hosts=[scenario.kind()], folder=folder, strict=strict)
+    participant = Participant(hosts=[scenario.kind()], folder=folder)
     async with participant as host, asyncio.TaskGroup() as group:
         person = group.create_task(_operator(scenario, host))
         for number, text in enumerate(scenario.texts):
@@ -213,11 +211,11 @@ async def _hosted(scenario, folder, *, strict=STRICT):
     return answers
 
 
-async def play(folder, mode, strict):
+async def play(folder, mode):
     global _observations_file  # noqa: PLW0603
     _observations_file = Path(folder).with_name("books")
     os.chdir(_observations_file.with_name("work"))
-    return await (_alone(_scenario) if mode == ALONE else _hosted(_scenario, folder, strict=strict))
+    return await (_alone(_scenario) if mode == ALONE else _hosted(_scenario, folder))
 
 
 def warm(*programs):
@@ -264,8 +262,7 @@ class Comparison:
     `beside` names another module of programs for the same framework. Sharing its fork server saves seconds of imports.
     """
 
-    def __init__(self, rig, module, name, beside=None, *, strict=STRICT):
-        self.strict = strict
+    def __init__(self, rig, module, name, beside=None):
         self.rig = rig
         self._module = beside or module
         self._work = rig.folder / "work"
@@ -324,7 +321,7 @@ class Comparison:
             len(outputs) < max_kills and call.name not in spared and only in {None, call.name}
         )
         while True:
-            process = rig.start(f"{self._module}:tests.frameworks.compare:play", mode, self.strict)
+            process = rig.start(f"{self._module}:tests.frameworks.compare:play", mode)
             block_until(lambda: rig.held or process.ended(), "a call", PATIENCE + 60)  # noqa: B023
             if process.ended():
                 break
@@ -432,16 +429,10 @@ class Differs(AssertionError):
 
 
 def check(request, module, name, beside, *, in_full):
-    """CI kills only the programs `in_full` in each call, and the others in their last request.
-
-    The thorough run adds a participant that is not strict, with a kill in the last request.
-    """
+    """CI kills only the programs `in_full` in each call, and the others in their last request."""
     comparison = Comparison(request.getfixturevalue("rig"), module, name, beside)
     cheap = request.config.getoption("no_thorough") and name not in in_full
     found = comparison.differences("last" if cheap else "each")
-    if not found and not request.config.getoption("no_thorough"):
-        comparison.strict = False
-        found = [f"not strict, {difference}" for difference in comparison.differences("last")]
     if found:
         print(*comparison.logs.values(), sep="\n=====\n")
         raise Differs("\n".join(found))
@@ -453,7 +444,6 @@ def main():
     parser.add_argument("programs", nargs="*", help="default: all of the module")
     parser.add_argument("--kills", choices=("each", "last", "none"), default="each", help="which calls get a kill")
     parser.add_argument("--no-kills", action="store_const", dest="kills", const="none")
-    parser.add_argument("--no-strict", action="store_true", help="run the participant without strict")
     parser.add_argument("--skip-unavailable", action="store_true", help="skip programs that fail without Cleancut")
     parser.add_argument("--verbose", action="store_true", help="show each run's log, tool calls and answers")
     given = parser.parse_args()
@@ -463,7 +453,7 @@ def main():
         comparison = None
         with tempfile.TemporaryDirectory() as folder, Rig(folder) as rig:
             try:
-                comparison = Comparison(rig, given.module, name, strict=0 if given.no_strict else STRICT)
+                comparison = Comparison(rig, given.module, name)
                 found = comparison.differences(given.kills)
             except AssertionError as error:
                 if given.skip_unavailable and isinstance(error, Unavailable):

@@ -46,7 +46,7 @@ async def trial(framework, model, seed):
     kind = kind_of(framework, agent_of(framework, [office.delegate]), attempts=8)
     approval = {"decisions": [{"type": "approve"}]} if is_graph else True
     with tempfile.TemporaryDirectory() as folder:
-        async with Participant(hosts=[kind], folder=folder, strict=3) as host, auto_answering(host, approval):
+        async with Participant(hosts=[kind], folder=folder) as host, auto_answering(host, approval):
             try:
                 reply = await host.call(ANN, f"mail {' '.join(PEOPLE)}", timeout=60)
             except (Rejected, CallFailed, CallTimeout) as error:

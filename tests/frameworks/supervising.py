@@ -28,7 +28,7 @@ class Attempts:
 
 
 @asynccontextmanager
-async def hosting(rig, kind, attempts=None, strict=3):
+async def hosting(rig, kind, attempts=None):
     hooks = [attempts] if attempts else []
-    async with Participant(hosts=[kind], folder=rig.folder / "data", strict=strict, hooks=hooks) as host:
+    async with Participant(hosts=[kind], folder=rig.folder / "data", hooks=hooks) as host:
         yield host

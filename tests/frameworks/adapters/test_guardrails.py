@@ -56,9 +56,9 @@ def hosting(rig, monkeypatch):
         monkeypatch.setenv(name, value)
 
     @asynccontextmanager
-    async def start(kind, strict=3):
+    async def start(kind):
         kind.failure = Retry(attempts=2, backoff=Backoff(first=0.01))
-        async with Participant(hosts=[kind], folder=rig.folder / "data", strict=strict) as host:
+        async with Participant(hosts=[kind], folder=rig.folder / "data") as host:
             yield host.client
 
     return start
@@ -288,13 +288,13 @@ async def test_clearing_the_models_memory_withdraws_no_answer(hosting):
 
 
 @pytest.mark.parametrize(
-    ("error", "strict", "rejects"),
-    [(Blocked, 2, (Blocked,)), (Rejected, 2, ()), (ConnectionError, False, (ConnectionError,))],
+    ("error", "rejects"),
+    [(Blocked, (Blocked,)), (Rejected, ()), (ConnectionError, (ConnectionError,))],
 )
 @pytest.mark.parametrize("form", ON_CALLS)
-async def test_a_no_is_not_asked_again_even_with_the_same_token(rig, hosting, form, error, strict, rejects):
+async def test_a_no_is_not_asked_again_even_with_the_same_token(rig, hosting, form, error, rejects):
     reviewer = Reviewer(error("declined"))
-    async with hosting(desk(form, reviewer, rejects=rejects), strict) as team:
+    async with hosting(desk(form, reviewer, rejects=rejects)) as team:
         for _ in range(2):
             with pytest.raises(Rejected, match="declined"):
                 await team.call(ANN, "pay", token="1")
@@ -307,7 +307,7 @@ async def test_a_no_is_not_asked_again_even_with_the_same_token(rig, hosting, fo
 @pytest.mark.parametrize("form", ON_CALLS)
 async def test_an_undeclared_error_is_not_retried_unless_the_caller_asks(rig, hosting, form, error):
     reviewer = Reviewer(error("declined"))
-    async with hosting(desk(form, reviewer), strict=2) as team:
+    async with hosting(desk(form, reviewer)) as team:
         with pytest.raises(Rejected, match="declined"):
             await team.call(ANN, "pay", token="1")
         assert await team.call(ANN, History()) == []
@@ -354,15 +354,8 @@ async def test_an_answer_stays_rewritten_if_a_later_check_meets_an_outage(rig, h
         assert CARD not in await step_records(rig)
 
 
-async def test_below_level_2_an_undeclared_error_is_retried_with_a_warning(rig, hosting, caplog):
-    async with hosting(desk("pydantic call", Reviewer(Blocked())), strict=True) as team:
-        await team.call(ANN, "pay")
-    assert rig.tool_calls() == {"pay": 1}
-    assert "rejects=(Blocked,)" in caplog.text
-
-
 async def test_a_result_returns_if_its_hook_is_retried_and_agrees(rig, hosting):
-    async with hosting(desk("langgraph unread", Reviewer(KeyError())), strict=True) as team:
+    async with hosting(desk("langgraph unread", Reviewer(ConnectionError()))) as team:
         await team.call(ANN, "pay")
         assert "did pay" in await readable(team)
     assert rig.tool_calls() == {"pay": 1}
@@ -382,11 +375,10 @@ async def test_a_repeatable_tool_below_a_hook_is_retried(hosting, monkeypatch, f
     assert service.asked == 2
 
 
-@pytest.mark.parametrize("strict", [True, 2])
-async def test_without_a_caller_an_undeclared_error_leaves_a_dead_letter_and_no_answer(rig, hosting, strict):
+async def test_without_a_caller_an_undeclared_error_leaves_a_dead_letter_and_no_answer(rig, hosting):
     kind = desk("langgraph end", block_cards)
     kind.failure = Retry(attempts=2, backoff=Backoff(first=0.01))
-    async with Participant(hosts=[kind], folder=rig.folder / "data", strict=strict) as host:
+    async with Participant(hosts=[kind], folder=rig.folder / "data") as host:
         await host.ingest(ANN, Say("pay and tell the card"))
         await until(lambda: host.dead_letters)
         assert CARD not in await readable(host.client)

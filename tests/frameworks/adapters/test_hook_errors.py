@@ -19,8 +19,8 @@ def hosting(rig):
     rig.model.script = script
 
     @asynccontextmanager
-    async def start(kind, strict=3):
-        async with Participant(hosts=[kind], folder=rig.folder / "data", strict=strict) as host:
+    async def start(kind):
+        async with Participant(hosts=[kind], folder=rig.folder / "data") as host:
             yield host
 
     return start

@@ -35,10 +35,10 @@ def model(messages, _info):
 
 
 @asynccontextmanager
-async def page(protocol="ai_sdk", *, shared=True, strict=False, **options):
+async def page(protocol="ai_sdk", *, shared=True, **options):
     agent = Agent(FunctionModel(model), tools=[execute, Tool(execute, name="risky", requires_approval=True)])
     coder = kind("coder", agent, workspace=workspace(PROJECT, shared=shared), undo=2, stream=False)
-    async with Participant(hosts=[coder], folder="data", strict=strict), Client(folder="data") as client:
+    async with Participant(hosts=[coder], folder="data"), Client(folder="data") as client:
         app = getattr(chat, protocol)("coder", client, conversation=lambda _, chat_id: chat_id, **options)
         async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://127.0.0.1") as http:
             yield http
@@ -79,9 +79,9 @@ async def test_edit_reports_reverted_files_and_they_come_back_after_a_restart(pr
     ("settings", "stays"),
     [
         ({"revert_files": False, "shared": False}, True),
-        ({"strict": True}, True),
-        ({"strict": True, "shared": False}, False),
-        ({"strict": True, "revert_files": True}, False),
+        ({}, True),
+        ({"shared": False}, False),
+        ({"revert_files": True}, False),
     ],
 )
 async def test_edit_can_leave_files_alone(settings, stays):

@@ -144,9 +144,7 @@ async def shop(request, tmp_path, monkeypatch):
 
             async def restart():
                 await running.aclose()
-                shop.host = await running.enter_async_context(
-                    Participant(hosts=[shop.kind()], folder=tmp_path, strict=True)
-                )
+                shop.host = await running.enter_async_context(Participant(hosts=[shop.kind()], folder=tmp_path))
                 shop.connect(shop.host.client)
 
             shop.restart = restart

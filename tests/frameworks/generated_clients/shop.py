@@ -252,7 +252,7 @@ agents = [*bank.agents, Till, Form, Mixed, NightBell, Diary, checkout, queue]
 
 
 async def main() -> None:
-    async with Participant(hosts=agents, folder="./accounts", http=sys.argv[1], strict=3):
+    async with Participant(hosts=agents, folder="./accounts", http=sys.argv[1]):
         print("ready", flush=True)
         await asyncio.Event().wait()
 

@@ -45,17 +45,17 @@ async def asks(state):
     await current().ask("Sure?")
 
 
-async def run_with_restart(folder, graph, given, *, strict=True):
+async def run_with_restart(folder, graph, given):
     """Stop the participant at the graph's question. Return the state that a third participant finds at the end."""
     desk = kind("desk", graph, input=lambda _: given())
-    async with Participant(hosts=[desk], folder=folder, strict=strict) as host:
+    async with Participant(hosts=[desk], folder=folder) as host:
         await host.ingest(ANN, "go", token="order", call=True)
         await until(host.questions)
-    async with Participant(hosts=[desk], folder=folder, strict=strict) as host:
+    async with Participant(hosts=[desk], folder=folder) as host:
         await until(host.questions)
         await host.answer(host.questions()[0].token, True)
         await host.call(ANN, "go", token="order", timeout=60)
-    async with Participant(hosts=[desk], folder=folder, strict=strict) as host:
+    async with Participant(hosts=[desk], folder=folder) as host:
         return await host.call(ANN, GetState())
 
 
@@ -81,10 +81,8 @@ CHANGED = {
 }
 
 
-@pytest.mark.parametrize(
-    ("layout", "strict"), [("sequence", False), ("sequence", True), ("parallel", True), ("inner graph", True)]
-)
-async def test_a_change_survives_a_restart_and_its_node_runs_once(tmp_path, layout, strict):
+@pytest.mark.parametrize("layout", ["sequence", "parallel", "inner graph"])
+async def test_a_change_survives_a_restart_and_its_node_runs_once(tmp_path, layout):
     runs = []
 
     async def changes(state):
@@ -96,7 +94,7 @@ async def test_a_change_survives_a_restart_and_its_node_runs_once(tmp_path, layo
         return {"data": output["data"] | {"log": output["log"]}}
 
     graph = graph_of(calls_graph) if layout == "inner graph" else graph_of(changes, asks, parallel=layout == "parallel")
-    state = await run_with_restart(tmp_path, graph, everything, strict=strict)
+    state = await run_with_restart(tmp_path, graph, everything)
     if layout == "inner graph":
         state["log"] = state["data"].pop("log")
     assert state == CHANGED
@@ -135,7 +133,7 @@ async def test_a_node_that_interrupts_starts_again_without_its_changes(tmp_path)
     alone = graph_of(confirms).copy({"checkpointer": InMemorySaver()})
     config = {"configurable": {"thread_id": "ann"}}
     alone.invoke({"log": []}, config, durability="sync")
-    async with Participant(hosts=[kind("desk", graph_of(confirms))], folder=tmp_path, strict=True) as host:
+    async with Participant(hosts=[kind("desk", graph_of(confirms))], folder=tmp_path) as host:
         reply = asyncio.create_task(host.call(ANN, Run({"log": []}), timeout=60))
         await until(host.questions)
         await host.answer(host.questions()[0].token, True)
@@ -168,7 +166,7 @@ async def test_a_client_may_be_put_into_the_state(tmp_path, caplog):
         state["data"]["client"] = object()
 
     graph = graph_of(connects, lambda state: {"log": sorted(state["data"])})
-    async with Participant(hosts=[kind("desk", graph)], folder=tmp_path, strict=True) as host:
+    async with Participant(hosts=[kind("desk", graph)], folder=tmp_path) as host:
         assert (await host.call(ANN, Run({"data": {"a": 1}}), timeout=60))["log"] == ["a", "client"]
     assert "data in a graph's state was changed in place to something that cannot be saved" in caplog.text
 
@@ -198,7 +196,7 @@ async def test_the_history_and_the_next_message_have_what_the_caller_got(tmp_pat
 
     graph = graph_of(answers, guardrail, state=MessagesState)
     desk = kind("desk", graph, input=lambda text: {"messages": [("system", "Be brief")] * earlier + [("user", text)]})
-    async with Participant(hosts=[desk], folder=tmp_path, strict=True) as host:
+    async with Participant(hosts=[desk], folder=tmp_path) as host:
         assert [await host.call(ANN, text, timeout=60) for text in ("one", "two")] == ["withheld"] * 2
         assert [line.text for line in await host.call(ANN, History())] == ["one", "withheld", "two", "withheld"]
         assert "1234" not in str([message["content"] for message in (await host.call(ANN, GetState()))["messages"]])
@@ -206,6 +204,6 @@ async def test_the_history_and_the_next_message_have_what_the_caller_got(tmp_pat
 
 async def test_an_answer_that_is_appended_in_place_is_in_the_history(tmp_path):
     graph = graph_of(lambda state: state["messages"].append(AIMessage("hello")), state=MessagesState)
-    async with Participant(hosts=[kind("desk", graph)], folder=tmp_path, strict=True) as host:
+    async with Participant(hosts=[kind("desk", graph)], folder=tmp_path) as host:
         assert [await host.call(ANN, text, timeout=60) for text in ("one", "two")] == ["hello"] * 2
         assert [line.text for line in await host.call(ANN, History())] == ["one", "hello", "two", "hello"]

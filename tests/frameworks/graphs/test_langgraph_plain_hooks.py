@@ -41,7 +41,7 @@ async def test_it_moves_to_the_loop_once_and_its_change_is_made_once(tmp_path, n
 
     with closing(sqlite3.connect(":memory:")) as database:
         pool = [database]
-        async with start(audit, local=tmp_path, durability="turn", strict=True) as team:
+        async with start(audit, local=tmp_path, durability="turn") as team:
             for _ in range(2):
                 assert await team.call("desk/ann", Say("hi"), timeout=60) == "ok, audited"
     assert len(starts) == 3

@@ -250,7 +250,7 @@ async def talk(folder, form, text, decision):
         return decision == "refuse"
 
     chosen = refusing_one_of_two(lambda: act("judge")) if decision == "refuse one" else judge
-    async with Participant(hosts=[desk(form, chosen, rejects=(Blocked,))], folder=folder, strict=2) as host:
+    async with Participant(hosts=[desk(form, chosen, rejects=(Blocked,))], folder=folder) as host:
         try:
             reply = await host.call("desk/ann", text, token="1", timeout=60)
         except Rejected as error:
@@ -261,6 +261,6 @@ async def talk(folder, form, text, decision):
 async def talk_twice(folder, form, text, decision):
     """Like `talk`, and then send a message whose request shows what the model remembers."""
     outcome = await talk(folder, form, text, decision)
-    async with Participant(hosts=[desk(form, None)], folder=folder, strict=2) as host:
+    async with Participant(hosts=[desk(form, None)], folder=folder) as host:
         await host.call("desk/ann", "Hello", timeout=60)
     return outcome

@@ -134,7 +134,7 @@ async def main(folder):
     kinds = framework_kinds()
     seen = {}
     async with shop(Path(folder)) as world:
-        participant = await world.join("p1", hosts=[Coder, *kinds.values()], strict=True)
+        participant = await world.join("p1", hosts=[Coder, *kinds.values()])
         await participant.call("coder/ann", Say("go"))
         for name in kinds:
             assert await participant.call(f"{name}/ann", Say("Hi"), timeout=120) == "Hello."

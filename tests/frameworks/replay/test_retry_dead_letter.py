@@ -74,7 +74,7 @@ class Shop:
     async def deployed(self, model):
         desk = self._make(model)
         desk.failure = DeadLetter()
-        async with Participant(hosts=[desk], folder=self._folder, strict=True) as participant:
+        async with Participant(hosts=[desk], folder=self._folder) as participant:
             yield participant.client
 
 

@@ -83,7 +83,7 @@ async def test_stock_pages(tmp_path, monkeypatch, desk):
             "browser_tools": ["dim"],
         }
         async with (
-            Participant(hosts=[desk()], folder=tmp_path, strict=True) as host,
+            Participant(hosts=[desk()], folder=tmp_path) as host,
             serving(
                 Mount("/api/chat", chat.ai_sdk("desk", host.client, **options)),
                 Mount("/agent", chat.ag_ui("desk", host.client, **options)),

@@ -51,7 +51,7 @@ async def test_a_failed_command_runs_again(tmp_path, monkeypatch, coder, options
 
 
 async def answer_twice(coder, folder):
-    async with Participant(hosts=[coder], folder=folder, strict=True) as host:
+    async with Participant(hosts=[coder], folder=folder) as host:
         await host.call("coder/ann", "go", timeout=60)
         await host.undo("coder/ann")
         await host.call("coder/ann", "go", timeout=60)

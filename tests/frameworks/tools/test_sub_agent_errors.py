@@ -30,8 +30,8 @@ def supervisor(rig, office, form, *statuses, **options):
     return kind_of("openai_agents", agent_of("openai_agents", []).clone(tools=[tool]))
 
 
-async def result_for_model(rig, kind, strict=3):
-    async with hosting(rig, kind, strict=strict) as host:
+async def result_for_model(rig, kind):
+    async with hosting(rig, kind) as host:
         assert await host.call(ANN, "mail ann", timeout=30) == "done"
     (result,) = rig.model.calls[-1].results
     return result
@@ -62,13 +62,6 @@ async def test_after_another_error_the_model_reads_of_the_mail(rig, form):
 async def test_the_programs_own_error_function_gets_the_outage(rig, form):
     kind = supervisor(rig, Office("openai_agents"), form, 503, failure_error_function=lambda *_: "Try later.")
     assert await result_for_model(rig, kind) == "Try later."
-
-
-async def test_a_lower_level_keeps_the_text_of_the_sdk_and_warns(rig, caplog):
-    result = await result_for_model(rig, supervisor(rig, Office("openai_agents"), "as_tool", 503), strict=2)
-    assert result.startswith(SDK_TEXT)
-    assert MADE not in result
-    assert caplog.text.count("[check: sub-agent-error]") == 1
 
 
 async def test_a_tool_that_has_acted_itself_is_not_retried(rig):

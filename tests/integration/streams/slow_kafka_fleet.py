@@ -51,7 +51,7 @@ def route(record):
 async def main(servers, login, database):
     source = KafkaSource("orders", servers, topic="orders", route=route, config=login, lag_group="shop")
     sink = KafkaSink("receipts", servers, topic="receipts", config=login)
-    async with Participant(hosts=[Customer], sources=[source], sinks=[sink], database=database, strict=True) as worker:
+    async with Participant(hosts=[Customer], sources=[source], sinks=[sink], database=database) as worker:
         print("ready", flush=True)
         await worker.run()
 

@@ -35,7 +35,7 @@ class TakesBatches(Agent, kind="account"):
 )
 async def test_the_dead_letter_names_the_remedy(account, batch, remedy, caplog):
     orders = MemorySource("orders", route=lambda record: ("account/ann", Order(int(record.value))), batch=batch)
-    async with Cluster(hosts=[account], sources=[orders], strict=2) as cluster:
+    async with Cluster(hosts=[account], sources=[orders]) as cluster:
         orders.append(b"500")
         await cluster.wait_quiet()
         assert len(cluster.dead_letters) == 1

@@ -48,8 +48,8 @@ class BulkAccount(Agent, kind="account"):
             ctx.emit("receipts", number)
 
 
-def shop(source, account=BulkAccount, *, strict=True):
-    return Cluster(hosts=[account], sources=[source], sinks=[MemorySink("receipts")], strict=strict)
+def shop(source, account=BulkAccount):
+    return Cluster(hosts=[account], sources=[source], sinks=[MemorySink("receipts")])
 
 
 async def append_in_threes(cluster, source, count):
@@ -97,10 +97,9 @@ async def test_restore_past_deleted_records_repeats_nothing(trimmed, removed, bo
         assert cluster["account/ann"].numbers == [*booked, 12]
 
 
-@pytest.mark.parametrize("strict", [1, 3])
-async def test_retry_delivers_the_remains_of_a_batch_without_repeating_it(strict):
+async def test_retry_delivers_the_remains_of_a_batch_without_repeating_it():
     source = CompactedSource()
-    async with shop(source, Account, strict=strict) as cluster:
+    async with shop(source, Account) as cluster:
         saved = await cluster.epoch()
         await append_in_threes(cluster, source, 6)
         source.removed.add(0)
@@ -138,7 +137,7 @@ async def test_undelivered_receipts_match_the_restored_books():
     source = CompactedSource()
     sink = FullSink("receipts")
     sink.capacity = 0
-    async with Cluster(hosts=[Account], sources=[source], sinks=[sink], strict=2) as cluster:
+    async with Cluster(hosts=[Account], sources=[source], sinks=[sink]) as cluster:
         saved = await cluster.epoch()
         for number in range(3):
             source.append(number)
@@ -192,14 +191,11 @@ def forwarding(how):
     return Forwarder
 
 
-@pytest.mark.parametrize("strict", [0, 1, 3])
 @pytest.mark.parametrize("how", ["emit", "send", "task", "one clerk", "timer", "workflow"])
-async def test_no_output_of_the_remains_is_lost_or_repeated_if_the_sink_had_a_part(how, strict):
+async def test_no_output_of_the_remains_is_lost_or_repeated_if_the_sink_had_a_part(how):
     source = CompactedSource()
     sink = FullSink("receipts")
-    async with Cluster(
-        hosts=[forwarding(how), Clerk, booking], sources=[source], sinks=[sink], strict=strict
-    ) as cluster:
+    async with Cluster(hosts=[forwarding(how), Clerk, booking], sources=[source], sinks=[sink]) as cluster:
         saved = await cluster.epoch()
         for number in range(3):
             source.append(number)
@@ -290,9 +286,9 @@ def test_plan_of_data_format_6_covers_its_span():
     assert legacy.upgraded([(7, [0, 2])], chunk, 2) == ([(7, ["id-10", "id-12"])], Cursor("id-12", 12))
 
 
-async def test_at_level_3_a_step_for_the_whole_batch_waits_for_a_decision_and_is_not_repeated():
+async def test_a_step_for_the_whole_batch_waits_for_a_decision_and_is_not_repeated():
     source = CompactedSource()
-    async with shop(source, strict=3) as cluster:
+    async with shop(source) as cluster:
         saved = await cluster.epoch()
         await append_in_threes(cluster, source, 3)
         source.removed.add(0)
@@ -306,18 +302,18 @@ async def test_at_level_3_a_step_for_the_whole_batch_waits_for_a_decision_and_is
 
 
 @pytest.mark.parametrize("is_edited", [False, True])
-async def test_at_level_3_a_workflow_started_by_the_remains_is_held_only_if_edited(is_edited):
+async def test_a_workflow_started_by_the_remains_is_held_only_if_edited(is_edited):
     reads_clock = False
 
     @workflow
     async def booking(ctx: WorkflowContext, deposit: Deposit) -> None:
         if reads_clock:
-            ctx.now()  # only level 3 holds a turn for this edit
+            ctx.now()  # an edit that changes no step
         await ctx.sleep(1000)
         await ctx.step(pay, deposit.number)
 
     source = CompactedSource()
-    async with Cluster(hosts=[forwarding("workflow"), booking], sources=[source], strict=3) as cluster:
+    async with Cluster(hosts=[forwarding("workflow"), booking], sources=[source]) as cluster:
         saved = await cluster.epoch()
         for number in range(3):
             source.append(number)

@@ -309,7 +309,7 @@ async def test_avro_from_topic_to_topic(kafka, tmp_path, batch):
     producer.flush(30)
     source = KafkaSource("readings", kafka.servers, topic=readings, route=decode, batch=batch)
     sink = KafkaSink("copies", kafka.servers, topic=copies)
-    async with Participant(hosts=[Relay], sources=[source], sinks=[sink], folder=tmp_path / "relay", strict=True):
+    async with Participant(hosts=[Relay], sources=[source], sinks=[sink], folder=tmp_path / "relay"):
         values = await until(lambda: asyncio.to_thread(kafka.values, copies))
     assert [Reading.decode(value).number for value in values] == [700]
 
@@ -373,7 +373,7 @@ async def test_restore_past_deleted_records_repeats_no_batch(kafka, tmp_path, lo
     )
     sink = KafkaSink("receipts", kafka.servers, topic=receipts)
     where = ("--dir", tmp_path / "shop")
-    async with Participant(hosts=[Till], sources=[source], sinks=[sink], folder=where[1], strict=True) as shop:
+    async with Participant(hosts=[Till], sources=[source], sinks=[sink], folder=where[1]) as shop:
         await send_batch(0, "z")
         await cleancut("epoch", "trigger", "--name", "before", *where)
         # Compaction removes 1, the first record of its batch, and the whole batch of 4 and 5.

@@ -15,7 +15,6 @@ from cleancut.sinks import BatchRefused, Expiry, FencingToken, OlderIncarnation,
 from cleancut.streams import KafkaSink, kafka_plain_writer, kafka_writer
 from cleancut.streams.kafka_settings import KafkaSettings
 from cleancut.streams.kafka_writer import KafkaWriter
-from participant.state.warn_once import warn_once
 from protocol.restore.ancestry import Ancestry
 from tests.support.servers.brokers import kafka_cluster
 from tests.support.waiting import until
@@ -214,8 +213,8 @@ async def test_refusal_is_recognized_while_other_records_are_still_queued(kafka,
 
 @pytest.mark.thorough
 async def test_output_that_the_client_refused_is_written_by_its_retry(kafka, new_sink):
-    strict = await new_sink(WRITER, config={"message.max.bytes": 1_000}, encode=lambda number: "x" * number)
-    assert await outcomes(strict, WRITER, outputs(1, 2_000)) == ["delivered", "refused"]
+    limited = await new_sink(WRITER, config={"message.max.bytes": 1_000}, encode=lambda number: "x" * number)
+    assert await outcomes(limited, WRITER, outputs(1, 2_000)) == ["delivered", "refused"]
     fixed = await new_sink(WRITER, encode=lambda number: "x" * number)
     assert await outcomes(fixed, WRITER, outputs(1, 2_000)) == ["duplicate", "delivered"]
     assert [len(value) for value in kafka.values(fixed.topic)] == [1, 2_000]
@@ -360,17 +359,14 @@ def plain_sink(config):
         ({"linger.ms": 2000, "delivery.timeout.ms": 1000}, "must be greater than `linger.ms`"),
     ],
 )
-def test_a_harmful_setting_without_transactions_warns_and_is_refused_at_level_3(tmp_path, caplog, config, cause):
-    warn_once.cache_clear()
+def test_a_harmful_setting_without_transactions_is_refused(tmp_path, config, cause):
     with pytest.raises(ConfigError, match=cause):
-        Participant(hosts=[Emitter], sinks=[plain_sink(config)], folder=tmp_path, strict=3)
-    Participant(hosts=[Emitter], sinks=[plain_sink(config)], folder=tmp_path, strict=2)
-    assert cause in caplog.text
+        Participant(hosts=[Emitter], sinks=[plain_sink(config)], folder=tmp_path)
 
 
 @pytest.mark.parametrize("config", [{"acks": "all"}, {"acks": -1}, {"linger.ms": 1}, {"enable.idempotence": True}])
-def test_a_harmless_setting_without_transactions_passes_level_3(tmp_path, config):
-    Participant(hosts=[Emitter], sinks=[plain_sink(config)], folder=tmp_path, strict=3)
+def test_a_harmless_setting_without_transactions_passes(tmp_path, config):
+    Participant(hosts=[Emitter], sinks=[plain_sink(config)], folder=tmp_path)
 
 
 @pytest.mark.parametrize(("version", "advises"), [(("2.6.0", 0x020600FF), True), (("2.6.1", 0x020601FF), False)])

@@ -18,7 +18,7 @@ both_modes = pytest.mark.parametrize("batch", [False, True])
 
 
 def shop(source, **settings):
-    return Cluster([], [], hosts=[Account], sources=[source], sinks=[MemorySink("receipts")], strict=True, **settings)
+    return Cluster([], [], hosts=[Account], sources=[source], sinks=[MemorySink("receipts")], **settings)
 
 
 def splits(cluster):
@@ -269,7 +269,7 @@ async def test_waiting_agent_does_not_block_the_records_behind_its_own(monkeypat
     source = MemorySource("orders", route=to_approver)
     for key in ["asks"] * 3000 + ["bob"]:
         source.append(0, key=key)
-    async with Cluster(hosts=[Approver], sources=[source], strict=True) as cluster:
+    async with Cluster(hosts=[Approver], sources=[source]) as cluster:
         await cluster.advance(20)
         assert PAID == [3000]
         assert states(cluster) == [("reading", 0)]

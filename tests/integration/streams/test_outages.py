@@ -48,7 +48,7 @@ def source_of(kind, registry):
 
 
 def shop(source, tmp_path):
-    return Cluster(hosts=[Account], sources=[source], sinks=[MemorySink("receipts")], local=str(tmp_path), strict=True)
+    return Cluster(hosts=[Account], sources=[source], sinks=[MemorySink("receipts")], local=str(tmp_path))
 
 
 OUTAGES = {
@@ -195,7 +195,7 @@ async def test_an_output_with_a_bare_error_does_not_block_its_sink(tmp_path):
     with closing(sqlite3.connect(path)) as database:
         database.execute("CREATE TABLE receipts (number)")
         sink = SqlSink("receipts", lambda: sqlite3.connect(path), "INSERT INTO receipts VALUES (?)", row=row)
-        async with Cluster(hosts=[Account], sinks=[sink], strict=True) as cluster:
+        async with Cluster(hosts=[Account], sinks=[sink]) as cluster:
             for number in range(3):
                 await cluster.send("account/ann", Deposit(number))
             await cluster.wait_quiet()

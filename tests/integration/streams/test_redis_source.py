@@ -71,7 +71,7 @@ def batch_process(folder, url):
             process.kill()
 
 
-async def test_at_level_3_a_shortened_batch_finishes_after_a_kill_and_pays_once(redis_server, redis, tmp_path):
+async def test_a_shortened_batch_finishes_after_a_kill_and_pays_once(redis_server, redis, tmp_path):
     where = ("--dir", tmp_path / "shop")
 
     async def has_dead_letter():

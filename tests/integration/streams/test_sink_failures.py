@@ -44,7 +44,7 @@ async def outcomes(sink, batch):
 
 
 async def emit(sink, folder, count, *, until_delivered):
-    async with Participant(hosts=[Emitter], sinks=[sink], folder=folder, strict=True) as shop:
+    async with Participant(hosts=[Emitter], sinks=[sink], folder=folder) as shop:
         await shop.call("emitter/a", Emit(count))
         await until(lambda: shop.statistics()["outputs_delivered"] == until_delivered)
         assert not shop.dead_letters
@@ -189,8 +189,8 @@ async def test_a_bare_error_for_one_output_refuses_it_after_a_wait(new_sink, kin
 
 
 @pytest.mark.parametrize("kind", [*KINDS, "sql"])
-@pytest.mark.parametrize(("error", "is_kept"), [(OSError, True), (FileNotFoundError, True), (ValueError, False)])
-async def test_without_strict_an_os_error_drops_no_output(new_sink, tmp_path, monkeypatch, kind, error, is_kept):
+@pytest.mark.parametrize("error", [OSError, FileNotFoundError, ValueError])
+async def test_an_error_of_the_encoder_drops_no_output(new_sink, tmp_path, monkeypatch, kind, error):
     monkeypatch.setattr(encoding, "SINK_ATTEMPTS", 1)
     failing = {1}
 
@@ -208,10 +208,10 @@ async def test_without_strict_an_os_error_drops_no_output(new_sink, tmp_path, mo
     async with Participant(hosts=[Emitter], sinks=[sink], folder=tmp_path / "data") as shop:
         await shop.call("emitter/a", Emit(3))
         await until(lambda: shop.statistics()["outputs_delivered"] == 2 and shop.statistics()["outputs_refused"] == 1)
-        assert len(shop.dead_letters) == is_kept
+        assert len(shop.dead_letters) == 1
         failing.clear()
         await shop.retry_dead_letters()
-        await until(lambda: shop.statistics()["outputs_delivered"] == 2 + is_kept)
+        await until(lambda: shop.statistics()["outputs_delivered"] == 3)
 
 
 async def test_occasional_bare_errors_do_not_add_up_while_the_destination_is_down(new_sink):

@@ -100,12 +100,12 @@ async def test_by_default_a_very_late_retry_pays_nothing_and_is_reported(on_day,
     assert "has reused an expired token, so its step charge gets the earlier result" in caplog.text
 
 
-async def test_strict_rejects_a_reused_key_with_the_default_retention(on_day, monkeypatch):
-    async with on_day(0, strict=True) as host:
+async def test_a_reused_key_is_rejected_with_the_default_retention(on_day, monkeypatch):
+    async with on_day(0) as host:
         await host.call(ANN, Pay(5), token="rent")
     monkeypatch.setattr("participant.snapshots.keys.retention.by_age_and_count", expire_all)
     monkeypatch.setattr("participant.logs.inputs.InputIndex.receipt", lambda *_: None)
-    async with on_day(8, strict=True) as host:
+    async with on_day(8) as host:
         with pytest.raises(Rejected, match="send it with a new token"):
             await host.call(ANN, Pay(5), token="rent")
         assert await host.call(ANN, Pay(2), token="tea") == "receipt 2, 7 in total"

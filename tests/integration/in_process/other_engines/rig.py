@@ -53,7 +53,6 @@ class Rig:
             durability="epoch" if self.fault == "rollback" else "turn",
             idle_after=1 if self.fault == "eviction" else None,
             now=START,
-            strict=True,
         )
         self.cluster = await self._cleanup.enter_async_context(cluster)
         self.team = cluster.client

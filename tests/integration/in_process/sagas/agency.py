@@ -177,10 +177,10 @@ class Trip:
 
 
 @asynccontextmanager
-async def running(program, form, folder, *, strict=3, hosts=(), durability="turn"):
+async def running(program, form, folder, *, hosts=(), durability="turn"):
     """Start ``program(ctx, planner)``. In a workflow, `planner` is None."""
     agency.program = program
-    settings = {"strict": strict, "local": folder, "durability": durability, "sinks": [MemorySink("mail")]}
+    settings = {"local": folder, "durability": durability, "sinks": [MemorySink("mail")]}
     async with Cluster(hosts=[trip, Planner, Budget, *hosts], **settings) as cluster:
         if form == "workflow":
             await cluster.client.start(trip, "ann")

@@ -15,7 +15,6 @@ TWICE = Retry(attempts=2, backoff=Backoff(first=1))
 FULL = "rejected: the saga was compensated after StepFailed: full"
 BOOKED = ["reserve budget", "book car", "book hotel"]
 UNDONE = ["cancel hotel", "cancel car", "release budget"]
-LEVELS = pytest.mark.parametrize("strict", [0, 3])
 
 
 async def holiday(ctx, planner):
@@ -35,10 +34,9 @@ async def test_a_block_that_completes_compensates_nothing(form, tmp_path):
     assert agency.outcomes == ["done"]
 
 
-@pytest.mark.parametrize("strict", [0, 1, 2, 3])
-async def test_a_failed_step_compensates_the_others_last_first(form, tmp_path, strict, caplog):
+async def test_a_failed_step_compensates_the_others_last_first(form, tmp_path, caplog):
     agency.errors["book flight"] = StepFailed("full")
-    async with running(holiday, form, tmp_path, strict=strict) as trip:
+    async with running(holiday, form, tmp_path) as trip:
         await trip.cluster.advance(1)
         assert trip.cluster["budget/it"].reserved == 0
         assert not trip.failure
@@ -66,9 +64,8 @@ async def test_the_programs_own_rejection_keeps_its_class(form, tmp_path):
     assert agency.outcomes == ["done"]
 
 
-@LEVELS
 @pytest.mark.parametrize("error", [ConnectionError("down"), TimeoutError("slow"), NotDone("busy")], ids=repr)
-async def test_an_outage_cannot_be_caught_and_the_retry_continues_the_block(form, tmp_path, error, strict):
+async def test_an_outage_cannot_be_caught_and_the_retry_continues_the_block(form, tmp_path, error):
     async def program(ctx, planner):
         try:
             await holiday(ctx, planner)
@@ -76,7 +73,7 @@ async def test_an_outage_cannot_be_caught_and_the_retry_continues_the_block(form
             await ctx.step(book, "train", idempotent=True)
 
     agency.errors["book flight"] = error
-    async with running(program, form, tmp_path, strict=strict) as trip:
+    async with running(program, form, tmp_path) as trip:
         await trip.cluster.advance(10)
         assert agency.log == BOOKED
         agency.errors.clear()
@@ -107,13 +104,12 @@ async def test_a_step_whose_own_retries_run_out_is_compensated_and_no_longer_in_
     assert agency.outcomes == ["rejected: the saga was compensated after ConnectionError: the answer is lost"]
 
 
-@LEVELS
 @pytest.mark.parametrize("crashes", ["never", "after the lost answer", "while compensating"])
-async def test_a_refusal_after_a_lost_answer_is_compensated(form, tmp_path, strict, crashes):
+async def test_a_refusal_after_a_lost_answer_is_compensated(form, tmp_path, crashes):
     """The service may refuse before it looks at the token, as for an expired login."""
     agency.lost.add("book flight")
     agency.errors["cancel flight"] = ConnectionError("down")
-    async with running(holiday, form, tmp_path, strict=strict) as trip:
+    async with running(holiday, form, tmp_path) as trip:
         await agency.reached("book flight")
         agency.errors["book flight"] = StepFailed("full")
         if crashes == "after the lost answer":
@@ -161,10 +157,9 @@ async def test_a_step_whose_result_cannot_be_saved_is_compensated(form, tmp_path
 # --- cancellations ----------------------------------------------------------------------------------------------------
 
 
-@LEVELS
-async def test_a_cancellation_waits_for_the_running_attempt(form, tmp_path, strict):
+async def test_a_cancellation_waits_for_the_running_attempt(form, tmp_path):
     answers = agency.delay("book hotel")
-    async with running(holiday, form, tmp_path, strict=strict) as trip:
+    async with running(holiday, form, tmp_path) as trip:
         await agency.reached("book hotel")
         await trip.task.cancel()
         await until(lambda: trip.cluster.participants["p1"]._driver.roster.get(trip.agent).turn.context.cancelled)
@@ -178,12 +173,11 @@ async def test_a_cancellation_waits_for_the_running_attempt(form, tmp_path, stri
     assert agency.outcomes == ["cancelled"]
 
 
-@LEVELS
 @pytest.mark.parametrize("service", ["cancel car", "release budget"])
 @pytest.mark.parametrize("crashes", [False, True])
-async def test_compensations_outlast_an_outage_cancellations_and_a_crash(form, tmp_path, service, crashes, strict):
+async def test_compensations_outlast_an_outage_cancellations_and_a_crash(form, tmp_path, service, crashes):
     agency.errors.update({"book flight": StepFailed("full"), service: ConnectionError("down")})
-    async with running(holiday, form, tmp_path, strict=strict) as trip:
+    async with running(holiday, form, tmp_path) as trip:
         await trip.cluster.advance(5)
         for _ in range(2):  # an impatient customer
             await trip.task.cancel()
@@ -249,7 +243,7 @@ async def test_a_cancellation_between_two_attempts_compensates(form, tmp_path):
 
 async def test_a_dead_letter_keeps_its_block_open_until_it_is_retried_and_cancelled(form, tmp_path):
     agency.errors["book flight"] = NotDone("busy")
-    async with running(holiday, form, tmp_path, strict=0) as trip:
+    async with running(holiday, form, tmp_path) as trip:
         await trip.cluster.advance("1h")
         await trip.task.cancel()
         assert (await trip.task.status()).state == "failed"
@@ -289,16 +283,6 @@ async def test_no_retry_completes_a_block_that_was_cancelled_as_a_dead_letter(tm
         assert not trip.failure
     assert agency.log == [*BOOKED, "cancel flight", *UNDONE]
     assert agency.outcomes == ["cancelled"]
-
-
-@pytest.mark.parametrize("strict", [0, 1, 2])
-async def test_below_level_3_a_retry_completes_a_block_that_was_cancelled_as_a_dead_letter(tmp_path, strict):
-    async with running(holiday, "workflow", tmp_path, strict=strict) as trip:
-        await fail_for_good(trip)
-        assert (await trip.task.cancel()).state == "failed"
-        assert (await trip.cluster.client.cancel_tasks(state="failed")).tasks == []
-        await trip.retry()
-    assert agency.log == [*BOOKED, "book flight"]
 
 
 async def test_a_pause_leaves_a_dead_letter_retryable_and_a_cancellation_leaves_a_finished_block(tmp_path):
@@ -373,7 +357,7 @@ async def test_a_block_stays_compensated_when_a_retry_avoids_its_error(form, tmp
             await ctx.step(book, "train", idempotent=True)
 
     agency.errors["book train"] = ConnectionError("down")
-    async with running(program, form, tmp_path, strict=0) as trip:
+    async with running(program, form, tmp_path) as trip:
         await agency.reached("book train")
         agency.errors.clear()
         await trip.cluster.advance(30)
@@ -388,7 +372,7 @@ async def test_a_retry_that_rejects_before_an_earlier_attempts_action_does_not_e
             await booking(saga, "car")
             raise ConnectionError("down")
 
-    async with running(program, form, tmp_path, strict=0) as trip:
+    async with running(program, form, tmp_path) as trip:
         await trip.cluster.advance(5)
         assert "an earlier attempt has finished book, which this attempt has not reached" in trip.failure
 
@@ -458,7 +442,7 @@ async def test_a_call_that_commits_after_the_block_has_failed_is_compensated(for
 
 async def test_a_callee_that_is_a_dead_letter_may_still_commit_so_the_block_waits_for_it(form, tmp_path):
     agency.errors["reserve budget"] = KeyError("bug")
-    async with running(car_then_budget, form, tmp_path, strict=0) as trip:
+    async with running(car_then_budget, form, tmp_path) as trip:
         await trip.cluster.advance("1h")
         assert "CallFailed" in trip.failure
         agency.errors.clear()
@@ -477,16 +461,15 @@ REFUSALS = {
 }
 
 
-@LEVELS
 @pytest.mark.parametrize("refusal", REFUSALS)
 @pytest.mark.parametrize("cause", ["error", "cancellation", "error, then cancellation"])
-async def test_a_refused_compensation_waits_for_an_operator(form, tmp_path, cause, refusal, strict):
+async def test_a_refused_compensation_waits_for_an_operator(form, tmp_path, cause, refusal):
     """The first retry comes too early, and the second one after the cause is fixed. Neither tries the flight again."""
     service, error, standing = REFUSALS[refusal]
     agency.errors[service] = error
     agency.errors["book flight"] = NotDone("busy") if cause == "cancellation" else StepFailed("full")
     refuses = agency.delay(service)
-    async with running(holiday, form, tmp_path, strict=strict) as trip:
+    async with running(holiday, form, tmp_path) as trip:
         await agency.reached("book flight" if cause == "cancellation" else service)
         if cause != "error":
             await trip.task.cancel()

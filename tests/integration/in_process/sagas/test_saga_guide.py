@@ -55,7 +55,7 @@ async def test_a_cancellation_does_not_lose_the_compensation(tmp_path, phase, cr
     """
     UNDO_TOKENS.clear()
     OUTAGES.update({"airline", "agency"})
-    async with Cluster(hosts=[trip], strict=2, local=tmp_path, durability="turn") as cluster:
+    async with Cluster(hosts=[trip], local=tmp_path, durability="turn") as cluster:
         handle = await cluster.client.start(trip, "7", "ann")
         await cluster.advance("2s")
         if phase == "cancel_car":

@@ -1,4 +1,4 @@
-"""Each way to spell a saga works, or gets an error with its remedy, at every level of ``strict``."""
+"""Each way to spell a saga works, or gets an error with its remedy."""
 
 import asyncio
 from contextlib import suppress
@@ -24,9 +24,8 @@ def change_everything(ctx, planner):
         change(ctx, planner)
 
 
-@pytest.mark.parametrize("strict", [0, 3])
 @pytest.mark.parametrize("change", CHANGES)
-async def test_a_handler_cannot_commit_what_it_has_changed_in_a_compensated_block(tmp_path, change, strict):
+async def test_a_handler_cannot_commit_what_it_has_changed_in_a_compensated_block(tmp_path, change):
     async def program(ctx, planner):
         planner.spent += 1
         planner.notes.append("asked")
@@ -37,7 +36,7 @@ async def test_a_handler_cannot_commit_what_it_has_changed_in_a_compensated_bloc
                 await booking(saga, "flight")
 
     agency.errors["book flight"] = StepFailed("full")
-    async with running(program, "handler", tmp_path, strict=strict) as trip:
+    async with running(program, "handler", tmp_path) as trip:
         await trip.cluster.advance(5)
         assert f"has {change} while a saga block was open" in trip.failure
         assert "Move it after the block" in trip.failure
@@ -226,17 +225,16 @@ MISTAKES = {
 }
 
 
-@pytest.mark.parametrize("strict", [0, 3])
 @pytest.mark.parametrize("program", MISTAKES, ids=lambda program: program.__name__)
-async def test_a_mistake_fails_the_turn_with_its_remedy_before_anything_is_booked(tmp_path, program, strict):
-    async with running(program, "handler", tmp_path, strict=strict) as trip:
+async def test_a_mistake_fails_the_turn_with_its_remedy_before_anything_is_booked(tmp_path, program):
+    async with running(program, "handler", tmp_path) as trip:
         await trip.cluster.advance("20m")
         assert MISTAKES[program] in trip.failure
     assert not agency.log
 
 
 async def test_a_workflow_that_forgets_an_await_fails_too(tmp_path):
-    async with running(step_not_awaited, "workflow", tmp_path, strict=0) as trip:
+    async with running(step_not_awaited, "workflow", tmp_path) as trip:
         await trip.cluster.advance(1)
         assert MISTAKES[step_not_awaited] in trip.failure
 

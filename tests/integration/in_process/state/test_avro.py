@@ -46,7 +46,7 @@ async def test_state_and_messages_follow_a_new_schema(tmp_path):
                 self.orders[new.id] = new
                 return self.orders["a"]
 
-        async with Participant(hosts=[Desk], folder=tmp_path, strict=True) as participant:
+        async with Participant(hosts=[Desk], folder=tmp_path) as participant:
             return vars(await participant.call("desk/main", order, answer=order_type))
 
     assert await run(order_class(FIRST)(id="a", cents=5)) == {"id": "a", "cents": 5}
@@ -274,7 +274,7 @@ async def test_record_in_a_union_is_saved_and_emitted_like_a_dict(tmp_path):
             return await ctx.step(book, order.event, repeatable=True)
 
     sink = MemorySink("events")
-    async with Participant(hosts=[Desk], sinks=[sink], folder=tmp_path, strict=True) as participant:
+    async with Participant(hosts=[Desk], sinks=[sink], folder=tmp_path) as participant:
         assert await participant.call("desk/main", order_type(id="a", event=REFUNDED)) == {"cents": 5}
     assert sink.values == [{"cents": 5}]
 

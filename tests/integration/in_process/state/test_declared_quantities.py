@@ -28,7 +28,7 @@ def totals(cluster):
 
 
 async def test_the_gauges_have_the_parts_and_disappear_with_a_doubt():
-    async with Cluster([], [], hosts=[Account], quantities={"money": money}, strict=2) as cluster:
+    async with Cluster([], [], hosts=[Account], quantities={"money": money}) as cluster:
         team = cluster.client
         await team.call("account/ann", Deposit(Decimal("100.50")))
         await team.ingest("account/ann", Pay("account/bob", Decimal(30), "call"))
@@ -56,7 +56,7 @@ async def test_the_gauges_have_the_parts_and_disappear_with_a_doubt():
 
 
 async def test_the_total_of_an_undone_epoch_is_no_gauge():
-    async with Cluster([], hosts=[Account], quantities={"money": money}, strict=2) as cluster:
+    async with Cluster([], hosts=[Account], quantities={"money": money}) as cluster:
         await cluster.client.call("account/ann", Deposit(Decimal(1)))
         first = await cluster.epoch()
         await cluster.client.call("account/ann", Deposit(Decimal(1)))
@@ -69,7 +69,7 @@ async def test_the_total_of_an_undone_epoch_is_no_gauge():
 
 async def test_a_function_that_raises_gives_no_total_and_an_alert():
     faulty = Quantity({Account: "balance"}, {Deposit: lambda deposit: deposit.cents})
-    async with Cluster([], hosts=[Account], quantities={"money": faulty}, strict=2) as cluster:
+    async with Cluster([], hosts=[Account], quantities={"money": faulty}) as cluster:
         await cluster.client.ingest("account/ann", Pay("account/bob", Decimal(1), "call"))
         await until(cluster.client.questions)
         await cluster.epoch()

@@ -147,7 +147,7 @@ async def names(found):
 
 @pytest.fixture
 async def cluster():
-    async with Cluster([], [], hosts=[Member, JsonMember], idle_after=1, strict=2) as cluster:
+    async with Cluster([], [], hosts=[Member, JsonMember], idle_after=1) as cluster:
         for kind in ("member", "json-member"):
             for name in ("ann", "bob", "cy"):
                 await cluster.client.call(f"{kind}/{name}", Fill(special=name == "ann"))

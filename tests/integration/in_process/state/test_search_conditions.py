@@ -162,7 +162,7 @@ FIELDS = declared_state(Customer).fields
 
 @pytest.fixture
 async def cluster():
-    async with Cluster([], [], hosts=[Customer, JsonCustomer, onboarding], strict=2) as cluster:
+    async with Cluster([], [], hosts=[Customer, JsonCustomer, onboarding]) as cluster:
         for name in STATES:
             await cluster.client.call(f"customer/{name}", SignUp())
             await cluster.client.call(f"json-customer/{name}", SignUp())
@@ -403,7 +403,7 @@ async def test_a_search_counts_the_unhandled_messages_of_the_agents_that_it_find
         return counted
 
     monkeypatch.setattr(agent_search, "EXAMINED_MAX", 1)
-    async with Cluster([], [], hosts=[Department], strict=2) as cluster:
+    async with Cluster([], [], hosts=[Department]) as cluster:
         team = cluster.client
         await team.call("department/lab", Fund(10))
         await team.call("department/sales", Fund(20))
@@ -434,7 +434,7 @@ async def test_unhandled_messages_are_counted_wherever_the_cut_finds_them(monkey
 
     finished = asyncio.Event()
     monkeypatch.setattr(agent_search, "EXAMINED_MAX", 40)
-    async with Cluster([], [], [], hosts=[Runner], strict=2) as cluster:
+    async with Cluster([], [], [], hosts=[Runner]) as cluster:
         for lane in range(5):
             await cluster.client.call(f"runner/{lane}-0", Baton(lane))
         counts = []

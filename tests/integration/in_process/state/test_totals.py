@@ -190,8 +190,8 @@ MONEY = Quantity(
 )
 
 
-def bank(strict: int = 3) -> Cluster:
-    return Cluster([Account("ann")], [Account("bob")], hosts=[payout, escrow, transfer], strict=strict)
+def bank() -> Cluster:
+    return Cluster([Account("ann")], [Account("bob")], hosts=[payout, escrow, transfer])
 
 
 async def total_of(cluster: Cluster, quantity: Quantity = MONEY) -> Total:

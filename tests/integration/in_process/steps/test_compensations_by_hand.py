@@ -1,4 +1,4 @@
-"""A compensation in an ``except`` block outlives its turn below level 2 of ``strict``. Above, its loss is an alert."""
+"""A compensation in an ``except`` block ends with its turn, and its loss is an alert."""
 
 import asyncio
 import contextlib
@@ -49,10 +49,10 @@ class Agency(Agent, kind="agency"):
         await Rental.body(ctx)
 
 
-async def outcome(body, host, strict, *, cancels):
+async def outcome(body, host, *, cancels):
     """Run a body through an outage of ten minutes. Return what was released, and the alerts that name the remedy."""
     Rental.body, Rental.done, Rental.is_down = body, [], True
-    async with Cluster(hosts=[trip, Agency], strict=strict, durability="turn") as cluster:
+    async with Cluster(hosts=[trip, Agency], durability="turn") as cluster:
         if host == "workflow":
             await cluster.client.start(trip, "7")
         else:
@@ -106,13 +106,6 @@ SAGAS = {
 both_hosts = pytest.mark.parametrize("host", ["workflow", "agent"])
 
 
-@both_hosts
-@pytest.mark.parametrize("form", SAGAS)
-@pytest.mark.parametrize("strict", [False, True])
-async def test_it_survives_a_cancellation_below_level_2(form, host, strict):
-    assert await outcome(SAGAS[form], host, strict, cancels=True) == (["car"], [])
-
-
 async def reject_soon(ctx):
     await ctx.sleep("1m")
     raise Rejected("no hotel")
@@ -128,27 +121,15 @@ async def rejected_in_task_group(ctx):
         group.create_task(reject_soon(ctx))
 
 
-@both_hosts
-@pytest.mark.parametrize("body", [rejected_in_gather, rejected_in_task_group])
-async def test_it_survives_a_rejection_below_level_2(body, host):
-    assert await outcome(body, host, True, cancels=False) == (["car"], [])
+REJECTED = [rejected_in_gather, rejected_in_task_group]
 
 
 @both_hosts
-@pytest.mark.parametrize("strict", [2, 3])
-@pytest.mark.parametrize("body", [SAGAS["plain"], SAGAS["shielded task"], rejected_in_gather])
-async def test_from_level_2_its_loss_is_an_alert(body, host, strict):
-    released, (alert,) = await outcome(body, host, strict, cancels=body is not rejected_in_gather)
+@pytest.mark.parametrize("body", [*SAGAS.values(), *REJECTED])
+async def test_its_loss_is_an_alert(body, host):
+    released, (alert,) = await outcome(body, host, cancels=body not in REJECTED)
     assert released == []
     assert "step release of" in alert
-
-
-async def repeated_in_cleanup(ctx):
-    try:
-        await SAGAS["plain"](ctx)
-    except asyncio.CancelledError:
-        await undo(ctx)
-        raise
 
 
 async def with_another_cleanup(ctx):
@@ -159,16 +140,24 @@ async def with_another_cleanup(ctx):
         raise
 
 
+async def repeated_in_cleanup(ctx):
+    try:
+        await SAGAS["plain"](ctx)
+    except asyncio.CancelledError:
+        await undo(ctx)
+        raise
+
+
 @both_hosts
-@pytest.mark.parametrize("strict", [True, 3])
-async def test_a_cleanup_that_repeats_it_takes_its_place(host, strict):
-    assert await outcome(repeated_in_cleanup, host, strict, cancels=True) == (["car"], [])
+async def test_a_cleanup_that_repeats_it_takes_its_place(host):
+    assert await outcome(repeated_in_cleanup, host, cancels=True) == (["car"], [])
 
 
 @both_hosts
 async def test_a_cleanup_with_other_arguments_does_not(host):
-    released, _ = await outcome(with_another_cleanup, host, True, cancels=True)
-    assert sorted(released) == ["car", "room"]
+    released, (alert,) = await outcome(with_another_cleanup, host, cancels=True)
+    assert released == ["room"]
+    assert "step release of" in alert
 
 
 async def behind_a_caught_error(ctx):
@@ -178,19 +167,17 @@ async def behind_a_caught_error(ctx):
 
 
 @both_hosts
-@pytest.mark.parametrize("strict", [True, 3])
 @pytest.mark.parametrize("body", [undo_in_a_task, behind_a_caught_error])
-async def test_any_other_step_ends_with_its_turn_and_raises_no_alert(body, host, strict):
-    assert await outcome(body, host, strict, cancels=True) == ([], [])
+async def test_any_other_step_ends_with_its_turn_and_raises_no_alert(body, host):
+    assert await outcome(body, host, cancels=True) == ([], [])
 
 
-@pytest.mark.parametrize("strict", [True, 3])
-async def test_a_timeout_still_gives_it_up(strict):
+async def test_a_timeout_still_gives_it_up():
     async def undo_for_a_minute(ctx):
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(undo(ctx), 60)
 
-    assert await outcome(saga(undo_for_a_minute), "workflow", strict, cancels=False) == ([], [])
+    assert await outcome(saga(undo_for_a_minute), "workflow", cancels=False) == ([], [])
 
 
 @both_hosts
@@ -200,7 +187,7 @@ async def test_one_that_finishes_raises_no_alert(host):
 
 async def test_a_cancellation_during_a_crash_loses_it_with_a_warning(caplog):
     Rental.body, Rental.done, Rental.is_down = SAGAS["plain"], [], True
-    async with Cluster(hosts=[trip], strict=True, durability="turn") as cluster:
+    async with Cluster(hosts=[trip], durability="turn") as cluster:
         handle = await cluster.client.start(trip, "7")
         await cluster.advance("2m")
         await handle.cancel()

@@ -163,22 +163,21 @@ def loop(step):
 
 
 @pytest.mark.parametrize(
-    ("strict", "step"),
+    "step",
     [
-        (False, lambda ctx, number: ctx.step(pay, "ann")),
-        (True, lambda ctx, number: ctx.step(pay, "ann", number)),
-        (True, lambda ctx, number: ctx.step(pay, "ann", key=f"round {number}")),
-        (True, lambda ctx, number: ctx.committed < 9 and ctx.step(pay, "ann")),
+        lambda ctx, number: ctx.step(pay, "ann", number),
+        lambda ctx, number: ctx.step(pay, "ann", key=f"round {number}"),
+        lambda ctx, number: ctx.committed < 9 and ctx.step(pay, "ann"),
     ],
 )
-async def test_a_loop_continues_with_its_next_step(tmp_path, strict, step):
+async def test_a_loop_continues_with_its_next_step(tmp_path, step):
     body = loop(step)
     async with redeployed(tmp_path, body, body) as turn:
         await turn.result()
     assert BOOK == ["ann"] * 3
 
 
-async def test_strict_stops_if_records_cannot_distinguish_a_loop_from_a_repetition(tmp_path):
+async def test_a_turn_stops_if_records_cannot_distinguish_a_loop_from_a_repetition(tmp_path):
     async def body(ctx, agent):
         await ctx.step(pay, "ann")
         await ctx.commit()

@@ -120,7 +120,7 @@ async def test_a_timer_that_has_paid_is_not_cancelled_after_a_crash(cluster_of, 
 @pytest.mark.parametrize(("place", "error"), [("start", DOWN), ("connect", NotDone()), ("connect", StepFailed())])
 async def test_a_turn_that_has_not_acted_is_overtaken(cluster_of, place, error):
     WORLD.errors[place] = error
-    async with cluster_of(Account, strict=2) as cluster:
+    async with cluster_of(Account) as cluster:
         await withdraw(cluster, "first")
         await withdraw(cluster, "second", 30)
         assert cluster[ANN].balance == 70
@@ -144,11 +144,10 @@ class CallingSubscriber(Subscriber, kind="account"):
     pay = CallingAccount.pay
 
 
-@pytest.mark.parametrize("strict", [True, 3])
 @pytest.mark.parametrize("place", ["bank", "mail"])
-async def test_a_failing_schedule_that_has_used_no_field_is_overtaken(cluster_of, place, strict):
+async def test_a_failing_schedule_that_has_used_no_field_is_overtaken(cluster_of, place):
     WORLD.errors[place] = DOWN
-    async with cluster_of(Subscriber, strict=strict) as cluster:
+    async with cluster_of(Subscriber) as cluster:
         await cluster.send(ANN, Later(Withdraw("first")))
         await cluster.advance("61m")
         await withdraw(cluster, "second", 30)
@@ -209,7 +208,7 @@ class BooksLast(Account, kind="account"):
 
 async def test_a_turn_that_has_not_used_the_state_is_overtaken_but_outlasts_an_outage(cluster_of):
     WORLD.errors["mail"] = DOWN
-    async with cluster_of(BooksLast, strict=2) as cluster:
+    async with cluster_of(BooksLast) as cluster:
         await withdraw(cluster, "first", 70)
         await cluster.call(ANN, Balance())  # a read beside the turn is no use of the state by that turn
         await withdraw(cluster, "second", 30)
@@ -223,19 +222,14 @@ async def test_overtake_lets_other_senders_pass(cluster_of):
         failure = Retry(attempts=20, overtake=True)
 
     WORLD.errors["mail"] = DOWN
-    async with cluster_of(Independent, strict=2) as cluster:
+    async with cluster_of(Independent) as cluster:
         await withdraw(cluster, "first", 70)
         await withdraw(cluster, "second", 30)
         assert cluster[ANN].balance == 70
 
 
-@pytest.mark.parametrize(
-    ("strict", "option", "balance", "warns"),
-    [(True, "idempotent", 70, True), (2, "idempotent", 100, False), (2, "repeatable", 70, False)],
-)
-async def test_an_idempotent_step_without_a_token_counts_at_level_two(
-    cluster_of, caplog, strict, option, balance, warns
-):
+@pytest.mark.parametrize(("option", "balance"), [("idempotent", 100), ("repeatable", 70)])
+async def test_an_idempotent_step_without_a_token_is_a_side_effect(cluster_of, option, balance):
     class Mailer(Account, kind="account"):
         @handler
         async def on_withdraw(self, ctx: Context, order: Withdraw) -> None:
@@ -244,11 +238,10 @@ async def test_an_idempotent_step_without_a_token_counts_at_level_two(
             WORLD.reach("end", order.payee)
 
     WORLD.errors["end"] = DOWN
-    async with cluster_of(Mailer, strict=strict) as cluster:
+    async with cluster_of(Mailer) as cluster:
         await withdraw(cluster, "first")
         await withdraw(cluster, "second", 30)
         assert cluster[ANN].balance == balance
-    assert ("[check: idempotent-effect]" in caplog.text) == warns
 
 
 async def test_a_calling_agent_learns_which_turn_holds_the_callee(cluster_of):
@@ -314,7 +307,7 @@ async def test_a_ring_of_transfers_lets_only_its_own_calls_pass(cluster_of, size
             handled.append(self.has_transferred)
 
     ring = [f"trader/{number}" for number in range(size)]
-    async with cluster_of(Trader, strict=2) as cluster:
+    async with cluster_of(Trader) as cluster:
         for number, trader in enumerate(ring):
             await cluster.send(trader, Transfer(ring[number - 1], timeout))
             await cluster.send(trader, Withdraw("second"))
@@ -330,7 +323,7 @@ async def test_a_turn_that_fails_in_a_wait_for_a_task_lets_that_task_finish(clus
             if order.payee == "first":
                 await ctx.wait_task("other", timeout=5)
 
-    async with cluster_of(Waiting, strict=2) as cluster:
+    async with cluster_of(Waiting) as cluster:
         await cluster.send("shop/second", Later(Withdraw("second", 30), 2), token="other")
         await withdraw(cluster, "first", 70)
         await assert_books_agree_after_the_outage(cluster)
@@ -339,13 +332,12 @@ async def test_a_turn_that_fails_in_a_wait_for_a_task_lets_that_task_finish(clus
 # Rules 3 and 4: giving up.
 
 
-@pytest.mark.parametrize(("strict", "policy"), [(True, Agent.failure), (2, Retry(attempts=2))])
-async def test_a_dead_letter_names_the_side_effects(cluster_of, strict, policy):
+async def test_a_dead_letter_names_the_side_effects(cluster_of):
     class Limited(Account, kind="account"):
-        failure = policy
+        failure = Retry(attempts=2)
 
     WORLD.errors["mail"] = DOWN
-    async with cluster_of(Limited, strict=strict) as cluster:
+    async with cluster_of(Limited) as cluster:
         await withdraw(cluster, "first")
         await cluster.advance("15m")
         (letter,) = cluster.dead_letters
@@ -355,7 +347,7 @@ async def test_a_dead_letter_names_the_side_effects(cluster_of, strict, policy):
 @pytest.mark.parametrize("outcome", ["rejected", "cancelled"])
 async def test_a_rejection_or_cancellation_names_the_side_effects(cluster_of, caplog, outcome):
     WORLD.errors["end"] = Rejected("sold out") if outcome == "rejected" else DOWN
-    async with cluster_of(Account, strict=2) as cluster:
+    async with cluster_of(Account) as cluster:
         await withdraw(cluster, "first")
         await cluster.cancel(ANN)
         await withdraw(cluster, "second", 30)
@@ -363,9 +355,9 @@ async def test_a_rejection_or_cancellation_names_the_side_effects(cluster_of, ca
     assert f"was {outcome}. It had finished pay, mail" in caplog.text
 
 
-async def test_level_two_outlasts_a_long_outage_and_a_restart(cluster_of):
+async def test_a_half_done_turn_outlasts_a_long_outage_and_a_restart(cluster_of):
     WORLD.errors["mail"] = DOWN
-    async with cluster_of(Account, strict=2) as cluster:
+    async with cluster_of(Account) as cluster:
         await withdraw(cluster, "first")
         await withdraw(cluster, "second")
         assert not alerts_of(cluster, "held-agent")
@@ -378,9 +370,9 @@ async def test_level_two_outlasts_a_long_outage_and_a_restart(cluster_of):
         assert not alerts_of(cluster, "held-agent")
 
 
-async def test_level_two_stops_the_agent_if_only_a_person_can_help(cluster_of):
+async def test_the_agent_stops_if_only_a_person_can_help(cluster_of):
     WORLD.errors["mail"] = StepFailed("no such address")
-    async with cluster_of(Account, strict=2) as cluster:
+    async with cluster_of(Account) as cluster:
         await withdraw(cluster, "first")
         await withdraw(cluster, "second")
         assert "It had finished pay" in cluster.stopped[ANN]
@@ -390,9 +382,9 @@ async def test_level_two_stops_the_agent_if_only_a_person_can_help(cluster_of):
         await assert_books_agree_after_the_outage(cluster)
 
 
-async def test_level_two_keeps_a_half_done_message_whose_handler_is_gone(cluster_of, monkeypatch):
+async def test_a_half_done_message_is_kept_if_its_handler_is_gone(cluster_of, monkeypatch):
     WORLD.errors["mail"] = DOWN
-    async with cluster_of(NestingAccount, strict=2) as cluster:
+    async with cluster_of(NestingAccount) as cluster:
         await withdraw(cluster, "first")
         await withdraw(cluster, "second")
         with monkeypatch.context() as deploy:
@@ -431,9 +423,9 @@ async def roll_back(cluster, epoch):
     await cluster.restore(epoch)
 
 
-@pytest.mark.parametrize(("kind", "strict"), [(Account, False), (NestingAccount, False), (CallingAccount, 2)])
-async def test_an_undone_payment_goes_before_a_withdrawal_that_it_had_refused(cluster_of, kind, strict):
-    async with cluster_of(kind, strict=strict, durability="epoch") as cluster:
+@pytest.mark.parametrize("kind", [Account, NestingAccount, CallingAccount])
+async def test_an_undone_payment_goes_before_a_withdrawal_that_it_had_refused(cluster_of, kind):
+    async with cluster_of(kind, durability="epoch") as cluster:
         epoch = await cluster.epoch()
         await cluster.send("shop/first", Later(Withdraw("first"), 2))
         await cluster.advance("3s")
@@ -449,7 +441,7 @@ async def test_an_undone_payment_goes_before_a_withdrawal_that_it_had_refused(cl
 
 
 async def test_an_undone_timer_goes_first_however_much_time_it_has_again(cluster_of):
-    async with cluster_of(Account, strict=2, durability="epoch") as cluster:
+    async with cluster_of(Account, durability="epoch") as cluster:
         epoch = await cluster.epoch()
         await cluster.send(ANN, Later(Withdraw("first"), 300))
         await cluster.advance("301s")
@@ -459,11 +451,9 @@ async def test_an_undone_timer_goes_first_however_much_time_it_has_again(cluster
         await assert_books_agree_after_the_outage(cluster)
 
 
-@pytest.mark.parametrize(("strict", "pause", "waits"), [(2, 0, True), (2, 61, False), (True, 0, False)])
-async def test_a_payment_that_never_returns_delays_briefly_and_raises_an_alert(
-    cluster_of, caplog, strict, pause, waits
-):
-    async with cluster_of(Account, strict=strict, durability="epoch") as cluster:
+@pytest.mark.parametrize(("pause", "waits"), [(0, True), (61, False)])
+async def test_a_payment_that_never_returns_delays_briefly_and_raises_an_alert(cluster_of, caplog, pause, waits):
+    async with cluster_of(Account, durability="epoch") as cluster:
         epoch = await cluster.epoch()
         await cluster.send("shop/first", Later(Withdraw("first", 70), 3600))
         await cluster.advance("61m")
@@ -491,7 +481,7 @@ def use_virtual_wall_clock(cluster, monkeypatch):
 @pytest.mark.parametrize("interrupt", [restart, roll_back_to_a_new_epoch])
 async def test_the_alert_of_an_old_payment_lasts_for_an_hour_after_its_rollback(cluster_of, monkeypatch, interrupt):
     """The payment is too old to be part of a replay, so only the time of the rollback makes it worth an alert."""
-    async with cluster_of(Account, strict=2) as cluster:
+    async with cluster_of(Account) as cluster:
         use_virtual_wall_clock(cluster, monkeypatch)
         epoch = await cluster.epoch()
         await cluster.send("shop/first", Later(Withdraw("first", 70), 7200))
@@ -517,7 +507,7 @@ async def test_the_alert_of_an_old_payment_lasts_for_an_hour_after_its_rollback(
 
 @pytest.mark.parametrize("interrupt", [restart, roll_back_to_a_new_epoch])
 async def test_an_old_payment_that_was_reached_again_raises_no_alert_later(cluster_of, monkeypatch, interrupt):
-    async with cluster_of(Account, strict=2) as cluster:
+    async with cluster_of(Account) as cluster:
         use_virtual_wall_clock(cluster, monkeypatch)
         epoch = await cluster.epoch()
         await withdraw(cluster, "first", 70)
@@ -543,7 +533,7 @@ async def test_a_join_whose_halves_swap_is_not_delayed(cluster_of):
                 await ctx.step(pay, "both", 100)
                 await ctx.step(mail, "first", idempotent=True)
 
-    async with cluster_of(Join, strict=2, durability="epoch") as cluster:
+    async with cluster_of(Join, durability="epoch") as cluster:
         epoch = await cluster.epoch()
         await cluster.send("shop/first", Later(Withdraw("first"), 1))
         await cluster.advance("2s")
@@ -578,7 +568,7 @@ async def test_a_payment_that_returns_to_its_first_turn_is_not_made_again(cluste
             if self.seen == 2:
                 await ctx.step(pay, "bonus", 100)
 
-    async with cluster_of(Counter, Sender, strict=3, durability="epoch") as cluster:
+    async with cluster_of(Counter, Sender, durability="epoch") as cluster:
         epoch = await cluster.epoch()
         for payee in order_of_arrival:
             await cluster.send(f"sender/{payee}", Withdraw(payee))

@@ -35,7 +35,6 @@ from tests.support.waiting import until
 
 ANN = "wallet/ann"
 TWICE = Retry(attempts=2, backoff=Backoff(first=10, maximum=10, jitter=0))
-every_level = pytest.mark.parametrize("strict", [0, 1, 2])
 
 
 class Refused(NotDone):
@@ -151,20 +150,18 @@ PAYMENTS = {
 }
 
 
-@every_level
 @pytest.mark.parametrize("payment", PAYMENTS)
-async def test_a_refusal_after_a_lost_answer_leaves_the_step_in_doubt(payment, strict):
+async def test_a_refusal_after_a_lost_answer_leaves_the_step_in_doubt(payment):
     BANK.will("lose the answer")
-    async with Cluster(hosts=[wallet(PAYMENTS[payment])], strict=strict) as cluster:
+    async with Cluster(hosts=[wallet(PAYMENTS[payment])]) as cluster:
         await withdraw(cluster)
         assert BANK.told == [ConnectionError]
         assert "pay" in await in_doubt(cluster)
 
 
-@every_level
 @pytest.mark.parametrize("payment", PAYMENTS)
-async def test_a_step_that_was_only_refused_raises_its_own_error_and_leaves_no_doubt(payment, strict):
-    async with Cluster(hosts=[wallet(PAYMENTS[payment])], strict=strict) as cluster:
+async def test_a_step_that_was_only_refused_raises_its_own_error_and_leaves_no_doubt(payment):
+    async with Cluster(hosts=[wallet(PAYMENTS[payment])]) as cluster:
         await withdraw(cluster)
         assert BANK.told == [Refused]
         assert await in_doubt(cluster) == []
@@ -200,12 +197,11 @@ async def test_a_refusal_after_the_steps_timeout_leaves_it_in_doubt():
         assert await in_doubt(cluster) == ["pay"]
 
 
-@every_level
 @pytest.mark.parametrize("recovery", ["resume", "restore"])
-async def test_a_refusal_after_a_crash_leaves_the_step_in_doubt(recovery, strict, tmp_path):
+async def test_a_refusal_after_a_crash_leaves_the_step_in_doubt(recovery, tmp_path):
     BANK.will("hang")
     durability = "turn" if recovery == "resume" else "epoch"
-    async with Cluster(hosts=[wallet(plain_payment)], local=tmp_path, durability=durability, strict=strict) as cluster:
+    async with Cluster(hosts=[wallet(plain_payment)], local=tmp_path, durability=durability) as cluster:
         await cluster.send(ANN, Withdraw())
         await until(lambda: BANK.paid)
         await cluster.crash("p1")
@@ -426,8 +422,7 @@ async def test_a_step_whose_earlier_ledger_is_lost_stays_in_doubt_until_an_opera
         assert BANK.told == [ConnectionError, Refused]
 
 
-@every_level
-async def test_a_workflow_is_not_told_that_nothing_happened(strict):
+async def test_a_workflow_is_not_told_that_nothing_happened():
     @workflow
     async def rent(ctx: Context, _: Withdraw) -> str:
         with suppress(NotDone):
@@ -436,5 +431,5 @@ async def test_a_workflow_is_not_told_that_nothing_happened(strict):
         return "not paid"
 
     BANK.will("lose the answer", "refuse", "pay")
-    async with Cluster(hosts=[rent], strict=strict) as cluster:
+    async with Cluster(hosts=[rent]) as cluster:
         assert await cluster.call("rent/may", Withdraw()) == "paid"

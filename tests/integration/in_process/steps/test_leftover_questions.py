@@ -162,11 +162,10 @@ async def started(folder, body, agent="desk/1", text="go", **options):
         yield Rig(cluster, agent), cluster.questions()[0].token
 
 
-@pytest.mark.parametrize("strict", [0, 1, 2])
 @pytest.mark.parametrize("agent", ["desk/1", "purchase/1"])
 @pytest.mark.parametrize("edited", [does_nothing, orders, rejects])
-async def test_an_open_question_that_an_edit_skips_is_withdrawn_and_reported(tmp_path, caplog, edited, agent, strict):
-    async with started(tmp_path, asks, agent, strict=strict) as (rig, token):
+async def test_an_open_question_that_an_edit_skips_is_withdrawn_and_reported(tmp_path, caplog, edited, agent):
+    async with started(tmp_path, asks, agent) as (rig, token):
         await rig.deploy(edited)
         await rig.assert_withdrawn(token)
         assert [step.arguments for step in await rig.skipped()] == ["'Approve?'"]

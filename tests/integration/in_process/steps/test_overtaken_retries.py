@@ -70,10 +70,10 @@ class Refunds(Agent, kind="refunds"):
 
 
 @contextlib.asynccontextmanager
-async def after_a_failure_at_c(folder, name, *later, strict=True):
+async def after_a_failure_at_c(folder, name, *later):
     PAID.clear()
     BROKEN.add("c")
-    async with Cluster(Refunds(name), local=str(folder), durability="turn", strict=strict) as cluster:
+    async with Cluster(Refunds(name), local=str(folder), durability="turn") as cluster:
         for job in ("abcd", *later):
             await cluster.send(f"refunds/{name}", Say(job))
             await cluster.idle()
@@ -104,11 +104,11 @@ async def test_a_retry_is_refused_if_its_position_was_overwritten(tmp_path, fiel
 
 
 @pytest.mark.parametrize(
-    ("name", "later", "strict"),
-    [("count", "", True), ("nested", "", True), ("large", "", True), ("by_job", "x", True), ("committed", "x", False)],
+    ("name", "later"),
+    [("count", ""), ("nested", ""), ("large", ""), ("by_job", "x")],
 )
-async def test_one_retry_is_enough_if_no_value_has_changed_or_without_strict(tmp_path, name, later, strict):
-    async with after_a_failure_at_c(tmp_path, name, *later, strict=strict) as cluster:
+async def test_one_retry_is_enough_if_no_value_has_changed(tmp_path, name, later):
+    async with after_a_failure_at_c(tmp_path, name, *later) as cluster:
         await retry(cluster)
         assert "".join(PAID) == f"ab{later}cd"
 
@@ -163,12 +163,12 @@ async def test_a_retry_is_refused_if_new_code_lacks_its_field(tmp_path, field, c
 
     PAID.clear()
     BROKEN.add("c")
-    async with Participant(Refunds(field), folder=tmp_path, strict=True) as team:
+    async with Participant(Refunds(field), folder=tmp_path) as team:
         for job in ("abcd", "x"):
             await team.ingest(f"refunds/{field}", Say(job))
         await team.wait_idle()
     BROKEN.clear()
-    async with Participant(Migrated(field), folder=tmp_path, strict=True) as team:
+    async with Participant(Migrated(field), folder=tmp_path) as team:
         await team.retry_dead_letters()
         await team.wait_idle()
         assert "".join(PAID) == "abx"

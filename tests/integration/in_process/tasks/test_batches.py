@@ -191,9 +191,9 @@ class Specialist(Agent, kind="specialist"):
         await ctx.step(request, repeatable=True)
 
 
-@pytest.mark.parametrize(("first_step", "strict"), [("harmless", False), ("payment", True)])
-async def test_a_call_that_meets_a_wrong_setting_after_a_step_can_be_retried(first_step, strict, tmp_path):
-    async with Cluster(hosts=[Specialist], local=tmp_path, strict=strict) as cluster:
+@pytest.mark.parametrize("first_step", ["harmless", "payment"])
+async def test_a_call_that_meets_a_wrong_setting_after_a_step_can_be_retried(first_step, tmp_path):
+    async with Cluster(hosts=[Specialist], local=tmp_path) as cluster:
         await cluster.send("specialist/1", Say(first_step), token="job")
         assert (await cluster.task("job").wait()).state == "failed"
         world.broken = False

@@ -131,7 +131,7 @@ async def claim(ctx: WorkflowContext) -> None:
 
 
 async def test_a_task_behind_a_turn_that_waits_for_other_code_says_so(tmp_path, monkeypatch):
-    async with Cluster(hosts=[claim], local=tmp_path, durability="turn", strict=2) as cluster:
+    async with Cluster(hosts=[claim], local=tmp_path, durability="turn") as cluster:
         await cluster.client.start(claim, "1")
         await cluster.advance(60)
         await cluster.crash(cluster.participant_of("claim/1").id)

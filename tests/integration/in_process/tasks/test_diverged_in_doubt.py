@@ -41,7 +41,7 @@ async def desk(request, folder):
     world.price = 500
     world.hangs = request.param == "crash"
     world.requests = []
-    async with Participant(hosts=[Permit], folder=folder, strict=2) as before:
+    async with Participant(hosts=[Permit], folder=folder) as before:
         purchase = asyncio.create_task(buy(before))
         await until(lambda: len(world.requests) >= (1 if world.hangs else 2))
         purchase.cancel()
@@ -49,7 +49,7 @@ async def desk(request, folder):
             await before.abort()
     world.hangs = False
     world.price = 550
-    async with Participant(hosts=[Permit], folder=folder, strict=2) as after:
+    async with Participant(hosts=[Permit], folder=folder) as after:
         await until(lambda: after.parked)
         yield after
 
@@ -93,7 +93,7 @@ async def test_if_it_happened_the_old_price_can_be_booked(desk, cleancut):
 async def test_a_decision_at_another_participant_frees_the_turn():
     """They share the ledger, as with Redis."""
     world.price = 500
-    cluster = Cluster(Permit("ann"), Permit("bob"), strict=2)
+    cluster = Cluster(Permit("ann"), Permit("bob"))
     cluster.effects.shared = True
     async with cluster:
         await cluster.send("permit/ann", Say("buy"))

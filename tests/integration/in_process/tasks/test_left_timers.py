@@ -2,8 +2,6 @@
 
 from functools import partial
 
-import pytest
-
 from cleancut import Agent, Client, Context, Participant, Say, handler
 from cleancut.testing import Cluster
 from participant.runtime.persistence.epochs import writer
@@ -30,10 +28,9 @@ def names(timers):
     return sorted((timer.agent, timer.key) for timer in timers)
 
 
-@pytest.mark.parametrize("strict", [0, 1, 2])
-async def test_the_preview_and_the_result_name_the_surviving_timers_of_that_tenant(strict):
+async def test_the_preview_and_the_result_name_the_surviving_timers_of_that_tenant():
     left = [("subscription/ann", "monthly"), ("subscription/ann", "renewal")]
-    async with Cluster(hosts=[Subscription], strict=strict) as cluster:
+    async with Cluster(hosts=[Subscription]) as cluster:
         team = cluster.client
         for text in ("own task", "same task", "schedule", "shared"):
             await team.call("subscription/ann", Say(text), labels=NORTH)

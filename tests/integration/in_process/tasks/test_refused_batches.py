@@ -36,7 +36,7 @@ class AllOrNothing(MemorySink):
 
 
 @pytest.mark.parametrize("forget", [False, True])
-async def test_output_that_is_refused_alone_is_kept_across_a_restart_without_strict(tmp_path, forget):
+async def test_output_that_is_refused_alone_is_kept_across_a_restart(tmp_path, forget):
     sink = AllOrNothing("numbers")
 
     def start():

@@ -45,7 +45,7 @@ class Blocking(Agent, kind="tenant"):
 
 @pytest.mark.parametrize("tenant", [Awaiting, Plain, Blocking])
 async def test_the_workflow_is_listed_with_its_labels_and_has_a_result(tenant):
-    async with Cluster(hosts=[tenant, refund], strict=2) as cluster:
+    async with Cluster(hosts=[tenant, refund]) as cluster:
         team = cluster.client
         await team.call("tenant/ann", Say("moved"), labels={"site": "north"})
         await cluster.idle()
@@ -57,7 +57,7 @@ async def test_the_workflow_is_listed_with_its_labels_and_has_a_result(tenant):
 
 @both_modes
 async def test_a_name_runs_once_whoever_starts_it_again(durability):
-    async with Cluster(hosts=[Awaiting, refund], durability=durability, strict=2) as cluster:
+    async with Cluster(hosts=[Awaiting, refund], durability=durability) as cluster:
         await cluster.epoch()
         for _ in range(3):
             await cluster.client.call("tenant/ann", Say("moved"))
@@ -82,7 +82,7 @@ async def test_a_rejected_turn_starts_nothing_and_says_so_if_it_has_acted(caplog
             raise Rejected("no unit is free")
 
     # Level 2 fails this turn instead, with the check `dropped-compensation`.
-    async with Cluster(hosts=[Rejecting, refund], strict=True) as cluster:
+    async with Cluster(hosts=[Rejecting, refund]) as cluster:
         with pytest.raises(Rejected):
             await cluster.client.call("tenant/ann", Say("rent"))
         await cluster.advance("2d")
@@ -99,6 +99,6 @@ async def test_a_wrong_start_names_its_remedy(method, remedy):
         def on_say(self, ctx: Context, say: Say) -> None:
             getattr(ctx, method)(refund, self.name, 500)
 
-    async with Cluster(hosts=[Mistaken, refund], strict=2) as cluster:
+    async with Cluster(hosts=[Mistaken, refund]) as cluster:
         with pytest.raises(CallFailed, match=remedy):
             await cluster.client.call("tenant/ann", Say("moved"))

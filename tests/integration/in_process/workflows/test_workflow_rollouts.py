@@ -152,9 +152,9 @@ class Shop:
 @pytest.fixture
 def shop_with(tmp_path, monkeypatch):
     @contextlib.asynccontextmanager
-    async def start(way, release, *, strict=True):
+    async def start(way, release):
         shop = Shop(way, monkeypatch)
-        settings = {"local": str(tmp_path), "durability": "turn", "strict": strict}
+        settings = {"local": str(tmp_path), "durability": "turn"}
         async with Cluster([], [], hosts=shop.load(release), **settings) as shop.cluster:
             await shop.cluster.epoch()
             shop.host = shop.cluster.participant_of("order/1").id
@@ -307,8 +307,8 @@ async def test_an_early_message_that_a_deploy_makes_unreadable_is_a_dead_letter_
 
 @pytest.mark.parametrize("way", ["start", "receive", "reply", "answer", "handle"])
 @pytest.mark.parametrize("first", [NOTE, CHANNEL], ids=["deploy", "rollback"])
-async def test_at_level_two_a_renamed_field_holds_the_workflow_that_has_consumed_it(shop_with, first, way):
-    async with shop_with(way, first, strict=2) as shop:
+async def test_a_renamed_field_holds_the_workflow_that_has_consumed_it(shop_with, first, way):
+    async with shop_with(way, first) as shop:
         await shop.deploy(NOTE)
         await shop.begin()
         await shop.deploy(CHANNEL)
@@ -318,25 +318,25 @@ async def test_at_level_two_a_renamed_field_holds_the_workflow_that_has_consumed
 
 
 @pytest.mark.parametrize(("posted", "is_held"), [("note", True), ("never_declared", False)])
-async def test_at_level_two_posted_json_is_held_only_for_a_field_that_was_read(tmp_path, monkeypatch, posted, is_held):
+async def test_posted_json_is_held_only_for_a_field_that_was_read(tmp_path, monkeypatch, posted, is_held):
     shop = Shop("receive", monkeypatch)
     noted = {"edit": 'book("received")'}
-    async with Participant(hosts=shop.load(NOTE | noted), folder=tmp_path, http="127.0.0.1:0", strict=2) as worker:
+    async with Participant(hosts=shop.load(NOTE | noted), folder=tmp_path, http="127.0.0.1:0") as worker:
         await worker.client.start(shop.app.order, "1", 1)
         token = ClusterKeys.from_secret(read_secret(worker.config.secret_file)).token("operator")
         url = f"http://{worker.http_address}/v1/agents/order/1/messages"
         body = {"type": "Data", "body": {"cents": 5, posted: "urgent"}}
         async with aiohttp.request("POST", url, json=body, headers={"Authorization": f"Bearer {token}"}):
             await until(lambda: shop.paid)
-    async with Participant(hosts=shop.load(CHANNEL), folder=tmp_path, strict=2) as worker:
+    async with Participant(hosts=shop.load(CHANNEL), folder=tmp_path) as worker:
         await worker.ingest("order/1", Say("go"))
         await until(lambda: 5 in shop.paid or worker._running().roster.get("order/1").hold_reason)
         assert (5 not in shop.paid) == is_held
 
 
 @pytest.mark.parametrize(("before", "after"), [(NOTE, PLAIN), (PLAIN, CHANNEL)], ids=["removed", "added"])
-async def test_at_level_two_other_changes_of_fields_hold_nothing(shop_with, before, after):
-    async with shop_with("receive", before, strict=2) as shop:
+async def test_other_changes_of_fields_hold_nothing(shop_with, before, after):
+    async with shop_with("receive", before) as shop:
         await shop.begin()
         await shop.deploy(after)
         assert (await shop.finish())["cents"] == 5

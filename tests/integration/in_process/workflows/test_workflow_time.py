@@ -141,7 +141,7 @@ async def test_a_scheduled_run_gets_its_local_date_and_may_skip_an_overlap(overl
         await ctx.step(lambda *when: seen.append(when), planned.day, str(planned.tzinfo), intent=planned.day)
         await ctx.sleep("30h")
 
-    async with Cluster(hosts=[stocktaking], now=datetime(2027, 3, 1, 12, tzinfo=UTC), strict=True) as cluster:
+    async with Cluster(hosts=[stocktaking], now=datetime(2027, 3, 1, 12, tzinfo=UTC)) as cluster:
         await cluster.advance("4d")
     assert seen == [(day, "Europe/Berlin") for day in days]
 
@@ -165,7 +165,7 @@ def reminder(tokens, **options):
 )
 async def test_a_name_runs_again_once_it_is_forgotten(keep, pause, runs):
     remind = reminder(set(), keep=keep)
-    async with Cluster(hosts=[remind], strict=True, durability="turn") as cluster:
+    async with Cluster(hosts=[remind], durability="turn") as cluster:
         for _ in range(max(runs, 2) - 1):
             await cluster.client.start(remind, "ann", "pay")
             await cluster.advance(pause)
@@ -177,7 +177,7 @@ async def test_a_name_runs_again_once_it_is_forgotten(keep, pause, runs):
 async def test_a_later_run_has_its_own_arguments_and_can_be_cancelled_by_name():
     tokens = set()
     remind = reminder(tokens, keep="1h")
-    async with Cluster(hosts=[remind], strict=True, durability="turn") as cluster:
+    async with Cluster(hosts=[remind], durability="turn") as cluster:
         team = cluster.client
         await team.start(remind, "ann", "first")
         await cluster.advance("2h")
@@ -196,7 +196,7 @@ async def test_a_later_run_has_its_own_arguments_and_can_be_cancelled_by_name():
 async def test_a_name_whose_key_has_expired_too_runs_with_new_step_ids(monkeypatch, keep_tokens, pause):
     monkeypatch.setattr("participant.testing.cluster.Participant", partial(Participant, keep_tokens=keep_tokens))
     remind = reminder(set())
-    async with Cluster(hosts=[remind], strict=True, durability="turn") as cluster:
+    async with Cluster(hosts=[remind], durability="turn") as cluster:
         for number in (1, 2, 3):
             run = await cluster.client.start(remind, "ann", "pay")
             await cluster.idle()

@@ -142,7 +142,7 @@ def office_with(tmp_path, monkeypatch):
     @contextlib.asynccontextmanager
     async def start(body, durability="turn", **settings):
         Code.body = body
-        settings |= {"local": str(tmp_path), "durability": durability, "strict": True}
+        settings |= {"local": str(tmp_path), "durability": durability}
         async with Cluster(Mailer("main"), hosts=[settle, add], **settings) as cluster:
             await cluster.epoch()
             yield Office(cluster, durability)

@@ -96,7 +96,7 @@ async def shop(body, durability="turn", *, child=ship_in_an_hour, outages=None, 
     World.calls = Counter()
     World.outages = outages or {}
     World.bodies = {"order": body, "shipment": child}
-    async with Cluster(hosts=[shop_order, shipment, Desk], durability=durability, strict=True, **settings) as cluster:
+    async with Cluster(hosts=[shop_order, shipment, Desk], durability=durability, **settings) as cluster:
         await cluster.epoch()
         await cluster.client.start(shop_order, "7")
         await cluster.idle()

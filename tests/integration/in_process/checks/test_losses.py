@@ -74,7 +74,7 @@ def run(tmp_path):
     """Give one message to an agent that has this script as its handler."""
 
     @contextlib.asynccontextmanager
-    async def run(script, *, strict=True):
+    async def run(script):
         class Desk(Agent, kind="desk"):
             settings = value(dict[str, Any], default={})
             paints = keyed(str, Paint)
@@ -86,7 +86,7 @@ def run(tmp_path):
                 await script(self, ctx)
 
         BOOK.clear()
-        async with Cluster([Desk("main"), Stock("main")], local=str(tmp_path), strict=strict) as cluster:
+        async with Cluster([Desk("main"), Stock("main")], local=str(tmp_path)) as cluster:
             await cluster.epoch()
             await cluster.send("desk/main", Say("go"))
             await cluster.advance(10)
@@ -201,7 +201,7 @@ async def test_a_workflow_does_not_drop_a_new_field():
     async def collect(ctx: WorkflowContext) -> int:
         return (await ctx.receive(Old)).amount
 
-    async with Cluster(hosts=[collect], strict=True) as cluster:
+    async with Cluster(hosts=[collect]) as cluster:
         await cluster.client.start(collect, "a")
         await cluster.send("collect/a", New(7, "JPY"))
         await cluster.idle()
@@ -225,31 +225,26 @@ async def test_an_enum_under_any_is_refused_where_it_is_set(run):
         assert desk.model is None
 
 
-@pytest.mark.parametrize("strict", [True, False])
 @pytest.mark.parametrize("size", [0, 20_000])
-async def test_an_enum_that_is_added_in_place_fails_a_strict_commit(run, strict, size):
+async def test_an_enum_that_is_added_in_place_fails_the_commit(run, size):
     async def script(desk, ctx):
         if not ctx.committed:
             desk.settings = dict.fromkeys(map(str, range(size)), "some text")
             await ctx.commit()
         desk.settings["color"] = Color.RED
 
-    async with run(script, strict=strict) as cluster:
-        if strict:
-            assert "store its .value" in failure_of(cluster)
-        else:
-            assert cluster["desk/main"].settings["color"] == "red"
+    async with run(script) as cluster:
+        assert "store its .value" in failure_of(cluster)
 
 
-@pytest.mark.parametrize("strict", [True, False])
-async def test_unsaved_outside_edits_fail_commands_only_under_strict(tmp_path, monkeypatch, strict):
+async def test_unsaved_outside_edits_fail_commands(tmp_path, monkeypatch):
     class Coder(Stock, kind="coder"):
         files = workspace(str(tmp_path / "projects/{name}"))
 
     async def fail(*_):
         raise OSError("the disk is full")
 
-    async with Participant(Coder("main"), folder=tmp_path / "data", strict=strict) as team:
+    async with Participant(Coder("main"), folder=tmp_path / "data") as team:
         await team.call("coder/main", Say("go"))
         (tmp_path / "projects/main/notes.txt").write_text("edited")
         monkeypatch.setattr(WorkspaceService, "_save_outside_edits", fail)
@@ -257,7 +252,7 @@ async def test_unsaved_outside_edits_fail_commands_only_under_strict(tmp_path, m
             line = [sys.executable, "-m", "cleancut", *command, "--dir", tmp_path / "data"]
             result = await asyncio.to_thread(subprocess.run, line, capture_output=True, text=True, check=False)
             assert "the disk is full" in result.stderr
-            assert result.returncode == int(strict)
+            assert result.returncode == 1
         monkeypatch.undo()
         assert await asyncio.to_thread(run_command, ["epoch", "trigger", f"--dir={tmp_path / 'data'}"]) == 0
 
@@ -301,7 +296,7 @@ async def mails(tmp_path):
 
     def program(sink="mails", **settings):
         sinks = [HttpSink(sink, str(server.make_url("/")))]
-        return Participant(hosts=[Job, mailing], sinks=sinks, strict=True, **({"folder": tmp_path} | settings))
+        return Participant(hosts=[Job, mailing], sinks=sinks, **({"folder": tmp_path} | settings))
 
     app = web.Application()
     app.router.add_post("/", receive)
@@ -437,7 +432,7 @@ def mistakes_of(cluster):
 
 
 async def test_a_cycle_of_task_waits_across_hosts_raises_an_alert(tmp_path):
-    async with Cluster([Waiter("a")], [Waiter("b")], local=str(tmp_path), strict=True) as cluster:
+    async with Cluster([Waiter("a")], [Waiter("b")], local=str(tmp_path)) as cluster:
         await cluster.send("waiter/a", Say("b"), token="a")
         await cluster.send("waiter/b", Say("a"), token="b")
         await cluster.advance(10)
@@ -471,10 +466,6 @@ async def test_a_restore_warns_that_the_input_of_one_departed_worker_is_overtake
         ({}, True),
         ({"log": "it cannot be read"}, True),
         ({"hangs": True}, True),
-        ({"strict": ()}, False),
-        ({"strict": (), "hangs": True}, False),
-        ({"strict": ("departed",)}, False),
-        ({"strict": ("departed",), "agentless": True}, True),
         ({"deferred": True}, False),
         ({"log": LaterInputs()}, False),
         ({"log": LaterInputs(count=1, left_out=1)}, False),
@@ -484,7 +475,7 @@ async def test_a_restore_warns_that_the_input_of_one_departed_worker_is_overtake
         ({"ended_at": 5, "log": "it cannot be read"}, False),
     ],
 )
-async def test_strict_refuses_a_restore_whose_input_would_come_late(monkeypatch, case, is_refused):
+async def test_a_restore_is_refused_if_its_input_would_come_late(monkeypatch, case, is_refused):
     async def ask(hub, session, request, seconds):
         if case.get("hangs"):
             raise ApiError(504, "timeout", "it has not answered")
@@ -492,10 +483,10 @@ async def test_strict_refuses_a_restore_whose_input_would_come_late(monkeypatch,
         return Inspected(session=1, request=1, log_of=request(1).log_of, inputs=inputs)
 
     ending = {"ended_at": case.get("ended_at", 20), "last_epoch": case.get("last_epoch", 2)}
-    hosts = [Mock(id=name, live=name == "running", stands_in="", **ending) for name in ("departed", "running")]
-    for host in hosts:
-        host.strict = host.id in case.get("strict", ("running",))
-        host.agentless = host.live and case.get("agentless", False)
+    hosts = [
+        Mock(id=name, live=name == "running", stands_in="", agentless=False, **ending)
+        for name in ("departed", "running")
+    ]
     monkeypatch.setattr(later_input, "run_since", lambda *_: hosts)
     service = Mock()
     service.ledger.state = SimpleNamespace(left_out=(), next_incarnation=2, epochs={1: Mock(started_at=10)})
@@ -527,13 +518,12 @@ class Painter(Agent, kind="painter"):
                 ctx.send(ctx.self_id, Paint(Color.RED, Color.RED.value))
 
 
-@pytest.mark.parametrize("strict", [True, False])
 @pytest.mark.parametrize("way", ["send", "timer", "value"])
-async def test_an_enum_under_any_is_refused_in_messages(way, strict):
-    async with Cluster([Painter("a")], strict=strict) as cluster:
+async def test_an_enum_under_any_is_refused_in_messages(way):
+    async with Cluster([Painter("a")]) as cluster:
         await cluster.send("painter/a", Say(way))
         await cluster.advance(10)
-        if strict and way != "value":
+        if way != "value":
             assert "store its .value" in failure_of(cluster)
         else:
             assert cluster["painter/a"].color == "red"
@@ -544,5 +534,5 @@ async def test_a_workflow_may_take_a_declared_enum():
     async def paint(ctx: WorkflowContext, color: Color) -> str:
         return color.name
 
-    async with Cluster(hosts=[paint], strict=True) as cluster:
+    async with Cluster(hosts=[paint]) as cluster:
         assert await (await cluster.client.start(paint, "a", Color.RED)).result() == "RED"

@@ -1,4 +1,4 @@
-"""A missing ``await``, field or timer handler fails its turn at level 2, and warns once below. Look-alikes pass."""
+"""A missing ``await``, field or timer handler fails its turn. Look-alikes pass."""
 
 import asyncio
 import contextlib
@@ -113,11 +113,11 @@ def _collect_while_filtered():
 def run(caplog):
     """Run a body in two agents of a kind. Returns the reasons of their failures, and the warnings."""
 
-    async def run(body, kind="till", *, strict=2, hosts=(Till, sale), then=None):
+    async def run(body, kind="till", *, hosts=(Till, sale), then=None):
         warn_once.cache_clear()
         world.body = body
         world.done = []
-        async with Cluster(hosts=hosts, strict=strict) as cluster:
+        async with Cluster(hosts=hosts) as cluster:
             for name in ("1", "2"):
                 await cluster.send(f"{kind}/{name}", Purchase())
             await cluster.advance(2)
@@ -386,19 +386,3 @@ async def test_an_attribute_that_the_program_sets_between_turns_passes(run):
 
     failures, _ = await run(assigning("cents", 5), then=configure)
     assert failures == []
-
-
-@pytest.mark.parametrize("strict", [False, True])
-@pytest.mark.parametrize(
-    ("body", "kind", "text"),
-    [
-        (before_another_step, "till", "never awaited"),
-        (before_another_step, "sale", "never awaited"),
-        (assigning("visits", 1), "till", "self.visits"),
-        (doing(TIMERS["after"]), "till", "no handler"),
-    ],
-)
-async def test_below_level_2_each_warns_once(run, body, kind, text, strict):
-    failures, warnings = await run(body, kind, strict=strict)
-    assert failures == []
-    assert len([warning for warning in warnings if text in warning]) == 1

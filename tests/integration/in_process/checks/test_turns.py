@@ -1,4 +1,4 @@
-"""Under ``strict``, a turn stops before it loses or repeats work, and continues once the program is corrected."""
+"""A turn stops before it loses or repeats work, and continues once the program is corrected."""
 
 import asyncio
 import contextlib
@@ -51,10 +51,10 @@ def run(tmp_path, monkeypatch):
     monkeypatch.setattr(records, "code_version", lambda *_: id(SCRIPTS["main"]))
 
     @contextlib.asynccontextmanager
-    async def run(main, *, strict=True, **others):
+    async def run(main, **others):
         BOOK.clear()
         SCRIPTS.update(main=main, **others)
-        async with Cluster([Desk("main"), *map(Desk, others)], local=str(tmp_path), strict=strict) as cluster:
+        async with Cluster([Desk("main"), *map(Desk, others)], local=str(tmp_path)) as cluster:
             await cluster.epoch()
             await cluster.send("desk/main", Say("go"))
             await cluster.advance(10)
@@ -82,17 +82,16 @@ async def retry_with(cluster, script):
 # --- retries ---
 
 
-@pytest.mark.parametrize("strict", [True, False])
-async def test_a_retry_on_another_branch_is_parked_before_it_pays(run, strict):
+async def test_a_retry_on_another_branch_is_parked_before_it_pays(run):
     async def script(desk, ctx):
         if ctx.attempt == 1:
             await ctx.step(pay, "card", name="by_card")
             raise ConnectionError
         await ctx.step(pay, "transfer", name="by_transfer")
 
-    async with run(script, strict=strict) as cluster:
-        assert (["card"] if strict else ["card", "transfer"]) == BOOK
-        assert bool(cluster.participants["p1"].parked) == strict
+    async with run(script) as cluster:
+        assert BOOK == ["card"]
+        assert cluster.participants["p1"].parked
 
 
 @pytest.mark.parametrize("commits", [False, True])
@@ -256,7 +255,7 @@ class Undeclared(Annotated, kind="desk"):
 
 @pytest.mark.parametrize("name", ["count", "done", "lines"])
 async def test_an_inherited_plain_attribute_fails_only_the_turn_that_changes_it(name):
-    async with Cluster(Undeclared("main"), strict=True) as cluster:
+    async with Cluster(Undeclared("main")) as cluster:
         await cluster.call("desk/main", Say("nothing"))
         await cluster.send("desk/main", Say(name))
         await cluster.advance(10)
@@ -273,7 +272,7 @@ async def test_a_plain_attribute_that_a_subclass_declares_is_saved():
     class Declared(Undeclared, kind="declared"):
         count = value(int, default=0)
 
-    async with Cluster(Declared("main"), strict=True) as cluster:
+    async with Cluster(Declared("main")) as cluster:
         await cluster.call("declared/main", Say("count"))
         assert cluster["declared/main"].count == 1
 
@@ -309,7 +308,7 @@ class Pickled(Agent, kind="pickled", serializer="cloudpickle"):
 async def test_a_read_that_changes_captured_or_pickled_state_is_only_warned_of(cls, caplog):
     warn_once.cache_clear()
     agent = cls("main")
-    async with Cluster(agent, strict=True) as cluster:
+    async with Cluster(agent) as cluster:
         assert await cluster.call(agent.id, Say("")) == 0
         assert "change-in-read" not in caplog.text
         assert [await cluster.call(agent.id, Say("x")) for _ in range(2)] == [1, 1]
@@ -317,7 +316,7 @@ async def test_a_read_that_changes_captured_or_pickled_state_is_only_warned_of(c
 
 
 async def test_a_change_of_captured_state_outside_a_turn_raises_an_alert():
-    async with Cluster(Wrapper("main"), strict=True) as cluster:
+    async with Cluster(Wrapper("main")) as cluster:
         await cluster.idle()
         await cluster.epoch()
         assert not mistakes_of(cluster)
@@ -334,7 +333,7 @@ async def test_a_partial_restore_stops_the_agent():
             self.credit -= 1
             raise ConnectionError
 
-    async with Cluster(Spender("main"), strict=True) as cluster:
+    async with Cluster(Spender("main")) as cluster:
         await cluster.send("spender/main", Say("spend"))
         await cluster.idle()
         assert "does not restore 'credit'" in cluster.stopped["spender/main"]
@@ -363,22 +362,6 @@ async def test_a_change_before_a_commit_is_not_applied_twice(run):
         assert cluster["desk/main"].notes == ["done"]
 
 
-@pytest.mark.parametrize("is_guarded", [False, True])
-async def test_without_strict_a_change_that_is_committed_twice_is_reported(run, caplog, is_guarded):
-    async def script(desk, ctx):
-        if not (is_guarded and ctx.committed):
-            desk.total += 1
-        await ctx.commit()
-        if failures:
-            raise failures.pop()
-
-    failures = [ConnectionError()]
-    warn_once.cache_clear()
-    async with run(script, strict=False) as cluster:
-        assert cluster["desk/main"].total == (1 if is_guarded else 2)
-    assert ("if not ctx.committed:" in caplog.text) != is_guarded
-
-
 @pytest.mark.parametrize("options", [{}, {"key": "card"}])
 async def test_a_commit_beside_a_task_between_steps_needs_a_key(run, options):
     async def script(desk, ctx):
@@ -400,8 +383,7 @@ async def test_a_commit_beside_a_task_between_steps_needs_a_key(run, options):
         assert options or "give the step a key=" in failure_of(cluster)
 
 
-@pytest.mark.parametrize("strict", [True, False])
-async def test_a_key_that_is_added_to_a_finished_step_lasts_through_a_commit(run, strict):
+async def test_a_key_that_is_added_to_a_finished_step_lasts_through_a_commit(run):
     async def wrong(desk, ctx):
         await ctx.step(pay, "card")
         raise ConnectionError
@@ -413,7 +395,7 @@ async def test_a_key_that_is_added_to_a_finished_step_lasts_through_a_commit(run
             raise ConnectionError
         desk.notes.append(receipt)
 
-    async with run(wrong, strict=strict) as cluster:
+    async with run(wrong) as cluster:
         await retry_with(cluster, corrected)
         assert cluster["desk/main"].notes == ["receipt card"]
         assert BOOK == ["card"]
@@ -561,8 +543,7 @@ async def test_an_answer_is_refused_until_its_type_is_known(run, monkeypatch):
         assert cluster["desk/main"].total == 3
 
 
-@pytest.mark.parametrize("strict", [True, False])
-async def test_a_workflow_that_replays_a_send_with_other_content_has_diverged(strict):
+async def test_a_workflow_that_replays_a_send_with_other_content_has_diverged():
     passwords = iter("abc")
 
     @workflow
@@ -572,11 +553,11 @@ async def test_a_workflow_that_replays_a_send_with_other_content_has_diverged(st
         if ctx.attempt == 1:
             raise ConnectionError
 
-    async with Cluster(Inbox("main"), hosts=[verify], strict=strict) as cluster:
+    async with Cluster(Inbox("main"), hosts=[verify]) as cluster:
         await cluster.send("verify/ann", Say("go"))
         await cluster.advance(10)
         assert cluster["inbox/main"].texts == ["a"]
-        assert ["other content" in letter.reason for letter in cluster.dead_letters] == [True] * strict
+        assert ["other content" in letter.reason for letter in cluster.dead_letters] == [True]
 
 
 # --- schedules ---
@@ -617,7 +598,7 @@ async def test_a_schedule_that_is_easily_misread_is_only_warned_of(run, unclear,
     async def script(desk, ctx):
         ctx.cancel_timer(ctx.every(unclear, Say("report")))
 
-    async with Cluster(Report("main"), strict=True), run(script) as cluster:
+    async with Cluster(Report("main")), run(script) as cluster:
         assert not cluster.dead_letters
     assert sum(unclear in message for message in caplog.messages) == 1
 
@@ -626,7 +607,7 @@ async def test_a_schedule_without_an_agent_raises_an_alert_until_it_has_one():
     class Nightly(Inbox):
         report = every("@daily", Say("report"))
 
-    async with Cluster(hosts=[Nightly], strict=True) as cluster:
+    async with Cluster(hosts=[Nightly]) as cluster:
         await cluster.epoch()
         assert "nightly has a schedule, but no agent" in mistakes_of(cluster)
         await cluster.call("nightly/main", Say("start"))
@@ -638,7 +619,7 @@ async def test_a_schedule_of_an_edited_on_start_raises_an_alert(monkeypatch):
         def on_start(self, ctx):
             ctx.every("1h", Say("tick"))
 
-    async with Cluster(Hourly("main"), strict=True) as cluster:
+    async with Cluster(Hourly("main")) as cluster:
         await cluster.idle()
         monkeypatch.setattr("participant.agents.scheduling.start_schedules.start_digest", lambda cls: "edited")
         await cluster.restore(await cluster.epoch())
@@ -657,7 +638,7 @@ class Greeter(cleancut.Agent):
     notebook = types.ModuleType("__main__")
     monkeypatch.setitem(sys.modules, "__main__", notebook)
     exec(cell, vars(notebook))
-    async with Cluster(notebook.Greeter("main"), strict=True) as cluster:
+    async with Cluster(notebook.Greeter("main")) as cluster:
         with pytest.raises(ConfigError, match="Stop that participant"):
             exec(cell, vars(notebook))
         with pytest.raises(Exception, match="Hello was defined again"):

@@ -1,4 +1,4 @@
-"""The adapters' own agents pass the checks that ``strict=2`` makes of attributes and of steps without ``await``."""
+"""The adapters' own agents pass the checks of attributes and of steps without ``await``."""
 
 from importlib import import_module
 
@@ -26,7 +26,7 @@ def langgraph_kind():
 
 
 @pytest.mark.parametrize("make_kind", [pydantic_ai_kind, langgraph_kind])
-async def test_a_conversation_runs_at_level_2(make_kind):
-    async with Cluster(hosts=[make_kind()], strict=2) as cluster:
+async def test_a_conversation_passes_the_checks(make_kind):
+    async with Cluster(hosts=[make_kind()]) as cluster:
         for _ in range(2):
             assert "7" in await cluster.call("desk/ann", Say("How many are left?"))

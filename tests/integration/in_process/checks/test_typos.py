@@ -302,22 +302,8 @@ async def test_waiting_for_a_task_raises_its_handlers_error(tmp_path):
             await cluster.client.task("job").wait()
 
 
-async def test_by_default_a_tested_variable_may_be_awaited_after_another_step(caplog):
-    async def script(ctx):
-        pending = ctx.step(publish, "b")
-        if pending:
-            await ctx.step(publish, "a")
-            await pending
-
-    async with cluster_running(script, raise_errors=False) as cluster:
-        await run_turn(cluster)
-        assert PUBLISHED == ["a", "b"]
-        assert cluster["editor/1"].turns == 1
-    assert "strict=True" in caplog.text
-
-
 @pytest.mark.parametrize("mistake", [then_a_step, then_a_send, then_a_prepared_step, with_the_error_caught])
-async def test_by_default_a_condition_that_can_never_be_awaited_fails_the_turn(mistake):
+async def test_a_condition_that_can_never_be_awaited_fails_the_turn(mistake):
     async with cluster_running(lambda ctx: mistake(ctx, OPERATIONS["ask"]), raise_errors=False) as cluster:
         await run_turn(cluster)
         assert PUBLISHED == []

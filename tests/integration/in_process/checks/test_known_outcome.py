@@ -1,4 +1,4 @@
-"""At `strict=3`, no handler can catch the error of a step that may have happened."""
+"""No handler can catch the error of a step that may have happened."""
 
 import asyncio
 from contextlib import suppress
@@ -22,7 +22,6 @@ from cleancut import (
     workflow,
 )
 from cleancut.testing import Cluster
-from tests.support.accounts import alerts_of
 
 ANN = "wallet/ann"
 
@@ -174,7 +173,7 @@ CATCHERS = [
 async def test_a_handler_repeats_the_step_however_it_catches_the_error(catch):
     bank = Bank(TimeoutError("no answer"), ConnectionError("reset"))
     wallet = wallet_for(lambda ctx: catch(ctx, bank), is_blocking=catch is blocking)
-    async with Cluster(hosts=[wallet], strict=3) as cluster:
+    async with Cluster(hosts=[wallet]) as cluster:
         await cluster.send(ANN, Withdraw())
         await cluster.send(ANN, Withdraw())
         await cluster.advance(60)
@@ -191,7 +190,7 @@ async def test_a_workflow_repeats_the_step_however_it_catches_the_error(catch):
     async def order(ctx: WorkflowContext) -> None:
         results.append(await catch(ctx, bank))
 
-    async with Cluster(hosts=[order, wallet_for(lambda ctx: ctx.step(bank.refund))], strict=3) as cluster:
+    async with Cluster(hosts=[order, wallet_for(lambda ctx: ctx.step(bank.refund))]) as cluster:
         await cluster.client.start(order, "1")
         await cluster.advance(60)
         assert results[-1] is True
@@ -210,7 +209,7 @@ async def test_a_step_that_must_not_be_repeated_is_resolved_or_parked():
             return True
         return False
 
-    async with Cluster(hosts=[wallet_for(pay)], strict=3) as cluster:
+    async with Cluster(hosts=[wallet_for(pay)]) as cluster:
         await cluster.send(ANN, Withdraw())
         await cluster.send("wallet/bob", Withdraw())
         await cluster.advance(60)
@@ -221,7 +220,7 @@ async def test_a_step_that_must_not_be_repeated_is_resolved_or_parked():
 @pytest.mark.parametrize(("policy", "dead_letters", "stopped"), [(DeadLetter(), 1, 0), (Stop(), 0, 1)])
 async def test_the_failure_policy_decides_about_the_next_attempt(policy, dead_letters, stopped):
     bank = Bank(ConnectionError("reset"), ConnectionError("reset"))
-    async with Cluster(hosts=[wallet_for(lambda ctx: gather(ctx, bank), policy=policy)], strict=3) as cluster:
+    async with Cluster(hosts=[wallet_for(lambda ctx: gather(ctx, bank), policy=policy)]) as cluster:
         await cluster.send(ANN, Withdraw())
         await cluster.advance(60)
         assert (len(cluster.dead_letters), len(cluster.stopped), len(bank.errors)) == (dead_letters, stopped, 1)
@@ -230,17 +229,16 @@ async def test_the_failure_policy_decides_about_the_next_attempt(policy, dead_le
 
 
 @pytest.mark.parametrize(
-    ("error", "options", "level"),
+    ("error", "options"),
     [
-        (NotDone(), {"idempotent": True}, 3),
-        (StepFailed(), {}, 3),
-        (Rejected(), {}, 3),
-        (ConnectionError(), {"repeatable": True}, 3),
-        (ConnectionError(), {"retry": Retry(attempts=1)}, 3),
-        (ConnectionError(), {}, 2),
+        (NotDone(), {"idempotent": True}),
+        (StepFailed(), {}),
+        (Rejected(), {}),
+        (ConnectionError(), {"repeatable": True}),
+        (ConnectionError(), {"retry": Retry(attempts=1)}),
     ],
 )
-async def test_an_outcome_that_is_known_or_given_up_can_be_caught(error, options, level):
+async def test_an_outcome_that_is_known_or_given_up_can_be_caught(error, options):
     bank = Bank(error)
 
     async def pay(ctx):
@@ -248,7 +246,7 @@ async def test_an_outcome_that_is_known_or_given_up_can_be_caught(error, options
             await ctx.step(bank.pay, **options)
         return True
 
-    async with Cluster(hosts=[wallet_for(pay)], strict=level, raise_errors=True) as cluster:
+    async with Cluster(hosts=[wallet_for(pay)], raise_errors=True) as cluster:
         await cluster.call(ANN, Withdraw())
 
 
@@ -263,43 +261,19 @@ async def test_the_programs_own_timeout_gives_the_outcome_up(step_seconds, block
                 await ctx.step(hang, timeout=step_seconds)
         return True
 
-    async with Cluster(hosts=[wallet_for(pay)], strict=3, raise_errors=True) as cluster:
+    async with Cluster(hosts=[wallet_for(pay)], raise_errors=True) as cluster:
         await cluster.call(ANN, Withdraw())
 
 
 async def test_not_done_after_a_lost_answer_cannot_be_caught():
     bank = Bank(ConnectionError(), NotDone())
-    async with Cluster(hosts=[wallet_for(lambda ctx: except_exception(ctx, bank))], strict=3) as cluster:
+    async with Cluster(hosts=[wallet_for(lambda ctx: except_exception(ctx, bank))]) as cluster:
         await cluster.call(ANN, Withdraw())
         assert cluster[ANN].has_paid
 
 
-@pytest.mark.parametrize(("before", "after", "has_paid"), [(2, 3, False), (3, 2, True)])
-async def test_an_open_turn_keeps_its_branch_when_the_level_changes(before, after, has_paid, tmp_path):
-    bank = Bank(ConnectionError())
-
-    async def pay(ctx):
-        outcome = await except_exception(ctx, bank)
-        await ctx.ask("Continue?", answer=bool)
-        return outcome
-
-    async with Cluster(hosts=[wallet_for(pay)], strict=before, local=tmp_path, durability="turn") as cluster:
-        await cluster.send(ANN, Withdraw())
-        await cluster.advance(5)
-        await cluster.crash("p1")
-        cluster._strict = after
-        await cluster.resume()
-        await cluster.idle()
-        await cluster.answer(cluster.questions()[0].token, True)
-        await cluster.advance(5)
-        assert cluster[ANN].has_paid == has_paid
-        assert not alerts_of(cluster, "retrying")
-
-
-@pytest.mark.parametrize(
-    ("level", "options", "times_out"), [(3, {}, False), (3, {"timeout": 900}, True), (2, {}, True)]
-)
-async def test_only_a_timeout_that_the_program_has_set_ends_a_call(level, options, times_out):
+@pytest.mark.parametrize(("options", "times_out"), [({}, False), ({"timeout": 900}, True)])
+async def test_only_a_timeout_that_the_program_has_set_ends_a_call(options, times_out):
     async def pay(ctx):
         if ctx.self_id != ANN:
             await ctx.sleep("1h")
@@ -309,7 +283,7 @@ async def test_only_a_timeout_that_the_program_has_set_ends_a_call(level, option
             return True
         return False
 
-    async with Cluster(hosts=[wallet_for(pay)], strict=level) as cluster:
+    async with Cluster(hosts=[wallet_for(pay)]) as cluster:
         await cluster.send(ANN, Withdraw())
         await cluster.advance("2h")
         assert cluster[ANN].has_paid != times_out
@@ -322,7 +296,7 @@ async def test_a_chat_keeps_the_errors_of_its_tools():
         ctx.transcript = None  # as an adapter marks its turn
         return await except_exception(ctx, bank)
 
-    async with Cluster(hosts=[wallet_for(pay)], strict=3, raise_errors=True) as cluster:
+    async with Cluster(hosts=[wallet_for(pay)], raise_errors=True) as cluster:
         await cluster.call(ANN, Withdraw())
         assert not cluster[ANN].has_paid
 
@@ -337,7 +311,7 @@ async def test_a_cancelled_turn_repeats_the_step_of_its_cleanup():
         finally:
             outcomes.append(await except_exception(ctx, bank))
 
-    async with Cluster(hosts=[wallet_for(pay)], strict=3) as cluster:
+    async with Cluster(hosts=[wallet_for(pay)]) as cluster:
         await cluster.send(ANN, Withdraw())
         await cluster.idle()
         await cluster.cancel(ANN)
@@ -357,7 +331,7 @@ async def test_a_workflow_keeps_its_child_and_sends_nothing_when_its_attempt_end
     async def order(ctx: WorkflowContext) -> None:
         results.append(await asyncio.gather(ctx.call_workflow(child, "1"), refund_and_reject(ctx, bank)))
 
-    async with Cluster(hosts=[order, child], strict=3) as cluster:
+    async with Cluster(hosts=[order, child]) as cluster:
         await cluster.client.start(order, "1")
         await cluster.advance(60)
         assert results == [[None, True]]

@@ -1,4 +1,4 @@
-"""A rejection drops a turn's messages, but not its side effects. `strict` notices a lost compensation."""
+"""A rejection drops a turn's messages, but not its side effects. A lost compensation stops the agent."""
 
 import asyncio
 from contextlib import suppress
@@ -47,7 +47,7 @@ async def decline() -> None:
     raise StepFailed("the card is declined")
 
 
-def cluster_for(book, folder, strict=2):
+def cluster_for(book, folder):
     """A cluster whose guest runs `book`, and then rejects its message."""
 
     class Guest(Agent, kind="guest"):
@@ -64,7 +64,7 @@ def cluster_for(book, folder, strict=2):
             ctx.send(HALL, release)
 
     hosts = [Guest, Hall, give_back]
-    return Cluster(hosts=hosts, local=folder, durability="turn", strict=strict, sinks=[MemorySink("releases")])
+    return Cluster(hosts=hosts, local=folder, durability="turn", sinks=[MemorySink("releases")])
 
 
 @pytest.mark.parametrize(
@@ -103,17 +103,6 @@ async def test_the_agent_stops_and_corrected_code_gives_the_seat_back(release, t
         await cluster.advance("1s")
         assert cluster[HALL].free == 1
         assert cluster[ANN].seats == 0
-
-
-async def test_level_1_rejects_with_a_warning(tmp_path, caplog):
-    async def book(ctx):
-        await ctx.call(HALL, Book())
-        ctx.send(HALL, Release())
-
-    async with cluster_for(book, tmp_path, strict=True) as cluster:
-        with pytest.raises(Rejected, match="no seat"):
-            await cluster.call(ANN, Book())
-    assert CHECK in caplog.text
 
 
 async def send_without_a_side_effect(ctx):
@@ -203,24 +192,23 @@ async def commit_in_the_cleanup(ctx):
 
 @pytest.mark.parametrize("is_cancelled", [False, True])
 @pytest.mark.parametrize(
-    ("book", "level", "stops"),
+    ("book", "stops"),
     [
-        (send_and_then_mail, 3, True),
-        (emit_after_a_nested_call, 3, True),
-        (set_a_timer_in_the_cleanup, 3, True),
-        (send_and_then_mail, 2, False),
-        (send_before_the_first_side_effect, 3, False),
-        (send_without_a_side_effect, 3, False),
-        (cancel_a_timer, 3, False),
-        (commit_in_the_cleanup, 3, False),
+        (send_and_then_mail, True),
+        (emit_after_a_nested_call, True),
+        (set_a_timer_in_the_cleanup, True),
+        (send_before_the_first_side_effect, False),
+        (send_without_a_side_effect, False),
+        (cancel_a_timer, False),
+        (commit_in_the_cleanup, False),
     ],
 )
-async def test_level_3_covers_every_message_since_the_first_side_effect(book, level, stops, is_cancelled, tmp_path):
+async def test_the_check_covers_every_message_since_the_first_side_effect(book, stops, is_cancelled, tmp_path):
     async def book_and_wait(ctx):
         await book(ctx)
         await ctx.sleep(10)
 
-    async with cluster_for(book_and_wait, tmp_path, strict=level) as cluster:
+    async with cluster_for(book_and_wait, tmp_path) as cluster:
         await cluster.send(ANN, Book())
         await cluster.advance(1)
         if is_cancelled:

@@ -52,7 +52,7 @@ def _collect_while_filtered():
 async def cluster():
     gc.disable()
     try:
-        async with Cluster(hosts=[Till, sale], strict=2) as cluster:
+        async with Cluster(hosts=[Till, sale]) as cluster:
             yield cluster
     finally:
         sys.setprofile(None)

@@ -1,4 +1,4 @@
-"""Programs that a crash would make repeat or lose work fail under `strict`, and their remedies pass."""
+"""Programs that a crash would make repeat or lose work fail, and their remedies pass."""
 
 import asyncio
 import contextlib
@@ -87,8 +87,8 @@ def model(monkeypatch):
 
 @pytest.fixture
 def ask(tmp_path_factory):
-    async def ask(kind, *, strict=True):
-        async with Participant(hosts=[kind], folder=tmp_path_factory.mktemp("desk"), strict=strict) as host:
+    async def ask(kind):
+        async with Participant(hosts=[kind], folder=tmp_path_factory.mktemp("desk")) as host:
             return await host.call(ANN, Say("go"), timeout=60)
 
     return ask
@@ -135,8 +135,7 @@ async def test_a_handler_may_run_a_framework_directly_only_in_a_step(ask, name):
         await ask(handler_kind(run))
     assert not PAID
     await ask(handler_kind(lambda: current().step(run)))
-    await ask(handler_kind(run), strict=False)
-    assert len(PAID) == 2
+    assert len(PAID) == 1
 
 
 WITHOUT_ADAPTER = """
@@ -148,7 +147,7 @@ class Desk(cleancut.Agent, kind="desk"):
         await agents.Runner.run(agents.Agent("clerk"), "go")
 
 async def main():
-    async with cleancut.Participant(hosts=[Desk], folder=sys.argv[1], strict=True) as host:
+    async with cleancut.Participant(hosts=[Desk], folder=sys.argv[1]) as host:
         await host.call("desk/ann", "go")
 
 agents.set_tracing_disabled(True)
@@ -175,14 +174,14 @@ async def test_a_blocking_call_in_an_async_node_can_be_fixed_and_retried(tmp_pat
         with identified_by("second"):
             await pay_tool.ainvoke({})
 
-    async with Participant(hosts=[graph_kind(blocking)], folder=tmp_path, strict=True) as host:
+    async with Participant(hosts=[graph_kind(blocking)], folder=tmp_path) as host:
         await host.ingest(ANN, Say("go"), token="order")
         assert (await host.client.task("order").wait(timeout=60)).state == "failed"
         assert (await host.call(ANN, History()))[-1].text == "paid"
         await host.client.task("order").retry_failed()
         assert (await host.client.task("order").wait(timeout=60)).state == "failed"
         assert len(PAID) == 1
-    async with Participant(hosts=[graph_kind(fixed)], folder=tmp_path, strict=True) as host:
+    async with Participant(hosts=[graph_kind(fixed)], folder=tmp_path) as host:
         await host.client.task("order").retry_failed()
         assert (await host.client.task("order").wait(timeout=60)).state == "done"
         assert len(PAID) == 2
@@ -299,7 +298,7 @@ async def test_a_late_retry_repeats_no_step(tmp_path, effect, outcome, in_failin
 
     desk = graph_kind(first, second)
     desk.failure = DeadLetter()
-    async with Participant(hosts=[desk], folder=tmp_path, strict=True) as host:
+    async with Participant(hosts=[desk], folder=tmp_path) as host:
         await host.ingest(ANN, Say("order"), token="order")
         order = host.client.task("order")
         await order.wait(timeout=60)
@@ -375,7 +374,7 @@ async def test_messages_without_a_reducer_are_named_at_the_start(tmp_path, caplo
     builder = StateGraph(TypedDict("Chat", {"messages": annotation})).add_node(count).add_edge(START, "count")
     desk = langgraph.kind("desk", builder.compile(), **options)
     assert caplog.text.count("forgotten-messages") == warnings
-    async with Participant(hosts=[desk], folder=tmp_path, strict=True) as host:
+    async with Participant(hosts=[desk], folder=tmp_path) as host:
         assert [await host.call(ANN, text) for text in ("I am Ann", "Who am I?")] == ["1", seen]
     assert caplog.text.count("forgotten-messages") == warnings
 
@@ -520,8 +519,8 @@ async def test_a_request_that_looks_like_one_to_a_model_is_only_warned_of(ask, m
     assert len(model.calls) == 2
 
 
-@pytest.mark.parametrize(("strict", "second_order", "sent"), [(True, 2, 2), (True, 1, 1), (False, 2, 1)])
-async def test_a_recorded_answer_does_not_go_to_another_order(ask, model, strict, second_order, sent):
+@pytest.mark.parametrize(("second_order", "sent"), [(2, 2), (1, 1)])
+async def test_a_recorded_answer_does_not_go_to_another_order(ask, model, second_order, sent):
     async def body():
         attempt = current().attempt
         tools = [{"type": "function", "function": {"name": "pay", "description": "Pays" + "!" * attempt}}]
@@ -532,7 +531,7 @@ async def test_a_recorded_answer_does_not_go_to_another_order(ask, model, strict
             raise ConnectionError
 
     clients.record_model_calls()
-    await ask(handler_kind(body), strict=strict)
+    await ask(handler_kind(body))
     assert len(model.calls) == sent
 
 
@@ -543,7 +542,7 @@ async def test_large_shared_deps_are_checked_in_every_call(tmp_path):
 
     agent = pydantic_ai.Agent(CallsEveryTool(), tools=[look_up])
     desk = pydantic_adapter.kind("desk", agent, deps={"stock": [1000] * 10_000})
-    async with Participant(hosts=[desk], folder=tmp_path, strict=True) as host:
+    async with Participant(hosts=[desk], folder=tmp_path) as host:
         await host.call(ANN, "read")
         with pytest.raises(CallFailed, match="all conversations"):
             await host.call("desk/bob", "change")
@@ -552,7 +551,7 @@ async def test_large_shared_deps_are_checked_in_every_call(tmp_path):
 async def test_the_history_has_the_text_that_an_output_validator_returns(tmp_path):
     agent = pydantic_ai.Agent(CallsEveryTool(custom_output_text="the code is 1234"))
     agent.output_validator(lambda output: "withheld")
-    async with Participant(hosts=[pydantic_adapter.kind("desk", agent)], folder=tmp_path, strict=True) as host:
+    async with Participant(hosts=[pydantic_adapter.kind("desk", agent)], folder=tmp_path) as host:
         assert await host.call(ANN, "go") == "withheld"
         assert [line.text for line in await host.call(ANN, History())] == ["go", "withheld"]
 
@@ -569,11 +568,8 @@ async def test_a_models_client_may_annotate_content_blocks(ask):
     assert await ask(langgraph.kind("desk", graph)) == "done"
 
 
-@pytest.mark.parametrize(
-    ("cleans_up", "strict", "fails"),
-    [("subclass", True, True), ("subclass", False, False), ("caller", True, False), ("nobody", True, False)],
-)
-async def test_a_cleanup_may_not_follow_an_adapters_commit(tmp_path, cleans_up, strict, fails):
+@pytest.mark.parametrize(("cleans_up", "fails"), [("subclass", True), ("caller", False), ("nobody", False)])
+async def test_a_cleanup_may_not_follow_an_adapters_commit(tmp_path, cleans_up, fails):
     async def waits(state):
         await current().ask("Sure?")
 
@@ -598,7 +594,7 @@ async def test_a_cleanup_may_not_follow_an_adapters_commit(tmp_path, cleans_up, 
             async with refunding(ctx, "caller"):
                 await ctx.call(ANN, say)
 
-    async with Participant(hosts=[Desk, Front], folder=tmp_path, strict=strict) as host:
+    async with Participant(hosts=[Desk, Front], folder=tmp_path) as host:
         await host.ingest("front/ann", Say("go"), token="order")
         await until(host.questions)
         await host.client.task("order").cancel()
@@ -623,14 +619,14 @@ ADAPTER_KINDS = {
 async def test_a_cluster_refuses_a_renamed_adapter_kind_and_both_remedies_work(adapter, tmp_path):
     kind = ADAPTER_KINDS[adapter]
     async with shop(tmp_path) as site:
-        old = await site.join("old", hosts=[kind("desk")], strict=True)
+        old = await site.join("old", hosts=[kind("desk")])
         await old.call(ANN, Say("go"), timeout=60)
         history = await old.call(ANN, History(), timeout=60)
-        refusal = await site.refusal_of("new", hosts=[kind("help")], strict=True)
+        refusal = await site.refusal_of("new", hosts=[kind("help")])
         assert "help seems to replace desk" in refusal
         assert "adapter's kind()" in refusal
         await old.leave()
-        new = await site.join("new", hosts=[kind("desk")], strict=True)
+        new = await site.join("new", hosts=[kind("desk")])
         assert await new.call(ANN, History(), timeout=60) == history
-        other = await site.join("other", hosts=[kind("help")], strict=True, new_kinds=["help"])
+        other = await site.join("other", hosts=[kind("help")], new_kinds=["help"])
         assert await other.call("help/ann", History(), timeout=60) != history

@@ -1,4 +1,4 @@
-"""Under ``strict``, an enum in a result, an answer or captured state keeps its class or is refused."""
+"""An enum in a result, an answer or captured state keeps its class or is refused."""
 
 import contextlib
 import enum
@@ -63,9 +63,9 @@ def desk_with(script):
 
 
 @contextlib.asynccontextmanager
-async def started(agent, *, strict=True, durability="turn"):
+async def started(agent, *, durability="turn"):
     with tempfile.TemporaryDirectory() as folder:
-        async with Cluster(agent, local=folder, strict=strict, durability=durability) as cluster:
+        async with Cluster(agent, local=folder, durability=durability) as cluster:
             await cluster.send(agent.id, Say("go"))
             await cluster.advance(10)
             yield cluster
@@ -119,7 +119,7 @@ async def test_a_refused_result_is_decoded_once_its_type_is_declared(tmp_path):
         async def script(desk, ctx):
             results.append(await ctx.step(order, intent="paint"))
 
-        return Participant(desk_with(script), folder=tmp_path, strict=True)
+        return Participant(desk_with(script), folder=tmp_path)
 
     async with program(Any) as team:
         with pytest.raises(CallFailed, match="return annotation"):
@@ -132,10 +132,9 @@ async def test_a_refused_result_is_decoded_once_its_type_is_declared(tmp_path):
     assert [result["color"].name for result in results] == ["RED"]
 
 
-@pytest.mark.parametrize(("result", "strict"), [(Paint(Color.RED), True), ([Color.RED], False)])
-async def test_results_pass_if_declared_or_without_strict(result, strict):
-    async with started(desk_with(lambda desk, ctx: ctx.step(lambda: result)), strict=strict) as cluster:
-        assert await cluster.call("desk/a", Say("go")) == result
+async def test_a_result_with_a_declared_enum_passes():
+    async with started(desk_with(lambda desk, ctx: ctx.step(lambda: Paint(Color.RED)))) as cluster:
+        assert await cluster.call("desk/a", Say("go")) == Paint(Color.RED)
 
 
 async def test_a_transaction_with_a_refused_result_is_rolled_back(tmp_path):
@@ -170,7 +169,7 @@ async def test_a_reply_is_refused(message):
     async def script(desk, ctx):
         return [Color.RED]
 
-    async with Cluster(desk_with(script), strict=True) as cluster:
+    async with Cluster(desk_with(script)) as cluster:
         with pytest.raises(CallFailed, match="under Any"):
             await cluster.call("desk/a", message)
 
@@ -186,7 +185,7 @@ async def test_a_workflows_result_is_refused():
         await ctx.step(order)
         return {"color": Color.RED}
 
-    async with Cluster(hosts=[paint], strict=True, durability="turn") as cluster:
+    async with Cluster(hosts=[paint], durability="turn") as cluster:
         await cluster.client.start(paint, "a")
         await cluster.advance(10)
         (letter,) = cluster.dead_letters
@@ -213,8 +212,8 @@ async def test_a_refused_answer_leaves_its_question_open(tmp_path, sender):
         answers.append(await ctx.ask("Which?", answer=Paint))
 
     async with (
-        Participant(desk_with(script), folder=tmp_path, strict=True) as team,
-        Client(folder=tmp_path, strict=True) as client,
+        Participant(desk_with(script), folder=tmp_path) as team,
+        Client(folder=tmp_path) as client,
     ):
         await team.ingest("desk/a", Say("go"))
         await until(team.questions)
@@ -228,8 +227,8 @@ async def test_a_refused_answer_leaves_its_question_open(tmp_path, sender):
         assert answers[0].color is Color.RED
 
 
-async def test_a_strict_client_refuses_a_message(tmp_path):
-    async with Client(folder=tmp_path, strict=True) as client:
+async def test_a_client_refuses_a_message(tmp_path):
+    async with Client(folder=tmp_path) as client:
         with pytest.raises(Unsavable, match="under Any"):
             await client.ingest("desk/a", Paint(Color.RED, Color.RED))
 

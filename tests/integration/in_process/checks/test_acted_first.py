@@ -1,4 +1,4 @@
-"""At `strict=3`, a cycle of calls lets no call pass a turn that has acted."""
+"""A cycle of calls lets no call pass a turn that has acted."""
 
 from collections import Counter
 from contextlib import suppress
@@ -103,7 +103,7 @@ def assert_settled(cluster, ring, cents):
 @pytest.mark.parametrize("options", [{}, {"timeout": 0.2}, {"catches": True}, {"kind": "ordered"}], ids=str)
 async def test_a_turn_that_has_not_otherwise_acted_withdraws_its_call(cents, options):
     """Its retry sends another amount, because the credit that has passed has changed its balance."""
-    async with Cluster(hosts=[Account, OrderedAccount], strict=3) as cluster:
+    async with Cluster(hosts=[Account, OrderedAccount]) as cluster:
         ring = await send_bills(cluster, cents, **options)
         await cluster.advance(60)
         assert_settled(cluster, ring, cents)
@@ -112,7 +112,7 @@ async def test_a_turn_that_has_not_otherwise_acted_withdraws_its_call(cents, opt
 @pytest.mark.parametrize("timeout", [None, 0.2])
 @pytest.mark.parametrize("size", [2, 3])
 async def test_turns_that_have_all_acted_wait_with_an_alert_until_one_is_cancelled(size, timeout):
-    async with Cluster(hosts=[Account], strict=3, idle_after=1) as cluster:
+    async with Cluster(hosts=[Account], idle_after=1) as cluster:
         ring = await send_bills(cluster, [50] * size, timeout=timeout)
         for _ in range(3):
             await cluster.advance("8m")
@@ -127,7 +127,7 @@ async def test_turns_that_have_all_acted_wait_with_an_alert_until_one_is_cancell
 
 
 async def test_a_cycle_that_closes_after_its_first_turns_have_gone_to_sleep_is_broken():
-    async with Cluster(hosts=[Account, Slow], strict=3, idle_after=1) as cluster:
+    async with Cluster(hosts=[Account, Slow], idle_after=1) as cluster:
         await cluster.send("slow/0", Bill("account/1", 50))
         await cluster.send("account/1", Bill("slow/0"))
         await cluster.advance("2h")
@@ -149,7 +149,7 @@ class Slow(Agent, kind="slow"):
 @pytest.mark.parametrize("kind", ["account", "impatient"])
 async def test_giving_way_uses_up_no_attempts(kind):
     """Each time, the call joins the end of its callee's queue, whose next turn closes the cycle again."""
-    async with Cluster(hosts=[Account, ImpatientAccount], strict=3) as cluster:
+    async with Cluster(hosts=[Account, ImpatientAccount]) as cluster:
         await cluster.send(f"{kind}/0", Bill("account/1"))
         for _ in range(25):
             await cluster.send("account/1", Bill(f"{kind}/0", 1))
@@ -164,7 +164,7 @@ async def test_a_call_is_withdrawn_from_a_workflow():
         await ctx.call("account/0", Credit(1))
         await ctx.receive(Credit)
 
-    async with Cluster(hosts=[Account, club], strict=3) as cluster:
+    async with Cluster(hosts=[Account, club]) as cluster:
         await cluster.client.start(club, "1")
         await cluster.send("account/0", Bill("club/1"))
         await cluster.advance(60)
@@ -172,7 +172,7 @@ async def test_a_call_is_withdrawn_from_a_workflow():
 
 
 async def test_a_request_that_has_paid_is_not_withdrawn():
-    async with Cluster(hosts=[Account], strict=3) as cluster:
+    async with Cluster(hosts=[Account]) as cluster:
         await cluster.send("account/0", Visit(pays=True))
         await cluster.advance(60)
         assert len(paid) == 1
@@ -180,7 +180,7 @@ async def test_a_request_that_has_paid_is_not_withdrawn():
 
 
 async def test_a_handler_that_only_calls_its_caller_uses_up_its_attempts():
-    async with Cluster(hosts=[Account], strict=3) as cluster:
+    async with Cluster(hosts=[Account]) as cluster:
         await cluster.send("account/0", Visit(pays=False))
         await cluster.advance("20m")
         assert "CallDeadlock" in next(letter.reason for letter in cluster.dead_letters if letter.agent == "account/1")
@@ -200,7 +200,7 @@ async def test_a_call_is_withdrawn_from_an_agent_whose_start_calls_back(tmp_path
         def on_credit(self, ctx: Context, credit: Credit) -> None:
             self.credits += 1
 
-    async with Cluster(hosts=[Account, Newcomer], strict=3, local=tmp_path, durability="turn") as cluster:
+    async with Cluster(hosts=[Account, Newcomer], local=tmp_path, durability="turn") as cluster:
         await cluster.send("account/0", Bill("newcomer/0"))
         await cluster.advance(10)
         await cluster.crash("p1")
@@ -210,21 +210,8 @@ async def test_a_call_is_withdrawn_from_an_agent_whose_start_calls_back(tmp_path
         assert (cluster["newcomer/0"].has_started, cluster["newcomer/0"].credits) == (True, 1)
 
 
-@pytest.mark.parametrize("timeout", [None, 0.2])
-@pytest.mark.parametrize("lower", ["p1", "p2"])
-async def test_in_a_cycle_of_mixed_levels_the_lower_one_gives_way(lower, timeout, tmp_path):
-    async with Cluster(Account("0"), Account("1"), strict=3, local=tmp_path, durability="turn") as cluster:
-        await cluster.crash(lower)
-        cluster._strict = 2
-        await cluster.resume()
-        ring = await send_bills(cluster, (50, 50), timeout=timeout)
-        await cluster.advance(60)
-        first = {"p1": cluster[ring[0]].handled[0], "p2": cluster[ring[1]].handled[0]}
-        assert first == {"p1": "bill", "p2": "bill", lower: "credit"}
-
-
 async def test_a_long_chain_of_calls_is_no_cycle():
-    async with Cluster(hosts=[Account, Slow], strict=3) as cluster:
+    async with Cluster(hosts=[Account, Slow]) as cluster:
         await cluster.send("slow/0", Bill("account/2", 50))
         await cluster.send("account/1", Bill("slow/0"))
         await cluster.advance("30m")

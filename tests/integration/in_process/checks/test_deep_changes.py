@@ -1,4 +1,4 @@
-"""Under ``strict``, a change in place is saved or fails its turn, however large the value is."""
+"""A change in place is saved or fails its turn, however large the value is."""
 
 import asyncio
 import contextlib
@@ -90,7 +90,7 @@ async def desk_with(shape, field=None):
             if asyncio.iscoroutine(result := scripts[int(say.text)](self, ctx)):
                 await result
 
-    async with Cluster(Desk("main"), strict=True) as cluster:
+    async with Cluster(Desk("main")) as cluster:
 
         async def turn(script):
             scripts.append(script)
@@ -188,7 +188,7 @@ async def test_a_step_may_not_change_a_captured_row():
         async def on_say(self, ctx, say: Say) -> None:
             await in_step(ctx, lambda: self.memory.tags[MIDDLE].extend(say.text))
 
-    async with Cluster(Wrapper("main"), strict=True) as cluster:
+    async with Cluster(Wrapper("main")) as cluster:
         for _ in range(9):
             await cluster.call("wrapper/main", Say(""))
         with pytest.raises(CallFailed, match=r"has changed self\.memory"):
@@ -312,7 +312,7 @@ class Desk(Agent, kind="desk"):
         return self.rows[5000]["paid"]
 
 async def main():
-    async with Participant(Desk("main"), folder="data", strict=True) as team:
+    async with Participant(Desk("main"), folder="data") as team:
         for text in sys.argv[1:]:
             try:
                 print(await team.call("desk/main", Say(text), timeout=100), flush=True)

@@ -1,4 +1,4 @@
-"""Under ``strict``, a change that a replay would lose raises, and so does a call that bypasses its limit."""
+"""A change that a replay would lose raises, and so does a call that bypasses its limit."""
 
 import asyncio
 
@@ -40,23 +40,22 @@ class Desk(Agent, kind="desk"):
         return await self.script(self, ctx)
 
 
-async def run_turn(script, *, strict=True):
+async def run_turn(script):
     desk = Desk("1")
     desk.script = script
-    async with Cluster([desk, Archive("1")], sinks=[MemorySink("out")], strict=strict, raise_errors=True) as cluster:
+    async with Cluster([desk, Archive("1")], sinks=[MemorySink("out")], raise_errors=True) as cluster:
         return await cluster.call("desk/1", Say("go"))
 
 
 @pytest.mark.parametrize("repeatable", [False, True])
 @pytest.mark.parametrize("change", CHANGES)
-async def test_a_change_inside_a_step_raises_only_under_strict(change, repeatable):
+async def test_a_change_inside_a_step_raises(change, repeatable):
     async def script(desk, ctx):
         await ctx.step(lambda: CHANGES[change](desk, ctx), name="pay", repeatable=repeatable)
         return "done"
 
     with pytest.raises(LocalProtocolError, match=r"step pay .* in the handler"):
         await run_turn(script)
-    assert await run_turn(script, strict=False) == "done"
 
 
 async def test_the_handler_may_make_changes_while_a_step_runs():
@@ -79,10 +78,9 @@ async def test_the_handler_may_make_changes_while_a_step_runs():
     assert await run_turn(script) == "done"
 
 
-async def test_a_direct_call_of_a_limited_function_raises_only_under_strict():
+async def test_a_direct_call_of_a_limited_function_raises():
     with pytest.raises(LocalProtocolError, match=r"Run it with ctx.step\(complete"):
         await run_turn(lambda desk, ctx: complete())
-    assert await run_turn(lambda desk, ctx: complete(), strict=False) == "text"
 
 
 @pytest.mark.parametrize("decorate", [lambda function: function, limited(Limit("other", concurrency=1))])
@@ -93,7 +91,6 @@ async def test_a_step_without_the_limit_may_not_call_a_limited_function(decorate
 
     with pytest.raises(LocalProtocolError, match="give the same limit to the step"):
         await run_turn(lambda desk, ctx: ctx.step(outer))
-    assert await run_turn(lambda desk, ctx: ctx.step(outer), strict=False) == "text"
 
 
 async def test_a_long_period_without_a_burst_is_only_warned_of(caplog):

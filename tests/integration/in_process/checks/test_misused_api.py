@@ -1,4 +1,4 @@
-"""A wrong use of the API names its remedy at the first attempt. Only level 2 skips the other attempts."""
+"""A wrong use of the API names its remedy at the first attempt. The other attempts are skipped."""
 
 import uuid
 
@@ -46,7 +46,7 @@ MISTAKES = {
 }
 
 
-async def failure_of(mistake, strict):
+async def failure_of(mistake):
     class Desk(Agent, kind="desk"):
         failure = Retry(attempts=2)
 
@@ -56,28 +56,27 @@ async def failure_of(mistake, strict):
             await mistake(ctx)
 
     attempts = []
-    async with Cluster(hosts=[Desk, Other], strict=strict) as cluster:
+    async with Cluster(hosts=[Desk, Other]) as cluster:
         with pytest.raises(CallFailed) as failed:
             await cluster.client.call("desk/a", Say("go"))
     return str(failed.value), attempts
 
 
-@pytest.mark.parametrize(("strict", "expected_attempts"), [(2, [1]), (True, [1, 2])])
 @pytest.mark.parametrize(("mistake", "remedy"), MISTAKES.values(), ids=MISTAKES)
-async def test_a_mistake_in_a_handler_names_its_remedy(mistake, remedy, strict, expected_attempts):
-    reason, attempts = await failure_of(mistake, strict)
+async def test_a_mistake_in_a_handler_names_its_remedy(mistake, remedy):
+    reason, attempts = await failure_of(mistake)
     assert remedy in reason
-    assert attempts == expected_attempts
+    assert attempts == [1]
 
 
 @pytest.mark.parametrize("fault", [lambda ctx: None, lambda ctx: len(7), lambda ctx: hasattr(ctx, "receive") / 0])
 async def test_a_similar_error_of_the_program_is_retried(fault):
-    _, attempts = await failure_of(fault, 2)
+    _, attempts = await failure_of(fault)
     assert attempts == [1, 2]
 
 
 async def test_a_needless_await_in_a_workflow_names_its_remedy():
-    async with Cluster(hosts=[trial], strict=2) as cluster:
+    async with Cluster(hosts=[trial]) as cluster:
         run = await cluster.client.start(trial, "ann")
         with pytest.raises(CallFailed, match="Remove `await`"):
             await run.result(1)

@@ -1,4 +1,4 @@
-"""What a strict program does where a deploy, a copy or a sink would otherwise lose or repeat work."""
+"""What a program does where a deploy, a copy or a sink would otherwise lose or repeat work."""
 
 import asyncio
 import shutil
@@ -90,7 +90,7 @@ class Account(Agent, kind="account", undo=5):
 @pytest.fixture
 def program(tmp_path):
     def program(*agents, folder="data", **settings):
-        return Participant(*agents, folder=tmp_path / folder, strict=True, **settings)
+        return Participant(*agents, folder=tmp_path / folder, **settings)
 
     return program
 
@@ -313,7 +313,7 @@ async def test_ingest_nowait_is_refused_in_another_thread(program):
 
 
 async def test_a_copy_with_timers_needs_a_choice():
-    async with Cluster(hosts=[Account], strict=True) as team:
+    async with Cluster(hosts=[Account]) as team:
         await team.call("account/ann", Say("one"))
         await team.copy("account/ann", "account/early")
         await team.call("account/ann", Say("remind"))

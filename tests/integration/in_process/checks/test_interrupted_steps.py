@@ -1,4 +1,4 @@
-"""A step keeps running when its turn is undone. Under ``strict``, the next run must not silently lack its change."""
+"""A step keeps running when its turn is undone. The next run must not silently lack its change."""
 
 import asyncio
 import contextlib
@@ -56,7 +56,7 @@ class Desk(Agent, kind="desk"):
 @contextlib.asynccontextmanager
 async def interrupted(desk, interruption, folder):
     """Undo the turn while its payment is at the bank, and let the bank answer during the next run."""
-    async with Cluster(desk, local=str(folder), strict=True) as cluster:
+    async with Cluster(desk, local=str(folder)) as cluster:
         await cluster.idle()
         await cluster.epoch()
         await cluster.send(desk.id, Say("go"))
