@@ -28,4 +28,4 @@ class Buyer(Agent, kind="buyer"):
         ctx.after(1, Order(order.number + 1))  # a timer survives, too
 
 
-asyncio.run(Participant(Buyer("main"), folder="./shop", strict=3).run())
+asyncio.run(Participant(Buyer("main"), folder="./shop").run())

@@ -141,7 +141,7 @@ MEMBERS = ["moderator/ann", "expert/bob", "member/cy"]
 
 
 async def main() -> None:
-    async with Participant(hosts=[Topic, Moderator, Expert, Member], folder="./group-chat", strict=3) as participant:
+    async with Participant(hosts=[Topic, Moderator, Expert, Member], folder="./group-chat") as participant:
         team = participant.client
         task = "chat-1"  # after a restart, the same token keeps the chat from beginning again
         await team.ingest("moderator/ann", Begin(MEMBERS, questions=3), token=task)

@@ -40,7 +40,7 @@ class Post(Agent, kind="post"):
 
 
 async def main() -> None:
-    async with Participant(hosts=[Shop, Stock, Post], folder="./orders", strict=3) as team:
+    async with Participant(hosts=[Shop, Stock, Post], folder="./orders") as team:
         order = Order(4711, "tea")
         await team.call("shop/main", order, token=f"order-{order.number}", labels={"customer": "ann"})
         await team.wait_idle()

@@ -70,7 +70,7 @@ def worker(account: type[Account], folder: str) -> Participant:
     else:
         source = KafkaSource("payments", BROKER, topic=TOPIC, route=route)
         sink = KafkaSink("receipts", BROKER, topic=f"{TOPIC}-receipts")
-    return Participant(hosts=[account], sources=[source], sinks=[sink], folder=folder, database="", strict=3)
+    return Participant(hosts=[account], sources=[source], sinks=[sink], folder=folder, database="")
 
 
 # The rest plays the producer and the operator.

@@ -69,7 +69,6 @@ async def main(folder: Path, name: str, other: str) -> None:
         Player(name, other=other),
         id=name,
         folder=folder,
-        strict=3,
     )
     telling = asyncio.create_task(tell(participant))
     try:

@@ -124,7 +124,6 @@ async def main(folder: Path, host: str) -> None:
         Till("main") if host == "host-1" else Books("main"),
         id=host,
         folder=folder,
-        strict=3,
         takes=[Till, Books],
         sinks=[FileSink("receipts", folder / "receipts.jsonl")],
     )

@@ -66,7 +66,7 @@ Teller = kind(
 
 
 async def main(folder: str, topic: str) -> None:
-    async with Participant(hosts=[Teller], folder=folder, strict=3) as host:
+    async with Participant(hosts=[Teller], folder=folder) as host:
         print(await host.call("teller/main", topic, token=topic, timeout=None))  # one token is one run
 
 

@@ -79,7 +79,7 @@ stand_ins = {"charge": False}
 
 async def evening(folder: str) -> None:
     stock = Stock("main")
-    async with Participant(stock, Till("main"), folder=folder, strict=3) as shop:
+    async with Participant(stock, Till("main"), folder=folder) as shop:
         await shop.ingest("stock/main", Reserve("o1"))
         async for event in shop.events():
             if isinstance(event, EpochCommitted):

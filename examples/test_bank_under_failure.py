@@ -93,6 +93,5 @@ def test_money_is_conserved() -> None:
         start=[("teller/main", Go())],
         invariant=lambda cut: money(cut) == 2 * START,
         seeds=range(10),
-        strict=3,
     )
     print(found.statistics())

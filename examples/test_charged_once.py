@@ -86,7 +86,7 @@ def receipts(cluster: Cluster) -> dict[str, str]:
 async def test_each_order_is_charged_once_though_the_cluster_goes_back_to_before_it() -> None:
     """The bank is unreachable twice, the buyer crashes after the charge, and the cluster rolls back to before it."""
     BANK.outage = 2
-    async with Cluster(Buyer("main"), Shop("main"), strict=3) as cluster:
+    async with Cluster(Buyer("main"), Shop("main")) as cluster:
         epoch = await cluster.epoch()
         await cluster.advance(65)
         assert receipts(cluster) == {"small": "receipt 1"}

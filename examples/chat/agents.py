@@ -27,4 +27,4 @@ if __name__ == "__main__":
     with nullcontext() if MODEL else stand_in():
         agent = Agent(f"openai-chat:{MODEL or 'fake'}", tools=[Tool(send_mail, requires_approval=True)])
         print(f"The chats are in {FOLDER}, and {MODEL or 'a fake model'} answers.", flush=True)
-        asyncio.run(Participant(hosts=[kind("chat", agent, undo=20)], folder=FOLDER, strict=3).run())
+        asyncio.run(Participant(hosts=[kind("chat", agent, undo=20)], folder=FOLDER).run())

@@ -19,7 +19,7 @@ def conversation(request: Request, chat_id: str) -> str | None:
 
 
 app = FastAPI()
-team = Client(folder=os.environ.get("CLEANCUT_DIR", "data"), strict=3)
+team = Client(folder=os.environ.get("CLEANCUT_DIR", "data"))
 app.mount("/chat", ag_ui("chat", team, conversation=conversation, show_reasoning=False))
 
 

@@ -58,7 +58,7 @@ def show() -> None:
 
 
 async def story() -> None:
-    async with Client(folder="cluster", strict=3) as team:
+    async with Client(folder="cluster") as team:
         for number, request in enumerate(REQUESTS, 1):
             print(f"m{number}: {request}")
             print(" ", await team.call("writer/ann", request, token=f"m{number}", timeout=600))

@@ -29,7 +29,7 @@ class Reviewer(Agent, kind="reviewer", undo=20):
 
 
 async def main(folder: str) -> None:
-    async with Participant(hosts=[Reviewer], id="reviewer", folder=folder, strict=3) as host:
+    async with Participant(hosts=[Reviewer], id="reviewer", folder=folder) as host:
         await host.wait_member()
         print("the reviewer is ready", flush=True)
         await host.run()

@@ -23,7 +23,7 @@ Writer = kind("writer", graph, workspace=FOLDER, undo=20, cut_off={"execute": "r
 
 
 async def main(folder: str) -> None:
-    async with Participant(hosts=[Writer], id="writer", folder=folder, strict=3) as host:
+    async with Participant(hosts=[Writer], id="writer", folder=folder) as host:
         await host.wait_member()
         print("the writer is ready", flush=True)
         await host.run()

@@ -1,4 +1,4 @@
-"""Batches of documents and a chat that share one model quota: cleancut dev service:agents --dir data --strict 3."""
+"""Batches of documents and a chat that share one model quota: cleancut dev service:agents --dir data."""
 
 import asyncio
 from dataclasses import dataclass
@@ -58,4 +58,4 @@ agents = [Batch, Document, Chat]
 
 if __name__ == "__main__":
     print("serving from ./data until Ctrl-C", flush=True)
-    asyncio.run(Participant(hosts=agents, folder="data", strict=3).run())
+    asyncio.run(Participant(hosts=agents, folder="data").run())

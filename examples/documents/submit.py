@@ -13,7 +13,7 @@ async def main(tenant: str, batch: str, count: int) -> None:
     documents = [f"{token}, report {number}" for number in range(count)]
     documents[0] += ", confidential"  # needs approval
     documents[1] += ", unlucky"  # the fake model fails on it at first
-    async with Client(folder="data", strict=3) as team:
+    async with Client(folder="data") as team:
         await team.ingest(Batch.on_submit, tenant, Submit(documents), token=token, labels={"tenant": tenant})
         print(
             "chat:", await team.call(Chat.on_say, tenant, Say("Are you busy?"), labels={"tenant": tenant}, timeout=600)

@@ -81,7 +81,7 @@ class Critic(Agent, kind="critic"):
 
 async def main(folder: str, questions: list[str]) -> None:
     critic = Critic("main")
-    async with Participant(Librarian("main"), Writer("main"), critic, folder=folder, strict=3) as library:
+    async with Participant(Librarian("main"), Writer("main"), critic, folder=folder) as library:
         for question in questions:
             await library.ingest("librarian/main", Question(question), token=question)  # taken once
         await library.wait_idle()

@@ -16,8 +16,8 @@ from cleancut import Client, IllegalName, Participant
 def make_worker() -> Participant:
     create_table()
     if url := os.environ.get("CLEANCUT_DATABASE"):
-        return Participant(hosts=hosts, database=url, strict=3)
-    return Participant(hosts=hosts, folder="data", strict=3)
+        return Participant(hosts=hosts, database=url)
+    return Participant(hosts=hosts, folder="data")
 
 
 @asynccontextmanager

@@ -10,7 +10,7 @@ from cleancut.testing import Cluster
 
 @pytest.mark.parametrize(("approved", "status", "cards"), [(True, "paid", 99), (False, "declined", 100)])
 async def test_a_large_order_waits_for_approval(tmp_path: Path, *, approved: bool, status: str, cards: int) -> None:
-    async with Cluster(hosts=app, local=str(tmp_path), raise_errors=True, strict=3) as cluster:
+    async with Cluster(hosts=app, local=str(tmp_path), raise_errors=True) as cluster:
         team = cluster.client
         order = Order("o1", "wedding", 20_000)
         for _ in range(2):  # the customer clicks twice

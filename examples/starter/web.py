@@ -8,7 +8,7 @@ from aiohttp import web
 
 from cleancut import CallTimeout, Client, Refused, Rejected
 
-team = Client(folder=os.environ.get("CLEANCUT_DIR", ".cleancut/dev"), strict=3)
+team = Client(folder=os.environ.get("CLEANCUT_DIR", ".cleancut/dev"))
 routes = web.RouteTableDef()
 ORDER = "/orders/{id:[A-Za-z0-9]{1,64}}"
 

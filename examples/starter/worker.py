@@ -10,4 +10,4 @@ from cleancut import Participant
 
 if __name__ == "__main__":
     logging.basicConfig(level=logging.INFO)
-    asyncio.run(Participant(hosts=app, folder=os.environ.get("CLEANCUT_DIR", ".cleancut/dev"), strict=3).run())
+    asyncio.run(Participant(hosts=app, folder=os.environ.get("CLEANCUT_DIR", ".cleancut/dev")).run())

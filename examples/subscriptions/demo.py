@@ -11,7 +11,7 @@ from cleancut.testing import Cluster
 
 
 async def main() -> None:
-    async with Cluster(hosts=app, raise_errors=True, strict=3) as cluster:
+    async with Cluster(hosts=app, raise_errors=True) as cluster:
         team = cluster.client
         print("day 0")
         for name in ("ann", "bob", "cy"):

@@ -9,7 +9,7 @@ from cleancut import Participant
 
 
 async def main(names: list[str]) -> None:
-    async with Participant(hosts=app, folder="data", strict=3) as participant:
+    async with Participant(hosts=app, folder="data") as participant:
         for name in names:
             await participant.client.call(Subscription.on_subscribe, name, Subscribe("basic"), token=f"signup-{name}")
 

@@ -97,7 +97,7 @@ TEAM = {agent.kind: agent for agent in (Desk, Writer, Reviewer, Cashier, Mailer)
 
 
 def app() -> list[object]:
-    """What `cleancut dev agents:app --strict 3` runs. The bank's file and the cards are kept beside its state."""
+    """What `cleancut dev agents:app` runs. The bank's file and the cards are kept beside its state."""
     settings.FOLDER = Path(".cleancut")
     settings.FOLDER.mkdir(exist_ok=True)
     return [*TEAM.values(), FileSink("cards", settings.FOLDER / "cards.jsonl")]

@@ -15,7 +15,7 @@ async def main(kind: str) -> None:
     sinks = [FileSink("cards", settings.FOLDER / "cards.jsonl")] if kind == "mailer" else []
     # Reviewers are made on demand, one for each order. Of the other kinds there is one agent.
     agents, hosts = ([], [Reviewer]) if kind == "reviewer" else ([TEAM[kind]("main")], [])
-    async with Participant(*agents, hosts=hosts, id=kind, folder=settings.FOLDER, sinks=sinks, strict=3) as participant:
+    async with Participant(*agents, hosts=hosts, id=kind, folder=settings.FOLDER, sinks=sinks) as participant:
         await participant.wait_member()
         print(f"{kind} works in process {os.getpid()}", flush=True)
         await participant.run()  # until SIGTERM or Ctrl-C; then it leaves in order

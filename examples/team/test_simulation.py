@@ -58,5 +58,4 @@ def test_each_order_is_charged_and_sent_once() -> None:
         invariant=no_order_is_lost_or_doubled,
         eventually=all_are_charged_and_sent,
         seeds=range(5),
-        strict=3,
     )

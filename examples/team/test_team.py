@@ -23,9 +23,7 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cards: Memory
     monkeypatch.setattr(settings, "MODEL_URL", "")
     monkeypatch.setattr(settings, "BANK_SECONDS", 0)
     agents = (Desk("main"), Writer("main"), Cashier("main"), Mailer("main"))
-    async with Cluster(
-        *agents, hosts=[Reviewer], sinks=[cards], local=str(tmp_path), raise_errors=True, strict=3
-    ) as cluster:
+    async with Cluster(*agents, hosts=[Reviewer], sinks=[cards], local=str(tmp_path), raise_errors=True) as cluster:
         yield cluster
 
 

@@ -8,7 +8,7 @@ from aiohttp import web
 
 from cleancut import Client, Refused
 
-team = Client(folder=os.environ.get("CLEANCUT_DIR", ".cleancut/dev"), strict=3)
+team = Client(folder=os.environ.get("CLEANCUT_DIR", ".cleancut/dev"))
 routes = web.RouteTableDef()
 
 

@@ -49,7 +49,6 @@ def worker() -> Participant:
         listen=os.environ.get("TEAM_LISTEN", "0.0.0.0:7600"),  # for other workers, for clients, and for probes
         http=os.environ.get("TEAM_HTTP", "0.0.0.0:7400"),  # the API, for web servers that have a token
         http_hosts=["worker"],  # the name under which they call it
-        strict=3,
     )
 
 

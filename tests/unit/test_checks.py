@@ -84,8 +84,8 @@ def test_each_row_is_used_and_named_like_its_constant():
 
 
 def test_each_level_only_adds_checks():
-    assert checks.enabled(strict=True) < checks.enabled(strict=2) < checks.enabled(strict=3)
-    assert checks.enabled(strict=3) == set(checks.ALL)
+    assert checks.enabled(strict=True) < checks.enabled(strict=2) < checks.enabled()
+    assert checks.enabled() == set(checks.ALL)
 
 
 @pytest.mark.parametrize(("given", "level"), [(3, 3), (2, 2), (" '2' ", 2), (1, True), ("yes", True), (0, False)])

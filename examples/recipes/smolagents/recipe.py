@@ -40,7 +40,7 @@ class Buyer(Agent, kind="buyer"):
 
 
 async def main(folder: str, text: str) -> str:
-    async with Participant(hosts=[Buyer], folder=folder, strict=3) as host:
+    async with Participant(hosts=[Buyer], folder=folder) as host:
         # After a crash, the same token waits for the same turn.
         return await host.call("buyer/ann", Say(text), token=text[:100], timeout=None, answer=str)
 

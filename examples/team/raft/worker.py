@@ -52,7 +52,6 @@ def worker() -> Participant:
         log=os.environ.get("TEAM_LOG", DATABASE),  # a worker with the same id goes on from it, on any machine
         local=os.environ.get("TEAM_LOCAL"),  # may be lost, unless TEAM_LOG is empty: then the log is here
         listen=os.environ.get("TEAM_LISTEN", "0.0.0.0:7600"),  # for other workers, for clients, and for probes
-        strict=3,
     )
 
 

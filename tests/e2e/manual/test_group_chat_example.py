@@ -87,7 +87,7 @@ async def test_a_topic_forwards_a_new_type_to_its_current_subscribers_and_names_
         def on_joke(self, ctx: Context, joke: Joke) -> None:
             received.append((self.name, joke))
 
-    async with Cluster(Topic("chat"), [Listener("dee"), Listener("eve")], Member("cy"), strict=3) as cluster:
+    async with Cluster(Topic("chat"), [Listener("dee"), Listener("eve")], Member("cy")) as cluster:
         for member in ("listener/dee", "listener/dee", "listener/eve", "member/cy"):
             await cluster.send(CHAT, Subscribe(member))
         await cluster.send(CHAT, Unsubscribe("listener/eve"))
@@ -100,7 +100,7 @@ async def test_a_topic_forwards_a_new_type_to_its_current_subscribers_and_names_
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
 @pytest.mark.parametrize("victim", ["p1", "p2", "p3", "p4"])
 async def test_a_crash_loses_no_post_and_no_stashed_question(victim, durability, tmp_path):
-    async with Cluster(*agents(), local=str(tmp_path), durability=durability, raise_errors=True, strict=3) as cluster:
+    async with Cluster(*agents(), local=str(tmp_path), durability=durability, raise_errors=True) as cluster:
         await cluster.client.ingest("moderator/ann", Begin(MEMBERS, QUESTIONS))
         await cluster.idle()
         assert cluster["expert/bob"].stash
@@ -126,7 +126,7 @@ async def test_the_team_is_quiet_between_two_questions_and_the_task_ends_after_t
                 ctx.after("1h", Ask(ask.number + 1, ask.last))
 
     team = [Topic("chat"), Unhurried("ann"), Expert("bob"), Member("cy")]
-    async with Cluster(*team, local=str(tmp_path), raise_errors=True, strict=3) as cluster:
+    async with Cluster(*team, local=str(tmp_path), raise_errors=True) as cluster:
         await cluster.client.ingest("moderator/ann", Begin(MEMBERS, QUESTIONS), token="chat")
         await cluster.client.wait_quiet()
         assert question(2) not in cluster["member/cy"].transcript
@@ -149,7 +149,7 @@ async def test_a_schedule_outlives_its_task_and_waiting_for_timers_sees_its_end(
             if number == ask.last:
                 ctx.cancel_timer("ask")
 
-    async with Cluster(Topic("chat"), Scheduled("ann"), local=str(tmp_path), raise_errors=True, strict=3) as cluster:
+    async with Cluster(Topic("chat"), Scheduled("ann"), local=str(tmp_path), raise_errors=True) as cluster:
         await cluster.client.ingest("moderator/ann", Begin([], questions=2), token="chat")
         assert (await cluster.client.task("chat").wait()).state == "done"
         assert cluster["moderator/ann"].transcript == []
@@ -194,7 +194,6 @@ def test_all_members_see_one_order_under_random_failures(seeds):
         invariant=[no_answer_overtakes_its_question, all_see_one_order, nothing_arrives_twice],
         eventually=all_have_every_post,
         seeds=seeds,
-        strict=3,
     )
 
 
@@ -276,7 +275,7 @@ class Topic(group_chat.Topic, kind="topic"):
 async def main():
     kind, name = agent.split("/")
     classes = {cls.kind: cls for cls in (Topic, group_chat.Moderator, group_chat.Expert, group_chat.Member)}
-    async with Participant(classes[kind](name), id=name, folder=folder, strict=3) as participant:
+    async with Participant(classes[kind](name), id=name, folder=folder) as participant:
         await participant.wait_member()
         print("a member", flush=True)
         await asyncio.Event().wait()
@@ -294,11 +293,11 @@ def test_a_chat_of_four_processes_continues_after_a_kill_of_the_topic(tmp_path):
         cluster.run(agent.partition("/")[2], command, until="a member")
 
     async def begin():
-        async with Client(folder=cluster.folder, strict=3) as team:
+        async with Client(folder=cluster.folder) as team:
             await team.ingest("moderator/ann", Begin(MEMBERS, QUESTIONS), token="chat")
 
     async def transcripts():
-        async with Client(folder=cluster.folder, strict=3) as team:
+        async with Client(folder=cluster.folder) as team:
             assert (await team.task("chat").wait(timeout=120)).state == "done"
             return [await team.call(member, GetTranscript()) for member in MEMBERS]
 

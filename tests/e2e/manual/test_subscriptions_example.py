@@ -29,7 +29,7 @@ from billing import Cancel, Renew, Subscribe, Subscription, app
 from cleancut.testing import Cluster
 
 async def main():
-    async with Cluster(hosts=app, strict=3) as cluster:
+    async with Cluster(hosts=app) as cluster:
         await cluster.client.call("subscription/ann", Subscribe("basic"))
         found = await anext(cluster.client.agents(Subscription, fields=["renews_at"]))
         await cluster.advance("1d")
@@ -51,7 +51,7 @@ from billing import Subscribe, app
 from cleancut.testing import Cluster
 
 async def main():
-    async with Cluster(hosts=app, strict=3) as cluster:
+    async with Cluster(hosts=app) as cluster:
         await cluster.client.call("subscription/ann", Subscribe("basic"), labels={"shop": "north"})
         await cluster.advance("61d")
         print(len([task async for task in cluster.client.tasks(labels={"shop": "north"}, state="done")]))
@@ -89,7 +89,7 @@ async def charge(customer, cents, *, token):
 
 async def main():
     billing.charge = charge
-    async with Participant(hosts=billing.app, folder=folder, strict=3) as participant:
+    async with Participant(hosts=billing.app, folder=folder) as participant:
         await participant.call("subscription/ann", billing.Subscribe("basic"), token="signup", timeout=30)
         try:
             await participant.call("subscription/bob", billing.Subscribe("gold"), timeout=30)
