@@ -168,7 +168,7 @@ def commit_forgets_effects(patcher: Patcher) -> None:
 @mutant("repeats-after-commit", caught_by="I100", **_ORDERS)
 def repeats_after_commit(patcher: Patcher) -> None:
     """A possible repetition runs after a commit."""
-    _repetition(patcher, stops_if_unsure=False)
+    _repetition(patcher, has_read_committed=True)
 
 
 @mutant("patched-always-new", caught_by="I100", **_ORDERS)

@@ -43,7 +43,7 @@ def _ignoring(patcher: Patcher, field: str) -> None:
 
 def _assuming(patcher: Patcher, **wrong_facts: bool) -> None:
     def make(original: _Function) -> _Function:
-        return lambda moment, sort, facts, enabled: original(moment, sort, {**facts, **wrong_facts}, enabled)
+        return lambda moment, sort, facts: original(moment, sort, {**facts, **wrong_facts})
 
     patcher.method(script, "binds", make)
 

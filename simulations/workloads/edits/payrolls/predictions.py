@@ -14,7 +14,6 @@ from participant.runtime.shared.program import Program
 from participant.testing.check.epoch import EpochTrial
 from participant.testing.check.report import Report
 from participant.testing.recorded import Ledger
-from protocol import checks
 from protocol.control.catalogs import CatalogStatus
 from protocol.epochs.stored import read_outline
 from protocol.offline.verify import newest_epoch
@@ -76,7 +75,6 @@ def run_check(stopped: ParticipantProcess, hosts: Mapping[type[Agent], Callable[
         return None
     random = stream(cluster.options.seed, f"check after {stopped.number}")
     program = Program((), hosts=hosts, messages=(), takes=(), sinks=(), allow_cloudpickle=False)
-    program.mistakes.enabled = checks.enabled(strict=True)
     catalogs = leader.ledger.state.catalogs.values()
     program.versions.update([CatalogStatus(catalog, live=False) for catalog in catalogs], 0)
     report = _ReportByAgent()
