@@ -4,6 +4,9 @@ A backup restored together with the coordinators' data looks like the folder aft
 later state. But only the kernel can set a file's ctime. The file ``original`` is always given an mtime one second
 before its ctime. In a copy that preserves mtimes they are further apart; otherwise they are equal.
 
+``chown``, ``chmod`` and ``touch`` set the ctime too, even if they change nothing. So on Linux the file also has disk
+space reserved beyond its end. They keep that space, a copy never gets it, and overwriting the file releases it.
+
 A snapshot of a whole volume keeps ctimes, too, and is not noticed here. And a folder that was only moved to another
 disk is a copy as well.
 """
@@ -23,6 +26,11 @@ APART_NS: Final = 1_000_000_000
 _SLACK_NS: Final = 100_000_000
 """The clock is read a moment before the file's times are set."""
 _FIELDS: Final = 5
+RESERVED_BYTES: Final = 32 * 1024
+"""Several blocks, so that a block of extended attributes is not mistaken for them."""
+RESERVED: Final = b"reserved"
+"""Follows the marker's fields if its file system has reserved the space."""
+_STAT_BLOCK_BYTES: Final = 512
 
 
 def is_original(folder: Path) -> bool:
@@ -31,7 +39,7 @@ def is_original(folder: Path) -> bool:
         written, status = read_small(folder / ORIGINAL_NAME).split(), (folder / ORIGINAL_NAME).stat()
     except OSError:
         return False
-    return len(written) == _FIELDS and not is_copy(written, status)
+    return len(written) >= _FIELDS and not is_copy(written, status)
 
 
 def is_known_copy(folder: Path) -> bool:
@@ -58,10 +66,19 @@ def is_stamped(status: os.stat_result) -> bool:
     return abs(status.st_ctime_ns - status.st_mtime_ns - APART_NS) <= _SLACK_NS
 
 
+def has_reserve(status: os.stat_result) -> bool:
+    """Whether the file has the reserved space."""
+    return status.st_blocks * _STAT_BLOCK_BYTES >= RESERVED_BYTES
+
+
 def is_copy(written: list[bytes], status: os.stat_result) -> bool:
     """Whether the file is known to be a copy."""
-    if len(written) != _FIELDS or is_stamped(status):
+    if len(written) < _FIELDS or is_stamped(status):
         return False
     current = inode_fields(status)
-    # `chmod`, `chown` and a hard link change the ctime of the very same file.
-    return current[0] != written[0] or current == written
+    if current[0] != written[0]:
+        return True
+    if RESERVED in written:
+        return not has_reserve(status)
+    # Without the reserve, only a changed owner, mode or link count explains the ctime of the very same inode.
+    return current == written

@@ -48,8 +48,8 @@ def _refuse_copy(folder: Path, local: Path) -> None:
             checks.COPIED_FOLDER.describe(
                 f"{folder} is a copy, such as a backup, and would repeat the steps that its original has done since. "
                 f"Run `cleancut recover --dir {shlex.quote(str(folder))}`, which holds unknown steps until you have "
-                f"checked them. If the folder was only moved, delete {local / ORIGINAL_NAME}. If a start script runs "
-                "chown or chmod on it, also make that skip the files that need no change"
+                f"checked them. If the folder was only moved, or a script has run chown or chmod on it, delete "
+                f"{local / ORIGINAL_NAME} before the start"
             ),
         )
 

@@ -6,8 +6,11 @@ A marker file records its own file system metadata, which copying does not prese
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import logging
 import os
+import struct
+import sys
 import time
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -15,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 from participant.runtime.base.part import Part
 from protocol.system.folder import ORIGINAL_NAME
-from protocol.system.original import APART_NS, inode_fields, is_copy, is_stamped
+from protocol.system.original import APART_NS, RESERVED, RESERVED_BYTES, has_reserve, inode_fields, is_copy, is_stamped
 from protocol.system.reading import read_small
 
 if TYPE_CHECKING:
@@ -26,6 +29,19 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant")
 
 _ATTEMPTS: Final = 3
+_FS_IOC_RESVSP: Final = 0x40305828
+"""Linux's ``fallocate(FALLOC_FL_KEEP_SIZE)`` as an ioctl. `os.posix_fallocate` would extend the file."""
+_RESERVATION: Final = struct.pack("hhqq24x", 0, os.SEEK_SET, 0, RESERVED_BYTES)
+"""Its ``struct space_resv``: type, whence, start, length, and unused fields."""
+
+
+def _reserve_space(descriptor: int) -> bool:
+    """Reserve space beyond the file's end. Returns whether its block count now tells it from a copy."""
+    if sys.platform != "linux" or has_reserve(os.fstat(descriptor)):
+        return False
+    with suppress(OSError):
+        fcntl.ioctl(descriptor, _FS_IOC_RESVSP, _RESERVATION)
+    return has_reserve(os.fstat(descriptor))
 
 
 class CopyDetector(Part):
@@ -45,7 +61,10 @@ class CopyDetector(Part):
         with suppress(OSError):
             self._path.unlink(missing_ok=True)
             self._path.touch(0o600)
-            self._path.write_bytes(b" ".join(inode_fields(self._path.stat())))
+            with self._path.open("r+b", buffering=0) as marker:
+                marker.write(b" ".join(inode_fields(self._path.stat())))
+                if _reserve_space(marker.fileno()):
+                    marker.write(b" " + RESERVED)
         self._stamp()
 
     def committed(self, epoch: int) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import os
 import shutil
 import subprocess
+import sys
 
 import pytest
 
@@ -72,6 +73,36 @@ def test_the_original_folder_does_not_warn(shop, caplog, commands):
     assert not starts_as_a_copy(shop, caplog)
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux reserves space beyond the end of a file")
+@pytest.mark.parametrize(
+    ("commands", "is_copy"),
+    [
+        ("chown -R $(id -u):$(id -g) shop", False),
+        ("chmod -R u+rw shop", False),
+        ("chmod -R g+r shop && chmod -R g-r shop", False),
+        ("find shop -exec touch {} +", False),
+        ("cp -al shop backup && rm -r backup", False),
+        ("cp -a shop backup && cp -a backup/. shop && chown -R $(id -u) shop", True),
+        ("cp -a shop backup && cp -a backup/. shop && chmod -R g+r shop", True),
+        ("cp -a shop backup && rm -r shop && cp -a backup shop && chmod -R g+r shop", True),
+    ],
+)
+def test_changed_metadata_neither_makes_nor_hides_a_copy(shop, caplog, commands, is_copy):
+    subprocess.run(["sh", "-c", commands], check=True)
+    assert starts_as_a_copy(shop, caplog) is is_copy
+
+
+@pytest.mark.parametrize(
+    ("commands", "is_copy"), [("chmod -R g+r shop", False), ("cp -a shop b; cp -a b/. shop", True)]
+)
+def test_a_file_system_that_reserves_no_space_has_the_timestamps(shop, caplog, monkeypatch, commands, is_copy):
+    monkeypatch.setattr(copy_detector, "_reserve_space", lambda descriptor: False)
+    starts_as_a_copy(shop, caplog)
+    let_time_pass(shop)
+    subprocess.run(["sh", "-c", commands], check=True)
+    assert starts_as_a_copy(shop, caplog) is is_copy
+
+
 def test_file_system_with_its_own_clock_causes_no_warning(shop, caplog, monkeypatch):
     monkeypatch.setattr(copy_detector.time, "time_ns", lambda: 10**18)
     assert not starts_as_a_copy(shop, caplog)
@@ -81,7 +112,7 @@ def test_file_system_with_its_own_clock_causes_no_warning(shop, caplog, monkeypa
 class Idle(Agent, kind="idle"): ...
 
 
-async def test_program_warns_about_a_copied_folder_with_its_last_epoch_time(tmp_path, caplog):
+async def test_the_warning_has_the_time_of_the_last_epoch(tmp_path, caplog):
     mark = tmp_path / "shop" / "local" / "main" / ORIGINAL_NAME
     async with Participant(Idle("a"), folder=tmp_path / "shop"):
         os.utime(mark, (1, 1))
@@ -90,5 +121,5 @@ async def test_program_warns_about_a_copied_folder_with_its_last_epoch_time(tmp_
         assert "is a copy" not in caplog.text
     await asyncio.to_thread(let_time_pass, tmp_path / "shop")
     shutil.copytree(tmp_path / "shop", tmp_path / "backup")
-    async with Participant(Idle("a"), folder=tmp_path / "backup"):
-        assert "is a copy, such as a backup, and its last epoch or start was at 20" in caplog.text
+    assert starts_as_a_copy(tmp_path / "backup" / "local" / "main", caplog)
+    assert "is a copy, such as a backup, and its last epoch or start was at 20" in caplog.text
